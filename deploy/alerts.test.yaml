@@ -158,3 +158,16 @@ tests:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
               summary: "A run on alpha has not ended, and a later run is due. The log has the key."
+
+  - name: a broken path is reported when it lasts
+    interval: 1m
+    input_series:
+      - { series: 'quorate_members_unreachable{job="quorate", instance="alpha"}', values: 0 1 0 1 1 }
+    alert_rule_test:
+      - { alertname: QuorateMemberUnreachable, eval_time: 1m }
+      - alertname: QuorateMemberUnreachable
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "alpha cannot reach a living replica, so requests for it fail. The log has its address."

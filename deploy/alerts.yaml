@@ -68,6 +68,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} often renews its locks late. Look for load and packet loss."
 
+      - alert: QuorateMemberUnreachable
+        expr: quorate_members_unreachable > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a living replica, so requests for it fail. The log has its address."
+
       # 26 hours fit a nightly job. Copy the rule for jobs with another period, and select them with key=~"..".
       - alert: QuorateJobHasNotSucceeded
         expr: time() - max by (job, key) (quorate_job_last_success_timestamp_seconds) > 26 * 3600

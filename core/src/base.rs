@@ -15,6 +15,7 @@ mod rtt;
 #[cfg(feature = "serde")]
 #[doc(hidden)]
 pub mod serialize;
+mod shedding;
 mod stats;
 mod status;
 mod time;
@@ -30,6 +31,7 @@ pub use path::Path;
 // The driver needs them for the same keys.
 #[doc(hidden)]
 pub use rising::{RisingMap, RisingSet};
+pub use shedding::Shedding;
 pub use stats::{DropReason, Metric, MetricValue, Stats};
 pub use status::*;
 pub use time::{Duration, Instant, WallTime};

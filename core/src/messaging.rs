@@ -1,47 +1,53 @@
-//! Reliable messages, requests and replies between members. Each arrives at most once, and both sides use bounded
-//! memory.
+//! Messages and requests between members. Each arrives at most once, and both sides use bounded memory.
 //!
-//! A *channel* connects two processes and outlives their sessions. Each direction has two lanes: an ordered one for
-//! messages and requests, and an unordered one for replies. A message is split into fragments (`Fragment`). Each
-//! fragment has a sequence number in its lane. The receiver acknowledges it cumulatively and selectively, and the
-//! sender retransmits it if it is lost (after SCTP, RFC 9260). If a message is not acknowledged by its deadline, the
-//! sender gives it up and sends the number below which the receiver need not wait (RFC 3758).
+//! **Calls.** A message or request for one receiver is a *call*. It waits for room in the window of its topic
+//! (`windows`), is sent, and ends with an answer or an error (`calls`). The receiver remembers each call until its answer
+//! has arrived (`delivered`). A broadcast is one call for each receiver, so a slow receiver delays no other.
+//!
+//! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has two lanes: an ordered
+//! lane for calls, and an unordered lane for answers. A message is split into fragments. Each fragment has a sequence
+//! number in its lane. The receiver acknowledges it cumulatively and selectively, and the sender retransmits it if it is
+//! lost (after SCTP, RFC 9260). If the sender gives a message up, it sends the number below which the receiver need not
+//! wait (RFC 3758).
 //!
 //! The receiver draws a random *epoch* when it creates its state for a sender, and every fragment names it. If the
-//! receiver has lost this state, it reports the epoch as stale. The sender then reports the messages that it had sent
-//! completely as of unknown outcome, and does not retransmit them. So no request is processed twice.
+//! receiver has lost this state, it reports the epoch as stale. The sender then fails the calls that it had sent
+//! completely, and does not retransmit them. So no request runs twice.
 
 mod broadcasts;
+mod calls;
+mod delivered;
 mod frame;
-mod lane;
-mod leftovers;
 mod numbers;
-mod outgoing;
+mod outcomes;
+mod peer;
 mod receiver;
 mod sender;
 #[cfg(test)]
 mod tests;
-mod usage;
+mod windows;
 
 use crate::base::{
-    ACK_DELAY, Config, DeliveryError, DropReason, Duration, Instant, NodeId, ReplyRefusal, SendRefusal,
-    Stats, Timers, earliest,
+    ACK_DELAY, Config, DeliveryError, Duration, Instant, NodeId, SendRefusal, Stats, Timers, Usage, earliest,
 };
 use crate::crypto::Rng;
-use crate::event::{ClusterEvent, LeaveReason, Message, ReplyTo, RequestId, SendId};
+use crate::event::{
+    ClusterEvent, Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, ReplyTo, Target,
+};
 use crate::outbox::{BadFrame, Context};
-use crate::wire::{FrameWriter, Wire, kind};
+use crate::wire::FrameWriter;
 use alloc::boxed::Box;
-use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
-use broadcasts::{Broadcasts, Outcome, Owner};
-use bytes::Bytes;
-use frame::{Ack, Fragment, Lost, Open, Opened, Refused, Skip, Stale};
-use leftovers::Leftovers;
-use numbers::{Epoch, Generation, Sequence};
-use outgoing::NoRoom;
-use receiver::Receiver;
-use sender::Sender;
+use alloc::format;
+use alloc::vec::Vec;
+use broadcasts::{Broadcast, Broadcasts};
+use core::mem;
+use core::net::SocketAddr;
+use frame::Answer;
+use numbers::Generation;
+use outcomes::{Outcomes, Receivers, finish};
+use peer::{Common, Peer};
+use windows::MAX_QUEUED;
 
 /// Length of the receive window in fragments. It holds the default of `window_bytes`.
 const RECEIVE_WINDOW: usize = 1024;
@@ -49,378 +55,329 @@ const RECEIVE_WINDOW: usize = 1024;
 const REDIAL_AFTER: Duration = Duration::from_millis(500);
 /// Number of received fragments after which an acknowledgement is sent at once.
 const ACK_EVERY: u32 = 16;
-/// Maximum number and total bytes of unacknowledged replies to one peer. The bytes allow at least one reply of the
-/// maximum message size.
-const REPLY_MESSAGES: usize = 1024;
-const REPLY_BYTES: usize = 1 << 20;
+/// Maximum time for which a node waits for the confirmations of its leave notices, and until its last answers have arrived.
+const NOTICE_TIME: Duration = Duration::from_secs(1);
 
 /// Bounds that follow from the config.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     peers: usize,
     max_message: usize,
-    /// The send window: messages and bytes in flight to a peer. The bytes also bound the queue of a peer's messages
-    /// for the application.
+    /// The send window: messages and bytes in flight to a peer. They also bound the unread messages of a peer.
     window_messages: usize,
     window_bytes: usize,
-    /// Messages of a peer that wait for the application.
-    queue_messages: usize,
-    /// Messages and bytes that wait to be sent to a peer.
-    send_queue: usize,
-    send_queue_bytes: usize,
-    /// Unanswered requests in each direction. Also the unacknowledged notices that a reply was lost, so that each
-    /// caller receives one.
-    open_requests: usize,
-    reply_messages: usize,
-    reply_bytes: usize,
+    /// The bytes in the window of one topic for one peer.
+    topic_bytes: usize,
+    /// The bytes of the unacknowledged answers to all peers. Beyond that, each peer still has room for `window_bytes`.
+    answer_bytes: usize,
 }
 
 impl Limits {
-    fn new(config: &Config) -> Self {
+    const fn new(config: &Config) -> Self {
+        let window_bytes = config.tuning.window_bytes;
         Self {
             peers: config.tuning.max_members,
             max_message: config.max_message_size,
             window_messages: config.tuning.window_messages,
-            window_bytes: config.tuning.window_bytes,
-            queue_messages: config.tuning.message_queue_size,
-            send_queue: config.tuning.send_queue_size,
-            send_queue_bytes: config.tuning.window_bytes.saturating_mul(8),
-            open_requests: config
-                .tuning
-                .send_queue_size
-                .saturating_add(config.tuning.window_messages),
-            reply_messages: REPLY_MESSAGES,
-            reply_bytes: REPLY_BYTES.max(config.max_message_size),
+            window_bytes,
+            topic_bytes: window_bytes.saturating_mul(8),
+            answer_bytes: window_bytes.saturating_mul(64),
         }
     }
 }
 
+/// A peer, and whether it is in the lists of [`Messaging`].
 #[derive(Debug)]
-struct Peer {
-    sender: Sender,
-    receiver: Receiver,
-    /// Whether the peer is in `Lists::ready`.
-    listed: bool,
-    /// Whether the peer is in `Lists::inbox`.
+struct Entry {
+    peer: Peer,
+    is_ready: bool,
     has_messages: bool,
 }
 
-/// Peers that need attention, so that no call has to search all peers.
-#[derive(Debug, Default)]
-struct Lists {
+/// All messaging of a node. It has state only for this node and for members.
+#[derive(Debug)]
+pub(crate) struct Messaging {
+    id: NodeId,
+    common: Common,
+    peers: BTreeMap<NodeId, Box<Entry>>,
     /// Peers to which frames have to be sent.
     ready: VecDeque<NodeId>,
     /// Peers with messages for the application.
-    inbox: VecDeque<NodeId>,
+    unread: VecDeque<NodeId>,
     /// The timer of a peer is never later than its next deadline, but can be earlier.
     timers: Timers<NodeId>,
-}
-
-/// All channels of a node.
-///
-/// Memory for the messages to one peer: `send_queue_size` waiting messages with at most 8 x `window_bytes`, one
-/// send window in flight, and 1,024 replies with 1 MiB in total (or `max_message_size`, if that is larger). Memory for
-/// the messages from one peer: at most 2 x `window_bytes` + `max_message_size` (see `receiver`), `send_queue_size` +
-/// `window_messages` open requests, and as many notices that a reply was lost.
-#[derive(Debug)]
-pub(crate) struct Messaging {
-    limits: Limits,
-    rng: Rng,
-    peers: BTreeMap<NodeId, Box<Peer>>,
+    answer_bytes: usize,
     broadcasts: Broadcasts,
-    /// Newest generation of any channel.
-    generation: Generation,
-    lists: Lists,
-    leftovers: Leftovers,
     /// Members that failed and may return, in the order of their failure. Each has the number of the last broadcast
     /// that it did not miss.
     absent: VecDeque<(NodeId, u64)>,
     /// Number of the latest broadcast. It starts at 1, so that a lower number exists.
     last_broadcast: u64,
-    leaving: bool,
+    last_id: MessageId,
+    /// When the node began to prepare its departure, and its latest message at that time.
+    notice: Option<(Instant, MessageId)>,
 }
 
 impl Messaging {
     /// Creates the messaging part of a node. `rng` is the random stream for messaging.
-    pub(crate) fn new(config: &Config, rng: Rng) -> Self {
+    pub(crate) fn new(id: NodeId, config: &Config, rng: Rng) -> Self {
         Self {
-            limits: Limits::new(config),
-            rng,
+            id,
+            common: Common {
+                limits: Limits::new(config),
+                rng,
+                outcomes: Outcomes::default(),
+                generation: Generation::NONE,
+                deliveries: 0,
+            },
             peers: BTreeMap::new(),
+            ready: VecDeque::new(),
+            unread: VecDeque::new(),
+            timers: Timers::default(),
+            answer_bytes: 0,
             broadcasts: Broadcasts::default(),
-            generation: Generation::NONE,
-            lists: Lists::default(),
-            leftovers: Leftovers::default(),
             absent: VecDeque::new(),
             last_broadcast: 1,
-            leaving: false,
+            last_id: MessageId(0),
+            notice: None,
         }
     }
 
-    /// Sends a message to each target. One `SendDone` follows for each target, and `SendFinished` after the last one.
-    ///
-    /// # Errors
-    /// [`SendRefusal`]; nothing is queued then. A full queue is an error only if there is a single target. With several
-    /// targets, it is reported in the `SendDone` of that target.
+    /// Changes the state for a peer, which is created if necessary, and updates the lists.
+    fn with_peer<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        act: impl FnOnce(&mut Peer, &mut Context<'_>, &mut Common) -> T,
+    ) -> T {
+        let entry = self.peers.entry(id).or_insert_with(|| {
+            Box::new(Entry {
+                peer: Peer::new(id, id == self.id),
+                is_ready: false,
+                has_messages: false,
+            })
+        });
+        self.answer_bytes -= entry.peer.sender().answer_bytes();
+        let result = act(&mut entry.peer, cx, &mut self.common);
+        entry.peer.settle(cx, &mut self.common);
+        self.answer_bytes += entry.peer.sender().answer_bytes();
+        if !entry.is_ready && entry.peer.is_ready(&self.common.limits) {
+            entry.is_ready = true;
+            self.ready.push_back(id);
+        }
+        if !entry.has_messages && entry.peer.has_messages() {
+            entry.has_messages = true;
+            self.unread.push_back(id);
+        }
+        wake_by(&mut self.timers, id, entry.peer.timer());
+        result
+    }
+
+    /// Accepts a message for a member, for this node, or for all. A broadcast departs in `release_broadcasts`.
     pub(crate) fn send(
         &mut self,
         cx: &mut Context<'_>,
-        id: SendId,
-        targets: &[NodeId],
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(), SendRefusal> {
-        self.submit(cx, Owner::Send(id), targets, &payload, deadline)
+        to: Target,
+        message: NewMessage,
+    ) -> Result<MessageId, SendRefusal> {
+        let may_have_key = message.kind == MessageKind::Request && matches!(to, Target::Node(_));
+        let (size, max) = (message.size(), self.common.limits.max_message);
+        match (message.topic.len(), message.key.len()) {
+            (len @ (0 | 256..), _) => return Err(SendRefusal::Topic { len }),
+            (_, len @ 1..) if len > NewMessage::MAX_KEY || !may_have_key => {
+                return Err(SendRefusal::Key { len });
+            }
+            _ if size > max => return Err(SendRefusal::TooLarge { size, max }),
+            _ => {}
+        }
+        self.last_id.0 += 1;
+        let id = self.last_id;
+        let deadline = message.deadline.unwrap_or(cx.now + cx.config.message_timeout);
+        if let Target::Node(to) = to {
+            self.common.outcomes.expect(cx, id, Receivers::One(to));
+            self.with_peer(cx, to, |peer, cx, common| {
+                peer.submit(cx, common, id, message, deadline, false)
+            });
+        } else if self.broadcasts.len() < MAX_QUEUED {
+            let includes_self = to == Target::All;
+            self.broadcasts.push(
+                id,
+                Broadcast {
+                    message,
+                    deadline,
+                    includes_self,
+                },
+            );
+        } else {
+            refuse_broadcast(cx, id, DeliveryError::Full);
+        }
+        Ok(id)
     }
 
-    /// Sends a request to each target. One `Reply` or `RequestFailed` follows for each target, and `RequestDone`
-    /// after the last one.
-    ///
-    /// # Errors
-    /// Those of `send`.
-    pub(crate) fn request(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: RequestId,
-        targets: &[NodeId],
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(), SendRefusal> {
-        self.submit(cx, Owner::Request(id), targets, &payload, deadline)
+    pub(crate) fn has_waiting_broadcasts(&self) -> bool {
+        self.broadcasts.len() > 0
     }
 
-    fn submit(
-        &mut self,
-        cx: &mut Context<'_>,
-        owner: Owner,
-        targets: &[NodeId],
-        payload: &Bytes,
-        deadline: Instant,
-    ) -> Result<(), SendRefusal> {
-        if self.leaving {
-            return Err(SendRefusal::Leaving);
+    /// Lets the broadcasts depart that can be kept for each of their receivers. A quorum must be present.
+    pub(crate) fn release_broadcasts(&mut self, cx: &mut Context<'_>, members: &[NodeId]) {
+        let own_id = self.id;
+        let receivers = |includes_self: bool| members.iter().copied().chain(includes_self.then_some(own_id));
+        while let Some((id, broadcast)) = self.broadcasts.pop(|broadcast| {
+            let mut entries = receivers(broadcast.includes_self).filter_map(|id| self.peers.get(&id));
+            entries.all(|entry| {
+                entry
+                    .peer
+                    .calls()
+                    .windows()
+                    .can_keep(&self.common.limits, &broadcast.message)
+            })
+        }) {
+            let Broadcast {
+                message,
+                mut deadline,
+                includes_self,
+            } = broadcast;
+            if message.kind == MessageKind::Cast {
+                deadline = Instant::FAR_FUTURE;
+            }
+            self.last_broadcast += 1;
+            cx.events.push_back(Event::Departed(id));
+            self.common
+                .outcomes
+                .expect(cx, id, Receivers::Many(receivers(includes_self).count()));
+            for to in receivers(includes_self) {
+                self.with_peer(cx, to, |peer, cx, common| {
+                    peer.submit(cx, common, id, message.clone(), deadline, true)
+                });
+            }
         }
-        let (size, max) = (payload.len(), self.limits.max_message);
-        if size > max {
-            return Err(SendRefusal::TooLarge { size, max });
-        }
-        if let &[target] = targets
-            && !self.has_room(target, matches!(owner, Owner::Request(_)), size)
-        {
-            return Err(SendRefusal::QueueFull {
-                limit: self.limits.send_queue,
+    }
+
+    /// Cancels a message, as far as that is still possible. No more events follow.
+    pub(crate) fn cancel(&mut self, cx: &mut Context<'_>, id: MessageId) {
+        self.broadcasts.remove(id);
+        if let Some(Receivers::One(to)) = self.common.outcomes.cancel(id) {
+            self.with_peer(cx, to, |peer, cx, common| {
+                peer.with_calls(cx, common, |calls, scope| calls.cancel(scope, id))
             });
         }
-        self.broadcasts.begin(cx.events, owner, targets);
-        for &target in targets {
-            if self.has_room(target, matches!(owner, Owner::Request(_)), size) {
-                let peer = (self.peers.entry(target)).or_insert_with(|| Peer::new(target));
-                peer.sender.submit(cx.now, owner, payload.clone(), deadline);
-                peer.update_lists(target, &mut self.lists);
-            } else {
-                cx.stats.messages_refused += 1;
-                let full = Outcome::Failed(DeliveryError::QueueFull);
-                self.broadcasts.finish(cx.events, owner, target, full);
-                self.report_loss(Some(target));
+    }
+
+    /// Returns the next message for the application. The peers take turns.
+    pub(crate) fn poll_message(&mut self, cx: &mut Context<'_>) -> Option<Message> {
+        loop {
+            let id = self.unread.pop_front()?;
+            self.peers.get_mut(&id)?.has_messages = false;
+            if let Some(message) = self.with_peer(cx, id, Peer::poll_message) {
+                return Some(message);
             }
         }
-        Ok(())
     }
 
-    /// Returns whether a message or request of this size would be queued for a peer.
-    pub(crate) fn has_room(&self, id: NodeId, is_request: bool, size: usize) -> bool {
-        match self.peers.get(&id) {
-            Some(peer) => peer.sender.has_room(&self.limits, is_request, size),
-            None => self.peers.len() < self.limits.peers,
+    /// Sends the answer to a delivered message. A reply that is too large, or finds no room, becomes an error.
+    pub(crate) fn answer(&mut self, cx: &mut Context<'_>, to: ReplyTo, answer: Answer) {
+        let Some(entry) = self.peers.get(&to.sender) else {
+            return;
+        };
+        let Limits {
+            max_message,
+            window_bytes,
+            answer_bytes,
+            ..
+        } = self.common.limits;
+        let size = answer.as_ref().map_or(0, |reply| reply.len());
+        let has_room = self.answer_bytes + size <= answer_bytes
+            || entry.peer.sender().answer_bytes() + size <= window_bytes;
+        let fault = if size > max_message {
+            Some(format!(
+                "it has {size} bytes; the limit is max_message_size = {max_message}"
+            ))
+        } else if size > 0 && !has_room {
+            Some(format!(
+                "{answer_bytes} bytes of replies already wait for the network, which is 64 times window_bytes"
+            ))
+        } else {
+            None
+        };
+        cx.stats.messages_refused += u64::from(fault.is_some());
+        let answer = fault.map_or(answer, |text| Err(DeliveryError::BadReply(text)));
+        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, answer));
+    }
+
+    /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait earlier.
+    pub(crate) fn prepare_leave(&mut self, cx: &mut Context<'_>, members: &[NodeId]) -> Instant {
+        // A task that goes on with casts does not delay the node.
+        let (began, last_id) = *self.notice.get_or_insert((cx.now, self.last_id));
+        if cx.now < began + NOTICE_TIME {
+            let unconfirmed = members
+                .iter()
+                .filter(|&&id| !self.with_peer(cx, id, |peer, _, _| peer.give_notice()));
+            if unconfirmed.count() > 0 {
+                return began + NOTICE_TIME;
+            }
         }
-    }
-
-    /// Sends the reply to a received request.
-    ///
-    /// # Errors
-    /// See [`ReplyRefusal`].
-    pub(crate) fn reply(
-        &mut self,
-        cx: &mut Context<'_>,
-        to: ReplyTo,
-        payload: Bytes,
-    ) -> Result<(), ReplyRefusal> {
-        let limits = self.limits;
-        let peer = self.peers.get_mut(&to.peer).ok_or(ReplyRefusal::NotOpen)?;
-        let deadline = peer
-            .receiver
-            .request_deadline(cx.now, &to)
-            .ok_or(ReplyRefusal::NotOpen)?;
-        let (size, max) = (payload.len(), limits.max_message);
-        if size > max {
-            return Err(ReplyRefusal::TooLarge { size, max });
-        }
-        peer.receiver
-            .close_request(&limits, cx.stats, Sequence(to.sequence));
-        let request = (Epoch(to.epoch), Sequence(to.sequence));
-        let queued = (peer.sender).submit_reply(&limits, cx.stats, request, payload, deadline);
-        peer.update_lists(to.peer, &mut self.lists);
-        if queued { Ok(()) } else { Err(ReplyRefusal::Full) }
-    }
-
-    pub(crate) fn are_replies_full(&self, to: ReplyTo, size: usize) -> bool {
-        let peer = self.peers.get(&to.peer);
-        size <= self.limits.max_message
-            && peer.is_some_and(|peer| !peer.sender.has_room_for_reply(&self.limits, size))
-    }
-
-    pub(crate) fn has_replies_in_flight(&self) -> bool {
-        self.peers
+        match self
+            .peers
             .values()
-            .any(|peer| peer.sender.replies_in_flight() > 0)
-    }
-
-    /// Closes a received request without a reply. The request of the caller times out.
-    pub(crate) fn ignore(&mut self, cx: &mut Context<'_>, to: ReplyTo) {
-        let limits = self.limits;
-        if let Some(peer) = self.peers.get_mut(&to.peer)
-            && peer.receiver.request_deadline(cx.now, &to).is_some()
+            .any(|entry| entry.peer.calls().has_casts(last_id))
         {
-            peer.receiver
-                .close_request(&limits, cx.stats, Sequence(to.sequence));
-            peer.update_lists(to.peer, &mut self.lists);
+            true => began + cx.config.message_timeout,
+            false => cx.now,
         }
     }
 
-    /// Cancels a request. No more events follow. A target does not receive it if its transmission there has not
-    /// begun.
-    pub(crate) fn cancel(&mut self, id: RequestId) {
-        self.cancel_owner(Owner::Request(id));
-    }
-
-    /// Cancels a message. No more events follow. A target does not receive it if its transmission there has not
-    /// begun.
-    pub(crate) fn cancel_send(&mut self, id: SendId) {
-        self.cancel_owner(Owner::Send(id));
-    }
-
-    fn cancel_owner(&mut self, owner: Owner) {
-        for target in self.broadcasts.cancel(owner) {
-            if let Some(peer) = self.peers.get_mut(&target) {
-                peer.sender.cancel(owner);
-                peer.update_lists(target, &mut self.lists);
-            }
+    /// Fails all messages, because this node leaves. The application can still read messages and answer them.
+    pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
+        while let Some(id) = self.broadcasts.pop_expired(Instant::FAR_FUTURE) {
+            refuse_broadcast(cx, id, DeliveryError::Leaving);
+        }
+        for id in Vec::from_iter(self.peers.keys().copied()) {
+            self.with_peer(cx, id, |peer, cx, common| {
+                peer.with_calls(cx, common, |calls, scope| {
+                    calls.end_all(scope, |_, _| Some(DeliveryError::Leaving))
+                });
+            });
         }
     }
 
-    /// Ends the channel with a member that left, failed or was replaced. Everything pending with it fails. Its
-    /// acknowledged messages are still delivered, as far as they fit into one queue for all departed members. That
-    /// queue has the bounds of one peer.
+    /// Drops all state for a member that left, failed or was replaced. All messages for it fail.
     pub(crate) fn member_left(&mut self, cx: &mut Context<'_>, id: NodeId, reason: LeaveReason) {
-        let may_return = reason != LeaveReason::Left;
-        if may_return {
+        let mut has_missed = false;
+        if let Some(entry) = self.peers.remove(&id) {
+            self.timers.clear(id);
+            self.ready.retain(|&listed| listed != id);
+            self.unread.retain(|&listed| listed != id);
+            self.answer_bytes -= entry.peer.sender().answer_bytes();
+            has_missed = entry.peer.close(cx, &mut self.common);
+        }
+        if reason != LeaveReason::Left {
             // The member that failed first is the least likely to return.
-            if self.absent.len() >= self.limits.peers {
+            if self.absent.len() >= self.common.limits.peers {
                 self.absent.pop_front();
             }
-            self.absent.push_back((id, self.last_broadcast));
+            self.absent
+                .push_back((id, self.last_broadcast - u64::from(has_missed)));
         }
-        let Some(mut peer) = self.peers.remove(&id) else {
-            return;
-        };
-        self.lists.timers.clear(id);
-        if peer.listed {
-            self.lists.ready.retain(|&listed| listed != id);
-        }
-        if peer.has_messages {
-            self.lists.inbox.retain(|&listed| listed != id);
-        }
-        peer.sender
-            .close(cx, &mut self.broadcasts, DeliveryError::PeerDisconnected, true);
-        if may_return
-            && peer.sender.has_unacknowledged_loss()
-            && let Some((_, last_received)) = self.absent.back_mut()
+    }
+
+    /// Handles a process that became a member, perhaps again. If it has missed a message, the loss is reported to it.
+    pub(crate) fn member_joined(&mut self, cx: &mut Context<'_>, id: NodeId) {
+        let place = self.absent.iter().position(|&(absent, _)| absent == id);
+        if let Some((_, last_received)) = place.and_then(|place| self.absent.remove(place))
+            && last_received < self.last_broadcast
         {
-            *last_received -= 1;
+            self.with_peer(cx, id, |peer, _, _| peer.sender_mut().report_loss());
         }
-        let mut lost = false;
-        for message in peer.receiver.into_leftovers() {
-            if !self.leftovers.push(&self.limits, message) {
-                cx.stats.drop(DropReason::SenderDeparted);
-                lost = true;
-            }
-        }
-        if lost {
-            cx.emit(ClusterEvent::MessagesLost { from: id });
-        }
-    }
-
-    /// Handles a process that became a member, perhaps again. If it missed a broadcast while it was absent, a loss is
-    /// reported to it.
-    pub(crate) fn member_joined(&mut self, id: NodeId) {
-        let Some(at) = self.absent.iter().position(|&(absent, _)| absent == id) else {
-            return;
-        };
-        if self
-            .absent
-            .remove(at)
-            .is_some_and(|(_, last_received)| last_received < self.last_broadcast)
-        {
-            self.report_loss(Some(id));
-        }
-    }
-
-    /// Counts a broadcast, which all failed members miss.
-    pub(crate) fn count_broadcast(&mut self) {
-        self.last_broadcast += 1;
-    }
-
-    /// Reports to a member that a message to it was lost before it entered the member's channel.
-    pub(crate) fn report_loss(&mut self, id: Option<NodeId>) {
-        let Some(id) = id else { return };
-        if self.peers.len() < self.limits.peers || self.peers.contains_key(&id) {
-            let peer = self.peers.entry(id).or_insert_with(|| Peer::new(id));
-            peer.sender.report_loss();
-            peer.update_lists(id, &mut self.lists);
-        }
-    }
-
-    /// Reports a loss to a member that has failed, if it returns.
-    pub(crate) fn report_loss_on_return(&mut self, id: NodeId) {
-        if let Some((_, last_received)) = self.absent.iter_mut().find(|(absent, _)| *absent == id) {
-            *last_received = 0;
-        }
-    }
-
-    /// Handles a report that messages from this member were lost, or the acknowledgement of such a report.
-    fn on_lost(&mut self, cx: &mut Context<'_>, from: NodeId, lost: Lost) {
-        if lost.acknowledged {
-            if let Some(peer) = self.peers.get_mut(&from) {
-                peer.sender.on_loss_ack(lost.number);
-            }
-            return;
-        }
-        self.with_receiver(cx, from, |_, _, cx, peer| {
-            if peer.receiver.on_lost(lost.number) {
-                cx.emit(ClusterEvent::MessagesLost { from });
-            }
-        });
     }
 
     /// Retransmits everything outstanding, because a session with the peer is open again.
-    pub(crate) fn link_up(&mut self, id: NodeId) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.sender.link_up();
-            peer.update_lists(id, &mut self.lists);
+    pub(crate) fn link_up(&mut self, cx: &mut Context<'_>, id: NodeId) {
+        if self.peers.contains_key(&id) {
+            self.with_peer(cx, id, |peer, _, _| peer.sender_mut().link_up());
         }
     }
 
-    /// Fails everything pending and refuses new messages, because this node leaves. The application can still read
-    /// received messages, and replies are still sent.
-    pub(crate) fn shutdown(&mut self, cx: &mut Context<'_>) {
-        self.leaving = true;
-        for peer in self.peers.values_mut() {
-            peer.sender
-                .close(cx, &mut self.broadcasts, DeliveryError::Leaving, false);
-        }
-    }
-
-    /// Handles one messaging frame (types 0x10 to 0x21).
+    /// Handles one messaging frame of a member.
     pub(crate) fn handle_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -428,222 +385,114 @@ impl Messaging {
         kind: u8,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        match kind {
-            kind::DATA | kind::REQUEST | kind::RESPONSE => {
-                let fragment = Fragment::decode(kind, body)?;
-                self.with_receiver(cx, from, |limits, _, cx, peer| {
-                    peer.receiver.on_fragment(cx.now, limits, cx.stats, &fragment);
-                });
-            }
-            kind::SKIP => {
-                let skip = Skip::decode_exact(body)?;
-                self.with_receiver(cx, from, |limits, _, cx, peer| {
-                    peer.receiver.on_skip(limits, cx.stats, skip);
-                });
-            }
-            kind::OPEN => {
-                let open = Open::decode_exact(body)?;
-                self.with_receiver(cx, from, |_, rng, cx, peer| {
-                    peer.receiver.on_open(rng, cx.stats, open);
-                });
-            }
-            kind::LOST => {
-                let lost = Lost::decode_exact(body)?;
-                self.on_lost(cx, from, lost);
-            }
-            kind::ACK => {
-                let ack = Ack::decode_exact(body)?;
-                return self.with_sender(cx, from, |cx, broadcasts, tx| tx.on_ack(cx, broadcasts, &ack));
-            }
-            kind::OPENED => {
-                let opened = Opened::decode_exact(body)?;
-                return self.with_sender(cx, from, |cx, broadcasts, tx| {
-                    tx.on_opened(cx, broadcasts, opened);
-                    Ok(())
-                });
-            }
-            kind::REFUSED => {
-                let refused = Refused::decode_exact(body)?;
-                return self.with_sender(cx, from, |cx, broadcasts, tx| {
-                    tx.on_refused(cx, broadcasts, refused);
-                    Ok(())
-                });
-            }
-            kind::STALE => {
-                let stale = Stale::decode_exact(body)?;
-                return self.with_sender(cx, from, |cx, broadcasts, tx| {
-                    tx.on_stale(cx, broadcasts, stale.epoch);
-                    Ok(())
-                });
-            }
-            _ => return Err(BadFrame),
-        }
-        Ok(())
-    }
-
-    /// Handles a frame for the receiver of a channel.
-    fn with_receiver(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        handle: impl FnOnce(&Limits, &mut Rng, &mut Context<'_>, &mut Peer),
-    ) {
-        let full = self.peers.len() >= self.limits.peers;
-        let peer = match self.peers.entry(from) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(_) if full => {
-                cx.stats.drop(DropReason::MembersFull);
-                return;
-            }
-            Entry::Vacant(entry) => entry.insert(Peer::new(from)),
-        };
-        handle(&self.limits, &mut self.rng, cx, peer);
-        peer.receiver.check_accounts(&self.limits);
-        while let Some(reply) = peer.receiver.next_reply() {
-            (peer.sender).on_reply(
-                cx,
-                &mut self.broadcasts,
-                reply.request,
-                reply.status,
-                reply.payload,
-            );
-        }
-        peer.update_lists(from, &mut self.lists);
-    }
-
-    /// Handles a frame for the sender of a channel. Without a channel, the frame is stale.
-    fn with_sender(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        handle: impl FnOnce(&mut Context<'_>, &mut Broadcasts, &mut Sender) -> Result<(), BadFrame>,
-    ) -> Result<(), BadFrame> {
-        let Some(peer) = self.peers.get_mut(&from) else {
-            cx.stats.drop(DropReason::StaleFrame);
-            return Ok(());
-        };
-        let result = handle(cx, &mut self.broadcasts, &mut peer.sender);
-        peer.update_lists(from, &mut self.lists);
-        result
+        self.with_peer(cx, from, |peer, cx, common| {
+            peer.handle_frame(cx, common, kind, body)
+        })
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.lists.timers.next()
+        earliest(self.timers.next(), self.broadcasts.timer())
     }
 
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
-        while let Some(id) = self.lists.timers.pop_due(cx.now) {
-            let Some(peer) = self.peers.get_mut(&id) else {
-                continue;
-            };
-            peer.sender.handle_timeout(cx, &mut self.broadcasts);
-            peer.receiver.handle_timeout(cx.now, &self.limits, cx.stats);
-            peer.update_lists(id, &mut self.lists);
+    /// Handles the due timers. `addr_if_alive` returns the address of a member that is not suspected.
+    pub(crate) fn handle_timeout(
+        &mut self,
+        cx: &mut Context<'_>,
+        has_quorum: bool,
+        addr_if_alive: impl Fn(NodeId) -> Option<SocketAddr>,
+    ) {
+        while let Some(id) = self.timers.pop_due(cx.now) {
+            self.with_peer(cx, id, |peer, cx, common| {
+                peer.handle_timeout(cx, common);
+                if let Some(addr) = addr_if_alive(id)
+                    && peer.take_report(cx.now)
+                {
+                    cx.emit(ClusterEvent::MemberUnreachable { id, addr });
+                }
+            });
+        }
+        while let Some(id) = self.broadcasts.pop_expired(cx.now) {
+            refuse_broadcast(
+                cx,
+                id,
+                if has_quorum {
+                    DeliveryError::Full
+                } else {
+                    DeliveryError::NoQuorum
+                },
+            );
         }
     }
 
-    /// Returns the next message for the application. The peers take turns.
-    pub(crate) fn poll_message(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
-        if let Some(message) = self.leftovers.pop() {
-            return Some(message);
-        }
-        for _ in 0..self.lists.inbox.len() {
-            let id = self.lists.inbox.pop_front()?;
-            let Some(peer) = self.peers.get_mut(&id) else {
-                continue;
-            };
-            peer.has_messages = false;
-            let message = peer.receiver.poll(now, &self.limits, stats);
-            peer.update_lists(id, &mut self.lists);
-            if message.is_some() {
-                return message;
-            }
-        }
-        None
+    /// Returns the members that were reported as unreachable, and are still silent.
+    pub(crate) fn unreachable(&self) -> impl Iterator<Item = NodeId> {
+        self.peers
+            .iter()
+            .filter(|(_, entry)| entry.peer.is_reported())
+            .map(|(&id, _)| id)
     }
 
     /// Returns the next peer to which frames have to be sent. The caller passes a datagram to `fill`. If the peer has
-    /// no session, the caller opens one and then calls `link_up`.
+    /// no session, the caller calls `retry_later`, opens a session and then calls `link_up`.
     pub(crate) fn next_peer(&mut self) -> Option<NodeId> {
-        let id = self.lists.ready.pop_front()?;
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.listed = false;
-        }
+        let id = self.ready.pop_front()?;
+        self.peers.get_mut(&id)?.is_ready = false;
         Some(id)
     }
 
-    /// Lists a peer from `next_peer` again later, because it has no session. A dial may fail, and `link_up` then never
-    /// follows.
+    /// Lists a peer again later, because it has no session. A dial may fail, and `link_up` then never follows.
     pub(crate) fn retry_later(&mut self, now: Instant, id: NodeId) {
-        let at = now + REDIAL_AFTER;
-        if self.peers.contains_key(&id) && self.lists.timers.get(id).is_none_or(|timer| at < timer) {
-            self.lists.timers.set(id, at);
+        if let Some(entry) = self.peers.get_mut(&id) {
+            entry.peer.sender_mut().on_blocked(now);
+            wake_by(
+                &mut self.timers,
+                id,
+                earliest(entry.peer.timer(), Some(now + REDIAL_AFTER)),
+            );
         }
     }
 
     /// Writes frames for this peer into a datagram. If some do not fit, the peer is listed again.
     pub(crate) fn fill(&mut self, now: Instant, stats: &mut Stats, id: NodeId, writer: &mut FrameWriter<'_>) {
-        let Some(peer) = self.peers.get_mut(&id) else {
+        let Some(entry) = self.peers.get_mut(&id) else {
             return;
         };
-        let result = peer.receiver.fill(&self.limits, writer).and_then(|()| {
-            peer.sender
-                .fill(now, stats, &self.limits, &mut self.generation, writer)
-        });
-        if matches!(result, Err(NoRoom)) && !peer.listed {
-            peer.listed = true;
-            self.lists.ready.push_back(id);
+        if entry.peer.fill(now, stats, &mut self.common, writer).is_err()
+            && !mem::replace(&mut entry.is_ready, true)
+        {
+            self.ready.push_back(id);
         }
-        peer.schedule(id, &mut self.lists);
+        wake_by(&mut self.timers, id, entry.peer.timer());
     }
 
-    #[cfg(test)]
-    fn receive_bytes(&self, id: NodeId) -> usize {
-        self.peers.get(&id).map_or(0, |peer| peer.receiver.stored_bytes())
-    }
-
-    #[cfg(test)]
-    fn stored_items(&self) -> usize {
-        let peers = self.peers.values();
-        let items: usize = peers
-            .map(|peer| peer.sender.stored_items() + peer.receiver.stored_items())
-            .sum();
-        items + self.lists.ready.len() + self.lists.inbox.len() + self.lists.timers.len()
+    pub(crate) fn usage(&self, usage: &mut Usage) {
+        let limits = &self.common.limits;
+        usage.row("channels", self.peers.len(), limits.peers + 1);
+        usage.row("absent members", self.absent.len(), limits.peers);
+        usage.row("waiting broadcasts", self.broadcasts.len(), MAX_QUEUED);
+        let mut worst = Peer::new(self.id, true).usage(limits);
+        for entry in self.peers.values() {
+            for (row, (_, value, _)) in worst.iter_mut().zip(entry.peer.usage(limits)) {
+                row.1 = row.1.max(value);
+            }
+        }
+        for (name, value, limit) in worst {
+            usage.row(name, value, limit);
+        }
     }
 }
 
-impl Peer {
-    fn new(id: NodeId) -> Box<Self> {
-        Box::new(Self {
-            sender: Sender::new(id),
-            receiver: Receiver::new(id),
-            listed: false,
-            has_messages: false,
-        })
-    }
+fn refuse_broadcast(cx: &mut Context<'_>, id: MessageId, error: DeliveryError) {
+    cx.stats.messages_refused += 1;
+    finish(cx, id, Err(error));
+}
 
-    /// Adds the peer to the lists that it belongs to after a change.
-    fn update_lists(&mut self, id: NodeId, lists: &mut Lists) {
-        if !self.listed && (self.receiver.is_ready() || self.sender.is_ready()) {
-            self.listed = true;
-            lists.ready.push_back(id);
-        }
-        if !self.has_messages && self.receiver.has_messages() {
-            self.has_messages = true;
-            lists.inbox.push_back(id);
-        }
-        self.schedule(id, lists);
-        self.sender.check_accounts();
-    }
-
-    /// Updates the peer's timer. If the deadline moved to a later instant, the old entry stays, and the peer is
-    /// listed again when it fires. That costs less than moving the entry with every frame.
-    fn schedule(&mut self, id: NodeId, lists: &mut Lists) {
-        let next = earliest(self.sender.timer(), self.receiver.timer());
-        if let Some(next) = next
-            && lists.timers.get(id).is_none_or(|at| next < at)
-        {
-            lists.timers.set(id, next);
-        }
+/// Moves the timer of a peer forward to `next`. A timer that is too early stays, and is set again when it fires. That costs
+/// less than moving it with every frame.
+fn wake_by(timers: &mut Timers<NodeId>, id: NodeId, next: Option<Instant>) {
+    if let Some(next) = next
+        && timers.get(id).is_none_or(|at| next < at)
+    {
+        timers.set(id, next);
     }
 }

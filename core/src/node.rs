@@ -1,20 +1,19 @@
 //! The facade: owns the parts, routes frames between them and fills outgoing datagrams.
 
 mod locks;
+mod messages;
 mod outputs;
 mod settle;
 #[cfg(test)]
 mod tests;
 mod views;
-mod waiting;
 
-use crate::base::{Config, ConfigError, KeyRing, ReplyRefusal, Role, Security, SendRefusal};
+use crate::base::{Config, ConfigError, KeyRing, MemberState, Role, Security};
 use crate::base::{DropReason, Duration, Instant, LockMode, NodeId, Path, Stats, WallTime};
 use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
-use crate::event::{ClusterEvent, Event, ReplyTo, RequestId, ResolveId, SendId, Target};
-use crate::event::{WitnessAnswer, WitnessCallId};
+use crate::event::{ClusterEvent, Event, ResolveId, WitnessAnswer, WitnessCallId};
 use crate::group::Participant;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
@@ -23,11 +22,8 @@ use crate::session::{Opened, Received, Sessions};
 use crate::wire::{Frame, Frames, kind};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
-use alloc::vec::Vec;
-use bytes::Bytes;
 use core::fmt;
 use core::net::SocketAddr;
-use waiting::{Command, WaitingBroadcast, WaitingBroadcasts};
 use zeroize::Zeroize as _;
 
 /// One member of a cluster, as a state machine without I/O. The [crate documentation](crate) explains how to drive
@@ -40,7 +36,6 @@ pub struct Node {
     membership: Membership,
     messaging: Messaging,
     participant: Participant,
-    waiting: WaitingBroadcasts,
     outbox: Outbox,
     events: VecDeque<Event>,
     /// Number of `events` that `settle` has already examined.
@@ -48,7 +43,6 @@ pub struct Node {
     /// Peers whose frames wait until a session is open.
     awaiting_session: BTreeSet<NodeId>,
     stats: Stats,
-    next_command: u64,
     has_quorum: bool,
     alone: bool,
     state: State,
@@ -179,15 +173,13 @@ impl Node {
             sessions: Sessions::new(&config, id, &seed, crypto),
             discovery: Discovery::new(&config, Rng::new(&seed, Stream::Discovery), now),
             membership: Membership::new(id, &config, &seed, now),
-            messaging: Messaging::new(&config, Rng::new(&seed, Stream::Messaging)),
+            messaging: Messaging::new(id, &config, Rng::new(&seed, Stream::Messaging)),
             participant: Participant::new(id, &config, &seed, now, wall),
-            waiting: WaitingBroadcasts::default(),
             outbox: Outbox::default(),
             events: VecDeque::new(),
             examined: 0,
             awaiting_session: BTreeSet::new(),
             stats: Stats::default(),
-            next_command: 1,
             has_quorum: false,
             alone: true,
             state: State::Running,
@@ -284,7 +276,7 @@ impl Node {
                 }
                 handled
             }
-            kind::DATA..=kind::LOST | kind::REQUEST | kind::RESPONSE => {
+            kind::DATA..=kind::LOST | kind::REQUEST..=kind::LEAVE_NOTICE => {
                 if self.membership.get(peer).is_none() {
                     return self.stats.drop(DropReason::NotAMember);
                 }
@@ -317,9 +309,13 @@ impl Node {
         // Membership comes first, because it measures the delay of this call by its own deadline.
         self.membership.handle_timeout(context!(self, now));
         self.sessions.handle_timeout(context!(self, now));
-        self.messaging.handle_timeout(context!(self, now));
+        let has_quorum = self.may_broadcast();
+        self.messaging
+            .handle_timeout(context!(self, now), has_quorum, |id| {
+                let member = self.membership.get(id)?;
+                (member.state == MemberState::Alive).then_some(member.addr)
+            });
         self.participant.handle_timeout(context!(self, now));
-        self.waiting.handle_timeout(context!(self, now));
         let (membership, me) = (&self.membership, self.id);
         self.discovery.report_virtual_seeds(context!(self, now), |node| {
             node == me || membership.get(node).is_some()
@@ -392,185 +388,6 @@ impl Node {
         }
     }
 
-    /// Sends a message. One [`Event::SendDone`] follows for each recipient, and then one [`Event::SendFinished`].
-    ///
-    /// The node gives up at `deadline`; `None` means `message_timeout` from now. With `cluster_size` or `voters`,
-    /// a message to [`Target::All`] waits for a quorum. Without one until `deadline`, it fails with
-    /// [`DeliveryError::NoQuorum`](crate::DeliveryError::NoQuorum).
-    ///
-    /// # Errors
-    /// [`SendRefusal`]; nothing is queued then. [`SendRefusal::QueueFull`] is returned only if there is a single
-    /// recipient, or if the message has to wait for a quorum. Otherwise a full queue is reported in the
-    /// [`Event::SendDone`] of its recipient.
-    pub fn send(
-        &mut self,
-        now: Instant,
-        to: Target,
-        payload: Bytes,
-        deadline: Option<Instant>,
-    ) -> Result<SendId, SendRefusal> {
-        let id = SendId(self.take_command_id());
-        let submitted = self.submit(now, to, Command::Send(id), payload, deadline);
-        self.stats.messages_refused += u64::from(submitted.is_err());
-        submitted.map(|()| id)
-    }
-
-    /// Sends a request. One [`Event::Reply`] or [`Event::RequestFailed`] follows for each recipient, and then one
-    /// [`Event::RequestDone`].
-    ///
-    /// Each recipient receives the request at most once. `deadline` and [`Target::All`] work as for [`Node::send`].
-    ///
-    /// # Errors
-    /// [`SendRefusal`]; nothing is queued then. With several recipients, a full queue is reported in the
-    /// [`Event::RequestFailed`] of its recipient.
-    pub fn request(
-        &mut self,
-        now: Instant,
-        to: Target,
-        payload: Bytes,
-        deadline: Option<Instant>,
-    ) -> Result<RequestId, SendRefusal> {
-        let id = RequestId(self.take_command_id());
-        let submitted = self.submit(now, to, Command::Request(id), payload, deadline);
-        self.stats.messages_refused += u64::from(submitted.is_err());
-        submitted.map(|()| id)
-    }
-
-    /// Returns whether [`Node::request`] would find room for a request of this size to this peer.
-    pub fn has_room_for_request(&self, to: NodeId, size: usize) -> bool {
-        self.messaging.has_room(to, true, size)
-    }
-
-    /// Records a message for all members that the caller sends to each of them separately. The members that have failed
-    /// miss it, and get [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost) if they return.
-    pub fn count_broadcast(&mut self) {
-        self.messaging.count_broadcast();
-    }
-
-    /// Records that the caller has given up a message for this peer before it passed the message to this node. The peer
-    /// gets [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost), at once or when it is a member again.
-    pub fn report_loss(&mut self, to: NodeId) {
-        match self.membership.get(to) {
-            Some(_) => self.messaging.report_loss(Some(to)),
-            None => self.messaging.report_loss_on_return(to),
-        }
-    }
-
-    fn take_command_id(&mut self) -> u64 {
-        let id = self.next_command;
-        self.next_command += 1;
-        id
-    }
-
-    fn submit(
-        &mut self,
-        now: Instant,
-        to: Target,
-        command: Command,
-        payload: Bytes,
-        deadline: Option<Instant>,
-    ) -> Result<(), SendRefusal> {
-        if self.state != State::Running {
-            return Err(SendRefusal::Leaving);
-        }
-        let (size, max) = (payload.len(), self.config.max_message_size);
-        if size > max {
-            return Err(SendRefusal::TooLarge { size, max });
-        }
-        let deadline = deadline.unwrap_or_else(|| now + self.config.message_timeout);
-        match to {
-            Target::Node(peer) if self.membership.get(peer).is_none() => Err(SendRefusal::UnknownPeer(peer)),
-            Target::Node(peer) => self.dispatch(now, command, &[peer], payload, deadline),
-            Target::All if self.may_broadcast() => self.dispatch_to_all(now, command, payload, deadline),
-            Target::All => self.waiting.hold(
-                &self.config,
-                WaitingBroadcast {
-                    command,
-                    payload,
-                    deadline,
-                },
-            ),
-        }
-    }
-
-    /// Sends a message to all members. Those that have failed miss it, and receive a report of the loss if they
-    /// return.
-    fn dispatch_to_all(
-        &mut self,
-        now: Instant,
-        command: Command,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(), SendRefusal> {
-        let targets: Vec<NodeId> = self.membership.members().map(|member| member.id).collect();
-        self.messaging.count_broadcast();
-        self.dispatch(now, command, &targets, payload, deadline)
-    }
-
-    fn dispatch(
-        &mut self,
-        now: Instant,
-        command: Command,
-        targets: &[NodeId],
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(), SendRefusal> {
-        let cx = context!(self, now);
-        match command {
-            Command::Send(id) => self.messaging.send(cx, id, targets, payload, deadline),
-            Command::Request(id) => self.messaging.request(cx, id, targets, payload, deadline),
-        }
-    }
-
-    /// Replies to a request.
-    ///
-    /// # Errors
-    /// - [`ReplyRefusal::TooLarge`]: the reply is larger than `max_message_size`. The request stays open.
-    /// - [`ReplyRefusal::NotOpen`]: the request was already answered or ignored, its deadline has passed, or its sender
-    ///   has departed.
-    /// - [`ReplyRefusal::Full`]: 1,024 replies to this peer are not acknowledged yet, or together they would exceed 1
-    ///   MiB (or `max_message_size`, if that is larger). The request is closed, and its reply is lost.
-    pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyRefusal> {
-        let result = self.messaging.reply(context!(self, now), to, payload);
-        self.stats.messages_refused += u64::from(result.is_err());
-        result
-    }
-
-    /// Returns whether [`Node::reply`] would refuse a reply of this size with [`ReplyRefusal::Full`]. The request stays
-    /// open, so the caller can wait until the peer has acknowledged earlier replies.
-    pub fn are_replies_full(&self, to: ReplyTo, size: usize) -> bool {
-        self.messaging.are_replies_full(to, size)
-    }
-
-    /// Returns whether a peer has not acknowledged a reply yet. Such a reply can be lost if the node leaves now.
-    pub fn has_replies_in_flight(&self) -> bool {
-        self.messaging.has_replies_in_flight()
-    }
-
-    /// Closes a received request without a reply. The caller is not notified: its request times out.
-    ///
-    /// Call this for every request that will not be answered. A peer can have `send_queue_size` + `window_messages`
-    /// open requests at this node. Beyond that, its next request waits, and so do all messages behind it.
-    pub fn ignore(&mut self, now: Instant, to: ReplyTo) {
-        self.messaging.ignore(context!(self, now), to);
-    }
-
-    /// Cancels a message. No further events are created for it. A recipient does not receive it if its transmission
-    /// there has not begun.
-    pub fn cancel_send(&mut self, id: SendId) {
-        if !self.waiting.cancel(Command::Send(id)) {
-            self.messaging.cancel_send(id);
-        }
-    }
-
-    /// Cancels a request. No further events are created for it. A recipient does not receive it if its transmission
-    /// there has not begun.
-    pub fn cancel_request(&mut self, id: RequestId) {
-        if !self.waiting.cancel(Command::Request(id)) {
-            self.messaging.cancel(id);
-        }
-    }
-
     /// Resolves the names of the seeds again, without waiting for `refresh_interval`.
     pub fn refresh(&mut self, now: Instant) {
         if self.state == State::Running {
@@ -597,8 +414,7 @@ impl Node {
     pub fn leave(&mut self, now: Instant) {
         if self.state == State::Running {
             self.state = State::Leaving;
-            self.waiting.close(context!(self, now));
-            self.messaging.shutdown(context!(self, now));
+            self.messaging.leave(context!(self, now));
             self.participant.leave(context!(self, now));
             self.settle(now);
         }

@@ -2,16 +2,17 @@
 
 pub(crate) mod command;
 mod concurrent;
-mod endpoints;
+mod elect;
 mod entities;
 mod events;
 mod health;
-mod inbox;
 mod jobs;
-mod locks;
+pub(crate) mod locks;
+pub(crate) mod mailbox;
 mod shards;
 mod shared;
 mod slot;
+mod subscribers;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -27,14 +28,13 @@ use core::future::poll_fn;
 use core::net::SocketAddr;
 use core::pin::pin;
 use core::task::Poll;
+pub use elect::{Election, Leader, Leaders, Leadership};
 pub use entities::Entities;
 pub use events::Events;
 pub use health::Health;
-pub use inbox::{Inbox, Reply};
 pub use jobs::{Job, LastRun, RunPlan};
 pub use locks::{
-    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
-    LockInfo, LockPages, LockRow, LockWatch,
+    Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard, LockInfo, LockPages, LockRow, LockWatch,
 };
 use quorate_core::{
     Config, Duration, Instant, KeyRing, Member, MemberState, NodeId, Security, Stats, Status,
@@ -42,13 +42,14 @@ use quorate_core::{
 pub use shards::{Shards, ShardsInfo};
 use slot::{Reader, Wake, Writer, slot};
 use std::time::SystemTime;
-pub use topics::{Answer, Answers, Caller, HandlerError, Topic};
+pub use topics::{Answer, Answers, Caller, HandlerError, Inbox, Reply, Topic};
 
+pub(crate) use command::Handle;
 pub(crate) use health::obstacle_of;
 pub(crate) use locks::Hold;
-pub(crate) use shared::{Handle, Shared, View};
+pub(crate) use mailbox::Mailboxes;
+pub(crate) use shared::{Extension, Shared, View};
 pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
-pub(crate) use topics::{Queues, Received, ReplyPath};
 
 /// Pause before the work of a leader or of a shard begins again, after it has returned by itself.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -66,6 +67,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct Cluster {
     handle: Arc<Handle>,
+    mailboxes: Arc<Mailboxes>,
     start_info: Arc<StartInfo>,
 }
 
@@ -78,12 +80,19 @@ struct StartInfo {
 }
 
 impl Cluster {
-    pub(crate) fn new(handle: Handle, id: NodeId, local_addr: SocketAddr, mut config: Config) -> Self {
+    pub(crate) fn new(
+        handle: Handle,
+        mailboxes: Arc<Mailboxes>,
+        id: NodeId,
+        local_addr: SocketAddr,
+        mut config: Config,
+    ) -> Self {
         if matches!(config.security, Security::Keys(_)) {
             config.security = Security::Unset;
         }
         Self {
             handle: Arc::new(handle),
+            mailboxes,
             start_info: Arc::new(StartInfo {
                 id,
                 local_addr,

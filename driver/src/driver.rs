@@ -1,11 +1,8 @@
 //! The task that drives a node.
 
-mod backlog;
-mod leaving;
 mod locks;
 mod messages;
 mod metrics;
-mod outgoing;
 mod problem;
 mod resolver;
 mod setup;
@@ -14,23 +11,21 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 mod view;
-mod windows;
 mod witness;
 
 use crate::cluster::command::{COMMAND_QUEUE, Command};
-use crate::cluster::{Cluster, Handle, OpKey, Received, Shared, SlotWriter, View};
-use crate::error::{DriverError, MessageError};
+use crate::cluster::{Cluster, Handle, Mailboxes, OpKey, Shared, SlotWriter, View};
+use crate::error::DriverError;
 use crate::io::{Io, SendBatch};
 use crate::log;
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use backlog::Backlog;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
-use leaving::LastStep;
 use locks::Locks;
-use outgoing::Outgoing;
+use messages::Messages;
 use problem::ProblemLog;
 use quorate_core::{ConfigError, Duration, Event, Instant, MAX_DATAGRAM, NodeId, TransmitError};
 use resolver::Resolver;
@@ -117,8 +112,6 @@ pub struct Driver<I: Io> {
     receive_failures: u32,
     /// When the node begins to leave at the latest. Set when a shutdown begins.
     leave_at: Option<Instant>,
-    /// Set when the work of a shutdown has ended.
-    last_step: Option<LastStep>,
     /// When to stop even if the node has not left yet. Set when it begins to leave.
     leave_deadline: Option<Instant>,
     has_left: bool,
@@ -128,15 +121,11 @@ pub struct Driver<I: Io> {
     filter: Option<crate::PacketFilter>,
     // Fields are dropped in this order: when `stop_guard` ends the waiting calls, the socket's port is free.
     stop_guard: StopGuard,
-    backlog: Backlog,
-    outgoing: Outgoing,
-    messages_without_topic: u64,
-    /// A received message that waits until its topic is served, or until `serve_by`. Later messages stay in the node.
-    too_early: Option<Received>,
-    serve_by: Instant,
+    messages: Messages,
     locks: Locks,
-    /// Calls that wait for an instant.
-    sleepers: Vec<(Instant, SlotWriter<()>)>,
+    /// Calls that wait for an instant, each with a number of its own.
+    sleepers: BTreeMap<(Instant, u64), SlotWriter<()>>,
+    last_sleeper: u64,
 }
 
 impl<I: Io> fmt::Debug for Driver<I> {
@@ -169,12 +158,13 @@ impl<I: Io> Driver<I> {
             ..View::default()
         };
         let updater = ViewUpdater::new(&view, now);
-        let shared = Arc::new(Shared::new(node.config(), view, io.clock()));
+        let shared = Arc::new(Shared::new(view, io.clock()));
         shared.set_wall(now, wall);
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
         log::started(node.id(), io.local_addr(), &copy);
-        let cluster = Cluster::new(handle, node.id(), io.local_addr(), copy);
+        let mailboxes = Arc::new(Mailboxes::new(Arc::clone(&shared), node.id(), node.config()));
+        let cluster = Cluster::new(handle, Arc::clone(&mailboxes), node.id(), io.local_addr(), copy);
         let driver = Self {
             stop_guard: StopGuard {
                 id: node.id(),
@@ -182,13 +172,10 @@ impl<I: Io> Driver<I> {
                 commands: commands.clone(),
                 result: None,
             },
-            backlog: Backlog::new(node.config()),
-            outgoing: Outgoing::new(node.id(), node.config(), Arc::clone(&shared)),
-            messages_without_topic: 0,
-            too_early: None,
-            serve_by: now + messages::SERVE_WITHIN,
+            messages: Messages::new(mailboxes),
             locks: Locks::new(node.id(), Arc::clone(&shared)),
-            sleepers: Vec::new(),
+            sleepers: BTreeMap::new(),
+            last_sleeper: 0,
             node,
             io,
             shared,
@@ -206,7 +193,6 @@ impl<I: Io> Driver<I> {
             retry_receive_at: None,
             receive_failures: 0,
             leave_at: None,
-            last_step: None,
             leave_deadline: None,
             has_left: false,
             #[cfg(feature = "simulation")]
@@ -270,7 +256,6 @@ impl<I: Io> Driver<I> {
                 self.take_command(left);
             }
             Stage::Timers => {
-                self.start_leaving();
                 self.run_timers();
                 self.more |= self.resolve(cx);
                 if let Some(witness) = &mut self.witness {
@@ -279,9 +264,8 @@ impl<I: Io> Driver<I> {
                 self.stage = Stage::Deliver;
             }
             Stage::Deliver => {
-                self.backlog.send(&mut self.node, self.io.now());
-                self.outgoing.send_waiting(&mut self.node, self.io.now());
                 self.more |= self.deliver_messages();
+                self.start_leaving();
                 self.more |= self.send(cx);
                 self.more |= self.report_undelivered();
                 self.stage = Stage::Begin;
@@ -374,7 +358,7 @@ impl<I: Io> Driver<I> {
 
     fn handle_command(&mut self, now: Instant, command: Command) {
         match command {
-            Command::Send(message, slot) => self.outgoing.submit(now, message, slot),
+            Command::Send(to, message, slot) => self.messages.send(&mut self.node, now, to, message, slot),
             Command::Status(slot) => {
                 let mut status = self.node.status(now);
                 status.leaving |= self.shared.works.is_finishing();
@@ -387,13 +371,19 @@ impl<I: Io> Driver<I> {
                 slot.finish(Some(()));
             }
             Command::Lock(command) => self.locks.handle_command(&mut self.node, now, command),
-            Command::Sleep(time, slot) => self.sleepers.push((now + time, slot)),
+            Command::Sleep(time, slot) => {
+                self.last_sleeper += 1;
+                if slot.set_operation(OpKey::Sleep(now + time, self.last_sleeper)) {
+                    self.sleepers.insert((now + time, self.last_sleeper), slot);
+                }
+            }
         }
     }
 
     fn cancel(&mut self, key: OpKey) {
         match key {
-            OpKey::Message(number) => self.outgoing.cancel(number),
+            OpKey::Message(id) => self.messages.cancel(&mut self.node, self.io.now(), id),
+            OpKey::Sleep(until, number) => drop(self.sleepers.remove(&(until, number))),
             OpKey::Lock(id) => self.locks.cancel(&mut self.node, self.io.now(), id),
             OpKey::Renewals(id) => {
                 // If the lock is lost already, there is nothing to stop.
@@ -409,9 +399,28 @@ impl<I: Io> Driver<I> {
         }
     }
 
+    fn send_replies(&mut self) {
+        self.messages.send_answers(&mut self.node, self.io.now());
+    }
+
+    /// Delivers a limited number of received messages. Returns whether there may be more.
+    fn deliver_messages(&mut self) -> bool {
+        #[cfg(feature = "simulation")]
+        if self.unread {
+            return false;
+        }
+        let members = || self.shared.view().members.len();
+        self.messages.deliver(&mut self.node, self.io.now(), members)
+    }
+
     /// Lets the node leave when a shutdown has reached its limit, or when its work has ended and no request is open.
     fn start_leaving(&mut self) {
-        let (None, Some((limit, is_idle))) = (self.leave_deadline, self.shared.works.progress()) else {
+        if self.leave_deadline.is_some() || !self.shared.works.is_finishing() {
+            return;
+        }
+        // The mailboxes come first, because a handler can start work just before it ends.
+        let has_no_messages = self.messages.mailboxes().is_empty();
+        let Some((limit, has_no_work)) = self.shared.works.progress() else {
             return;
         };
         // Work and handlers that have just ended have released locks and given replies.
@@ -419,16 +428,14 @@ impl<I: Io> Driver<I> {
         self.send_replies();
         let now = self.io.now();
         let mut at = limit;
-        if now < limit && is_idle {
-            let step = self
-                .last_step
-                .get_or_insert_with(|| LastStep::new(now, &self.outgoing));
-            at = step.leave_at(&mut self.node, now, &self.outgoing, !self.backlog.is_empty());
+        if now < limit && has_no_messages && has_no_work {
+            at = self.node.prepare_leave(now);
         }
         self.leave_at = Some(at.min(limit));
         if at.min(limit) <= now {
-            self.outgoing.close(&mut self.node);
             self.node.leave(now);
+            // The next pass makes the calls to the witness that may be due now.
+            self.more = true;
             // The node first waits until its locks are released or their leases end.
             let max_ttl = self.node.config().max_ttl;
             self.leave_deadline = Some(now + max_ttl + self.node.config().max_leave_duration() + LEAVE_GRACE);
@@ -450,14 +457,14 @@ impl<I: Io> Driver<I> {
             self.node.handle_timeout(now);
         }
         self.locks.handle_timeout(now);
-        self.outgoing.handle_timeout(&mut self.node, now);
-        self.sleepers.retain(|(until, slot)| {
-            let is_due = *until <= now;
-            if is_due {
-                slot.push(());
-            }
-            !is_due && !slot.is_abandoned()
-        });
+        self.messages.handle_timeout(&mut self.node, now);
+        while let Some(sleeper) = self
+            .sleepers
+            .first_entry()
+            .filter(|sleeper| sleeper.key().0 <= now)
+        {
+            sleeper.remove().finish(Some(()));
+        }
     }
 
     /// Returns whether a resolution has finished, so that others can start.
@@ -470,24 +477,10 @@ impl<I: Io> Driver<I> {
     fn deliver_events(&mut self) {
         while let Some(event) = self.node.poll_event() {
             match event {
-                Event::Reply { id, from, payload } => self.outgoing.on_answer(id, from, Ok(payload)),
-                // Each request is for a single node, so each failure has a recipient.
-                Event::RequestFailed {
-                    id,
-                    to: Some(to),
-                    error,
-                } => self
-                    .outgoing
-                    .on_answer(id, to, Err(MessageError::of_delivery(error))),
-                Event::RequestDone(id) => {
-                    if let Some(step) = &mut self.last_step {
-                        step.on_request_done(id);
-                    }
-                }
                 Event::LeaveDone => self.has_left = true,
                 Event::Lock(event) => self.locks.handle(&mut self.node, self.io.now(), event),
                 Event::Cluster(event) => self.view.apply(&self.node, &self.shared, self.io.now(), event),
-                event => debug_assert!(false, "the driver does not know {event:?}"),
+                event => self.messages.handle(event),
             }
         }
     }
@@ -559,9 +552,8 @@ impl<I: Io> Driver<I> {
             self.node.poll_timeout(),
             self.resolver.poll_timeout(),
             self.locks.poll_timeout(),
-            self.outgoing.poll_timeout(),
-            self.too_early.as_ref().map(|_| self.serve_by),
-            self.sleepers.iter().map(|&(until, _)| until).min(),
+            self.messages.poll_timeout(),
+            self.sleepers.keys().next().map(|&(until, _)| until),
             self.retry_receive_at,
             self.leave_deadline.or(self.leave_at),
         ];

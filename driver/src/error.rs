@@ -351,10 +351,13 @@ pub enum MessageError {
     /// A message for all nodes found no quorum within its time limit. Nothing was sent, not even to this node.
     #[error("no quorum was present within the time limit")]
     NoQuorum,
-    /// The topic had no room for the message within its time limit, because a receiver handles its messages too slowly.
-    /// Or the receiver has no room in its inbox, or for another instance of an entity.
+    /// The message has [waited too long](crate::Topic#overload) in a queue, because its receiver handles messages too
+    /// slowly. Or the receiver has no room in its inbox, or for another instance of an entity.
     #[error("there was no room for the message: a receiver handles its messages too slowly")]
     Full,
+    /// The receiver does not answer this node, or has departed. The message was not sent.
+    #[error("the receiver does not answer this node, so the message was not sent")]
+    Unreachable,
     /// The receiver does not serve the topic, has no inbox for it, or shuts down.
     #[error("the receiver does not serve the topic")]
     NotServed,
@@ -408,23 +411,38 @@ impl MessageError {
                 | Self::Closed
         )
     }
+}
 
-    pub(crate) fn of_refusal(refusal: SendRefusal) -> Self {
+#[doc(hidden)]
+impl From<SendRefusal> for MessageError {
+    fn from(refusal: SendRefusal) -> Self {
         match refusal {
             SendRefusal::UnknownPeer(id) => Self::UnknownMember(id),
-            SendRefusal::QueueFull { .. } => Self::Full,
             SendRefusal::Leaving => Self::Closed,
             refusal => Self::Invalid(refusal.to_string()),
         }
     }
+}
 
-    pub(crate) fn of_delivery(error: DeliveryError) -> Self {
+#[doc(hidden)]
+impl From<DeliveryError> for MessageError {
+    fn from(error: DeliveryError) -> Self {
         match error {
-            DeliveryError::Timeout => Self::Timeout,
-            DeliveryError::ReplyLost => Self::BadReply(error.to_string()),
-            DeliveryError::QueueFull => Self::Full,
-            DeliveryError::TooLarge => Self::Invalid(error.to_string()),
+            DeliveryError::Full => Self::Full,
+            DeliveryError::NotServed => Self::NotServed,
+            DeliveryError::NoHolder => Self::NoHolder,
+            DeliveryError::BadRequest(text) => Self::BadRequest(text),
+            DeliveryError::StartFailed(text) => Self::StartFailed(text),
+            DeliveryError::Failed(text) => Self::Failed(text),
+            DeliveryError::Panicked(text) => Self::Panicked(text),
+            DeliveryError::BadReply(text) => Self::BadReply(text),
+            DeliveryError::Dropped => Self::Dropped,
+            DeliveryError::Unreachable => Self::Unreachable,
+            DeliveryError::TooLarge => {
+                Self::Invalid("the message is larger than the max_message_size of its receiver".into())
+            }
             DeliveryError::NoQuorum => Self::NoQuorum,
+            DeliveryError::Timeout => Self::Timeout,
             DeliveryError::Leaving => Self::Closed,
             _ => Self::Disconnected,
         }
@@ -527,17 +545,31 @@ mod tests {
     fn message_may_have_run_when_it_may_have_reached_its_receiver() {
         use DeliveryError as Error;
 
-        for error in [
-            Error::Timeout,
-            Error::PeerDisconnected,
-            Error::OutcomeUnknown,
-            Error::ReplyLost,
-            Error::Leaving,
-        ] {
-            assert!(MessageError::of_delivery(error).may_have_run(), "{error}");
+        let text = String::new;
+        let at_receiver = [
+            Error::Failed(text()),
+            Error::Panicked(text()),
+            Error::BadReply(text()),
+            Error::Dropped,
+        ];
+        for error in at_receiver
+            .into_iter()
+            .chain([Error::Timeout, Error::Disconnected, Error::Leaving])
+        {
+            assert!(error.may_have_run() && MessageError::from(error).may_have_run());
         }
-        for error in [Error::QueueFull, Error::TooLarge, Error::NoQuorum] {
-            assert!(!MessageError::of_delivery(error).may_have_run(), "{error}");
+        let at_receiver = [
+            Error::NotServed,
+            Error::NoHolder,
+            Error::BadRequest(text()),
+            Error::StartFailed(text()),
+        ];
+        for error in
+            at_receiver
+                .into_iter()
+                .chain([Error::Full, Error::Unreachable, Error::TooLarge, Error::NoQuorum])
+        {
+            assert!(!error.may_have_run() && !MessageError::from(error).may_have_run());
         }
     }
 }

@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::ops::{Deref, DerefMut};
 use quorate_core::{
-    Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockKey, LockRequest,
-    Message, ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target,
+    DeliveryError, Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockKey,
+    LockRequest, Message, MessageId, NewMessage, ReplyTo, SendRefusal, Target,
 };
 
 /// A command of the application, and its immediate result.
@@ -13,37 +13,20 @@ use quorate_core::{
 pub enum Command {
     /// See [`Node::send`](quorate_core::Node::send).
     Send {
-        /// The recipients.
+        /// The receivers.
         to: Target,
-        /// The message.
-        payload: Bytes,
-        /// The deadline, on the clock of the host. `None` stands for `message_timeout`.
-        deadline: Option<Instant>,
+        /// The message or request.
+        message: NewMessage,
         /// The result of the call.
-        result: Result<SendId, SendRefusal>,
+        result: Result<MessageId, SendRefusal>,
     },
-    /// See [`Node::request`](quorate_core::Node::request).
-    Request {
-        /// The recipients.
-        to: Target,
-        /// The request.
-        payload: Bytes,
-        /// The deadline, on the clock of the host. `None` stands for `message_timeout`.
-        deadline: Option<Instant>,
-        /// The result of the call.
-        result: Result<RequestId, SendRefusal>,
-    },
-    /// See [`Node::reply`](quorate_core::Node::reply).
-    Reply {
-        /// The request that is answered.
+    /// See [`Node::answer`](quorate_core::Node::answer).
+    Answer {
+        /// The message or request that is answered.
         to: ReplyTo,
-        /// The reply.
-        payload: Bytes,
-        /// The result of the call.
-        result: Result<(), ReplyRefusal>,
+        /// The answer.
+        answer: Result<Bytes, DeliveryError>,
     },
-    /// See [`Node::ignore`](quorate_core::Node::ignore).
-    Ignore(ReplyTo),
     /// See [`Node::lock`](quorate_core::Node::lock).
     Lock {
         /// The lock request.
@@ -121,10 +104,8 @@ pub enum Command {
         /// The result of the call.
         result: Result<LockId, LockError>,
     },
-    /// See [`Node::cancel_send`](quorate_core::Node::cancel_send).
-    CancelSend(SendId),
-    /// See [`Node::cancel_request`](quorate_core::Node::cancel_request).
-    CancelRequest(RequestId),
+    /// See [`Node::cancel`](quorate_core::Node::cancel).
+    Cancel(MessageId),
     /// See [`Node::leave`](quorate_core::Node::leave).
     Leave,
 }
@@ -237,59 +218,20 @@ impl Node {
         Some(message)
     }
 
-    pub fn send(
-        &mut self,
-        now: Instant,
-        to: Target,
-        payload: Bytes,
-        deadline: Option<Instant>,
-    ) -> Result<SendId, SendRefusal> {
-        let result = self.node.send(now, to, payload.clone(), deadline);
-        self.record_command(Command::Send {
-            to,
-            payload,
-            deadline,
-            result,
-        });
+    pub fn send(&mut self, now: Instant, to: Target, message: NewMessage) -> Result<MessageId, SendRefusal> {
+        let result = self.node.send(now, to, message.clone());
+        self.record_command(Command::Send { to, message, result });
         result
     }
 
-    pub fn request(
-        &mut self,
-        now: Instant,
-        to: Target,
-        payload: Bytes,
-        deadline: Option<Instant>,
-    ) -> Result<RequestId, SendRefusal> {
-        let result = self.node.request(now, to, payload.clone(), deadline);
-        self.record_command(Command::Request {
-            to,
-            payload,
-            deadline,
-            result,
-        });
-        result
+    pub fn answer(&mut self, now: Instant, to: ReplyTo, answer: Result<Bytes, DeliveryError>) {
+        self.node.answer(now, to, answer.clone());
+        self.record_command(Command::Answer { to, answer });
     }
 
-    pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyRefusal> {
-        let result = self.node.reply(now, to, payload.clone());
-        self.record_command(Command::Reply { to, payload, result });
-        result
-    }
-
-    pub fn ignore(&mut self, now: Instant, to: ReplyTo) {
-        self.node.ignore(now, to);
-        self.record_command(Command::Ignore(to));
-    }
-
-    pub fn cancel_send(&mut self, id: SendId) {
-        self.node.cancel_send(id);
-        self.record_command(Command::CancelSend(id));
-    }
-
-    pub fn cancel_request(&mut self, id: RequestId) {
-        self.node.cancel_request(id);
-        self.record_command(Command::CancelRequest(id));
+    pub fn cancel(&mut self, now: Instant, id: MessageId) {
+        self.node.cancel(now, id);
+        self.record_command(Command::Cancel(id));
     }
 
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {

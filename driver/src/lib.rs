@@ -12,7 +12,7 @@
 //! | queue | bound | when it is full |
 //! |---|---|---|
 //! | commands to the driver | 256 | the calling future waits |
-//! | unanswered messages of one topic for one receiver | 256, and eight times `window_bytes` | the calling future waits |
+//! | unanswered messages and requests of one topic for one receiver | 256 messages, and eight times `window_bytes` | the calling future waits |
 //! | messages for all nodes that one receiver has no room for | 10,000 for each topic, and eight times `window_bytes` | the calling future waits |
 //! | requests in one inbox, and in all inboxes | eight times `window_bytes`, and 64 times | the request fails |
 //! | received messages of one topic | `message_queue_size`, and eight times `window_bytes` | senders wait |
@@ -23,7 +23,7 @@
 //! # Cancellation
 //!
 //! Futures do nothing before they are first polled. Dropping a future early cancels its operation: a message that still
-//! waits for room is not sent, and the reply to a request is ignored. Some methods document further effects.
+//! waits for room is not sent, and a request leaves its queue unless a handler has taken it. Some methods document further effects.
 //!
 //! # Logs
 //!
@@ -51,7 +51,6 @@ extern crate alloc;
 
 mod cluster;
 mod driver;
-mod envelope;
 mod error;
 mod io;
 #[cfg(feature = "simulation")]

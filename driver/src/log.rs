@@ -1,28 +1,27 @@
 //! Events for the log of the application, with the crate `tracing`.
 //!
 //! The text of a message never changes, so that people can search for it and count it. The data are in the fields.
-//! `warn` is for events that an operator should act on.
+//! `warn` is for events that an operator should act on. This module logs the events of the node. Locks, shards and
+//! entities log their own events.
 
-use crate::cluster::Lease;
-use crate::error::{DriverError, MessageError};
-use alloc::string::{String, ToString as _};
+use crate::error::DriverError;
 use core::net::SocketAddr;
 use quorate_core::{
-    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockError, LockMode,
-    LostReason, NodeId, WallTime, WitnessUrl,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, WallTime,
+    WitnessUrl,
 };
-use tracing::{Span, debug, info, warn};
+use tracing::{debug, info, warn};
 
 // `docs/guide/operations.md` has a table of these targets.
 const CLUSTER: &str = "quorate::cluster";
-const ENTITIES: &str = "quorate::entities";
+pub(crate) const ENTITIES: &str = "quorate::entities";
 const JOBS: &str = "quorate::jobs";
-const LOCKS: &str = "quorate::locks";
-const MESSAGES: &str = "quorate::messages";
-const SHARDS: &str = "quorate::shards";
+pub(crate) const LOCKS: &str = "quorate::locks";
+pub(crate) const MESSAGES: &str = "quorate::messages";
+pub(crate) const SHARDS: &str = "quorate::shards";
 
 /// Converts a duration to a number that subscribers can store: most of them know no `u128`.
-fn ms(duration: Duration) -> u64 {
+pub(crate) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -40,12 +39,6 @@ pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
         Ok(()) => info!(target: CLUSTER, %node, "this node has stopped"),
         Err(error) => warn!(target: CLUSTER, %node, %error, "this node has stopped without a shutdown"),
     }
-}
-
-/// Logs the failure of a message whose sender does not wait for the handler.
-pub(crate) fn message_failed(topic: &[u8], from: NodeId, error: &MessageError) {
-    let topic = String::from_utf8_lossy(topic);
-    warn!(target: MESSAGES, topic = &*topic, %from, %error, "a message of a topic was not handled");
 }
 
 /// Logs an event of the cluster. Events of locks have functions of their own, with more fields.
@@ -140,6 +133,9 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::LargeDatagramsLost { addr } => {
             log!(warn, %addr, "the path to a member loses datagrams of full size: raise the MTU of the network or VPN to 1280");
         }
+        ClusterEvent::MemberUnreachable { id, addr } => {
+            log!(warn, member = %id, %addr, "a member is alive, but does not answer this node: allow UDP between the two in both directions");
+        }
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
@@ -194,83 +190,4 @@ pub(crate) fn calls_wait(
 ) {
     let problem = problem.map(tracing::field::display);
     warn!(target: LOCKS, %node, calls, problem, present, quorum, "lock calls wait, and the group does not answer");
-}
-
-/// Creates the span from a lock request to its grant or refusal. It belongs to the span of the caller.
-pub(crate) fn lock_span(key: &str, wait: Option<Duration>) -> Span {
-    let wait_ms = match wait {
-        Some(Duration::MAX) => None,
-        wait => Some(ms(wait.unwrap_or_default())),
-    };
-    tracing::debug_span!(target: LOCKS, "lock", key, wait_ms)
-}
-
-pub(crate) fn lock_granted(node: NodeId, span: &Span, lease: &Lease, waited: Duration) {
-    let (key, token, waited_ms) = (lease.key(), lease.token(), ms(waited));
-    debug!(target: LOCKS, parent: span, %node, key, token, waited_ms, "a lock was granted");
-}
-
-pub(crate) fn lock_refused(node: NodeId, span: &Span, error: &LockError, waited: Duration) {
-    debug!(target: LOCKS, parent: span, %node, %error, waited_ms = ms(waited), "a lock request was refused");
-}
-
-pub(crate) fn lock_at_risk(node: NodeId, lease: &Lease, left: Duration) {
-    let (key, token, left_ms) = (lease.key(), lease.token(), ms(left));
-    warn!(target: LOCKS, %node, key, token, left_ms, "a lock is at risk: its renewal is late");
-}
-
-pub(crate) fn lock_lost(node: NodeId, lease: &Lease, reason: LostReason, held: Duration) {
-    let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
-    match reason {
-        LostReason::Revoked | LostReason::Leaving => {
-            info!(target: LOCKS, %node, key, token, %reason, held_ms, "a lock was taken from its holder");
-        }
-        _ => warn!(target: LOCKS, %node, key, token, %reason, held_ms, "a lock was lost"),
-    }
-}
-
-pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
-    let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
-    debug!(target: LOCKS, %node, key, token, held_ms, "a lock was released");
-}
-
-pub(crate) fn shards_settled(node: NodeId, shards: &str, count: usize) {
-    info!(target: SHARDS, %node, shards, count, "the number of shards on this replica has changed");
-}
-
-pub(crate) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, reason: &str) {
-    debug!(target: SHARDS, %node, shards, shard, token, reason, "the work of a shard begins");
-}
-
-pub(crate) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
-    debug!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
-}
-
-pub(crate) fn shard_dropped(node: NodeId, shards: &str, shard: &str) {
-    warn!(target: SHARDS, %node, shards, shard, "the work of a shard with an inbox was dropped before it had ended");
-}
-
-pub(crate) fn inbox_unreachable(topic: &[u8], lease: &Lease) {
-    let topic = &*String::from_utf8_lossy(topic);
-    let key = lease.key();
-    warn!(target: MESSAGES, topic, key, "an inbox ends at once, because its lease is not that of a shard or a leader");
-}
-
-pub(crate) fn entity_failed(node: NodeId, topic: &[u8], key: &str, error: &str) {
-    let topic = &*String::from_utf8_lossy(topic);
-    warn!(target: ENTITIES, %node, topic, key, error, "an entity has failed");
-}
-
-pub(crate) fn entity_overdue(node: NodeId, topic: &[u8], key: &str, limit: Duration) {
-    let topic = &*String::from_utf8_lossy(topic);
-    warn!(target: ENTITIES, %node, topic, key, limit_ms = ms(limit), "an entity was dropped after its time to save");
-}
-
-pub(crate) fn entities_dropped(node: NodeId, topic: &[u8], lease: &Lease, count: usize) {
-    let topic = &*String::from_utf8_lossy(topic);
-    let reason = match lease.must_stop_work() {
-        true => &lease.stop_reason().to_string(),
-        false => "the future of `run` has ended",
-    };
-    warn!(target: ENTITIES, %node, topic, shard = lease.key(), count, reason, "entities were dropped without a save");
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use chacha20::ChaCha8Rng;
 use quorate_core::{
-    Duration, Event, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message, NodeId,
-    ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target, WallTime,
+    Duration, Event, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message, MessageId,
+    MessageKind, NewMessage, NodeId, ReplyTo, SendRefusal, Target, WallTime,
 };
 use quorate_driver::journal::Node;
 use rand_core::Rng as _;
@@ -24,6 +24,7 @@ pub trait App {
     }
 
     /// Called for each message or request that arrives. Answer a request with [`Cx::reply`], now or later.
+    /// The simulator answers a message itself.
     fn message(&mut self, cx: &mut Cx<'_>, message: Message) {
         let _ = (cx, message);
     }
@@ -84,6 +85,10 @@ impl Reports {
 }
 
 impl Cx<'_> {
+    /// The topic of [`send`](Self::send) and [`request`](Self::request). [`node_mut`](Self::node_mut) allows other topics,
+    /// keys and casts.
+    pub const TOPIC: &'static str = "app";
+
     /// Returns the time on this host's steady clock, which may be wrong.
     pub const fn now(&self) -> Instant {
         self.now
@@ -118,44 +123,33 @@ impl Cx<'_> {
         to: Target,
         payload: impl Into<Bytes>,
         deadline: Option<Instant>,
-    ) -> Result<SendId, SendRefusal> {
-        self.node.send(self.now, to, payload.into(), deadline)
+    ) -> Result<MessageId, SendRefusal> {
+        let message = NewMessage::new(MessageKind::Message, Self::TOPIC, payload);
+        self.node.send(self.now, to, NewMessage { deadline, ..message })
     }
 
-    /// Sends a request, see [`Node::request`].
+    /// Sends a request, see [`Node::send`].
     ///
     /// # Errors
-    /// As [`Node::request`].
+    /// As [`Node::send`].
     pub fn request(
         &mut self,
         to: Target,
         payload: impl Into<Bytes>,
         deadline: Option<Instant>,
-    ) -> Result<RequestId, SendRefusal> {
-        self.node.request(self.now, to, payload.into(), deadline)
+    ) -> Result<MessageId, SendRefusal> {
+        let request = NewMessage::new(MessageKind::Request, Self::TOPIC, payload);
+        self.node.send(self.now, to, NewMessage { deadline, ..request })
     }
 
-    /// Replies to a request, see [`Node::reply`].
-    ///
-    /// # Errors
-    /// As [`Node::reply`].
-    pub fn reply(&mut self, to: ReplyTo, payload: impl Into<Bytes>) -> Result<(), ReplyRefusal> {
-        self.node.reply(self.now, to, payload.into())
+    /// Replies to a request, see [`Node::answer`].
+    pub fn reply(&mut self, to: ReplyTo, payload: impl Into<Bytes>) {
+        self.node.answer(self.now, to, Ok(payload.into()));
     }
 
-    /// Closes a request without a reply, see [`Node::ignore`].
-    pub fn ignore(&mut self, to: ReplyTo) {
-        self.node.ignore(self.now, to);
-    }
-
-    /// Cancels a message, see [`Node::cancel_send`].
-    pub fn cancel_send(&mut self, id: SendId) {
-        self.node.cancel_send(id);
-    }
-
-    /// Cancels a request, see [`Node::cancel_request`].
-    pub fn cancel_request(&mut self, id: RequestId) {
-        self.node.cancel_request(id);
+    /// Cancels a message or request, see [`Node::cancel`].
+    pub fn cancel(&mut self, id: MessageId) {
+        self.node.cancel(self.now, id);
     }
 
     /// Requests a lock, see [`Node::lock`].

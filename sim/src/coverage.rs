@@ -72,8 +72,10 @@ situations! {
     Expired "message-timed-out",
     RequestExpired "request-expired-before-it-was-taken",
     Disconnected "message-failed-peer-gone",
-    OutcomeUnknown "outcome-unknown",
-    ReplyLost "reply-lost",
+    Unreachable "message-withdrawn-peer-silent",
+    PathReported "broken-path-reported",
+    CancelDelivered "cancellation-delivered",
+    Shed "request-refused-by-mailbox",
     QueueFull "refused-queue-full",
     UnknownPeer "refused-unknown-peer",
     RefusedLeaving "refused-leaving",
@@ -343,12 +345,14 @@ impl Coverage {
                 }
             }
             Event::Cluster(ClusterEvent::Ready) => self.count(Situation::Ready),
-            Event::SendDone {
+            Event::Outcome {
                 result: Err(error), ..
             }
-            | Event::RequestFailed { error, .. } => {
-                self.on_failure(*error);
-            }
+            | Event::Finished {
+                result: Err(error), ..
+            } => self.on_failure(error),
+            Event::Cancelled(_) => self.count(Situation::CancelDelivered),
+            Event::Cluster(ClusterEvent::MemberUnreachable { .. }) => self.count(Situation::PathReported),
             Event::Cluster(ClusterEvent::ResolveFailed { .. }) => {
                 self.state(node).dns_failed = true;
                 self.count(Situation::ResolveFailed);
@@ -366,13 +370,12 @@ impl Coverage {
         }
     }
 
-    fn on_failure(&mut self, error: DeliveryError) {
+    fn on_failure(&mut self, error: &DeliveryError) {
         match error {
             DeliveryError::Timeout => self.count(Situation::Expired),
-            DeliveryError::PeerDisconnected => self.count(Situation::Disconnected),
-            DeliveryError::OutcomeUnknown => self.count(Situation::OutcomeUnknown),
-            DeliveryError::ReplyLost => self.count(Situation::ReplyLost),
-            DeliveryError::QueueFull => self.count(Situation::QueueFull),
+            DeliveryError::Disconnected => self.count(Situation::Disconnected),
+            DeliveryError::Unreachable => self.count(Situation::Unreachable),
+            DeliveryError::Full => self.count(Situation::QueueFull),
             DeliveryError::NoQuorum => self.count(Situation::NoQuorum),
             DeliveryError::Leaving => self.count(Situation::SendToLeaver),
             _ => {}
@@ -383,32 +386,22 @@ impl Coverage {
         match command {
             Command::Send {
                 to,
-                payload,
+                message,
                 result: Ok(_),
-                ..
-            } => self.on_send(world, node, *to, payload.len()),
-            Command::Request {
-                to,
-                payload,
-                result: Ok(_),
-                ..
-            } => {
-                self.on_send(world, node, *to, payload.len());
-            }
+            } => self.on_send(world, node, *to, message.size()),
             Command::Send {
                 result: Err(error), ..
-            }
-            | Command::Request {
-                result: Err(error), ..
             } => match error {
-                SendRefusal::QueueFull { .. } => self.count(Situation::QueueFull),
                 SendRefusal::UnknownPeer(_) => self.count(Situation::UnknownPeer),
                 SendRefusal::Leaving => self.count(Situation::RefusedLeaving),
                 _ => {}
             },
-            Command::CancelSend(_) | Command::CancelRequest(_) => self.count(Situation::Cancelled),
-            Command::Reply { .. }
-            | Command::Ignore(_)
+            Command::Cancel(_) => self.count(Situation::Cancelled),
+            Command::Answer {
+                answer: Err(DeliveryError::Full),
+                ..
+            } => self.count(Situation::Shed),
+            Command::Answer { .. }
             | Command::Lock { .. }
             | Command::Unlock { .. }
             | Command::ReadRun { .. }
@@ -428,7 +421,7 @@ impl Coverage {
             self.count(Situation::Fragmented);
         }
         let no_quorum = world.process(node).node().is_some_and(|node| !node.has_quorum());
-        if to == quorate_core::Target::All && no_quorum {
+        if !matches!(to, quorate_core::Target::Node(_)) && no_quorum {
             self.count(Situation::BroadcastWaited);
         }
     }

@@ -26,7 +26,8 @@ impl FrameType {
         "rekey-m1", "rekey-m2", "close", "reject", "path-challenge", "path-response", "keepalive",
         "join", "leave", "heartbeat", "leave-ack", "probe-request", "probe-result", "gossip", "digest", "digest-ack",
         "details-request", "details",
-        "data", "ack", "open", "opened", "stale", "skip", "refused", "lost", "request", "response",
+        "data", "ack", "open", "opened", "stale", "skip", "refused", "lost", "request", "response", "cancel-request",
+        "leave-notice",
         // Consensus.
         "bootstrap-request", "bootstrap-vote", "pre-vote", "pre-vote-reply", "request-vote", "vote", "append", "round",
         "entries", "seat", "new-term", "append-reply", "snapshot", "snapshot-reply", "timeout-now", "announcement",

@@ -69,8 +69,8 @@ pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent, Viola
 pub use program::{Env, Sleep, Start, Task};
 #[doc(no_inline)]
 pub use quorate_core::{
-    self, ClusterEvent, Config, Duration, Event, Instant, LeaveReason, Locks, Member, Message, NodeId,
-    ReplyTo, Role, Target,
+    self, ClusterEvent, Config, Duration, Event, Instant, LeaveReason, Locks, Member, Message, MessageId,
+    NodeId, ReplyTo, Role, Target,
 };
 #[doc(no_inline)]
 pub use quorate_driver::{self as quorate, Cluster, PacketFilter, StartError};

@@ -1,4 +1,4 @@
-//! The built-in users: an application that exchanges messages with all members, and checks everything that it receives.
+//! The built-in users: an application that exchanges messages with all members, and takes locks.
 
 mod locks;
 mod probe;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use locks::Locks;
 use probe::Probe;
 use quorate_core::{
-    ClusterEvent, DeliveryError, Duration, Event, Instant, Message, NodeId, ReplyTo, RequestId, SendId,
-    SendRefusal, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, Message, MessageId, MessageKind, NewMessage,
+    NodeId, ReplyTo, Target,
 };
 use runs::Runs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,14 +33,14 @@ const TO_DEPARTED_ONE_IN: u64 = 16;
 const FRAGMENT: u64 = 1_100;
 /// Most messages are shorter than this, in bytes, and so are all messages of a burst.
 const SHORT: u64 = 400;
-/// Size in bytes of most messages and requests of the trial, and the time until one is retried if a queue was full.
+/// Size in bytes of most messages and requests of the trial.
 pub(crate) const TRIAL_SIZE: usize = 2_000;
-const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// Bytes that a message counts beside its payload.
+const FIELDS: usize = 7 + Cx::TOPIC.len();
 /// Size of the header of each payload: the id of its sender, and its number.
 const HEADER: usize = 16 + 8;
 
-/// The application that generates the load of one member. Payloads name their sender and have a pattern, so that the
-/// receiver can check them.
+/// The application that generates the load of one member.
 #[derive(Debug)]
 pub struct Users {
     workload: Workload,
@@ -78,10 +78,7 @@ fn random_of(cx: &Cx<'_>, purpose: &str) -> Random {
 /// Messages and requests that must all succeed.
 #[derive(Debug, Default)]
 struct Trial {
-    /// Attempts for which a queue had no room yet.
-    waiting: Vec<Attempt>,
-    sends: BTreeMap<SendId, Attempt>,
-    requests: BTreeMap<RequestId, Attempt>,
+    attempts: BTreeMap<MessageId, Attempt>,
     failures: Vec<String>,
 }
 
@@ -108,12 +105,7 @@ impl Users {
             known: Known::default(),
             departed: None,
             delayed_replies: VecDeque::new(),
-            trial: Trial {
-                waiting: Vec::new(),
-                sends: BTreeMap::new(),
-                requests: BTreeMap::new(),
-                failures: Vec::new(),
-            },
+            trial: Trial::default(),
         }
     }
 
@@ -123,10 +115,9 @@ impl Users {
         self.run_due(cx);
     }
 
-    /// Sends a message of this size and a request to a member. Both must succeed. If a queue is full, they are sent
-    /// later.
+    /// Sends a message of this size and a request to a member. Both must succeed.
     pub fn start_trial(&mut self, cx: &mut Cx<'_>, peer: NodeId, size: usize) {
-        for (request, size) in [(false, size), (true, TRIAL_SIZE)] {
+        for (request, size) in [(false, size.saturating_sub(FIELDS)), (true, TRIAL_SIZE)] {
             let is_retry = false;
             self.attempt(
                 cx,
@@ -160,29 +151,23 @@ impl Users {
 
     fn attempt(&mut self, cx: &mut Cx<'_>, attempt: Attempt) {
         let (to, payload) = (Target::Node(attempt.peer), self.payload(cx, attempt.size));
-        let trial = &mut self.trial;
-        let result = if attempt.request {
-            cx.request(to, payload, None)
-                .map(|id| trial.requests.insert(id, attempt))
-        } else {
-            cx.send(to, payload, None)
-                .map(|id| trial.sends.insert(id, attempt))
+        let result = match attempt.request {
+            true => cx.request(to, payload, None),
+            false => cx.send(to, payload, None),
         };
         match result {
-            Ok(_) => {}
-            Err(SendRefusal::QueueFull { .. }) => trial.waiting.push(attempt),
-            Err(error) => trial.failures.push(format!("{attempt} was refused: {error}")),
+            Ok(id) => drop(self.trial.attempts.insert(id, attempt)),
+            Err(error) => self
+                .trial
+                .failures
+                .push(format!("{attempt} was refused: {error}")),
         }
     }
 
-    fn failed(&mut self, cx: &mut Cx<'_>, attempt: Attempt, error: DeliveryError) {
+    fn failed(&mut self, cx: &mut Cx<'_>, attempt: Attempt, error: &DeliveryError) {
         // If the peer had declared this member failed, it no longer knows which messages it has received. This member
         // learns that from the first answer, so the first attempt may have an unknown outcome. The second may not.
-        if error == DeliveryError::ReplyLost {
-            // Large replies from the time of the chaos are still in flight, and leave no room for this one.
-            self.trial.waiting.push(attempt);
-            cx.set_timer_in(RETRY_AFTER);
-        } else if error == DeliveryError::OutcomeUnknown && !attempt.is_retry {
+        if *error == DeliveryError::Disconnected && !attempt.is_retry {
             self.attempt(
                 cx,
                 Attempt {
@@ -191,20 +176,20 @@ impl Users {
                 },
             );
         } else {
-            self.trial.failures.push(format!("{attempt}: {error}"));
+            self.trial.failures.push(format!("{attempt}: {error:?}"));
         }
     }
 
     /// Returns the number of trials without an outcome, and the first failure.
     pub fn trials(&self) -> (usize, Option<&String>) {
         let trial = &self.trial;
-        let pending = trial.waiting.len() + trial.sends.len() + trial.requests.len();
+        let pending = trial.attempts.len();
         let failure = trial.failures.first().or_else(|| self.locks.failures.first());
         let pending = pending + self.locks.trials() + usize::from(self.runs.has_trial());
         (pending, failure.or_else(|| self.runs.failure()))
     }
 
-    /// Creates a payload of about this size that the receiver can check.
+    /// Creates a payload of about this size that differs from all others.
     fn payload(&mut self, cx: &Cx<'_>, size: usize) -> Bytes {
         self.sent += 1;
         let mut bytes = cx.id().to_bytes().to_vec();
@@ -214,12 +199,21 @@ impl Users {
         bytes.into()
     }
 
+    /// Returns the payload of a message that has the maximum size of the workload.
+    fn max_payload(&self) -> usize {
+        (self.workload.max_size as usize)
+            .saturating_sub(FIELDS)
+            .max(HEADER + 1)
+    }
+
     fn size(&self, cx: &mut Cx<'_>) -> usize {
-        let max = u64::from(self.workload.max_size.max(HEADER as u32 + 1));
+        let max = self.max_payload() as u64;
         let limit = if cx.random().is_multiple_of(8) {
             match cx.random() % 4 {
                 0 => return max as usize,
-                1 if max >= FRAGMENT => return (FRAGMENT * (1 + cx.random() % (max / FRAGMENT))) as usize,
+                1 if max >= FRAGMENT => {
+                    return (FRAGMENT * (1 + cx.random() % (max / FRAGMENT))) as usize - Cx::TOPIC.len();
+                }
                 _ => max,
             }
         } else {
@@ -234,8 +228,11 @@ impl Users {
         {
             return Some(Target::Node(departed));
         }
-        if cx.random().is_multiple_of(5) {
-            return Some(Target::All);
+        match cx.random() % 20 {
+            0 => return Some(Target::Node(cx.id())),
+            1 | 2 => return Some(Target::All),
+            3 | 4 => return Some(Target::Others),
+            _ => {}
         }
         let count = cx.node().members().count() as u64;
         let nth = (count > 0).then(|| (cx.random() % count) as usize)?;
@@ -260,28 +257,31 @@ impl Users {
             self.burst(cx, to, request);
         }
         let size = self.size(cx);
-        let (payload, deadline) = (self.payload(cx, size), Self::deadline(cx));
+        let kind = match cx.random() % 2 {
+            _ if request => MessageKind::Request,
+            0 => MessageKind::Message,
+            _ => MessageKind::Cast,
+        };
+        let mut message = NewMessage::new(kind, Cx::TOPIC, self.payload(cx, size));
+        message.deadline = Self::deadline(cx);
+        if request && matches!(to, Target::Node(_)) && cx.random().is_multiple_of(3) {
+            message.key = vec![b'k'; 1 + (cx.random() % 511) as usize].into();
+        }
         let cancels = cx.random().is_multiple_of(16);
         // A refusal is a valid result. The checkers follow the calls that were accepted.
-        if request {
-            if let Ok(id) = cx.request(to, payload, deadline)
-                && cancels
-            {
-                cx.cancel_request(id);
-            }
-        } else if let Ok(id) = cx.send(to, payload, deadline)
+        if let Ok(id) = cx.node_mut(|node, now| node.send(now, to, message))
             && cancels
         {
-            cx.cancel_send(id);
+            cx.cancel(id);
         }
     }
 
     /// Sends many short messages at once, or a few requests of the maximum size. Some may be refused, or fill the queue
     /// of a peer.
     fn burst(&mut self, cx: &mut Cx<'_>, to: Target, requests: bool) {
-        if requests && to != Target::All {
+        if requests && matches!(to, Target::Node(_)) {
             for _ in 0..3 {
-                let payload = self.payload(cx, self.workload.max_size as usize);
+                let payload = self.payload(cx, self.max_payload());
                 let _ = cx.request(to, payload, None);
             }
             return;
@@ -300,7 +300,7 @@ impl Users {
         while self.delayed_replies.front().is_some_and(|(at, ..)| *at <= now) {
             if let Some((_, to, payload)) = self.delayed_replies.pop_front() {
                 // The caller may have cancelled the request, or may have departed.
-                let _ = cx.reply(to, payload);
+                cx.reply(to, payload);
             }
         }
         if cx.true_time() < self.until {
@@ -317,16 +317,11 @@ impl Users {
         }
         self.locks.run_due(cx, cx.true_time() >= self.until);
         self.runs.run_due(cx, cx.true_time() >= self.until);
-        for attempt in std::mem::take(&mut self.trial.waiting) {
-            self.attempt(cx, attempt);
-        }
         // Users release their locks when they stop, at the latest.
         let left = self.until.saturating_since(cx.true_time());
         let is_busy = self.locks.is_busy() || self.runs.is_busy();
         let release_at = (is_busy && !left.is_zero()).then(|| now + left);
-        let retry_at = (!self.trial.waiting.is_empty()).then(|| now + RETRY_AFTER);
         let timeouts = [
-            retry_at,
             self.next_send,
             self.next_request,
             self.locks.next_at(),
@@ -342,24 +337,6 @@ impl Users {
         let mean = 60_000_000_000 / u64::from(per_minute.max(1));
         let after = Duration::from_nanos(cx.random() % (2 * mean));
         (per_minute > 0).then(|| cx.now() + after)
-    }
-
-    /// Reports a violation if a payload differs from the one that its sender created.
-    fn check_payload(cx: &mut Cx<'_>, from: NodeId, payload: &[u8]) {
-        let number = payload
-            .get(16..HEADER)
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(u64::from_be_bytes);
-        let fill = number.map(|number| (number as u8).wrapping_mul(31));
-        let is_intact = payload.get(..16) == Some(&from.to_bytes()[..])
-            && payload.get(HEADER..).is_some_and(|body| {
-                fill.is_some_and(|fill| body.chunks(256).all(|chunk| *chunk == [fill; 256][..chunk.len()]))
-            });
-        if !is_intact {
-            cx.fail(format!(
-                "a message of {from} arrived with other bytes than it sent"
-            ));
-        }
     }
 }
 
@@ -383,17 +360,9 @@ impl App for Users {
 
     fn event(&mut self, cx: &mut Cx<'_>, event: Event) {
         match event {
-            Event::SendDone { id, result, .. } => {
-                if let Some(attempt) = self.trial.sends.remove(&id)
-                    && let Err(error) = result
-                {
-                    self.failed(cx, attempt, error);
-                }
-            }
-            Event::Reply { id, .. } => drop(self.trial.requests.remove(&id)),
-            Event::RequestFailed { id, error, .. } => {
-                if let Some(attempt) = self.trial.requests.remove(&id) {
-                    self.failed(cx, attempt, error);
+            Event::Outcome { id, result, .. } => {
+                if let (Some(attempt), Err(error)) = (self.trial.attempts.remove(&id), result) {
+                    self.failed(cx, attempt, &error);
                 }
             }
             Event::Lock(event) => {
@@ -418,10 +387,10 @@ impl App for Users {
     }
 
     fn message(&mut self, cx: &mut Cx<'_>, message: Message) {
-        Self::check_payload(cx, message.from, &message.payload);
-        let Some(to) = message.reply_to else {
+        let to = message.reply_to;
+        if !message.is_request {
             return;
-        };
+        }
         let has_stopped = cx.true_time() >= self.until;
         match cx.random() % 10 {
             0..2 if !has_stopped && self.delayed_replies.len() < MAX_DELAYED_REPLIES => {
@@ -430,9 +399,9 @@ impl App for Users {
                 self.delayed_replies.push_back((at, to, message.payload));
                 self.run_due(cx);
             }
-            2 if !has_stopped => cx.ignore(to),
-            // The reply may come too late.
-            _ => drop(cx.reply(to, message.payload)),
+            // This request times out.
+            2 if !has_stopped => {}
+            _ => cx.reply(to, message.payload),
         }
     }
 

@@ -225,6 +225,9 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     for &addr in &status.narrow_paths {
         warnings.push(ClusterEvent::LargeDatagramsLost { addr }.to_string());
     }
+    for &(id, addr) in &status.unreachable {
+        warnings.push(ClusterEvent::MemberUnreachable { id, addr }.to_string());
+    }
     for &addr in &status.virtual_seeds {
         warnings.push(ClusterEvent::VirtualSeed { addr }.to_string());
     }

@@ -1,18 +1,28 @@
-//! Errors of messages, requests and replies.
+//! Errors of messages and requests.
 
-use crate::base::{Duration, NodeId};
-
-/// A queue of messages that is full has room again after a few round trips.
-const QUEUE_RETRY: Duration = Duration::from_millis(50);
+use crate::base::NodeId;
+use alloc::string::String;
 
 /// Reason why a message or request was refused at once. Nothing was queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendRefusal {
+    /// The name of the topic is out of range.
+    #[error("the name of the topic has {len} bytes; allowed: 1 to 255")]
+    Topic {
+        /// Length of the name in bytes.
+        len: usize,
+    },
+    /// The key is too long, or the message must not have a key.
+    #[error("the key has {len} bytes; allowed: up to 511 in a request for one node, and otherwise 0")]
+    Key {
+        /// Length of the key in bytes.
+        len: usize,
+    },
     /// The message is larger than `max_message_size`.
-    #[error("message has {size} bytes; the limit is max_message_size = {max}")]
+    #[error("the message has {size} bytes; the limit is max_message_size = {max}")]
     TooLarge {
-        /// Size of the message in bytes.
+        /// [Size](crate::NewMessage::size) of the message in bytes.
         size: usize,
         /// Value of `max_message_size` in bytes.
         max: usize,
@@ -20,96 +30,62 @@ pub enum SendRefusal {
     /// No member has this id.
     #[error("node {0} is not a member")]
     UnknownPeer(NodeId),
-    /// Too many messages and requests wait to be sent to this peer, or too many broadcasts wait for a quorum. Each of
-    /// these queues has at most `send_queue_size` messages, with eight times `window_bytes` in total.
-    ///
-    /// A request is also refused if `send_queue_size` + `window_messages` requests to this peer have no reply yet.
-    #[error("too many queued messages (limits send_queue_size = {limit} and window_bytes)")]
-    QueueFull {
-        /// Value of `send_queue_size`.
-        limit: usize,
-    },
     /// This node is leaving the cluster.
     #[error("this node is leaving the cluster")]
     Leaving,
 }
 
-impl SendRefusal {
-    /// Returns the minimum time after which a retry makes sense; `None` if the same message would be refused again.
-    pub const fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::QueueFull { .. } => Some(QUEUE_RETRY),
-            _ => None,
-        }
-    }
-}
-
-/// Reason why a reply was refused at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ReplyRefusal {
-    /// The reply is larger than `max_message_size`. After [`Node::reply`](crate::Node::reply) the request stays open,
-    /// so a smaller reply can follow. An API that consumes a handle of the request closes it instead.
-    #[error("reply has {size} bytes; the limit is max_message_size = {max}")]
-    TooLarge {
-        /// Size of the reply in bytes.
-        size: usize,
-        /// Value of `max_message_size` in bytes.
-        max: usize,
-    },
-    /// The message is not a request, it was answered before, its deadline has passed, or its sender has departed.
-    #[error("the request is not open: it was answered, has timed out, or its sender has left")]
-    NotOpen,
-    /// 1,024 replies to this peer are in flight, or 1 MiB of them (`max_message_size` if that is larger). The request
-    /// fails with [`DeliveryError::ReplyLost`] at its sender.
-    #[error("too many unacknowledged replies to this peer; the caller gets `ReplyLost`")]
-    Full,
-}
-
-/// Reason why a message was not delivered, or why a request has no reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+/// Reason why a message was not queued at its receiver, or why a request has no reply.
+///
+/// The receiver can [answer](crate::Node::answer) with each error from `Full` to `Dropped`. Texts are cut to 1,024 bytes.
+/// The other errors arise only at the sender.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeliveryError {
-    /// There was no acknowledgement, or no reply, before the deadline. The peer may or may not have received the
-    /// message.
-    #[error("not acknowledged before the deadline")]
-    Timeout,
-    /// The peer left or failed. It may or may not have received the message.
-    #[error("the peer disconnected before responding")]
-    PeerDisconnected,
-    /// The peer has lost its state for messages from this node. It may or may not have processed the message before.
-    /// It will not process it from now on.
-    #[error("the peer has lost track of the request, and may have processed it")]
-    OutcomeUnknown,
-    /// The peer has processed the request, but its reply was lost: too many replies were in flight, or the reply is
-    /// larger than the `max_message_size` of this node.
-    #[error("the request was processed, but its reply was lost")]
-    ReplyLost,
-    /// Too many messages to this peer were waiting. Nothing was sent to it.
-    #[error("too many queued messages to this peer")]
-    QueueFull,
-    /// The message is larger than the `max_message_size` of the peer. It was not delivered.
-    #[error("the message is larger than the peer's max_message_size")]
+    /// The message has waited too long in a queue, or the queue is full. It has not run.
+    Full,
+    /// The receiver does not serve the topic.
+    NotServed,
+    /// The receiver is not responsible for the key, or has announced that it leaves.
+    NoHolder,
+    /// The receiver cannot read the request.
+    BadRequest(String),
+    /// The handler for the key could not be started.
+    StartFailed(String),
+    /// The handler has returned an error.
+    Failed(String),
+    /// The handler has panicked.
+    Panicked(String),
+    /// The handler has finished, but its reply cannot be written or sent.
+    BadReply(String),
+    /// The handler has taken the request, and has ended without a reply.
+    Dropped,
+    /// The receiver is silent or has departed. The message was not sent completely, so it has not run.
+    Unreachable,
+    /// The message is larger than the `max_message_size` of the receiver. It has not run.
     TooLarge,
-    /// No quorum was present before the deadline. Nothing was sent.
-    #[error("quorum was not reached before the deadline")]
+    /// No quorum was present before the deadline of a broadcast. Nothing was sent.
     NoQuorum,
-    /// This node began to leave the cluster. The peer may or may not have received the message.
-    #[error("this node left the cluster before the delivery")]
+    /// The message was sent, and no answer has arrived before the deadline.
+    Timeout,
+    /// The message was sent, and the receiver has then departed or has lost its state for this node.
+    Disconnected,
+    /// This node has begun to leave the cluster. The receiver may have the message.
     Leaving,
 }
 
 impl DeliveryError {
-    /// Returns the minimum time after which a retry makes sense.
-    ///
-    /// `None` if the same message would fail again, or if the peer may have received it. In the second case, only the
-    /// application knows whether the message may arrive twice.
-    pub const fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::QueueFull => Some(QUEUE_RETRY),
-            // The message has already waited for a quorum until its deadline.
-            Self::NoQuorum => Some(Duration::ZERO),
-            _ => None,
-        }
+    /// Returns whether a handler may have begun to work on the message. If not, the message can safely be sent again.
+    pub const fn may_have_run(&self) -> bool {
+        matches!(
+            self,
+            Self::Failed(_)
+                | Self::Panicked(_)
+                | Self::BadReply(_)
+                | Self::Dropped
+                | Self::Timeout
+                | Self::Disconnected
+                | Self::Leaving
+        )
     }
 }

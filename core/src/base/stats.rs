@@ -84,13 +84,10 @@ drop_reasons! {
     BeyondWindow,
     /// A part of a message that was received before.
     DuplicateMessage,
-    /// A received request whose deadline passed before the application took it.
+    /// A received message or request whose deadline passed before the application took it.
     ExpiredRequest,
-    /// An acknowledged message whose sender departed before the application took it. Such messages are kept within
-    /// the limits of one peer's queue. Only those beyond the limits are dropped.
+    /// A received message or request whose sender departed before the application took it.
     SenderDeparted,
-    /// A notice that a reply was lost, because too many such notices to the same peer were in flight.
-    ReplyDropped,
     /// A message from a process that is not a member.
     NotAMember,
     /// An outgoing frame beyond `outbox_bytes`.
@@ -181,9 +178,8 @@ stats! {
     messages_sent: Counter in messages,
     /// Messages, requests and replies that were received completely.
     messages_received: Counter in messages,
-    /// Messages, requests and replies that this node refused to send. A broadcast counts once for each member whose
-    /// queue was full, or once if it was refused as a whole. Each refusal is also reported to the application, unless
-    /// it ignores the outcome.
+    /// Messages, requests and replies that this node has not sent, and casts that have failed. A broadcast counts once for
+    /// each receiver that misses it, or once if it has not departed.
     messages_refused: Counter in messages,
     /// Parts of messages that were sent again.
     retransmits: Counter in parts,
@@ -251,8 +247,8 @@ stats! {
     entities_failed: Counter in instances,
     /// Instances that were dropped without a save: their lease or their time to save had ended.
     entities_dropped: Counter in instances,
-    /// Requests for entities, shards and leaders that this node has refused: for lack of room, because they could not be
-    /// read, or because their instance failed to start.
+    /// Messages and requests that this node has refused: because they had waited too long, for lack of room, because they
+    /// could not be read, or because their instance failed to start.
     requests_refused: Counter in requests,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
     /// not count.
@@ -263,6 +259,8 @@ stats! {
     lock_holds: Histogram in seconds,
     /// Number of other members.
     members: Gauge in members,
+    /// Number of living members that have not acknowledged the messages of this node for 5 s.
+    members_unreachable: Gauge in members,
     /// Number of voters that are members, this node included if it is one.
     voters_present: Gauge in members,
     /// 1 if a quorum of voters is present, or with a witness if a coordinator can grant locks. Otherwise 0.

@@ -321,6 +321,9 @@ pub struct Status {
     /// Addresses of voters whose path loses datagrams of full size, see
     /// [`ClusterEvent::LargeDatagramsLost`](crate::ClusterEvent::LargeDatagramsLost).
     pub narrow_paths: Vec<SocketAddr>,
+    /// Ids and addresses of living members that do not answer this node, see
+    /// [`ClusterEvent::MemberUnreachable`](crate::ClusterEvent::MemberUnreachable).
+    pub unreachable: Vec<(NodeId, SocketAddr)>,
     /// Local health of this node (Lifeguard), from 0 (good) to 8 (worst). Its probes wait 1 + `health` times as long.
     pub health: u8,
     /// SWIM incarnation of this node.

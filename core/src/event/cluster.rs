@@ -172,6 +172,14 @@ pub enum ClusterEvent {
         /// The address of the voter.
         addr: SocketAddr,
     },
+    /// A member is alive, but has not acknowledged the messages of this node for 5 s. Messages and requests between the
+    /// two nodes fail, because they are not relayed. Reported again only if the path works and then breaks again.
+    MemberUnreachable {
+        /// The member.
+        id: NodeId,
+        /// The address of the member.
+        addr: SocketAddr,
+    },
     /// The wall clock of a peer differs from the clock of this node by more than an hour.
     ///
     /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
@@ -366,6 +374,10 @@ impl fmt::Display for ClusterEvent {
             Self::LargeDatagramsLost { addr } => write!(
                 f,
                 "datagrams of 1200 bytes are lost between this node and {addr}, although small ones arrive: raise the MTU of the network or VPN to 1280"
+            ),
+            Self::MemberUnreachable { id, addr } => write!(
+                f,
+                "{id} at {addr} is alive, but does not answer this node: allow UDP between the two in both directions"
             ),
             Self::ClockSkewed { id, by } => write!(
                 f,

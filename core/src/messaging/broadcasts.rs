@@ -1,113 +1,63 @@
-//! Commands with several targets, and which of these have no outcome yet.
+//! The broadcasts that have not departed. They wait for a quorum, or until they can be kept for each receiver.
 
-use crate::base::{DeliveryError, NodeId};
-use crate::event::{Event, RequestId, SendId};
-use alloc::collections::{BTreeMap, VecDeque};
-use alloc::vec::Vec;
+use crate::base::{Instant, Timers};
+use crate::event::{MessageId, NewMessage};
+use alloc::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
-/// The command that a message belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Owner {
-    Send(SendId),
-    Request(RequestId),
-}
-
-/// Outcome of a command at one target.
 #[derive(Debug)]
-pub(super) enum Outcome {
-    /// The message is in the peer's queue.
-    Delivered,
-    /// The peer replied.
-    Replied(Bytes),
-    Failed(DeliveryError),
-}
-
-/// The targets of a command. A single target, the usual case, needs no allocation.
-#[derive(Debug)]
-struct Broadcast {
-    open: usize,
-    first: NodeId,
-    others: Vec<NodeId>,
+pub(super) struct Broadcast {
+    pub(super) message: NewMessage,
+    pub(super) deadline: Instant,
+    pub(super) includes_self: bool,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Broadcasts(BTreeMap<Owner, Broadcast>);
-
-impl Broadcasts {
-    /// Records a command. Without targets, it is finished at once.
-    pub(super) fn begin(&mut self, events: &mut VecDeque<Event>, owner: Owner, targets: &[NodeId]) {
-        let Some((&first, others)) = targets.split_first() else {
-            events.push_back(finished(owner));
-            return;
-        };
-        let broadcast = Broadcast {
-            open: targets.len(),
-            first,
-            others: others.to_vec(),
-        };
-        self.0.insert(owner, broadcast);
-    }
-
-    /// Reports the outcome at one target, and the end of the command after the last one. Each target has exactly one
-    /// outcome, because its message is removed, or loses its owner, together with the outcome.
-    pub(super) fn finish(
-        &mut self,
-        events: &mut VecDeque<Event>,
-        owner: Owner,
-        peer: NodeId,
-        outcome: Outcome,
-    ) {
-        let Some(broadcast) = self.0.get_mut(&owner) else {
-            // The command was cancelled.
-            return;
-        };
-        events.push_back(match (owner, outcome) {
-            (Owner::Send(id), outcome) => Event::SendDone {
-                id,
-                to: Some(peer),
-                result: match outcome {
-                    Outcome::Failed(error) => Err(error),
-                    Outcome::Delivered | Outcome::Replied(_) => Ok(()),
-                },
-            },
-            (Owner::Request(id), Outcome::Replied(payload)) => Event::Reply {
-                id,
-                from: peer,
-                payload,
-            },
-            (Owner::Request(id), Outcome::Failed(error)) => Event::RequestFailed {
-                id,
-                to: Some(peer),
-                error,
-            },
-            // Does not occur: a delivered request still waits for its reply.
-            (Owner::Request(_), Outcome::Delivered) => return,
-        });
-        broadcast.open -= 1; // above zero while the group exists
-        if broadcast.open == 0 {
-            self.0.remove(&owner);
-            events.push_back(finished(owner));
-        }
-    }
-
-    /// Removes a command and returns its targets.
-    pub(super) fn cancel(&mut self, owner: Owner) -> impl Iterator<Item = NodeId> + use<> {
-        let broadcast = self.0.remove(&owner);
-        broadcast
-            .into_iter()
-            .flat_map(|broadcast| core::iter::once(broadcast.first).chain(broadcast.others))
-    }
-
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
+pub(super) struct Broadcasts {
+    waiting: BTreeMap<MessageId, Broadcast>,
+    /// The queue of each topic. No set is empty.
+    topics: BTreeMap<Bytes, BTreeSet<MessageId>>,
+    deadlines: Timers<MessageId>,
 }
 
-const fn finished(owner: Owner) -> Event {
-    match owner {
-        Owner::Send(id) => Event::SendFinished(id),
-        Owner::Request(id) => Event::RequestDone(id),
+impl Broadcasts {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn push(&mut self, id: MessageId, broadcast: Broadcast) {
+        self.topics
+            .entry(broadcast.message.topic.clone())
+            .or_default()
+            .insert(id);
+        self.deadlines.set(id, broadcast.deadline);
+        self.waiting.insert(id, broadcast);
+    }
+
+    /// Removes and returns a broadcast that is the first of its topic, and that `may_depart`.
+    pub(super) fn pop(&mut self, may_depart: impl Fn(&Broadcast) -> bool) -> Option<(MessageId, Broadcast)> {
+        let mut first = self.topics.values().filter_map(BTreeSet::first);
+        let &id = first.find(|id| self.waiting.get(id).is_some_and(&may_depart))?;
+        Some((id, self.remove(id)?))
+    }
+
+    /// Removes a broadcast whose deadline is not after `now`, and returns its id.
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<MessageId> {
+        self.deadlines.pop_due(now).inspect(|&id| drop(self.remove(id)))
+    }
+
+    pub(super) fn remove(&mut self, id: MessageId) -> Option<Broadcast> {
+        let broadcast = self.waiting.remove(&id)?;
+        self.deadlines.clear(id);
+        let queue = self.topics.get_mut(&broadcast.message.topic)?;
+        queue.remove(&id);
+        if queue.is_empty() {
+            self.topics.remove(&broadcast.message.topic);
+        }
+        Some(broadcast)
+    }
+
+    pub(super) const fn timer(&self) -> Option<Instant> {
+        self.deadlines.next()
     }
 }

@@ -1,76 +1,171 @@
 //! The bodies of the messaging frames.
 
 use super::numbers::{Epoch, Generation, Sequence};
+use crate::base::{DeliveryError, Duration, Instant};
+use crate::event::{MessageId, NewMessage};
 use crate::outbox::BadFrame;
 use crate::wire::Tagged as _;
-use crate::wire::kind::{DATA, REQUEST, RESPONSE};
-use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
+use crate::wire::kind::{CANCEL_REQUEST, DATA, LEAVE_NOTICE, REQUEST, RESPONSE};
+use crate::wire::{FrameWriter, Output, Reader, Wire, put_flags, read_flags, wire};
+use alloc::string::String;
 use alloc::vec::Vec;
+use bytes::Bytes;
 
 /// Maximum payload of a fragment in bytes. A full fragment leaves room for an acknowledgement in the same datagram.
 pub(super) const MAX_FRAGMENT: usize = 1100;
 /// Maximum number of ranges in one acknowledgement.
 pub(super) const MAX_RANGES: usize = 128;
+/// Maximum length of the text of an error, in bytes.
+const MAX_TEXT: usize = 1024;
 
 /// One of the two sequences of a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LaneId {
-    /// Messages and requests, delivered in order.
+    /// Messages, requests, cancellations and leave notices, delivered in order.
     Ordered,
-    /// Replies, delivered as soon as they are complete.
+    /// Answers, delivered as soon as they are complete.
     Unordered,
 }
 
 impl LaneId {
     pub(super) const ALL: [Self; 2] = [Self::Ordered, Self::Unordered];
+
+    /// Returns the lane of the fragments with this frame type.
+    pub(super) const fn of(kind: u8) -> Self {
+        if kind == RESPONSE {
+            Self::Unordered
+        } else {
+            Self::Ordered
+        }
+    }
 }
 
 wire! { enum LaneId { 0 = Ordered, 1 = Unordered } }
 
-/// Result of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReplyStatus {
-    /// The frame carries the reply.
-    Ok,
-    /// There was a reply, but no room to keep it.
-    Lost,
+/// The result of a message or request at its receiver.
+pub(super) type Answer = Result<Bytes, DeliveryError>;
+
+/// Returns the status and the payload of an answer.
+pub(super) fn encode_answer(answer: Answer) -> (u8, Bytes) {
+    let (status, text) = match answer {
+        Ok(reply) => return (0, reply),
+        Err(DeliveryError::NotServed) => (1, String::new()),
+        Err(DeliveryError::Full) => (2, String::new()),
+        Err(DeliveryError::NoHolder) => (3, String::new()),
+        Err(DeliveryError::BadRequest(text)) => (4, text),
+        Err(DeliveryError::StartFailed(text)) => (5, text),
+        Err(DeliveryError::Failed(text)) => (6, text),
+        Err(DeliveryError::Panicked(text)) => (7, text),
+        Err(DeliveryError::BadReply(text)) => (8, text),
+        // This includes the errors that arise only at a sender.
+        Err(_) => (9, String::new()),
+    };
+    (status, Bytes::copy_from_slice(shorten(text.as_bytes())))
 }
 
-wire! { enum ReplyStatus { 0 = Ok, 1 = Lost } }
+pub(super) fn decode_answer(status: u8, payload: Bytes) -> Answer {
+    let text = || String::from_utf8_lossy(shorten(&payload)).into_owned();
+    Err(match status {
+        0 => return Ok(payload),
+        1 => DeliveryError::NotServed,
+        2 => DeliveryError::Full,
+        3 => DeliveryError::NoHolder,
+        4 => DeliveryError::BadRequest(text()),
+        5 => DeliveryError::StartFailed(text()),
+        6 => DeliveryError::Failed(text()),
+        7 => DeliveryError::Panicked(text()),
+        8 => DeliveryError::BadReply(text()),
+        9 => DeliveryError::Dropped,
+        _ => DeliveryError::BadReply("its status is not known to this version".into()),
+    })
+}
 
-/// The kind of a message, with the fields that only its first fragment carries.
+fn shorten(text: &[u8]) -> &[u8] {
+    &text[..text.len().min(MAX_TEXT)]
+}
+
+/// How long the sender still waits for the answer, in milliseconds. The highest value stands for no deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Timeout(pub(super) u32);
+
+wire! { struct Timeout { 0 } }
+
+impl Timeout {
+    pub(super) const NONE: Self = Self(u32::MAX);
+
+    pub(super) fn until(deadline: Instant, now: Instant) -> Self {
+        u32::try_from((deadline - now).as_millis()).map_or(Self::NONE, Self)
+    }
+
+    pub(super) fn deadline(self, start: Instant) -> Instant {
+        match self {
+            Self::NONE => Instant::FAR_FUTURE,
+            Self(millis) => start + Duration::from_millis(millis.into()),
+        }
+    }
+}
+
+/// The fields of a message or request. Its bytes begin with the topic and the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CallHead {
+    pub(super) id: MessageId,
+    pub(super) timeout: Timeout,
+    pub(super) topic_len: u8,
+    pub(super) key_len: u16,
+}
+
+wire! { struct CallHead { id, timeout, topic_len, key_len } }
+
+/// The kind of a message in a lane, with the fields that only its first fragment carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Head {
-    Data,
-    Request {
-        /// How long the sender still waits for the reply, in milliseconds.
-        remaining: u32,
-    },
+    Data(CallHead),
+    Request(CallHead),
     Response {
-        /// Epoch and sequence number of the request's first fragment.
-        epoch: Epoch,
-        sequence: Sequence,
-        status: ReplyStatus,
+        id: MessageId,
+        status: u8,
+    },
+    /// The sender no longer waits for this request.
+    Cancel(MessageId),
+    /// The sender is about to leave, or it confirms such a notice of the receiver.
+    LeaveNotice {
+        confirms: bool,
     },
 }
 
 // The number of a head is the type of its frame.
 wire! { enum Head {
-    DATA = Data,
-    REQUEST = Request { remaining },
-    RESPONSE = Response {
-        epoch,
-        sequence,
-        status,
-    },
+    DATA = Data(call),
+    REQUEST = Request(call),
+    RESPONSE = Response { id, status },
+    CANCEL_REQUEST = Cancel(id),
+    LEAVE_NOTICE = LeaveNotice { confirms },
 } }
 
 impl Head {
-    pub(super) const fn lane(self) -> LaneId {
+    pub(super) fn lane(self) -> LaneId {
+        LaneId::of(self.tag())
+    }
+
+    /// Returns the fields of a message or request.
+    pub(super) const fn call(self) -> Option<CallHead> {
         match self {
-            Self::Data | Self::Request { .. } => LaneId::Ordered,
-            Self::Response { .. } => LaneId::Unordered,
+            Self::Data(call) | Self::Request(call) => Some(call),
+            Self::Response { .. } | Self::Cancel(_) | Self::LeaveNotice { .. } => None,
         }
+    }
+
+    /// Returns whether a message with this head can have `total` bytes.
+    fn allows(self, total: u32) -> bool {
+        let (call, max_key) = match self {
+            Self::Data(call) => (call, 0),
+            Self::Request(call) => (call, NewMessage::MAX_KEY),
+            Self::Response { .. } => return true,
+            Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
+        };
+        call.topic_len > 0
+            && usize::from(call.key_len) <= max_key
+            && u32::from(call.topic_len) + u32::from(call.key_len) <= total
     }
 }
 
@@ -82,7 +177,7 @@ pub(super) struct Begin {
     pub(super) total: u32,
 }
 
-/// A fragment of a message: the body of DATA, REQUEST and RESPONSE.
+/// A fragment of a message: the body of each frame that has a [`Head`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fragment<'a> {
     pub(super) kind: u8,
@@ -111,6 +206,9 @@ impl<'a> Fragment<'a> {
                 return None;
             }
             let total = announced.unwrap_or(payload_len);
+            if !head.allows(total) {
+                return None;
+            }
             begin = Some(Begin { head, total });
         }
         let payload = reader.rest();
@@ -138,13 +236,6 @@ impl<'a> Fragment<'a> {
         }
         out.bytes(self.payload);
     }
-
-    /// Returns the number of bytes that `put` writes.
-    pub(super) fn wire_len(&self) -> usize {
-        let mut len = 0_usize;
-        self.put(&mut len);
-        len
-    }
 }
 
 /// An acknowledgement (RFC 9260, section 3.3.4). Every fragment below `cumulative` is in the application's queue, or
@@ -154,28 +245,7 @@ pub(super) struct Ack {
     pub(super) lane: LaneId,
     pub(super) epoch: Epoch,
     pub(super) cumulative: Sequence,
-    /// Sent only for the ordered lane.
-    pub(super) room: Room,
     pub(super) ranges: Ranges,
-}
-
-/// Free room in the queue for the application.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Room {
-    /// The sender has to wait until an acknowledgement without this flag arrives.
-    pub(super) busy: bool,
-    pub(super) messages: u16,
-    pub(super) bytes: u32,
-}
-
-wire! { struct Room { busy, messages, bytes } }
-
-impl Room {
-    pub(super) const UNLIMITED: Self = Self {
-        busy: false,
-        messages: u16::MAX,
-        bytes: u32::MAX,
-    };
 }
 
 /// Fragments received behind gaps, as pairs of a gap and a length.
@@ -199,22 +269,14 @@ impl Wire for Ack {
     fn put(&self, out: &mut impl Output) {
         self.lane.put(out);
         (self.epoch, self.cumulative).put(out);
-        if self.lane == LaneId::Ordered {
-            self.room.put(out);
-        }
         self.ranges.iter().for_each(|range| range.put(out));
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        let lane = LaneId::read(reader)?;
         let mut ack = Self {
-            lane,
+            lane: LaneId::read(reader)?,
             epoch: Epoch::read(reader)?,
             cumulative: Sequence::read(reader)?,
-            room: match lane {
-                LaneId::Ordered => Room::read(reader)?,
-                LaneId::Unordered => Room::UNLIMITED,
-            },
             ranges: Ranges::default(),
         };
         while !reader.is_empty() {
@@ -271,7 +333,8 @@ pub(super) struct Lost {
 
 wire! { struct Lost { acknowledged, number } }
 
-/// SKIP: the sender gave up the missing fragments below `to` (RFC 3758, FORWARD TSN).
+/// SKIP: the sender gave up the missing fragments below `to` (RFC 3758, FORWARD TSN). A repeated SKIP changes nothing,
+/// and is answered with ACK or STALE. So it also serves as a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Skip {
     pub(super) lane: LaneId,
@@ -280,3 +343,14 @@ pub(super) struct Skip {
 }
 
 wire! { struct Skip { lane, epoch, to } }
+
+/// The datagram has no room for the next frame.
+#[derive(Debug)]
+pub(super) struct NoRoom;
+
+pub(super) fn write_frame(writer: &mut FrameWriter<'_>, kind: u8, body: &impl Wire) -> Result<(), NoRoom> {
+    writer
+        .frame(kind, |buf| body.put(buf))
+        .then_some(())
+        .ok_or(NoRoom)
+}

@@ -1,5 +1,6 @@
 //! The numbers that identify channels, messages and fragments.
 
+use crate::event::MessageId;
 use crate::wire::{number, wire};
 use core::ops::{Add, AddAssign};
 
@@ -53,6 +54,12 @@ impl AddAssign<usize> for Sequence {
     }
 }
 
-/// The number of a message at its sender. It rises in the order of submission, and is never sent.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ticket(pub(super) u64);
+wire! { struct MessageId { 0 } }
+
+/// The number of a message in its lane, which is never sent. The waiting message with the lowest ticket starts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket {
+    /// Whether the message carries data of the application. Refusals and other small notices overtake such messages.
+    pub(super) has_data: bool,
+    pub(super) number: u64,
+}

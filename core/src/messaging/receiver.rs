@@ -1,22 +1,25 @@
-//! The receiving side of a channel. It assembles fragments into messages, and queues these in order for the
-//! application.
+//! The receiving side of a channel. It assembles fragments into messages, and queues these in order until they are read.
+//!
+//! While that queue is full, further fragments stay in the receive window and are acknowledged only selectively. So the
+//! send window of the peer stays full, and the peer waits.
 //!
 //! Memory that one peer can make this node use:
 //! - at most `window_bytes` for its queue and the message being assembled for that queue;
-//! - at most `window_bytes` for fragments behind gaps, and 128 fragments per lane;
-//! - at most `max_message_size` for a reply being assembled.
+//! - at most `window_bytes` and 1,024 fragments for the receive window of each lane;
+//! - at most `max_message_size` for an answer being assembled.
 
-mod acknowledging;
-
-use super::frame::{Begin, Fragment, Head, LaneId, Open, Ranges, ReplyStatus, Skip};
+use super::frame::{
+    Ack, Begin, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Ranges, Refused, Skip, Stale,
+};
+use super::frame::{encode_answer, write_frame};
 use super::numbers::{Epoch, Generation, Sequence};
-use super::usage::ChannelUsage;
 use super::{ACK_DELAY, ACK_EVERY, Limits, RECEIVE_WINDOW};
-use crate::base::{DropReason, Duration, Instant, NodeId, Stats};
+use crate::base::{DeliveryError, DropReason, Instant, Stats};
 use crate::crypto::Rng;
-use crate::event::{Message, ReplyTo};
-use crate::wire::kind;
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use crate::event::NewMessage;
+use crate::wire::{FrameWriter, kind};
+use alloc::collections::VecDeque;
+use alloc::format;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
@@ -43,7 +46,6 @@ struct Assembly {
     begin: Begin,
     /// When the first fragment arrived. The deadline of a request counts from then.
     received_at: Instant,
-    first: Sequence,
     bytes: Vec<u8>,
 }
 
@@ -59,6 +61,8 @@ struct Lane {
     /// First sequence number that is not consumed. `ring` begins with it.
     base: Sequence,
     ring: VecDeque<Slot>,
+    /// Bytes in the slots of `ring`.
+    buffered_bytes: usize,
     /// The sender will not send the missing fragments below this number.
     skip_to: Sequence,
     assembly: Option<Assembly>,
@@ -97,40 +101,28 @@ impl Lane {
     }
 }
 
-/// A completely received reply.
+/// A message that has arrived completely.
 #[derive(Debug)]
-pub(super) struct Reply {
-    pub(super) request: (Epoch, Sequence),
-    pub(super) status: ReplyStatus,
-    pub(super) payload: Bytes,
+pub(super) struct Arrival {
+    pub(super) head: Head,
+    pub(super) bytes: Bytes,
+    /// When its first fragment arrived.
+    pub(super) received_at: Instant,
 }
 
-#[derive(Debug)]
-struct Queued {
-    payload: Bytes,
-    /// Epoch and sequence number of the first fragment, if this is a request.
-    request: Option<(Epoch, Sequence)>,
-}
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Receiver {
-    peer: NodeId,
     /// The sender's generation that `epoch` belongs to.
     generation: Generation,
     epoch: Epoch,
     lanes: [Lane; 2],
-    /// Bytes in the slots of both lanes.
-    buffered_bytes: usize,
-    queue: VecDeque<Queued>,
+    /// The unread messages of the ordered lane.
+    queue: VecDeque<Arrival>,
     queue_bytes: usize,
-    /// Deadlines of open requests, by the number of their first fragment. All belong to the present epoch.
-    open_requests: BTreeMap<Sequence, Instant>,
-    open_deadlines: BTreeSet<(Instant, Sequence)>,
-    /// Whether the sender was requested to wait for room.
-    reported_busy: bool,
     opened_due: bool,
     stale_due: Option<Epoch>,
-    replies: VecDeque<Reply>,
+    /// The messages of the unordered lane, which are read after each frame.
+    answers: VecDeque<Arrival>,
     /// Number of the newest loss that the sender reported, and the number to acknowledge.
     last_loss: Generation,
     loss_due: Option<Generation>,
@@ -140,33 +132,13 @@ pub(super) struct Receiver {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fit {
     Yes,
-    /// Not before the application has read messages or closed requests.
+    /// Not before the application has read messages.
     Later,
     /// The message is larger than `max_message_size`.
     Never,
 }
 
 impl Receiver {
-    pub(super) fn new(peer: NodeId) -> Self {
-        Self {
-            peer,
-            generation: Generation::NONE,
-            epoch: Epoch::default(),
-            lanes: [Lane::default(), Lane::default()],
-            buffered_bytes: 0,
-            queue: VecDeque::new(),
-            queue_bytes: 0,
-            open_requests: BTreeMap::new(),
-            open_deadlines: BTreeSet::new(),
-            reported_busy: false,
-            opened_due: false,
-            stale_due: None,
-            replies: VecDeque::new(),
-            last_loss: Generation::NONE,
-            loss_due: None,
-        }
-    }
-
     /// Records a reported loss. Returns whether it is a new one.
     pub(super) fn on_lost(&mut self, number: Generation) -> bool {
         self.loss_due = Some(number);
@@ -181,15 +153,10 @@ impl Receiver {
             return;
         }
         if open.generation > self.generation {
-            // Messages that were acknowledged stay in the queue. Requests are closed, because the sender has given
-            // them up.
+            // Complete messages stay in the queue.
             self.generation = open.generation;
             self.epoch = Epoch(rng.u64());
             self.lanes = [Lane::default(), Lane::default()];
-            self.buffered_bytes = 0;
-            self.open_requests.clear();
-            self.open_deadlines.clear();
-            self.reported_busy = false;
         }
         self.opened_due = true;
     }
@@ -210,11 +177,7 @@ impl Receiver {
             stats.drop(DropReason::StaleFrame);
             return;
         }
-        let id = if fragment.kind == kind::RESPONSE {
-            LaneId::Unordered
-        } else {
-            LaneId::Ordered
-        };
+        let id = LaneId::of(fragment.kind);
         let lane = &mut self.lanes[id as usize];
         let Some(index) = fragment.sequence.offset_from(lane.base) else {
             lane.acknowledge_now();
@@ -232,6 +195,7 @@ impl Receiver {
             return;
         }
         let in_order = index == 0 && lane.ring.is_empty();
+        let has_room = lane.buffered_bytes + fragment.payload.len() <= limits.window_bytes;
         let fit = self.fit(limits, fragment.begin);
         let consumed = fit == Fit::Yes && index == 0;
         if consumed {
@@ -244,18 +208,18 @@ impl Receiver {
         } else if let Some(begin) = fragment.begin
             && (id, fragment.end, fit) == (LaneId::Unordered, true, Fit::Yes)
         {
-            // A reply of a single fragment need not wait for earlier ones.
+            // An answer of a single fragment need not wait for earlier answers.
             let payload = Bytes::copy_from_slice(fragment.payload);
-            self.deliver(now, stats, fragment.sequence, begin.head, payload);
+            self.deliver(now, stats, begin.head, payload);
             self.store(id, index, Slot::Consumed);
         } else if fit == Fit::Never {
             stats.drop(DropReason::BeyondWindow);
-            self.refuse(id, fragment);
+            self.refuse(now, limits, id, fragment);
             return;
-        } else if self.buffered_bytes.saturating_add(fragment.payload.len()) > limits.window_bytes {
+        } else if !has_room {
             stats.drop(DropReason::BeyondWindow);
         } else {
-            self.buffered_bytes += fragment.payload.len();
+            self.lanes[id as usize].buffered_bytes += fragment.payload.len();
             let slot = Slot::Buffered {
                 begin: fragment.begin,
                 end: fragment.end,
@@ -264,15 +228,10 @@ impl Receiver {
             };
             self.store(id, index, slot);
         }
-        if fit == Fit::Later && index == 0 {
-            stats.busy += 1;
-            self.reported_busy = true;
-        }
+        stats.busy += u64::from(fit == Fit::Later && index == 0);
         let lane = &mut self.lanes[id as usize];
         lane.unacknowledged = lane.unacknowledged.saturating_add(1);
-        let urgent = !(in_order && consumed && lane.ring.is_empty())
-            || lane.unacknowledged >= ACK_EVERY
-            || (fragment.kind == kind::DATA && fragment.end);
+        let urgent = !(in_order && consumed && lane.ring.is_empty()) || lane.unacknowledged >= ACK_EVERY;
         if urgent {
             lane.acknowledge_now();
         } else {
@@ -282,18 +241,22 @@ impl Receiver {
     }
 
     /// Notifies the sender that a message is too large. The sender gives it up, so that the lane can continue. If the
-    /// message is a reply, the request of this node fails.
-    fn refuse(&mut self, id: LaneId, fragment: &Fragment<'_>) {
-        self.lanes[id as usize].refused = Some(fragment.sequence);
+    /// message is an answer, the request of this node fails.
+    fn refuse(&mut self, now: Instant, limits: &Limits, lane: LaneId, fragment: &Fragment<'_>) {
+        self.lanes[lane as usize].refused = Some(fragment.sequence);
         if let Some(Begin {
-            head: Head::Response { epoch, sequence, .. },
-            ..
+            head: Head::Response { id, .. },
+            total,
         }) = fragment.begin
         {
-            self.replies.push_back(Reply {
-                request: (epoch, sequence),
-                status: ReplyStatus::Lost,
-                payload: Bytes::new(),
+            let max = limits.max_message;
+            let text = format!("it has {total} bytes; the limit of the caller is max_message_size = {max}");
+            let (status, bytes) = encode_answer(Err(DeliveryError::BadReply(text)));
+            let head = Head::Response { id, status };
+            self.answers.push_back(Arrival {
+                head,
+                bytes,
+                received_at: now,
             });
         }
     }
@@ -313,17 +276,21 @@ impl Receiver {
             return Fit::Yes;
         };
         let total = usize::try_from(begin.total).unwrap_or(usize::MAX);
-        if total > limits.max_message {
+        let fields = if begin.head.call().is_some() {
+            NewMessage::FIELDS
+        } else {
+            0
+        };
+        if total.saturating_add(fields) > limits.max_message {
             return Fit::Never;
         }
-        let queued = self.queue.len() < limits.queue_messages
-            && self.queue_bytes.saturating_add(total) <= limits.window_bytes;
-        let room = match begin.head {
-            Head::Response { .. } => true,
-            Head::Request { .. } => queued && self.open_requests.len() < limits.open_requests,
-            Head::Data => queued,
-        };
-        if room { Fit::Yes } else { Fit::Later }
+        let has_room =
+            self.queue.len() < limits.window_messages && self.queue_bytes + total <= limits.window_bytes;
+        if has_room || begin.head.lane() == LaneId::Unordered {
+            Fit::Yes
+        } else {
+            Fit::Later
+        }
     }
 
     /// Consumes the fragment at the base of the lane.
@@ -335,12 +302,11 @@ impl Receiver {
         (begin, end, payload): (Option<Begin>, bool, Payload<'_>),
     ) {
         let lane = &mut self.lanes[id as usize];
-        let sequence = lane.base;
         if let Some(begin) = begin {
             // If the previous message is incomplete, the sender has given it up.
             lane.assembly = None;
             if end {
-                self.deliver(received_at, stats, sequence, begin.head, payload.into_bytes());
+                self.deliver(received_at, stats, begin.head, payload.into_bytes());
                 return;
             }
             let total = usize::try_from(begin.total).unwrap_or(usize::MAX);
@@ -349,7 +315,6 @@ impl Receiver {
             lane.assembly = Some(Assembly {
                 begin,
                 received_at,
-                first: sequence,
                 bytes,
             });
             return;
@@ -374,48 +339,31 @@ impl Receiver {
         }
         assembly.bytes.extend_from_slice(payload.as_slice());
         if end {
-            let received_at = assembly.received_at;
-            let Assembly {
-                begin, first, bytes, ..
-            } = assembly;
-            self.deliver(received_at, stats, first, begin.head, Bytes::from(bytes));
+            self.deliver(
+                assembly.received_at,
+                stats,
+                assembly.begin.head,
+                assembly.bytes.into(),
+            );
         } else {
             lane.assembly = Some(assembly);
         }
     }
 
-    fn deliver(
-        &mut self,
-        received_at: Instant,
-        stats: &mut Stats,
-        first: Sequence,
-        head: Head,
-        payload: Bytes,
-    ) {
+    fn deliver(&mut self, received_at: Instant, stats: &mut Stats, head: Head, bytes: Bytes) {
         stats.messages_received += 1;
-        let request = match head {
-            Head::Response {
-                epoch,
-                sequence,
-                status,
-            } => {
-                self.replies.push_back(Reply {
-                    request: (epoch, sequence),
-                    status,
-                    payload,
-                });
-                return;
-            }
-            Head::Request { remaining } => {
-                let deadline = received_at + Duration::from_millis(remaining.into());
-                self.open_requests.insert(first, deadline);
-                self.open_deadlines.insert((deadline, first));
-                Some((self.epoch, first))
-            }
-            Head::Data => None,
+        let arrival = Arrival {
+            head,
+            bytes,
+            received_at,
         };
-        self.queue_bytes += payload.len();
-        self.queue.push_back(Queued { payload, request });
+        match head.lane() {
+            LaneId::Unordered => self.answers.push_back(arrival),
+            LaneId::Ordered => {
+                self.queue_bytes += arrival.bytes.len();
+                self.queue.push_back(arrival);
+            }
+        }
     }
 
     /// Consumes fragments in order, and skips those that the sender gave up.
@@ -450,10 +398,9 @@ impl Receiver {
                             payload,
                             received_at,
                         });
-                        self.reported_busy = true;
                         return;
                     }
-                    self.buffered_bytes -= payload.len();
+                    self.lanes[id as usize].buffered_bytes -= payload.len();
                     self.consume(received_at, stats, id, (begin, end, Payload::Owned(payload)));
                 }
             }
@@ -473,112 +420,27 @@ impl Receiver {
         self.drain(limits, stats, skip.lane);
     }
 
-    /// Asserts that the counters and indexes match the stored messages, and are within their limits.
-    pub(super) fn check_accounts(&self, limits: &Limits) {
-        debug_assert_eq!(self.open_requests.len(), self.open_deadlines.len());
-        debug_assert!(self.open_requests.len() <= limits.open_requests);
-        debug_assert!(self.buffered_bytes <= limits.window_bytes);
-        debug_assert!(self.lanes.iter().any(|lane| !lane.ring.is_empty()) || self.buffered_bytes == 0);
+    pub(super) fn next_answer(&mut self) -> Option<Arrival> {
+        self.answers.pop_front()
     }
 
-    /// Returns the next complete reply.
-    pub(super) fn next_reply(&mut self) -> Option<Reply> {
-        self.replies.pop_front()
+    pub(super) fn unread(&self) -> impl ExactSizeIterator<Item = &Arrival> {
+        self.queue.iter()
     }
 
-    pub(super) fn has_messages(&self) -> bool {
-        !self.queue.is_empty()
-    }
-
-    /// Returns the next message for the application. Skips requests that are already closed.
-    pub(super) fn poll(&mut self, now: Instant, limits: &Limits, stats: &mut Stats) -> Option<Message> {
-        let message = self.pop(now, stats);
-        let drained = self.drain_ordered(limits, stats);
-        let half_empty =
-            self.queue.len() <= limits.queue_messages / 2 && self.queue_bytes <= limits.window_bytes / 2;
-        if drained || (self.reported_busy && half_empty && !self.is_busy(limits)) {
-            self.lanes[LaneId::Ordered as usize].acknowledge_now();
-        }
-        message
-    }
-
-    fn pop(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
-        while let Some(Queued { payload, request }) = self.queue.pop_front() {
-            self.queue_bytes -= payload.len();
-            debug_assert!(!self.queue.is_empty() || self.queue_bytes == 0);
-            let Some((epoch, sequence)) = request else {
-                return Some(self.message(payload, None, None));
-            };
-            let deadline = self.open_requests.get(&sequence).copied();
-            if let Some(deadline) = deadline.filter(|&deadline| epoch == self.epoch && deadline > now) {
-                let reply_to = ReplyTo {
-                    peer: self.peer,
-                    epoch: epoch.0,
-                    sequence: sequence.0,
-                };
-                return Some(self.message(payload, Some(reply_to), Some(deadline)));
-            }
-            stats.drop(DropReason::ExpiredRequest);
-        }
-        None
-    }
-
-    const fn message(&self, payload: Bytes, reply_to: Option<ReplyTo>, deadline: Option<Instant>) -> Message {
-        Message {
-            from: self.peer,
-            payload,
-            reply_to,
-            deadline,
-        }
-    }
-
-    /// Returns the acknowledged messages of a departed sender. Its requests are dropped, because no process waits for
-    /// their replies.
-    pub(super) fn into_leftovers(self) -> impl Iterator<Item = Message> {
-        let peer = self.peer;
-        (self.queue.into_iter())
-            .filter(|queued| queued.request.is_none())
-            .map(move |queued| Message {
-                from: peer,
-                payload: queued.payload,
-                reply_to: None,
-                deadline: None,
-            })
-    }
-
-    /// Returns the deadline of a request, if it is open.
-    pub(super) fn request_deadline(&self, now: Instant, to: &ReplyTo) -> Option<Instant> {
-        let deadline = self.open_requests.get(&Sequence(to.sequence)).copied();
-        deadline.filter(|&deadline| self.is_current(Epoch(to.epoch)) && deadline > now)
-    }
-
-    /// Closes a request. The next fragment in order may have waited for that.
-    pub(super) fn close_request(&mut self, limits: &Limits, stats: &mut Stats, sequence: Sequence) {
-        let Some(deadline) = self.open_requests.remove(&sequence) else {
-            return;
-        };
-        self.open_deadlines.remove(&(deadline, sequence));
-        let drained = self.drain_ordered(limits, stats);
-        if drained || (self.reported_busy && !self.is_busy(limits)) {
-            self.lanes[LaneId::Ordered as usize].acknowledge_now();
-        }
-    }
-
-    /// Consumes all fragments that have room now. Returns whether there were any.
-    fn drain_ordered(&mut self, limits: &Limits, stats: &mut Stats) -> bool {
+    /// Returns the next message of the ordered lane, and consumes the fragments that have waited for its room.
+    pub(super) fn next_message(&mut self, limits: &Limits, stats: &mut Stats) -> Option<Arrival> {
+        let arrival = self.queue.pop_front()?;
+        self.queue_bytes -= arrival.bytes.len();
+        debug_assert!(!self.queue.is_empty() || self.queue_bytes == 0);
         let base = self.lanes[LaneId::Ordered as usize].base;
         self.drain(limits, stats, LaneId::Ordered);
-        self.lanes[LaneId::Ordered as usize].base != base
-    }
-
-    /// Returns whether the sender has to wait: the queue is full, or has no room for the next message.
-    fn is_busy(&self, limits: &Limits) -> bool {
-        let room = self.room(limits);
-        let blocked = matches!(
-            self.lanes[LaneId::Ordered as usize].ring.front(),
-            Some(Slot::Buffered { .. })
-        );
-        blocked || room.messages == 0 || room.bytes == 0
+        let lane = &mut self.lanes[LaneId::Ordered as usize];
+        debug_assert!(!lane.ring.is_empty() || lane.buffered_bytes == 0);
+        if lane.base != base {
+            lane.acknowledge_now();
+        }
+        Some(arrival)
     }
 
     /// Returns whether something has to be sent at once.
@@ -589,59 +451,90 @@ impl Receiver {
             || (self.lanes.iter()).any(|lane| lane.ack == Some(AckDue::Now) || lane.refused.is_some())
     }
 
+    /// Writes all reports to the sender, including delayed acknowledgements.
+    pub(super) fn fill(&mut self, writer: &mut FrameWriter<'_>) -> Result<(), NoRoom> {
+        let (generation, epoch) = (self.generation, self.epoch);
+        for (id, lane) in LaneId::ALL.into_iter().zip(&mut self.lanes) {
+            if lane.ack.is_some() {
+                let ack = Ack {
+                    lane: id,
+                    epoch,
+                    cumulative: lane.base,
+                    ranges: lane.ranges(),
+                };
+                write_frame(writer, kind::ACK, &ack)?;
+                lane.ack = None;
+                lane.unacknowledged = 0;
+            }
+            if let Some(sequence) = lane.refused {
+                write_frame(
+                    writer,
+                    kind::REFUSED,
+                    &Refused {
+                        lane: id,
+                        epoch,
+                        sequence,
+                    },
+                )?;
+                lane.refused = None;
+            }
+        }
+        if self.opened_due {
+            write_frame(writer, kind::OPENED, &Opened { generation, epoch })?;
+            self.opened_due = false;
+        }
+        if let Some(epoch) = self.stale_due {
+            write_frame(writer, kind::STALE, &Stale { epoch })?;
+            self.stale_due = None;
+        }
+        if let Some(number) = self.loss_due {
+            write_frame(
+                writer,
+                kind::LOST,
+                &Lost {
+                    acknowledged: true,
+                    number,
+                },
+            )?;
+            self.loss_due = None;
+        }
+        Ok(())
+    }
+
     pub(super) fn timer(&self) -> Option<Instant> {
         let acks = self.lanes.iter().filter_map(|lane| match lane.ack {
             Some(AckDue::By(at)) => Some(at),
             Some(AckDue::Now) | None => None,
         });
-        let expiry = self.open_deadlines.first().map(|&(at, _)| at);
-        acks.chain(expiry).min()
+        acks.min()
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant, limits: &Limits, stats: &mut Stats) {
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
         for lane in &mut self.lanes {
-            if let Some(AckDue::By(at)) = lane.ack
-                && at <= now
-            {
+            if matches!(lane.ack, Some(AckDue::By(at)) if at <= now) {
                 lane.acknowledge_now();
             }
         }
-        while let Some(&(at, sequence)) = self.open_deadlines.first()
-            && at <= now
-        {
-            self.close_request(limits, stats, sequence);
-        }
     }
 
-    pub(super) fn count(&self, usage: &mut ChannelUsage) {
-        usage.inbox_messages = self.queue.len();
-        usage.inbox_bytes = self.queue.iter().map(|queued| queued.payload.len()).sum();
-        usage.received_requests = self.open_requests.len();
-        for lane in &self.lanes {
-            usage.reassembly_fragments += lane.ring.len();
-            usage.reassembly_bytes += lane
-                .assembly
-                .as_ref()
-                .map_or(0, |assembly| assembly.bytes.capacity());
-            for slot in &lane.ring {
-                if let Slot::Buffered { payload, .. } = slot {
-                    usage.reassembly_bytes += payload.len();
-                }
-            }
-        }
-    }
-
-    #[cfg(test)]
+    /// Returns the bytes of all unread and incomplete messages.
     pub(super) fn stored_bytes(&self) -> usize {
-        let assemblies = self.lanes.iter().filter_map(|lane| lane.assembly.as_ref());
-        let assembled: usize = assemblies.map(|assembly| assembly.bytes.capacity()).sum();
-        self.buffered_bytes + self.queue_bytes + assembled
+        let assembled = |lane: &Lane| {
+            lane.assembly
+                .as_ref()
+                .map_or(0, |assembly| assembly.bytes.capacity())
+        };
+        let lanes = self
+            .lanes
+            .iter()
+            .map(|lane| lane.buffered_bytes + assembled(lane));
+        self.queue_bytes + lanes.sum::<usize>()
     }
 
-    #[cfg(test)]
+    /// Returns the number of unread messages and of slots in the receive windows.
     pub(super) fn stored_items(&self) -> usize {
-        let lanes: usize = self.lanes.iter().map(|lane| lane.ring.len()).sum();
-        lanes + self.open_requests.len() + self.open_deadlines.len() + self.queue.len() + self.replies.len()
+        let slots: usize = self.lanes.iter().map(|lane| lane.ring.len()).sum();
+        slots + self.queue.len() + self.answers.len()
     }
 }
 

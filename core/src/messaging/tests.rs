@@ -1,21 +1,28 @@
 //! Two or more messaging parts in virtual time. The links between them lose, repeat and reorder datagrams.
 
+mod calls;
 mod codec;
 mod delivery;
 mod hostile;
 mod pressure;
 mod scenarios;
 
+use super::frame::{Ack, Fragment, Lost, Open, Opened, Refused, Skip, Stale};
+use super::numbers::{Epoch, Sequence};
 use super::*;
+use crate::base::DropReason;
 use crate::crypto::Stream;
-use crate::event::Event;
 use crate::outbox::Outbox;
-use crate::wire::{Frames, HEADER_LEN, MAX_DATAGRAM, TAG_LEN};
+use crate::wire::{Frames, HEADER_LEN, MAX_DATAGRAM, TAG_LEN, Wire, kind};
 use alloc::vec;
-use alloc::vec::Vec;
+use bytes::Bytes;
 
 use super::frame::MAX_FRAGMENT;
 const LIMIT: usize = MAX_DATAGRAM - HEADER_LEN - TAG_LEN;
+const ADDR: SocketAddr = SocketAddr::new(core::net::IpAddr::V4(core::net::Ipv4Addr::LOCALHOST), 1);
+const TOPIC: &str = "t";
+/// The largest payload of a message in [`TOPIC`].
+const LARGEST: usize = (1 << 20) - NewMessage::FIELDS - TOPIC.len();
 
 fn id(index: usize) -> NodeId {
     NodeId::from_bytes([u8::try_from(index).unwrap() + 1; 16])
@@ -30,9 +37,12 @@ struct Peer {
     outbox: Outbox,
     events: VecDeque<Event>,
     stats: Stats,
+    /// The name and the kind of each message that it has sent.
+    names: BTreeMap<MessageId, (u64, MessageKind)>,
     /// Whether its application reads messages as they arrive.
     consumes: bool,
-    /// Whether it replies to each request with the request's payload.
+    /// Whether it confirms each message, and whether it replies to each request with the request's payload.
+    confirms: bool,
     echoes: bool,
     received: Vec<Message>,
 }
@@ -66,11 +76,13 @@ impl Net {
             .map(|index| {
                 bytes[31] = u8::try_from(index).unwrap();
                 Peer {
-                    messaging: Messaging::new(&config, Rng::new(&bytes, Stream::Messaging)),
+                    messaging: Messaging::new(id(index), &config, Rng::new(&bytes, Stream::Messaging)),
                     outbox: Outbox::default(),
                     events: VecDeque::new(),
                     stats: Stats::default(),
+                    names: BTreeMap::new(),
                     consumes: true,
+                    confirms: true,
                     echoes: false,
                     received: Vec::new(),
                 }
@@ -103,25 +115,96 @@ impl Net {
         act(&mut peer.messaging, &mut cx)
     }
 
-    fn send(&mut self, from: usize, name: u64, to: usize, payload: Vec<u8>, timeout: Duration) {
-        let deadline = self.now + timeout;
-        self.act(from, |m, cx| {
-            m.send(cx, SendId(name), &[id(to)], payload.into(), deadline)
-        })
-        .unwrap();
+    /// Gives a peer a new state, with these settings.
+    fn restart(&mut self, at: usize, config: &Config) {
+        self.peers[at].messaging = Messaging::new(id(at), config, Rng::new(&[9; 32], Stream::Messaging));
     }
 
-    fn request(&mut self, from: usize, name: u64, to: usize, payload: Vec<u8>, timeout: Duration) {
-        let deadline = self.now + timeout;
-        self.act(from, |m, cx| {
-            m.request(cx, RequestId(name), &[id(to)], payload.into(), deadline)
-        })
-        .unwrap();
+    fn submit(&mut self, from: usize, name: u64, to: Target, message: NewMessage) -> MessageId {
+        let kind = message.kind;
+        let id = self.act(from, |m, cx| m.send(cx, to, message)).unwrap();
+        self.peers[from].names.insert(id, (name, kind));
+        self.release_broadcasts(from);
+        id
+    }
+
+    fn others(&self, at: usize) -> Vec<NodeId> {
+        (0..self.peers.len())
+            .filter(|&other| other != at)
+            .map(id)
+            .collect()
+    }
+
+    fn release_broadcasts(&mut self, at: usize) {
+        let members = self.others(at);
+        self.act(at, |m, cx| m.release_broadcasts(cx, &members));
+    }
+
+    fn message(&self, kind: MessageKind, payload: Vec<u8>, timeout: Duration) -> NewMessage {
+        let deadline = Some(self.now + timeout);
+        NewMessage {
+            deadline,
+            ..NewMessage::new(kind, TOPIC, payload)
+        }
+    }
+
+    fn send(&mut self, from: usize, name: u64, to: usize, payload: Vec<u8>, timeout: Duration) -> MessageId {
+        self.submit(
+            from,
+            name,
+            Target::Node(id(to)),
+            self.message(MessageKind::Message, payload, timeout),
+        )
+    }
+
+    fn request(
+        &mut self,
+        from: usize,
+        name: u64,
+        to: usize,
+        payload: Vec<u8>,
+        timeout: Duration,
+    ) -> MessageId {
+        self.submit(
+            from,
+            name,
+            Target::Node(id(to)),
+            self.message(MessageKind::Request, payload, timeout),
+        )
+    }
+
+    /// Answers the message that a peer has received at this position.
+    fn answer(&mut self, at: usize, position: usize, answer: Answer) {
+        let to = self.peers[at].received[position].reply_to;
+        self.act(at, |m, cx| m.answer(cx, to, answer));
+    }
+
+    /// Returns the number of items that a peer stores.
+    fn stored_items(&self, at: usize) -> usize {
+        let messaging = &self.peers[at].messaging;
+        let of_peers: usize = messaging
+            .peers
+            .values()
+            .map(|entry| entry.peer.stored_items())
+            .sum();
+        of_peers + messaging.common.outcomes.len() + messaging.broadcasts.len() + messaging.unread.len()
+    }
+
+    fn receive_bytes(&self, at: usize, from: usize) -> usize {
+        self.peers[at].messaging.peers[&id(from)]
+            .peer
+            .receiver()
+            .stored_bytes()
+    }
+
+    fn has_event(&self, at: usize, event: ClusterEvent) -> bool {
+        self.peers[at].events.contains(&Event::Cluster(event))
     }
 
     /// Lets all peers read and send until none of them has anything left to do at this instant.
     fn pump(&mut self) {
         for at in 0..self.peers.len() {
+            self.release_broadcasts(at);
             for round in 0.. {
                 assert!(round < 10_000, "a peer never stops sending");
                 if self.peers[at].consumes {
@@ -146,16 +229,14 @@ impl Net {
     }
 
     fn consume(&mut self, at: usize) {
-        loop {
-            let peer = &mut self.peers[at];
-            let Some(message) = peer.messaging.poll_message(self.now, &mut peer.stats) else {
-                return;
+        while let Some(message) = self.act(at, Messaging::poll_message) {
+            let Peer { confirms, echoes, .. } = self.peers[at];
+            let reply = match message.is_request {
+                true => echoes.then(|| message.payload.clone()),
+                false => confirms.then(Bytes::new),
             };
-            if let Some(to) = message.reply_to
-                && peer.echoes
-            {
-                let payload = message.payload.clone();
-                self.act(at, |m, cx| m.reply(cx, to, payload)).unwrap();
+            if let Some(reply) = reply {
+                self.act(at, |m, cx| m.answer(cx, message.reply_to, Ok(reply)));
             }
             self.peers[at].received.push(message);
         }
@@ -209,7 +290,7 @@ impl Net {
         }
         for at in 0..self.peers.len() {
             self.act(at, |m, cx| {
-                m.handle_timeout(cx);
+                m.handle_timeout(cx, true, |_| Some(ADDR));
                 assert!(
                     m.poll_timeout().is_none_or(|t| t > cx.now),
                     "no due timer remains"
@@ -225,36 +306,26 @@ impl Net {
         self.pump();
     }
 
-    /// Removes and returns the outcomes of a peer's messages: name and result.
-    fn sent(&mut self, at: usize) -> Vec<(u64, Result<(), DeliveryError>)> {
-        let mut done = Vec::new();
-        self.peers[at].events.retain(|event| match event {
-            Event::SendDone { id, result, .. } => {
-                done.push((id.0, *result));
+    /// Removes and returns the outcomes of a peer's requests, or of its other messages: name and result.
+    fn outcomes(&mut self, at: usize, of_requests: bool) -> Vec<(u64, Answer)> {
+        let (Peer { events, names, .. }, mut done) = (&mut self.peers[at], Vec::new());
+        events.retain(|event| match event {
+            Event::Outcome { id, result, .. } if (names[id].1 == MessageKind::Request) == of_requests => {
+                done.push((names[id].0, result.clone()));
                 false
             }
-            Event::SendFinished(_) => false,
-            _ => true,
+            event => !matches!(event, Event::Finished { .. }),
         });
         done
     }
 
-    /// Removes and returns the outcomes of a peer's requests: name and reply.
-    fn answers(&mut self, at: usize) -> Vec<(u64, Result<Bytes, DeliveryError>)> {
-        let mut done = Vec::new();
-        self.peers[at].events.retain(|event| match event {
-            Event::Reply { id, payload, .. } => {
-                done.push((id.0, Ok(payload.clone())));
-                false
-            }
-            Event::RequestFailed { id, error, .. } => {
-                done.push((id.0, Err(*error)));
-                false
-            }
-            Event::RequestDone(_) => false,
-            _ => true,
-        });
-        done
+    fn sent(&mut self, at: usize) -> Vec<(u64, Result<(), DeliveryError>)> {
+        let outcomes = self.outcomes(at, false).into_iter();
+        outcomes.map(|(name, result)| (name, result.map(drop))).collect()
+    }
+
+    fn answers(&mut self, at: usize) -> Vec<(u64, Answer)> {
+        self.outcomes(at, true)
     }
 
     fn payloads(&self, at: usize) -> Vec<Vec<u8>> {

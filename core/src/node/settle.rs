@@ -1,8 +1,7 @@
 //! Passes events and changes between the parts of a node.
 
-use super::waiting::WaitingBroadcast;
 use super::{Node, State, context};
-use crate::base::{DeliveryError, DropReason, Instant, LockMode, NodeId, NotReady, RejectReason};
+use crate::base::{DropReason, Instant, LockMode, NodeId, NotReady, RejectReason};
 use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
@@ -45,6 +44,7 @@ impl Node {
             self.events.push_back(Event::Cluster(ClusterEvent::Ready));
         }
         self.update_quorum(now);
+        self.release_broadcasts(now);
         let cluster = ClusterView {
             ready: self.discovery.is_ready(),
             voters: self.membership.voters_present(),
@@ -108,7 +108,7 @@ impl Node {
                 }
                 self.membership
                     .peer_up(context!(self, now), peer, addr, role, observed, expected);
-                self.messaging.link_up(peer);
+                self.messaging.link_up(context!(self, now), peer);
                 self.participant.peer_up(context!(self, now), peer, role);
                 self.awaiting_session.remove(&peer);
                 self.outbox.relist(peer);
@@ -219,9 +219,10 @@ impl Node {
                     self.drain_sessions(now);
                 }
                 Event::Cluster(ClusterEvent::MemberJoined(member)) => {
-                    self.messaging.member_joined(member.id);
-                    self.participant.member_joined(member.id, member.role);
-                    self.participant.set_member_addr(member.id, member.addr);
+                    let peer = member.id;
+                    self.participant.member_joined(peer, member.role);
+                    self.participant.set_member_addr(peer, member.addr);
+                    self.messaging.member_joined(context!(self, now), peer);
                 }
                 Event::Cluster(ClusterEvent::MemberUpdated(member)) => {
                     self.participant.set_member_addr(member.id, member.addr);
@@ -243,7 +244,7 @@ impl Node {
     }
 
     /// Returns whether enough voters are present for a message to all members.
-    pub fn may_broadcast(&self) -> bool {
+    pub(super) fn may_broadcast(&self) -> bool {
         self.membership.voters_present() >= self.quorum_size()
     }
 
@@ -263,25 +264,6 @@ impl Node {
                 has_quorum,
                 present,
             }));
-        }
-        if !self.may_broadcast() || self.state != State::Running {
-            return;
-        }
-        while let Some(WaitingBroadcast {
-            command,
-            payload,
-            deadline,
-        }) = self.waiting.release()
-        {
-            if self.dispatch_to_all(now, command, payload, deadline).is_err() {
-                // The call fails only if there is a single recipient and its queue is full. With several, a full
-                // queue is the outcome of that recipient.
-                let target = self.membership.members().next().map(|member| member.id);
-                self.messaging.report_loss(target);
-                self.stats.messages_refused += 1;
-                self.events
-                    .extend(command.failed(target, DeliveryError::QueueFull));
-            }
         }
     }
 }

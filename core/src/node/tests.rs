@@ -3,10 +3,14 @@ mod cluster;
 mod usage;
 
 use super::*;
+use crate::base::SendRefusal;
 use crate::base::{DeliveryError, Duration, Locks, SecretKey};
 use crate::event::ClusterEvent;
+use crate::event::{MessageKind, NewMessage, Target};
 use alloc::collections::BTreeMap;
 use alloc::vec;
+use alloc::vec::Vec;
+use bytes::Bytes;
 use quickcheck::quickcheck;
 
 const fn at(ms: u64) -> Instant {
@@ -19,6 +23,10 @@ fn config() -> Config {
 
 fn node(config: Config, seed: u8) -> Node {
     Node::new(config, [seed; 32], at(0), WallTime::default()).unwrap()
+}
+
+fn message(payload: impl Into<Bytes>) -> NewMessage {
+    NewMessage::new(MessageKind::Message, "t", payload)
 }
 
 fn addr(last: u8) -> SocketAddr {
@@ -145,35 +153,35 @@ fn encrypted_nodes_exchange_request_and_reply() {
         nodes[0].1.members().map(|member| member.id).collect::<Vec<_>>(),
         [to]
     );
-    let id = nodes[0]
-        .1
-        .request(at(2_000), Target::Node(to), Bytes::from("ping"), None)
-        .unwrap();
+    let request = NewMessage {
+        key: "key".into(),
+        ..NewMessage::new(MessageKind::Request, "topic", "ping")
+    };
+    let id = nodes[0].1.send(at(2_000), Target::Node(to), request).unwrap();
     run(&mut nodes, at(2_100));
     let message = nodes[1].1.poll_message(at(2_100)).unwrap();
     assert_eq!(
-        (&message.payload[..], message.from),
-        (&b"ping"[..], nodes[0].1.id())
+        [message.topic, message.key, message.payload],
+        ["topic", "key", "ping"]
     );
-    nodes[1]
-        .1
-        .reply(at(2_100), message.reply_to.unwrap(), Bytes::from("pong"))
-        .unwrap();
+    assert_eq!(
+        (message.reply_to.sender(), message.reply_to.id()),
+        (nodes[0].1.id(), id)
+    );
+    for reply in ["pong", "a second reply"] {
+        nodes[1].1.answer(at(2_100), message.reply_to, Ok(reply.into()));
+    }
     run(&mut nodes, at(2_300));
     let events: Vec<_> = core::iter::from_fn(|| nodes[0].1.poll_event()).collect();
+    let outcome = Event::Outcome {
+        id,
+        from: to,
+        result: Ok("pong".into()),
+    };
     assert!(
-        events.contains(&Event::Reply {
-            id,
-            from: to,
-            payload: Bytes::from("pong")
-        }),
+        events.ends_with(&[outcome, Event::Finished { id, result: Ok(()) }]),
         "{events:?}"
     );
-    assert_eq!(events.last(), Some(&Event::RequestDone(id)));
-    let second_reply = nodes[1]
-        .1
-        .reply(at(2_300), message.reply_to.unwrap(), Bytes::new());
-    assert_eq!(second_reply, Err(ReplyRefusal::NotOpen));
 }
 
 #[test]
@@ -204,8 +212,7 @@ fn peer_is_dialled_when_message_has_no_session() {
     let mut buf = Vec::new();
     node.sessions.close(context!(node, at(2_000)), to);
     while node.poll_transmit(at(2_000), &mut buf).is_some() {}
-    node.send(at(2_000), Target::Node(to), Bytes::from("hello"), None)
-        .unwrap();
+    node.send(at(2_000), Target::Node(to), message("hello")).unwrap();
     let hello = node.poll_transmit(at(2_000), &mut buf);
     assert_eq!(hello, Some(addr(2).into()));
     assert_eq!(buf[1], 1, "no HELLO: {buf:?}");
@@ -225,64 +232,103 @@ fn message_is_delivered_after_failed_dial() {
     let to = nodes[1].1.id();
     let node = &mut nodes[0].1;
     node.sessions.close(context!(node, at(2_000)), to);
-    node.send(at(2_000), Target::Node(to), Bytes::from("hello"), None)
-        .unwrap();
+    node.send(at(2_000), Target::Node(to), message("hello")).unwrap();
     run_from(&mut nodes[..1], at(2_000), at(4_000));
     run_from(&mut nodes, at(4_000), at(6_000));
     assert!(nodes[1].1.poll_message(at(6_000)).is_some());
 }
 
 #[test]
-fn invalid_commands_fail_without_effect() {
-    let mut node = node(
-        config()
-            .max_message_size(10)
-            .locks(Locks::cluster_size(3))
-            .tune(|tuning| tuning.send_queue_size(1)),
-        1,
-    );
-    let stranger = NodeId::from_bytes([9; 16]);
-    let big = node.send(at(0), Target::All, Bytes::from(vec![0; 11]), None);
-    assert_eq!(big, Err(SendRefusal::TooLarge { size: 11, max: 10 }));
-    let unknown = node.send(at(0), Target::Node(stranger), Bytes::new(), None);
-    assert_eq!(unknown, Err(SendRefusal::UnknownPeer(stranger)));
-    assert_eq!(node.stats().messages_refused, 2);
-    let waiting = node.send(at(0), Target::All, Bytes::new(), Some(at(50))).unwrap();
-    assert_eq!(
-        node.send(at(0), Target::All, Bytes::new(), None),
-        Err(SendRefusal::QueueFull { limit: 1 })
-    );
+fn invalid_messages_are_refused() {
+    let mut node = node(config().max_message_size(1000), 1);
+    let (stranger, own) = (NodeId::from_bytes([9; 16]), Target::Node(node.id()));
+    let with_topic = |len| NewMessage::new(MessageKind::Cast, vec![0; len], "");
+    let with_key = |kind, len| NewMessage {
+        kind,
+        key: vec![0; len].into(),
+        ..message("")
+    };
+    for (to, message, refusal) in [
+        (
+            own,
+            message(vec![0; 993]),
+            SendRefusal::TooLarge {
+                size: 1001,
+                max: 1000,
+            },
+        ),
+        (
+            Target::Node(stranger),
+            message(""),
+            SendRefusal::UnknownPeer(stranger),
+        ),
+        (own, with_topic(0), SendRefusal::Topic { len: 0 }),
+        (own, with_topic(256), SendRefusal::Topic { len: 256 }),
+        (
+            own,
+            with_key(MessageKind::Request, 512),
+            SendRefusal::Key { len: 512 },
+        ),
+        (
+            own,
+            with_key(MessageKind::Message, 1),
+            SendRefusal::Key { len: 1 },
+        ),
+        (
+            Target::All,
+            with_key(MessageKind::Request, 1),
+            SendRefusal::Key { len: 1 },
+        ),
+    ] {
+        assert_eq!(node.send(at(0), to, message), Err(refusal));
+    }
+    assert_eq!(node.stats().messages_refused, 7);
+    for message in [
+        message(vec![0; 992]),
+        with_topic(255),
+        with_key(MessageKind::Request, 511),
+    ] {
+        assert!(node.send(at(0), own, message).is_ok());
+    }
+}
+
+#[test]
+fn broadcast_fails_at_its_deadline_without_quorum_unless_cancelled() {
+    let mut node = node(config().locks(Locks::cluster_size(3)), 1);
+    let hurried = NewMessage {
+        deadline: Some(at(50)),
+        ..message("")
+    };
+    let [id, cancelled] = [(); 2].map(|()| node.send(at(0), Target::All, hurried.clone()).unwrap());
+    node.cancel(at(1), cancelled);
     node.handle_timeout(at(50));
     let events: Vec<_> = core::iter::from_fn(|| node.poll_event()).collect();
-    let failed = Event::SendDone {
-        id: waiting,
-        to: None,
-        result: Err(DeliveryError::NoQuorum),
-    };
-    assert_eq!(events, [failed, Event::SendFinished(waiting)]);
-    let request = node.request(at(60), Target::All, Bytes::new(), None).unwrap();
-    node.cancel_request(request);
-    node.handle_timeout(at(20_000));
-    assert!(!core::iter::from_fn(|| node.poll_event()).any(|e| matches!(e, Event::RequestDone(_))));
+    assert_eq!(
+        events,
+        [Event::Finished {
+            id,
+            result: Err(DeliveryError::NoQuorum)
+        }]
+    );
 }
 
 #[test]
 fn broadcast_finishes_at_once_without_members() {
     let mut node = node(config(), 1);
-    let id = node.send(at(0), Target::All, Bytes::new(), None).unwrap();
-    assert_eq!(node.poll_event(), Some(Event::SendFinished(id)));
+    let id = node.send(at(0), Target::Others, message("")).unwrap();
+    assert_eq!(node.poll_event(), Some(Event::Departed(id)));
+    assert_eq!(node.poll_event(), Some(Event::Finished { id, result: Ok(()) }));
 }
 
 #[test]
 fn pending_message_fails_when_node_leaves() {
     let mut node = node(config().locks(Locks::cluster_size(3)), 1);
-    let id = node.send(at(0), Target::All, Bytes::new(), None).unwrap();
+    let id = node.send(at(0), Target::Others, message("")).unwrap();
     node.leave(at(1));
     node.handle_timeout(at(1) + node.config().tuning.leave_timeout);
     let events: Vec<_> = core::iter::from_fn(|| node.poll_event()).collect();
-    assert!(events.contains(&Event::SendDone {
+    assert!(events.contains(&Event::Finished {
         id,
-        to: None,
         result: Err(DeliveryError::Leaving)
     }));
     assert_eq!(events.last(), Some(&Event::LeaveDone));

@@ -58,7 +58,6 @@ impl Node {
         self.membership.usage(&self.config, &mut usage);
         self.messaging.usage(&mut usage);
         self.participant.usage(&self.config, &mut usage);
-        self.waiting.usage(&self.config, &mut usage);
         self.outbox.usage(&self.config, &mut usage);
         usage
     }
@@ -113,6 +112,12 @@ impl Node {
         seed_problem.or_else(undecided)
     }
 
+    /// Returns whether [`poll_event`](Self::poll_event) has an event, for simulators.
+    #[cfg(feature = "simulation")]
+    pub fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
     /// Returns the consensus replica, for simulators.
     #[cfg(feature = "simulation")]
     pub const fn replica(&self) -> &crate::raft::Replica {
@@ -159,6 +164,9 @@ impl Node {
             unknown_keys: self.sessions.unknown_keys(now),
             virtual_seeds: self.discovery.virtual_seeds(),
             narrow_paths: self.membership.narrow_paths().collect(),
+            unreachable: (self.messaging.unreachable())
+                .filter_map(|id| Some((id, self.membership.get(id)?.addr)))
+                .collect(),
             health: self.membership.health(),
             incarnation: self.membership.own_incarnation(),
             consensus: self.consensus_status(now),

@@ -40,6 +40,8 @@ kinds! {
     pub(crate) const LOST: u8 = 0x17;
     pub(crate) const REQUEST: u8 = 0x20;
     pub(crate) const RESPONSE: u8 = 0x21;
+    pub(crate) const CANCEL_REQUEST: u8 = 0x22;
+    pub(crate) const LEAVE_NOTICE: u8 = 0x23;
 
     // Frames of consensus and locks.
     pub(crate) const BOOTSTRAP_REQUEST: u8 = 0x40;

@@ -1,13 +1,16 @@
 //! The commands that handles send to the driver, and their results.
 
 use super::locks::Hold;
+use super::shared::Shared;
 use super::slot::Writer;
-use crate::error::MessageError;
+use crate::error::{Closed, MessageError};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
+use core::fmt;
 use quorate_core::{
     Duration, FinishedRun, KeyRing, LockCursor, LockError, LockFilter, LockId, LockKey, LockPage,
-    LockRequest, NodeId, RunRecord, RunState, Stats, Status,
+    LockRequest, NewMessage, NodeId, RunRecord, RunState, Stats, Status, Target,
 };
 use tracing::Span;
 
@@ -17,7 +20,7 @@ pub(crate) const COMMAND_QUEUE: usize = 256;
 /// Commands from handles to the driver.
 #[derive(Debug)]
 pub(crate) enum Command {
-    Send(Message, Writer<Outcome>),
+    Send(Target, NewMessage, Writer<Outcome>),
     Status(Writer<Status>),
     Stats(Writer<Stats>),
     RefreshSeeds,
@@ -50,37 +53,50 @@ pub(crate) enum LockCommand {
     Watch(LockKey, Writer<Result<(), LockError>>),
 }
 
-/// A message or request of a topic.
-#[derive(Debug)]
-pub(crate) struct Message {
-    pub(crate) topic: Bytes,
-    pub(crate) to: Recipients,
-    /// Names the lock and the entity of a request for a holder. Empty for all other messages.
-    pub(crate) key: Bytes,
-    pub(crate) payload: Bytes,
-    pub(crate) timeout: Duration,
-    pub(crate) awaited: Awaited,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Recipients {
-    Node(NodeId),
-    All { with_self: bool },
-}
-
-/// The outcomes that the caller waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Awaited {
-    Departure,
-    Answers,
-    DepartureAndAnswers,
-}
-
-/// An outcome of a [`Message`].
+/// An outcome of a message or request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// The message was not sent to any node. No further outcome follows.
     Refused(MessageError),
     Departed,
     Answer(NodeId, Result<Bytes, MessageError>),
+}
+
+/// The part that all handles of a node share. When the last handle is dropped, the node leaves the cluster.
+pub(crate) struct Handle {
+    pub(crate) shared: Arc<Shared>,
+    commands: async_channel::Sender<Command>,
+}
+
+/// Each guard has a handle, and the state of the whole node would hide the lock.
+impl fmt::Debug for Handle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handle").finish_non_exhaustive()
+    }
+}
+
+impl Handle {
+    pub(crate) fn new(shared: Arc<Shared>, commands: async_channel::Sender<Command>) -> Self {
+        Self { shared, commands }
+    }
+
+    /// Sends a command to the driver, and waits while its queue is full. If the future is dropped before it
+    /// completes, the command is not sent.
+    pub(crate) async fn submit(&self, command: Command) -> Result<(), Closed> {
+        match self.commands.try_send(command) {
+            Ok(()) => {}
+            Err(async_channel::TrySendError::Full(command)) => {
+                self.commands.send(command).await.map_err(|_| Closed)?;
+            }
+            Err(async_channel::TrySendError::Closed(_)) => return Err(Closed),
+        }
+        self.shared.doorbell.ring();
+        Ok(())
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.shared.leave();
+    }
 }

@@ -1,20 +1,21 @@
 //! Entities: state that lives in the memory of one replica, with requests that find it.
 //!
-//! Keys are hashed to numbered shards. The work of each shard passes its requests to one instance for each key, so an
+//! Keys are hashed to numbered shards. The work of each shard runs one instance for each key that gets requests, so an
 //! entity needs no lock of its own.
 
+mod log;
 mod owner;
 mod table;
 
-use super::inbox::{Inbox, SAVE_WITHIN};
-use super::{HandlerError, Shards, Topic};
+use super::topics::SAVE_WITHIN;
+use super::{HandlerError, Inbox, Shards, Topic};
 use crate::error::{MessageError, ShardError, WorkError};
 use alloc::format;
 use alloc::string::String;
 use core::fmt;
+use core::future::poll_fn;
 use core::pin::pin;
 use futures_util::future::select;
-pub(crate) use owner::AllEntities;
 use owner::Owner;
 use quorate_core::Duration;
 use table::Limits;
@@ -31,7 +32,7 @@ impl<Q, R> Topic<Q, R> {
     /// [time limit](Topic::timeout) of this topic.
     pub fn entities(self) -> Entities<Q, R> {
         Entities {
-            shards: Shards::of_entities(&self, SHARDS),
+            shards: shards_of(&self, SHARDS),
             topic: self,
             ttl: None,
             limits: Limits {
@@ -99,8 +100,8 @@ impl<Q, R> Topic<Q, R> {
 /// the row together with the token, and let each save name that version. `examples/rooms` in the repository does so.
 ///
 /// # Limits
-/// An instance may call the entities of another topic. A call to its own topic, or in a cycle of topics, can wait until
-/// its time limit. When all replicas stop, the other topic may end first, so a failed call must not keep an instance from
+/// An instance may call other entities, also of its own topic. Calls in a cycle wait for each other until one of them
+/// fails. When all replicas stop, the other topic may end first, so a failed call must not keep an instance from
 /// its save. Requests that are open at the same time have no order.
 #[must_use = "entities do nothing until `run` or `request` is awaited"]
 pub struct Entities<Q, R> {
@@ -116,7 +117,7 @@ impl<Q, R> Entities<Q, R> {
     ///
     /// All replicas and all callers need the same number. To change it, stop all replicas.
     pub fn shards(mut self, count: usize) -> Self {
-        self.shards = Shards::of_entities(&self.topic, count);
+        self.shards = shards_of(&self.topic, count);
         self
     }
 
@@ -175,7 +176,11 @@ impl<Q, R> Entities<Q, R> {
             shards = shards.ttl(ttl);
         }
         let owner = &Owner::new(self.topic, shards.checked_count()?, self.limits, function);
-        let work = pin!(shards.run(move |shard, lease| owner.run_shard(shard, lease)));
+        let mut shards = pin!(shards.run(move |shard, lease| owner.run_shard(shard, lease)));
+        let work = poll_fn(|cx| {
+            owner.begin_slice();
+            shards.as_mut().poll(cx)
+        });
         select(work, pin!(owner.keep_time())).await.factor_first().0
     }
 
@@ -190,14 +195,15 @@ impl<Q, R> Entities<Q, R> {
     ///   that cannot be written or read.
     /// - [`MessageError::Lookup`], for example if the replicas have another number of shards.
     /// - [`MessageError::NoHolder`] if no replica has owned the key within the time limit.
+    /// - [`MessageError::Unreachable`] if the owner has not answered this node until then.
     /// - [`MessageError::StartFailed`] and [`MessageError::Full`].
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
     ///
     /// # Limits
-    /// A key has at most 52 of the 256 open requests that a topic has for one replica. Its further requests wait on this
-    /// node and delay no other key. They fail with [`MessageError::Full`] after the time limit.
+    /// The requests for a busy key wait in its [`Inbox`], and delay no other key. They fail with [`MessageError::Full`] when
+    /// they have [waited too long](Topic#overload), and at once if the inbox has 8 MiB.
     pub fn request<'a>(
         &'a self,
         key: &str,
@@ -208,7 +214,7 @@ impl<Q, R> Entities<Q, R> {
             .and_then(|()| check_length("the key of the entity", key.len(), MAX_KEY));
         let checked = checked.map_err(MessageError::Invalid);
         self.shards
-            .request_entity(key, &self.topic, checked.map(|()| request))
+            .request_by_key(key, &self.topic, checked.map(|()| request))
     }
 
     fn check_name(&self) -> Result<(), String> {
@@ -218,6 +224,11 @@ impl<Q, R> Entities<Q, R> {
             MAX_NAME,
         )
     }
+}
+
+fn shards_of<Q, R>(topic: &Topic<Q, R>, count: usize) -> Shards {
+    let name = format!("entities:{}", String::from_utf8_lossy(topic.name()));
+    topic.cluster().shards(name, count).internal()
 }
 
 fn check_length(subject: &str, len: usize, max: usize) -> Result<(), String> {

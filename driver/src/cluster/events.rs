@@ -1,92 +1,14 @@
-//! The queues that deliver the events of the cluster to subscribers.
+//! The stream of the events of the cluster.
 
-use super::shared::Handle;
-use super::slot::lock;
-use alloc::collections::VecDeque;
+use super::command::Handle;
+use super::subscribers::Subscriber;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::future::poll_fn;
 use core::pin::Pin;
-use core::task::{Context, Poll, Waker};
+use core::task::{Context, Poll};
 use futures_core::Stream;
-use quorate_core::{ClusterEvent, Duration, Instant};
-use std::sync::Mutex;
-
-/// Maximum number of unread events per subscriber.
-const EVENT_QUEUE: usize = 1024;
-/// Number of events that a node remembers.
-const HISTORY: usize = 100;
-
-/// The last events of a node with their times, the oldest first.
-#[derive(Debug, Default)]
-pub(super) struct History(Mutex<VecDeque<(Duration, ClusterEvent)>>);
-
-impl History {
-    pub(super) fn push(&self, now: Instant, event: ClusterEvent) {
-        let mut events = lock(&self.0);
-        if events.len() == HISTORY {
-            events.pop_front();
-        }
-        events.push_back((now - Instant::ZERO, event));
-    }
-
-    pub(super) fn to_vec(&self) -> Vec<(Duration, ClusterEvent)> {
-        lock(&self.0).iter().cloned().collect()
-    }
-}
-
-/// The event queue of one subscriber.
-#[derive(Debug, Default)]
-pub(crate) struct Subscriber(Mutex<Queue>);
-
-#[derive(Debug, Default)]
-struct Queue {
-    events: VecDeque<ClusterEvent>,
-    lost: u64,
-    closed: bool,
-    waker: Option<Waker>,
-}
-
-impl Subscriber {
-    pub(crate) fn push(&self, event: ClusterEvent) {
-        let mut queue = lock(&self.0);
-        if queue.events.len() == EVENT_QUEUE {
-            queue.events.pop_front();
-            queue.lost += 1;
-        }
-        queue.events.push_back(event);
-        let waker = queue.waker.take();
-        drop(queue);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    pub(crate) fn close(&self) {
-        let mut queue = lock(&self.0);
-        queue.closed = true;
-        let waker = queue.waker.take();
-        drop(queue);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
-        let mut queue = lock(&self.0);
-        if queue.lost > 0 {
-            return Poll::Ready(Some(ClusterEvent::Lagged(core::mem::take(&mut queue.lost))));
-        }
-        if let Some(event) = queue.events.pop_front() {
-            return Poll::Ready(Some(event));
-        }
-        if queue.closed {
-            return Poll::Ready(None);
-        }
-        queue.waker = Some(cx.waker().clone());
-        Poll::Pending
-    }
-}
+use quorate_core::{ClusterEvent, Duration};
 
 /// A stream of the events since the call of [`Cluster::events`](crate::Cluster::events).
 ///
@@ -128,41 +50,5 @@ impl Stream for Events {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
         self.subscriber.poll_next(cx)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use quorate_core::NodeId;
-
-    #[test]
-    fn history_forgets_oldest_events_when_it_is_full() {
-        let history = History::default();
-        for millis in 0..HISTORY as u64 + 3 {
-            history.push(Instant::from_millis(millis), ClusterEvent::Ready);
-        }
-        let times = history.to_vec().into_iter().map(|(time, _)| time);
-        assert!(times.eq((3..HISTORY as u64 + 3).map(Duration::from_millis)));
-    }
-
-    #[test]
-    fn lagged_reports_lost_events_when_queue_overflows() {
-        let subscriber = Subscriber::default();
-        let id = |i: u128| NodeId::from_bytes(i.to_be_bytes());
-        for i in 0..EVENT_QUEUE as u128 + 3 {
-            subscriber.push(ClusterEvent::QuarantineEnded { id: id(i) });
-        }
-        subscriber.close();
-        let mut cx = Context::from_waker(Waker::noop());
-        assert_eq!(
-            subscriber.poll_next(&mut cx),
-            Poll::Ready(Some(ClusterEvent::Lagged(3)))
-        );
-        for i in 3..EVENT_QUEUE as u128 + 3 {
-            let event = ClusterEvent::QuarantineEnded { id: id(i) };
-            assert_eq!(subscriber.poll_next(&mut cx), Poll::Ready(Some(event)));
-        }
-        assert_eq!(subscriber.poll_next(&mut cx), Poll::Ready(None));
     }
 }

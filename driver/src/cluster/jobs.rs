@@ -2,10 +2,10 @@
 
 mod every;
 mod records;
-mod runs;
 mod turn;
 
 use super::locks::lock_key;
+use super::locks::runs::{self, OpenRun};
 use super::work::Work;
 use super::{Cluster, Lease, LockBuilder, LockGuard, unless};
 use crate::error::{LockError, WorkError};
@@ -18,7 +18,6 @@ use quorate_core::LockError as Refusal;
 use quorate_core::{Duration, Instant, LockKey, RunOutcome, RunState, WallTime};
 pub use records::LastRun;
 use runs::time;
-pub(super) use runs::{OpenRun, Runs};
 use std::time::SystemTime;
 
 /// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the meantime.

@@ -1,26 +1,24 @@
 //! Lock requests of applications.
 
 mod all;
-mod elect;
 mod guard;
 mod lease;
 mod list;
+pub(crate) mod log;
 mod query;
+pub(super) mod runs;
 mod watch;
 
-use super::command::{Command, LockCommand};
-use super::shared::Handle;
+use super::command::{Command, Handle, LockCommand};
 use super::slot::Wake;
 use super::work::Work;
 use super::{Call, Cluster};
 use crate::error::{LockError, WorkError};
-use crate::log;
 pub use all::LockAllBuilder;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::pin::{Pin, pin};
-pub use elect::{Election, Leader, Leaders, Leadership};
 pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages, LockRow};

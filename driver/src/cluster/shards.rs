@@ -3,6 +3,7 @@
 //! The lock `NAME/SHARD` decides who works on a shard. Each replica lists those locks, and computes a plan that moves as
 //! few shards as possible. The plan only decides who requests which lock, so an outdated plan does no harm.
 
+mod log;
 mod overview;
 mod plan;
 mod planner;
@@ -30,7 +31,6 @@ pub use overview::ShardsInfo;
 use planner::Planner;
 use quorate_core::{Duration, LockFilter, NodeId};
 use replicas::{PREFIX, ReplicaInfo, SetId, Stage};
-pub(crate) use running::AllShards;
 use running::{Running, StopReason};
 use std::sync::Mutex;
 use steps::ShardLock;
@@ -45,8 +45,8 @@ const MAX_KEY: usize = 255;
 /// Time after which a replica gets shards from healthy replicas. It is longer than a usual step of a rollout, and than the
 /// life of a process that keeps crashing.
 const SETTLES_AFTER: Duration = Duration::from_secs(30);
-/// The start of the name of a set of shards for entities.
-pub(super) const ENTITIES: &str = "entities:";
+/// The name of an application's set begins with neither of these texts.
+const RESERVED: [&str; 2] = [PREFIX, "entities:"];
 /// The name of the number of moves in the metadata of a shard's lock.
 const MOVES: &str = "moves";
 
@@ -124,7 +124,8 @@ struct ShardSet {
     name: String,
     ttl: Option<Duration>,
     finish_within: Option<Duration>,
-    has_entities: bool,
+    /// Whether the name may be [`RESERVED`].
+    is_internal: bool,
     known: Arc<Known>,
 }
 
@@ -185,12 +186,10 @@ impl Shards {
         shard_of(key.as_ref(), self.set.names().id.count)
     }
 
-    /// Prepares the shards for the entities of a topic.
-    pub(super) fn of_entities<Q, R>(topic: &Topic<Q, R>, count: usize) -> Self {
-        let name = format!("{ENTITIES}{}", String::from_utf8_lossy(topic.name()));
-        let mut shards = topic.cluster().shards(name, count);
-        shards.set.has_entities = true;
-        shards
+    /// Allows a name that is reserved for quorate itself.
+    pub(super) const fn internal(mut self) -> Self {
+        self.set.is_internal = true;
+        self
     }
 
     /// Returns the number of shards, if it is in range.
@@ -199,8 +198,9 @@ impl Shards {
         self.set.check_set(id).map(|()| id.count)
     }
 
-    /// Sends a request to the shard of an entity. `request` is an error if the entity is not valid.
-    pub(super) fn request_entity<'a, Q, R>(
+    /// Sends a request to the mailbox with the name `key`, in the shard of that key. `request` is an error if the key is not
+    /// valid.
+    pub(super) fn request_by_key<'a, Q, R>(
         &'a self,
         key: &str,
         topic: &'a Topic<Q, R>,
@@ -329,7 +329,7 @@ impl ShardSet {
             name,
             ttl: None,
             finish_within: None,
-            has_entities: false,
+            is_internal: false,
             known: Arc::new(Known {
                 names: Mutex::new(Arc::new(names)),
                 names_changed: Event::new(),
@@ -461,20 +461,20 @@ impl ShardSet {
     fn request<'a, Q, R>(
         &'a self,
         shard: String,
-        entity: &str,
+        mailbox: &str,
         topic: &'a Topic<Q, R>,
         request: Result<&Q, MessageError>,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
         let key = self.key(&shard);
-        let payload = request.and_then(|request| {
+        let request = request.and_then(|request| {
             self.check_shard(&shard).map_err(MessageError::Lookup)?;
-            topic.encode_for_holder(&key, entity, request)
+            topic.encode_for_holder(&key, mailbox, request)
         });
         async move {
-            let reply = match payload {
-                Ok(payload) => {
+            let reply = match request {
+                Ok(request) => {
                     topic
-                        .request_holder(&self.route(&shard), payload, || self.owner(&shard))
+                        .request_holder(&self.route(&shard), request, || self.owner(&shard))
                         .await
                 }
                 Err(error) => Err((error, None)),
@@ -505,9 +505,12 @@ impl ShardSet {
 
     fn check_set(&self, SetId { count, names }: SetId) -> Result<(), LockError> {
         let (name, least) = (&self.name, usize::from(names.is_none()));
-        let is_reserved = name.starts_with(PREFIX) || (name.starts_with(ENTITIES) && !self.has_entities);
+        let is_reserved = !self.is_internal && RESERVED.iter().any(|prefix| name.starts_with(prefix));
         if !(1..=MAX_NAME).contains(&name.len()) || is_reserved {
-            let allowed = format!("1 to {MAX_NAME} bytes that do not begin with {PREFIX:?} or {ENTITIES:?}");
+            let allowed = format!(
+                "1 to {MAX_NAME} bytes that do not begin with {:?} or {:?}",
+                RESERVED[0], RESERVED[1]
+            );
             return Err(LockError::Invalid(format!(
                 "the name of the shards is {name:?}; allowed: {allowed}"
             )));

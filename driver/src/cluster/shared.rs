@@ -1,26 +1,19 @@
 //! State that the driver shares with all handles.
 
-use super::command::Command;
-use super::endpoints::Endpoints;
-use super::entities::AllEntities;
-use super::events::{History, Subscriber};
-use super::inbox::AllInboxes;
-use super::jobs::Runs;
-use super::shards::AllShards;
 use super::slot::{OpKey, Reader, lock};
-use super::topics::{Queues, ReplyPath};
+use super::subscribers::{History, Subscriber};
 use super::work::Works;
-use crate::error::{Closed, DriverError};
+use crate::error::DriverError;
 use crate::io::SteadyClock;
 use alloc::collections::BTreeMap;
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
-use bytes::Bytes;
-use core::mem;
+use core::any::Any;
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
+use core::{fmt, mem};
 use event_listener::Event;
-use quorate_core::{ClusterEvent, Config, Instant, Member, NodeId, NotReady, WallTime};
+use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, Stats, WallTime};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 /// State that handles can read without a command to the driver.
@@ -37,16 +30,24 @@ pub(crate) struct View {
     pub(crate) stopped: Option<Result<(), DriverError>>,
 }
 
+/// State that a higher layer keeps once for each node, such as the counters of all shards.
+pub(crate) trait Extension: Any + fmt::Debug + Send + Sync {
+    /// Adds the counters of the layer to the statistics of the node.
+    fn add_to(&self, stats: &mut Stats);
+
+    /// Returns the number of operations in progress.
+    #[cfg(feature = "simulation")]
+    fn pending(&self) -> usize {
+        0
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
-    pub(crate) topics: Queues,
-    pub(crate) endpoints: Endpoints,
-    pub(crate) inboxes: AllInboxes,
-    pub(crate) entities: AllEntities,
     pub(crate) works: Works,
-    pub(crate) runs: Runs,
-    pub(crate) shards: AllShards,
+    /// At most one value of each type.
+    extensions: Mutex<Vec<Arc<dyn Extension>>>,
     pub(super) history: History,
     view: RwLock<View>,
     /// Notified after each change of the view.
@@ -64,23 +65,15 @@ pub(crate) struct Shared {
     /// Operations of dropped futures and guards, which the driver has to cancel. Each began as a command, so the
     /// limits for commands also bound this list.
     abandoned: Mutex<Vec<OpKey>>,
-    /// Requests that the application has answered or dropped. The node limits its open requests, which also bounds this
-    /// list.
-    closed_requests: Mutex<Vec<(ReplyPath, Option<Bytes>)>>,
     subscribers: Mutex<Vec<Weak<Subscriber>>>,
 }
 
 impl Shared {
-    pub(crate) fn new(config: &Config, view: View, clock: Arc<dyn SteadyClock>) -> Self {
+    pub(crate) fn new(view: View, clock: Arc<dyn SteadyClock>) -> Self {
         Self {
             doorbell: Doorbell::default(),
-            topics: Queues::default(),
-            endpoints: Endpoints::default(),
-            inboxes: AllInboxes::new(config),
-            entities: AllEntities::new(),
             works: Works::default(),
-            runs: Runs::default(),
-            shards: AllShards::new(),
+            extensions: Mutex::default(),
             history: History::default(),
             view: RwLock::new(view),
             changed: Event::new(),
@@ -90,9 +83,25 @@ impl Shared {
             clock,
             wall_offset: AtomicU64::new(0),
             abandoned: Mutex::default(),
-            closed_requests: Mutex::default(),
             subscribers: Mutex::default(),
         }
+    }
+
+    /// Returns the state of a higher layer, which the first call creates.
+    pub(crate) fn extension<T: Extension + Default>(&self) -> Arc<T> {
+        let mut all = lock(&self.extensions);
+        let downcast = |any: Arc<dyn Any + Send + Sync>| any.downcast().ok();
+        all.iter()
+            .find_map(|known| downcast(Arc::<dyn Extension>::clone(known)))
+            .unwrap_or_else(|| {
+                let new = Arc::new(T::default());
+                all.push(Arc::<T>::clone(&new));
+                new
+            })
+    }
+
+    pub(crate) fn extensions(&self) -> Vec<Arc<dyn Extension>> {
+        lock(&self.extensions).clone()
     }
 
     /// Returns the view for reading. Callers must release it quickly, because the driver waits for it.
@@ -186,16 +195,6 @@ impl Shared {
         mem::take(&mut *lock(&self.abandoned))
     }
 
-    /// Ends a request, with or without a reply. It needs no room in a bounded queue and no runtime.
-    pub(crate) fn close_request(&self, path: ReplyPath, reply: Option<Bytes>) {
-        lock(&self.closed_requests).push((path, reply));
-        self.doorbell.ring();
-    }
-
-    pub(crate) fn take_closed_requests(&self) -> Vec<(ReplyPath, Option<Bytes>)> {
-        mem::take(&mut *lock(&self.closed_requests))
-    }
-
     pub(crate) fn subscribe(&self, subscriber: &Arc<Subscriber>) {
         let mut list = lock(&self.subscribers);
         list.retain(|weak| weak.strong_count() > 0);
@@ -265,44 +264,5 @@ impl Doorbell {
         drop(current);
         // A swap, not a store: the driver then sees everything that was queued before the ring that it resets.
         self.rung.swap(false, Ordering::AcqRel);
-    }
-}
-
-/// The part that all handles of a node share. When the last handle is dropped, the node leaves the cluster.
-pub(crate) struct Handle {
-    pub(crate) shared: Arc<Shared>,
-    commands: async_channel::Sender<Command>,
-}
-
-/// Each guard has a handle, and the state of the whole node would hide the lock.
-impl core::fmt::Debug for Handle {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.debug_struct("Handle").finish_non_exhaustive()
-    }
-}
-
-impl Handle {
-    pub(crate) fn new(shared: Arc<Shared>, commands: async_channel::Sender<Command>) -> Self {
-        Self { shared, commands }
-    }
-
-    /// Sends a command to the driver, and waits while its queue is full. If the future is dropped before it
-    /// completes, the command is not sent.
-    pub(crate) async fn submit(&self, command: Command) -> Result<(), Closed> {
-        match self.commands.try_send(command) {
-            Ok(()) => {}
-            Err(async_channel::TrySendError::Full(command)) => {
-                self.commands.send(command).await.map_err(|_| Closed)?;
-            }
-            Err(async_channel::TrySendError::Closed(_)) => return Err(Closed),
-        }
-        self.shared.doorbell.ring();
-        Ok(())
-    }
-}
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.shared.leave();
     }
 }

@@ -5,7 +5,7 @@ use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use core::mem;
 use core::task::{Context, Poll, Waker};
-use quorate_core::LockId;
+use quorate_core::{Instant, LockId, MessageId};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Locks a mutex and ignores poisoning: no code panics while it holds the lock, and the data would still be valid.
@@ -16,8 +16,9 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// An operation that the node has to cancel, mostly because its future or guard was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OpKey {
-    /// A message or request of a topic, by its number.
-    Message(u64),
+    Message(MessageId),
+    /// A timer, by its end and a number.
+    Sleep(Instant, u64),
     Lock(LockId),
     /// Only the renewals of a held lock.
     Renewals(LockId),

@@ -1,30 +1,27 @@
 //! Tests of the calls from the application to the driver.
 
-use super::command::{Command, Outcome};
-use super::shared::{Handle, Shared, View};
+use super::command::{Command, Handle, Outcome};
+use super::shared::{Shared, View};
 use super::{Call, OpKey, Wake, slot};
 use crate::io::SteadyClock;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use quorate_core::Instant;
+use std::sync::Mutex;
 
-/// A clock that never advances.
-#[derive(Debug)]
-struct StoppedClock;
+/// A clock that a test sets.
+#[derive(Debug, Default)]
+pub(super) struct TestClock(pub(super) Mutex<Instant>);
 
-impl SteadyClock for StoppedClock {
+impl SteadyClock for TestClock {
     fn now(&self) -> Instant {
-        Instant::ZERO
+        *slot::lock(&self.0)
     }
 }
 
 fn handle() -> (Arc<Handle>, async_channel::Receiver<Command>) {
     let (sender, receiver) = async_channel::bounded(4);
-    let shared = Arc::new(Shared::new(
-        &quorate_core::Config::default(),
-        View::default(),
-        Arc::new(StoppedClock),
-    ));
+    let shared = Arc::new(Shared::new(View::default(), Arc::new(TestClock::default())));
     (Arc::new(Handle::new(shared, sender)), receiver)
 }
 

@@ -1,25 +1,24 @@
 //! Topics: named kinds of messages and requests, each with its own queue and handler.
 
 mod answers;
-mod queues;
+mod inbox;
 mod route;
 mod serve;
 
-use super::command::{Awaited, Command, Message, Outcome, Recipients};
+use super::command::{Command, Outcome};
 use super::locks::lock_key;
+use super::mailbox::holder_key;
 use super::slot::Wake;
 use super::{Call, Cluster};
-use crate::envelope::Envelope;
 use crate::error::{Closed, MessageError};
-use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 pub use answers::{Answer, Answers};
 use bytes::Bytes;
 use core::fmt;
-pub(super) use queues::Queued;
-pub(crate) use queues::{Queues, Received, ReplyPath};
-use quorate_core::{Duration, NodeId, SendRefusal};
+pub(super) use inbox::SAVE_WITHIN;
+pub use inbox::{Inbox, Reply};
+use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, NodeId, SendRefusal, Target};
 pub(super) use route::Route;
 pub use serve::{Caller, HandlerError};
 
@@ -27,7 +26,7 @@ pub use serve::{Caller, HandlerError};
 const CONCURRENCY: usize = 256;
 
 /// Converts values to bytes and back. An error is a text.
-pub(super) struct Format<T> {
+struct Format<T> {
     write: fn(&T) -> Result<Bytes, String>,
     read: fn(Bytes) -> Result<T, String>,
 }
@@ -41,19 +40,12 @@ impl<T> Clone for Format<T> {
 impl<T> Copy for Format<T> {}
 
 impl<T> Format<T> {
-    pub(super) fn read_request(self, request: Bytes) -> Result<T, MessageError> {
-        (self.read)(request).map_err(MessageError::BadRequest)
+    fn read_request(self, request: Bytes) -> Result<T, DeliveryError> {
+        (self.read)(request).map_err(DeliveryError::BadRequest)
     }
 
-    pub(super) fn write_reply(self, reply: &T, max_size: usize) -> Result<Bytes, MessageError> {
-        let bytes = (self.write)(reply).map_err(MessageError::BadReply)?;
-        // The status needs one byte.
-        match bytes.len() + 1 {
-            size if size <= max_size => Ok(bytes),
-            size => Err(MessageError::BadReply(format!(
-                "it has {size} bytes; the limit is max_message_size = {max_size}"
-            ))),
-        }
+    fn write_reply(self, reply: &T) -> Result<Bytes, DeliveryError> {
+        (self.write)(reply).map_err(DeliveryError::BadReply)
     }
 
     fn read_reply(self, reply: Bytes) -> Result<T, MessageError> {
@@ -78,7 +70,6 @@ impl Format<Bytes> {
 #[cfg(feature = "serde")]
 impl<T: serde::Serialize + serde::de::DeserializeOwned> Format<T> {
     const JSON: Self = {
-        use alloc::string::ToString as _;
         Self {
             write: |value| {
                 serde_json::to_vec(value)
@@ -137,6 +128,17 @@ impl Cluster {
 /// room. This node keeps up to 10,000 messages of the topic, with eight times `window_bytes` (8 MiB), for each receiver.
 /// Only then does a call for all nodes wait.
 ///
+/// # Overload
+/// A request may wait in a queue for four fifths of the time that it had left on entering. Then it fails with
+/// [`MessageError::Full`], so its caller knows that it has not run. After a request has failed in this way or has timed
+/// out, that queue allows only a quarter of the time. That lasts for 5 s, or ten times as long as the handler needs for a
+/// request. So a burst only waits, and an overloaded handler still replies in time at its full rate. Messages and casts are
+/// never refused for their age.
+///
+/// # Silent receivers
+/// If a receiver stops acknowledging, nothing new is sent to it. A request that was not sent fails with
+/// [`MessageError::Unreachable`], and has not run.
+///
 /// # All nodes
 /// "All" means the members at that moment **and this node**, unless [`without_self`](Topic::without_self) is set. With
 /// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes overtake a call for all nodes
@@ -147,8 +149,9 @@ impl Cluster {
 /// the cache after this event.
 ///
 /// # Limits
-/// A topic has at most 256 unanswered messages and requests for one receiver, with eight times `window_bytes` (8 MiB) in
-/// total. It has fewer while other topics have many, because all topics share 1,280 places.
+/// A topic has a window for each receiver: 256 messages that are not in its queue yet, and eight times `window_bytes`
+/// (8 MiB) of such messages and of unanswered requests. Each counts 256 bytes more than its size. All topics together have
+/// at most 65,536 unanswered messages and requests for one receiver.
 ///
 /// `max_message_size` applies to the value plus 7 bytes and the name of the topic. A request for an election, a shard
 /// or an entity adds their keys and 1 byte.
@@ -158,7 +161,7 @@ pub struct Topic<Q, R> {
     name: Bytes,
     timeout: Duration,
     concurrency: usize,
-    all: Recipients,
+    all: Target,
     requests: Format<Q>,
     replies: Format<R>,
 }
@@ -170,7 +173,7 @@ impl<Q, R> Topic<Q, R> {
             name: name.into(),
             timeout: cluster.config().message_timeout,
             concurrency: CONCURRENCY,
-            all: Recipients::All { with_self: true },
+            all: Target::All,
             requests,
             replies,
         }
@@ -182,10 +185,6 @@ impl<Q, R> Topic<Q, R> {
 
     pub(super) const fn name(&self) -> &Bytes {
         &self.name
-    }
-
-    pub(super) const fn formats(&self) -> (Format<Q>, Format<R>) {
-        (self.requests, self.replies)
     }
 
     /// Sets the maximum time of each call that sends, including its wait for room. Default: `message_timeout` (5 s).
@@ -203,7 +202,7 @@ impl<Q, R> Topic<Q, R> {
 
     /// Leaves this node out of the calls for all nodes.
     pub const fn without_self(mut self) -> Self {
-        self.all = Recipients::All { with_self: false };
+        self.all = Target::Others;
         self
     }
 
@@ -220,8 +219,8 @@ impl<Q, R> Topic<Q, R> {
         to: NodeId,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, message);
-        async move { self.exchange(to, payload?, self.timeout).await.map(drop) }
+        let message = self.encode(MessageKind::Message, Bytes::new(), message);
+        async move { self.exchange(to, message?, self.deadline()).await.map(drop) }
     }
 
     /// Sends a message to a node, and waits only until the topic has room for it here. So one task can have many
@@ -238,12 +237,8 @@ impl<Q, R> Topic<Q, R> {
         to: NodeId,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, message);
-        async move {
-            self.depart(Recipients::Node(to), payload?, Awaited::Departure)
-                .await
-                .map(drop)
-        }
+        let message = self.encode(MessageKind::Cast, Bytes::new(), message);
+        async move { self.exchange(to, message?, self.deadline()).await.map(drop) }
     }
 
     /// Sends a request to a node, and returns the reply of its handler. The handler runs at most once.
@@ -253,16 +248,17 @@ impl<Q, R> Topic<Q, R> {
     /// request again.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request if it still waits for room. A handler that has begun continues.
+    /// Dropping the future cancels the request, as a best effort: it leaves its queue here or at the receiver. A handler that
+    /// has begun continues.
     pub fn request<'a>(
         &'a self,
         to: NodeId,
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(true, request);
+        let request = self.encode(MessageKind::Request, Bytes::new(), request);
         async move {
             self.replies
-                .read_reply(self.exchange(to, payload?, self.timeout).await?)
+                .read_reply(self.exchange(to, request?, self.deadline()).await?)
         }
     }
 
@@ -279,8 +275,8 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         message: &Q,
     ) -> impl Future<Output = Result<Vec<Answer<()>>, MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, message);
-        async move { self.ask_all(payload?, Format::NOTHING).await?.all().await }
+        let message = self.encode(MessageKind::Message, Bytes::new(), message);
+        async move { self.ask_all(message?, Format::NOTHING).await?.all().await }
     }
 
     /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does. A slow or frozen receiver delays no
@@ -295,12 +291,8 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, message);
-        async move {
-            self.depart(self.all, payload?, Awaited::Departure)
-                .await
-                .map(drop)
-        }
+        let message = self.encode(MessageKind::Cast, Bytes::new(), message);
+        async move { self.ask_all(message?, Format::NOTHING).await.map(drop) }
     }
 
     /// Sends a request to [all nodes](Topic#all-nodes), as [`Topic::request`] does. Returns one answer for each node, in
@@ -346,113 +338,89 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         request: &Q,
     ) -> impl Future<Output = Result<Answers<R>, MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(true, request);
-        async move { self.ask_all(payload?, self.replies).await }
+        let request = self.encode(MessageKind::Request, Bytes::new(), request);
+        async move { self.ask_all(request?, self.replies).await }
     }
 
     /// Returns the fault of the name, if it has one.
     fn check_name(&self) -> Result<(), String> {
         match self.name.len() {
             1..=255 => Ok(()),
-            len => Err(format!(
-                "the name of the topic has {len} bytes; allowed: 1 to 255"
-            )),
+            len => Err(SendRefusal::Topic { len }.to_string()),
         }
     }
 
-    fn encode(&self, is_request: bool, value: &Q) -> Result<Bytes, MessageError> {
-        self.encode_envelope(is_request, "", "", value)
+    fn deadline(&self) -> Instant {
+        self.cluster.instant() + self.timeout
     }
 
-    /// Encodes a request for the holder of a lock. `entity` is empty, or has at most 255 bytes.
+    fn encode(&self, kind: MessageKind, key: Bytes, value: &Q) -> Result<NewMessage, MessageError> {
+        self.check_name().map_err(MessageError::Invalid)?;
+        let payload = (self.requests.write)(value).map_err(MessageError::BadRequest)?;
+        let message = NewMessage {
+            key,
+            ..NewMessage::new(kind, self.name.clone(), payload)
+        };
+        // The node checks this too, but a request for a holder would first wait for its lookup.
+        let (size, max) = (message.size(), self.cluster.config().max_message_size);
+        if size > max {
+            return Err(SendRefusal::TooLarge { size, max }.into());
+        }
+        Ok(message)
+    }
+
+    /// Encodes a request for the holder of a lock. `name` selects one of its mailboxes, and has at most 255 bytes.
     pub(super) fn encode_for_holder(
         &self,
         lock: &str,
-        entity: &str,
+        name: &str,
         value: &Q,
-    ) -> Result<Bytes, MessageError> {
+    ) -> Result<NewMessage, MessageError> {
         lock_key(lock).map_err(MessageError::Lookup)?;
-        self.encode_envelope(true, lock, entity, value)
-    }
-
-    fn encode_envelope(
-        &self,
-        is_request: bool,
-        lock: &str,
-        entity: &str,
-        value: &Q,
-    ) -> Result<Bytes, MessageError> {
-        self.check_name().map_err(MessageError::Invalid)?;
-        let envelope = Envelope {
-            is_request,
-            topic: self.name.clone(),
-            holder_of: Bytes::copy_from_slice(lock.as_bytes()),
-            entity: Bytes::copy_from_slice(entity.as_bytes()),
-            value: (self.requests.write)(value).map_err(MessageError::BadRequest)?,
-        };
-        let long_key = || MessageError::Invalid("a key has more than 255 bytes".into());
-        let payload = envelope.encode().ok_or_else(long_key)?;
-        let (size, max) = (payload.len(), self.cluster.config().max_message_size);
-        if size > max {
-            return Err(MessageError::of_refusal(SendRefusal::TooLarge { size, max }));
-        }
-        Ok(payload)
+        self.encode(MessageKind::Request, holder_key(lock, name), value)
     }
 
     /// Passes a message to the driver, and waits for its first outcome.
     async fn begin_call(
         &self,
-        to: Recipients,
-        payload: Bytes,
-        timeout: Duration,
-        awaited: Awaited,
+        to: Target,
+        mut message: NewMessage,
+        deadline: Instant,
     ) -> Result<(Call<Outcome>, Outcome), MessageError> {
-        let message = Message {
-            topic: self.name.clone(),
-            to,
-            key: Envelope::key_of(&payload),
-            payload,
-            timeout,
-            awaited,
-        };
-        let wake = if awaited == Awaited::DepartureAndAnswers {
-            Wake::Each
-        } else {
+        message.deadline = Some(deadline);
+        let wake = if matches!(to, Target::Node(_)) {
             Wake::End
+        } else {
+            Wake::Each
         };
-        let mut call = Call::begin(&self.cluster.handle, wake, |slot| Command::Send(message, slot)).await?;
-        match call.next().await.unwrap_or(Err(Closed))? {
-            Outcome::Refused(error) => Err(error),
-            first => Ok((call, first)),
-        }
+        let mut call = Call::begin(&self.cluster.handle, wake, |slot| {
+            Command::Send(to, message, slot)
+        })
+        .await?;
+        let first = call.next().await.unwrap_or(Err(Closed))?;
+        Ok((call, first))
     }
 
-    /// Waits until a message is on its way.
-    async fn depart(
+    /// Sends a message to one node, and returns the answer. The answer to a cast is its departure.
+    async fn exchange(
         &self,
-        to: Recipients,
-        payload: Bytes,
-        awaited: Awaited,
-    ) -> Result<Call<Outcome>, MessageError> {
-        Ok(self.begin_call(to, payload, self.timeout, awaited).await?.0)
-    }
-
-    async fn exchange(&self, to: NodeId, payload: Bytes, timeout: Duration) -> Result<Bytes, MessageError> {
-        match self
-            .begin_call(Recipients::Node(to), payload, timeout, Awaited::Answers)
-            .await?
-            .1
-        {
+        to: NodeId,
+        message: NewMessage,
+        deadline: Instant,
+    ) -> Result<Bytes, MessageError> {
+        match self.begin_call(Target::Node(to), message, deadline).await?.1 {
             Outcome::Answer(_, result) => result,
-            Outcome::Refused(_) | Outcome::Departed => Err(MessageError::Closed),
+            Outcome::Refused(error) => Err(error),
+            Outcome::Departed => Ok(Bytes::new()),
         }
     }
 
-    async fn ask_all<T>(&self, payload: Bytes, format: Format<T>) -> Result<Answers<T>, MessageError> {
-        let call = self
-            .depart(self.all, payload, Awaited::DepartureAndAnswers)
-            .await?;
-        Ok(Answers::new(call, format))
+    /// Waits until a broadcast has departed.
+    async fn ask_all<T>(&self, message: NewMessage, format: Format<T>) -> Result<Answers<T>, MessageError> {
+        match self.begin_call(self.all, message, self.deadline()).await? {
+            (_, Outcome::Refused(error)) => Err(error),
+            (call, _) => Ok(Answers::new(call, format)),
+        }
     }
 }
 

@@ -17,8 +17,6 @@ pub(crate) struct Works(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     running: usize,
-    /// Number of messages of topics that wait for a handler or in an inbox, or that are being handled.
-    messages: usize,
     /// When the node leaves even if work still runs. `None` before a shutdown.
     finish_by: Option<Instant>,
 }
@@ -41,54 +39,16 @@ impl Works {
             .map_or(Duration::MAX, |limit| limit.saturating_since(now))
     }
 
-    /// Returns the number of pieces of work and of accepted messages.
+    /// Returns the number of pieces of work.
     #[cfg(feature = "simulation")]
     pub(crate) fn len(&self) -> usize {
-        let state = lock(&self.0);
-        state.running + state.messages
+        lock(&self.0).running
     }
 
-    /// Returns the limit of the shutdown, and whether all work and all handlers have ended. `None` before a shutdown.
+    /// Returns the limit of the shutdown, and whether all work has ended. `None` before a shutdown.
     pub(crate) fn progress(&self) -> Option<(Instant, bool)> {
         let state = lock(&self.0);
-        Some((state.finish_by?, state.running + state.messages == 0))
-    }
-}
-
-/// A message that a topic has accepted. A node that shuts down waits until all these values are dropped.
-#[derive(Debug)]
-pub(crate) struct Accepted(Arc<Shared>);
-
-impl Accepted {
-    /// Counts a message. Returns `None` for a message of a peer if the node shuts down and its work has ended, because
-    /// the peers could otherwise keep the node busy until the limit.
-    pub(crate) fn new(shared: &Arc<Shared>, is_own: bool) -> Option<Self> {
-        let mut state = lock(&shared.works.0);
-        if state.finish_by.is_some() && state.running == 0 && !is_own {
-            return None;
-        }
-        state.messages += 1;
-        Some(Self(Arc::clone(shared)))
-    }
-
-    pub(crate) fn shared(&self) -> &Shared {
-        &self.0
-    }
-}
-
-impl Drop for Accepted {
-    fn drop(&mut self) {
-        count_down(&self.0, |state| state.messages -= 1);
-    }
-}
-
-fn count_down(shared: &Shared, change: impl FnOnce(&mut State)) {
-    let mut state = lock(&shared.works.0);
-    change(&mut state);
-    let is_awaited = state.finish_by.is_some();
-    drop(state);
-    if is_awaited {
-        shared.doorbell.ring();
+        Some((state.finish_by?, state.running == 0))
     }
 }
 
@@ -134,6 +94,12 @@ impl Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        count_down(&self.0, |state| state.running -= 1);
+        let mut state = lock(&self.0.works.0);
+        state.running -= 1;
+        let is_awaited = state.finish_by.is_some();
+        drop(state);
+        if is_awaited {
+            self.0.doorbell.ring();
+        }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::Node;
 use crate::cluster::command::{LockCommand, RunPage};
+use crate::cluster::locks::log;
 use crate::cluster::{Hold, Lease, OpKey, Shared, SlotWriter};
-use crate::log;
 use alloc::sync::Arc;
 use quorate_core::{
     ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockError, LockEvent, LockId, LockKey, LockPage,

@@ -1,79 +1,131 @@
-//! Passes received messages to their topics, and the replies back.
+//! Connects the messages of the node with their callers, and with the mailboxes.
 
-use super::{Driver, RECEIVE_BOUND};
-use crate::cluster::{Queues, Received, ReplyPath};
-use crate::envelope::LEAVE_NOTICE;
-use crate::io::Io;
-use bytes::Bytes;
-use quorate_core::{Duration, Instant};
+use super::Node;
+use crate::cluster::command::Outcome;
+use crate::cluster::mailbox::Answer;
+use crate::cluster::{Mailboxes, OpKey, SlotWriter};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use quorate_core::{Event, Instant, Message, MessageId, MessageKind, NewMessage, ReplyTo, RisingMap, Target};
 
-/// Time after the start of a node in which a message waits until its topic is served. A node joins its cluster within
-/// milliseconds, so without this wait the first messages would race with the application's calls of `serve`.
-pub(super) const SERVE_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum number of messages that are delivered under one lock of the mailboxes, and of such batches in a pass.
+const BATCH: usize = 128;
+const BATCHES: usize = 8;
 
-impl<I: Io> Driver<I> {
-    /// Passes on the replies of the application, and closes the requests that it has dropped.
-    pub(super) fn send_replies(&mut self) {
-        for (path, reply) in self.shared.take_closed_requests() {
-            self.close_request(self.io.now(), path, reply);
+pub(super) struct Messages {
+    mailboxes: Arc<Mailboxes>,
+    /// The callers that wait, each with the kind of its message.
+    callers: RisingMap<MessageId, (MessageKind, SlotWriter<Outcome>)>,
+    /// When the mailboxes have to be checked. Only the driver sets their timers, so this is never too late.
+    timer: Option<Instant>,
+    /// Buffers that are reused to avoid allocations.
+    received: Vec<Message>,
+    answers: Vec<(ReplyTo, Answer)>,
+}
+
+impl Messages {
+    pub(super) fn new(mailboxes: Arc<Mailboxes>) -> Self {
+        Self {
+            mailboxes,
+            callers: RisingMap::default(),
+            timer: None,
+            received: Vec::new(),
+            answers: Vec::new(),
         }
     }
 
-    /// Replies to a request, or closes it without a reply. The reply waits if the lane has no room.
-    fn close_request(&mut self, now: Instant, path: ReplyPath, reply: Option<Bytes>) {
-        match (path, reply) {
-            (ReplyPath::Own(number), Some(reply)) => self.outgoing.on_own_reply(number, reply),
-            // The request stays open until its deadline, as it does for a peer.
-            (ReplyPath::Own(_), None) => {}
-            (ReplyPath::Peer(to), Some(reply)) if self.backlog.keep(&self.node, to, &reply) => {}
-            (ReplyPath::Peer(to), reply) => {
-                // If the reply is refused, the caller learns that it was lost, or no longer waits.
-                if reply.is_none_or(|reply| self.node.reply(now, to, reply).is_err()) {
-                    self.node.ignore(now, to);
+    pub(super) fn mailboxes(&self) -> &Mailboxes {
+        &self.mailboxes
+    }
+
+    pub(super) fn send(
+        &mut self,
+        node: &mut Node,
+        now: Instant,
+        to: Target,
+        message: NewMessage,
+        slot: SlotWriter<Outcome>,
+    ) {
+        if slot.is_abandoned() {
+            return;
+        }
+        let kind = message.kind;
+        match node.send(now, to, message) {
+            Ok(id) if slot.set_operation(OpKey::Message(id)) => drop(self.callers.insert(id, (kind, slot))),
+            Ok(id) => node.cancel(now, id),
+            Err(refusal) => slot.finish(Some(Outcome::Refused(refusal.into()))),
+        }
+    }
+
+    pub(super) fn cancel(&mut self, node: &mut Node, now: Instant, id: MessageId) {
+        if self.callers.remove(&id).is_some() {
+            node.cancel(now, id);
+        }
+    }
+
+    /// Handles an event about a message.
+    pub(super) fn handle(&mut self, event: Event) {
+        match event {
+            Event::Departed(id) => match self.callers.get(&id) {
+                Some((MessageKind::Cast, _)) => self.finish(id, Some(Outcome::Departed)),
+                Some((_, slot)) => slot.push(Outcome::Departed),
+                None => {}
+            },
+            Event::Outcome { id, from, result } => {
+                if let Some((_, slot)) = self.callers.get(&id) {
+                    slot.push(Outcome::Answer(from, result.map_err(Into::into)));
                 }
             }
+            Event::Finished { id, result } => {
+                self.finish(id, result.err().map(|error| Outcome::Refused(error.into())))
+            }
+            Event::Cancelled(request) => self.mailboxes.cancel(request),
+            event => debug_assert!(false, "the driver does not know {event:?}"),
+        }
+    }
+
+    fn finish(&mut self, id: MessageId, last: Option<Outcome>) {
+        if let Some((_, slot)) = self.callers.remove(&id) {
+            slot.finish(last);
+        }
+    }
+
+    /// Passes the answers of the mailboxes to the node.
+    pub(super) fn send_answers(&mut self, node: &mut Node, now: Instant) {
+        self.timer = self.mailboxes.take_answers(&mut self.answers);
+        for (to, answer) in self.answers.drain(..) {
+            node.answer(now, to, answer);
         }
     }
 
     /// Delivers a limited number of received messages. Returns whether there may be more.
-    pub(super) fn deliver_messages(&mut self) -> bool {
-        #[cfg(feature = "simulation")]
-        if self.unread {
-            return false;
-        }
-        for _ in 0..RECEIVE_BOUND {
-            let now = self.io.now();
-            let Some(received) = self.too_early.take().or_else(|| self.next_message(now)) else {
-                return false;
-            };
-            if now < self.serve_by && self.shared.topics.lacks_handler(&received.payload) {
-                self.too_early = Some(received);
+    pub(super) fn deliver(&mut self, node: &mut Node, now: Instant, members: impl Fn() -> usize) -> bool {
+        for _ in 0..BATCHES {
+            self.received
+                .extend(core::iter::from_fn(|| node.poll_message(now)).take(BATCH));
+            if self.received.is_empty() {
                 return false;
             }
-            let path = received.path;
-            if received.payload == LEAVE_NOTICE {
-                self.outgoing.on_leave_notice(received.from, path);
-            } else if let Some(reply) = Queues::deliver(&self.shared, received) {
-                self.close_request(now, path, Some(reply));
-            }
+            self.mailboxes.deliver(now, members(), self.received.drain(..));
+            self.send_answers(node, now);
         }
         true
     }
 
-    fn next_message(&mut self, now: Instant) -> Option<Received> {
-        loop {
-            let message = self.node.poll_message(now)?;
-            // Topics send only requests. A node without this driver can send other messages, which have no reader.
-            let (Some(to), Some(deadline)) = (message.reply_to, message.deadline) else {
-                self.messages_without_topic += 1;
-                continue;
-            };
-            return Some(Received {
-                from: message.from,
-                payload: message.payload,
-                path: ReplyPath::Peer(to),
-                deadline,
-            });
+    pub(super) const fn poll_timeout(&self) -> Option<Instant> {
+        self.timer
+    }
+
+    pub(super) fn handle_timeout(&mut self, node: &mut Node, now: Instant) {
+        if self.timer.is_some_and(|at| at <= now) {
+            self.mailboxes.handle_timeout(now);
+            self.send_answers(node, now);
         }
+    }
+
+    /// Returns the number of callers that wait.
+    #[cfg(any(test, feature = "simulation"))]
+    pub(super) fn len(&self) -> usize {
+        self.callers.len()
     }
 }

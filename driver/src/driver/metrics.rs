@@ -34,12 +34,12 @@ impl<I: Io> Driver<I> {
         }
         stats.locks_held = status.consensus.locks.own_held as u64;
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
-        stats.messages_refused += self.outgoing.unreported_failures() + self.messages_without_topic;
+        stats.members_unreachable = status.unreachable.len() as u64;
         self.locks.add_to(&mut stats);
-        self.shared.runs.add_to(&mut stats);
-        self.shared.shards.add_to(&mut stats);
-        self.shared.entities.add_to(&mut stats);
-        stats.requests_refused = self.shared.inboxes.refused();
+        self.messages.mailboxes().add_to(&mut stats);
+        for extension in self.shared.extensions() {
+            extension.add_to(&mut stats);
+        }
         let records = self.node.local_runs(MAX_JOBS).into_iter();
         stats.job_successes = records
             .map(|(key, record)| {

@@ -39,10 +39,9 @@ impl<I: Io> Driver<I> {
     /// Returns the number of items stored for handles: operations in progress, locks and their alarms, work, messages
     /// for handlers, replies, runs, endpoints and timers.
     pub fn pending(&self) -> usize {
-        let shared = &self.shared;
-        let waiting = usize::from(!self.backlog.is_empty()) + usize::from(self.too_early.is_some());
-        let of_tasks = shared.works.len() + shared.runs.len() + shared.endpoints.len() + self.sleepers.len();
-        self.outgoing.len() + self.locks.len() + waiting + of_tasks
+        let of_layers: usize = self.shared.extensions().iter().map(|layer| layer.pending()).sum();
+        let of_tasks = self.shared.works.len() + self.messages.mailboxes().len() + self.sleepers.len();
+        self.messages.len() + self.locks.len() + of_tasks + of_layers
     }
 
     /// Sets whether received messages are withheld from the application.

@@ -3,6 +3,7 @@
 mod locks;
 
 use super::*;
+use crate::MessageError;
 use crate::cluster::Cluster;
 use crate::error::Closed;
 use crate::io::ResolveFuture;
@@ -369,7 +370,7 @@ fn call_never_reaches_node_when_cancelled_in_queue() {
     });
     assert_eq!(driver.commands.len(), 1);
     assert!(pass(&mut driver).0.is_pending());
-    assert!(driver.outgoing.len() == 0 && driver.commands.is_empty());
+    assert!(driver.messages.len() == 0 && driver.commands.is_empty());
 }
 
 #[test]

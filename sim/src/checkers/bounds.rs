@@ -7,7 +7,7 @@ use super::truth::Shared;
 use super::{Interval, slot};
 use crate::observe::{Command, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
-use quorate_core::{Duration, Instant, MAX_DATAGRAM};
+use quorate_core::{Duration, Instant, MAX_DATAGRAM, Target};
 
 /// Maximum wake-ups of a process at the same instant, without a datagram in between.
 const MAX_WAKES_AT_ONCE: u32 = 200;
@@ -111,21 +111,22 @@ impl Bounds {
             let load = slot(&mut self.loads, node.0);
             load.wakes_at_once = load.wakes_at_once.saturating_sub(WAKES_PER_PAGE);
         }
-        let (payload, targets) = match command {
-            Command::Send { to, payload, .. } | Command::Request { to, payload, .. } => {
-                let all = *to == quorate_core::Target::All;
-                let members = world
-                    .processes()
-                    .filter(|(_, process)| process.ended.is_none())
-                    .count();
-                (payload, if all { members as u64 } else { 1 })
+        let (len, targets) = match command {
+            Command::Send {
+                to: Target::Node(_),
+                message,
+                ..
+            } => (message.size(), 1),
+            Command::Send { message, .. } => {
+                let members = world.processes().filter(|(_, process)| process.ended.is_none());
+                (message.size(), members.count() as u64)
             }
-            Command::Reply { payload, .. } => (payload, 1),
+            Command::Answer { answer, .. } => (answer.as_ref().map_or(0, |reply| reply.len()), 1),
             // A call, its reply, and an entry or a round are as much work as a small message to two members.
-            Command::Lock { .. } | Command::ListLocks { .. } => (&Default::default(), 2),
+            Command::Lock { .. } | Command::ListLocks { .. } => (0, 2),
             _ => return,
         };
-        slot(&mut self.loads, node.0).chunks += targets * (2 + payload.len() as u64 / 1_000);
+        slot(&mut self.loads, node.0).chunks += targets * (2 + len as u64 / 1_000);
     }
 
     fn check_all(&mut self, world: &World) -> Result<(), String> {

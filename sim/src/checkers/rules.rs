@@ -102,7 +102,7 @@ rules! {
         NoEventAfterLeaving, JoinsAndDeparturesAlternate, MemberIsCompatible, GoodbyeIsReal, QuorumEventIsTrue,
         ListMatchesEvents, FinalListIsExact, OldKeyIsUnused,
         // messaging
-        MessageArrivesOnceInOrder, AcknowledgedMessageArrives, OneOutcomePerTarget, ReplyFitsRequest,
+        MessageArrivesOnceInOrder, OneOutcomePerTarget, ReplyFitsRequest,
         // session
         OnlyAuthenticDatagramsOpen, DatagramOpensOnce, HandshakesAreBounded,
         // bounds and usage

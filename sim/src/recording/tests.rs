@@ -102,7 +102,7 @@ fn datagrams_are_kept_around_faults() {
 fn busy_users_displace_no_other_events() {
     let mut sim = three_members(100);
     for _ in 0..200 {
-        let sent = sim.with(NodeIndex(0), |cx| cx.send(Target::All, "hello", None));
+        let sent = sim.with(NodeIndex(0), |cx| cx.send(Target::Others, "hello", None));
         assert!(sent.is_ok());
         sim.run_for(Duration::from_millis(20));
     }
@@ -312,15 +312,14 @@ fn texts_are_short_and_name_processes() {
     let find = |label: &str| recording(&sim).traffic.iter().find(|item| item.label == label);
     let sent = find("send to 1a").expect("the command was seen");
     assert!(sent.detail.contains("100000 bytes \"\\xff"), "{}", sent.detail);
-    assert!(find("sent to 1a").is_some_and(|item| item.class == Class::Outcome));
+    assert!(find("answer of 1a").is_some_and(|item| item.class == Class::Outcome));
     assert!(find("message of 0a").is_some_and(|item| item.node == Some(b)));
     assert!(recording(&sim).events.iter().all(|item| item.detail.len() <= 410));
     let long = text::short("é".repeat(1_000));
     assert!(long.len() <= 410 && long.ends_with('…'));
     let all = Command::Send {
         to: Target::All,
-        payload: Bytes::new(),
-        deadline: None,
+        message: quorate_core::NewMessage::new(quorate_core::MessageKind::Cast, "t", Bytes::new()),
         result: Err(quorate_core::SendRefusal::Leaving),
     };
     let (class, label, _) = text::command(&all, |_| unreachable!("all have no name"));

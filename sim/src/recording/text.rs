@@ -7,7 +7,7 @@ use crate::world::NodeIndex;
 use bytes::Bytes;
 use quorate_core::{
     ClusterEvent, Config, Event, LeaveReason, LockError, LockEvent, LockId, LockRequest, Member, MemberState,
-    Message, NodeId, Role, Target,
+    Message, MessageKind, NodeId, Role, Target,
 };
 use std::fmt::Debug;
 
@@ -82,32 +82,34 @@ fn member(member: &Member) -> String {
 
 /// Returns the category, the label and the details of an event. `name` returns the label of a process.
 pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
-    // There is no target if the call failed before it had recipients.
-    let target = |to: Option<NodeId>| to.map_or_else(String::new, |to| format!(" to {}", name(to)));
     match event {
         Event::Cluster(event) => cluster_event(event, name),
         Event::LeaveDone => (Class::Process, "has left".into(), String::new()),
-        Event::SendDone { id, to, result } => match result {
-            Ok(()) => (Class::Outcome, format!("sent{}", target(*to)), format!("{id:?}")),
-            Err(error) => {
-                let detail = format!("{id:?}: {error}");
-                (Class::Failure, format!("not sent{}", target(*to)), detail)
-            }
-        },
-        Event::Reply {
+        Event::Outcome {
             id,
             from,
-            payload: bytes,
+            result: Ok(reply),
         } => {
-            let detail = format!("{id:?}: {}", payload(bytes));
-            (Class::Outcome, format!("reply of {}", name(*from)), detail)
+            let detail = format!("{id:?}: {}", payload(reply));
+            (Class::Outcome, format!("answer of {}", name(*from)), detail)
         }
-        Event::RequestFailed { id, to, error } => {
-            let detail = format!("{id:?}: {error}");
-            (Class::Failure, format!("request{} failed", target(*to)), detail)
-        }
-        Event::SendFinished(id) => (Class::Outcome, "send finished".into(), format!("{id:?}")),
-        Event::RequestDone(id) => (Class::Outcome, "request done".into(), format!("{id:?}")),
+        Event::Outcome {
+            id,
+            from,
+            result: Err(error),
+        } => (
+            Class::Failure,
+            format!("message to {} failed", name(*from)),
+            short(format!("{id:?}: {error:?}")),
+        ),
+        Event::Finished {
+            id,
+            result: Err(error),
+        } => (
+            Class::Failure,
+            "broadcast failed".into(),
+            format!("{id:?}: {error:?}"),
+        ),
         Event::Lock(event) => lock_event(event),
         other => (Class::Outcome, variant_name(other), format!("{other:?}")),
     }
@@ -211,58 +213,47 @@ fn variant_name(value: &impl Debug) -> String {
 
 /// Returns the label and the details of a message that an application has taken.
 pub(super) fn message(message: &Message, name: impl Fn(NodeId) -> String) -> (String, String) {
-    let text = if message.reply_to.is_some() {
-        "request"
-    } else {
-        "message"
-    };
+    let text = if message.is_request { "request" } else { "message" };
     (
-        format!("{text} of {}", name(message.from)),
+        format!("{text} of {}", name(message.reply_to.sender())),
         payload(&message.payload),
     )
 }
 
 /// Returns the category, the label and the details of a command.
 pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
-    let target = |to: &Target| match to {
-        Target::Node(id) => name(*id),
-        Target::All => "all".into(),
-    };
-    let describe = |label: String, bytes: &Bytes, result: Result<String, String>| match result {
-        Ok(id) => (Class::Message, label, format!("{id}: {}", payload(bytes))),
-        Err(error) => (
-            Class::Failure,
-            format!("{label}: refused"),
-            format!("{error}; {}", payload(bytes)),
-        ),
-    };
-    let error_text = |error: &dyn std::fmt::Display| error.to_string();
     match command {
-        Command::Send {
-            to, payload, result, ..
-        } => {
-            let result = result
-                .map(|id| format!("{id:?}"))
-                .map_err(|error| error_text(&error));
-            describe(format!("send to {}", target(to)), payload, result)
+        Command::Send { to, message, result } => {
+            let verb = if message.kind == MessageKind::Request {
+                "request"
+            } else {
+                "send"
+            };
+            let label = match to {
+                Target::Node(id) => format!("{verb} to {}", name(*id)),
+                Target::All | Target::Others => format!("{verb} to all"),
+            };
+            let content = payload(&message.payload);
+            match result {
+                Ok(id) => (Class::Message, label, format!("{id:?}: {content}")),
+                Err(error) => (
+                    Class::Failure,
+                    format!("{label}: refused"),
+                    format!("{error}; {content}"),
+                ),
+            }
         }
-        Command::Request {
-            to, payload, result, ..
-        } => {
-            let result = result
-                .map(|id| format!("{id:?}"))
-                .map_err(|error| error_text(&error));
-            describe(format!("request to {}", target(to)), payload, result)
+        Command::Answer { to, answer } => {
+            let content = answer
+                .as_ref()
+                .map_or_else(|error| short(format!("{error:?}")), payload);
+            (
+                Class::Message,
+                format!("answer to {}", name(to.sender())),
+                format!("{:?}: {content}", to.id()),
+            )
         }
-        Command::Reply { to, payload, result } => {
-            let result = result
-                .map(|()| format!("{to:?}"))
-                .map_err(|error| error_text(&error));
-            describe("reply".into(), payload, result)
-        }
-        Command::Ignore(to) => (Class::Message, "ignore".into(), format!("{to:?}")),
-        Command::CancelSend(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
-        Command::CancelRequest(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
+        Command::Cancel(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
         Command::Lock { request, result } => lock(request, result),
         Command::Unlock {
             id, result: Ok(()), ..

@@ -338,7 +338,7 @@ impl Cluster {
         ));
     }
 
-    /// Fills the queue of a receiver, and loses its reports that it has room again. All messages must arrive.
+    /// Fills the queue of a receiver, and loses its acknowledgements when it reads again. All messages must arrive.
     fn fill_receiver(&self, sim: &mut Sim<Users>) {
         let peer = sim.id(self.follower);
         let pause = Duration::from_millis(500);
@@ -349,7 +349,7 @@ impl Cluster {
             pause,
         );
         // Each trial is a message and a request.
-        for _ in 0..self.config.tuning.message_queue_size / 2 + 8 {
+        for _ in 0..self.config.tuning.window_messages / 2 + 8 {
             sim.with_app(self.leader, |users, cx| users.start_trial(cx, peer, 0));
         }
         sim.run_for(pause - AT_ONCE / 2);

@@ -125,7 +125,7 @@ impl Schedule {
             seeds: !witness || one_in(2, "seeds"),
             by_name: witness || !one_in(4, "by_name"),
             hints: one_in(2, "hints"),
-            program: one_in(4, "program"),
+            program: one_in(2, "program"),
             single_faults: if has_single_faults { SINGLE_FAULTS } else { 0 },
             chaos: options.chaos.saturating_add(max_ttl).min(MAX_CHAOS),
             workload: draw_workload(seed, hosts),

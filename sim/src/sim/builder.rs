@@ -318,7 +318,6 @@ fn with_small_limits(config: Config) -> Config {
                 .window_bytes(SMALL_MESSAGE)
                 .window_messages(4_usize)
                 .message_queue_size(4_usize)
-                .send_queue_size(8_usize)
                 .outbox_bytes(4_096_usize)
                 .max_half_open(8_usize)
                 .max_dials(2_usize)

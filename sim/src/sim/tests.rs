@@ -251,7 +251,7 @@ fn clogged_datagrams_arrive_late_too_long_ones_never() {
         secs(5),
     );
     let sender = sim.world.process_at_home(Host(0)).unwrap();
-    sim.with(sender, |cx| cx.send(Target::All, vec![7; 5_000], None))
+    sim.with(sender, |cx| cx.send(Target::Others, vec![7; 5_000], None))
         .unwrap();
     sim.run_for(secs(4));
     assert!(fate(&sim, "too long", 0) > 0 && has_converged(&sim));

@@ -199,7 +199,16 @@ impl<A: App> Sim<A> {
                 node: index,
                 message: &message,
             });
-            self.call_app(index, |app, cx| app.message(cx, message));
+            self.call_app(index, |app, cx| {
+                if !message.is_request {
+                    cx.reply(message.reply_to, "");
+                }
+                app.message(cx, message);
+            });
+            return true;
+        }
+        // The node may have read a notice in place of a message.
+        if node.has_events() {
             return true;
         }
         if let Some(request) = node.poll_resolve() {

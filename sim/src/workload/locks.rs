@@ -1,7 +1,6 @@
 //! Users that request locks, and release them early, late or never. They act in bursts, so that the operations of one
 //! client overlap.
 
-use super::RETRY_AFTER;
 use crate::app::Cx;
 use crate::checkers::KEY_PATTERNS;
 use crate::random::Random;
@@ -14,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const MIN_TTL: Duration = Duration::from_secs(1);
 /// Maximum time that a user with a deadline waits, in milliseconds.
 const LONGEST_WAIT: u64 = 20_000;
+/// Time until a trial is repeated if the table of locks was full.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The lock that is used only after the chaos.
 const TRIAL_KEY: &str = "trial";
 /// The numbers of the locks. Each is requested as often as it is listed here, relative to the others. The last two are

@@ -28,6 +28,8 @@ use std::rc::Rc;
 
 /// Maximum time of a step after the recovery, when nothing disturbs it.
 const IN_TIME: Duration = Duration::from_millis(100);
+/// Maximum time for which a handler hangs. It is longer than the timeout of each request.
+const HANG: Duration = Duration::from_secs(20);
 /// Number of tasks that do random operations in each process.
 const TASKS: u64 = 2;
 const ELECTION: &str = "election";
@@ -102,6 +104,20 @@ impl Program {
         }
         while self.phase.get() <= phase {
             env.sleep(IN_TIME).await;
+        }
+    }
+
+    /// Takes the time of one step of a handler. During the chaos, one step in `slow_one_in` is slow, and some of those hang.
+    async fn take_time(&self, env: &Env, slow_one_in: u64, slow: Duration) {
+        let left = self.until.saturating_since(env.true_time());
+        if !left.is_zero() && env.random().is_multiple_of(slow_one_in) {
+            let longest = if env.random().is_multiple_of(24) {
+                HANG
+            } else {
+                slow
+            };
+            let time = Duration::from_millis(env.random() % longest.as_millis() as u64);
+            env.sleep(time.min(left + slow)).await;
         }
     }
 

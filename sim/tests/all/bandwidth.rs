@@ -29,7 +29,7 @@ struct User {
 }
 
 fn send(cx: &mut Cx<'_>) {
-    if let Err(error) = cx.send(Target::All, vec![0; MESSAGE_BYTES], Some(cx.now() + TIMEOUT)) {
+    if let Err(error) = cx.send(Target::Others, vec![0; MESSAGE_BYTES], Some(cx.now() + TIMEOUT)) {
         cx.fail(error.to_string());
     }
 }
@@ -44,7 +44,7 @@ fn lock(cx: &mut Cx<'_>, number: usize) {
 impl App for User {
     fn event(&mut self, cx: &mut Cx<'_>, event: Event) {
         match event {
-            Event::SendDone { result: Ok(()), .. } => send(cx),
+            Event::Outcome { result: Ok(_), .. } => send(cx),
             Event::Lock(LockEvent::Granted { .. }) => {
                 self.locks += 1;
                 if self.locks < LOCKS {

@@ -184,7 +184,7 @@ fn same_seed_gives_same_run() {
             sim.run_for(Duration::from_millis(500));
             for &node in &nodes[..4] {
                 let payload = Bytes::from(vec![round; 3000]);
-                let _ = sim.with(node, |n| n.request(Target::All, payload, None));
+                let _ = sim.with(node, |n| n.request(Target::Others, payload, None));
             }
         }
         sim.crash(nodes[4]);
@@ -228,13 +228,13 @@ fn twenty_nodes_converge_under_loss() {
     let nodes = sim.join_all(20, config());
     assert!(sim.run_until(secs(20), Stage::is_whole));
     let id = sim
-        .with(nodes[0], |n| n.send(Target::All, Bytes::from("x"), None))
+        .with(nodes[0], |n| n.send(Target::Others, Bytes::from("x"), None))
         .unwrap();
     sim.run_for(secs(6));
     let ok = sim
         .events(nodes[0])
         .iter()
-        .filter(|(_, e)| matches!(e, Event::SendDone { id: i, result: Ok(()), .. } if *i == id));
+        .filter(|(_, e)| matches!(e, Event::Outcome { id: i, result: Ok(_), .. } if *i == id));
     assert_eq!(ok.count(), 19);
     for &node in &nodes[1..] {
         assert_eq!(sim.messages(node).len(), 1);

@@ -23,15 +23,15 @@ impl App for Talker {
         let deadline = Some(cx.now() + Duration::from_secs(3));
         let size = usize::try_from(cx.random() % 3_000).unwrap_or_default();
         // Refused calls are part of the picture too.
-        let _ = cx.send(Target::All, vec![b'x'; size], deadline);
-        let _ = cx.request(Target::All, "how are you? </script><b>", deadline);
+        let _ = cx.send(Target::Others, vec![b'x'; size], deadline);
+        let _ = cx.request(Target::Others, "how are you? </script><b>", deadline);
         let pause = 1_500 + cx.random() % 1_000;
         cx.set_timer_in(Duration::from_millis(pause));
     }
 
     fn message(&mut self, cx: &mut Cx<'_>, message: Message) {
-        if let Some(to) = message.reply_to {
-            let _ = cx.reply(to, "well");
+        if message.is_request {
+            cx.reply(message.reply_to, "well");
         }
     }
 

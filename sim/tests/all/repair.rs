@@ -258,7 +258,7 @@ fn paused_process_is_notified_of_lost_messages() {
         sim.run_for(pause / 2);
         let send = |sim: &mut Sim| {
             let sent = sim.with(sender, |cx| {
-                cx.send(Target::All, Bytes::new(), Some(cx.now() + deadline))
+                cx.send(Target::Others, Bytes::new(), Some(cx.now() + deadline))
             });
             sent.unwrap();
         };

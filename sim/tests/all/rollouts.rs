@@ -26,7 +26,7 @@ const ALWAYS: &[(&str, Change)] = &changes! {
     gossip_interval: ms(500), gossip_fanout: 1, refresh_interval: None, heal_interval: secs(2),
     tombstone_timeout: secs(60), leave_timeout: secs(2), consensus_heartbeat: ms(25), election_timeout: ms(1500),
     bootstrap_delay: secs(2), bootstrap_wait: secs(9), leave_wait: secs(2), message_queue_size: 4,
-    window_messages: 4, window_bytes: 2 << 20, send_queue_size: 4, max_members: 8, max_sessions: 64,
+    window_messages: 4, window_bytes: 2 << 20, max_members: 8, max_sessions: 64,
     max_half_open: 8, max_dials: 1, dials_per_second: 10, challenges_per_second: 10, max_candidates: 8,
     max_tombstones: 16, outbox_bytes: 8 << 10, log_entries: 64,
 };
@@ -66,7 +66,8 @@ fn roll_out(before: fn(usize) -> Config, name: &str, change: Change) {
         sim.run_for(secs(5));
         let peer = grants[(number + 1) % 3].node;
         let received = sim.messages(peer).len();
-        sim.with(new, |cx| cx.send(Target::All, "hello", None)).unwrap();
+        sim.with(new, |cx| cx.send(Target::Others, "hello", None))
+            .unwrap();
         sim.run_for(secs(15));
         assert_eq!(sim.messages(peer).len(), received + 1, "{name}");
         assert!(

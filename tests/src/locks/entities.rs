@@ -3,6 +3,7 @@
 use super::{LONG, SHORT, group, group_with_faulty_node};
 use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until, wait_until_async};
 use core::future::pending;
+use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
 use quorate::messages::{HandlerError, ShardError};
 use quorate::status::Stats;
@@ -17,6 +18,7 @@ scenarios! {
     invalid_requests_for_entities_have_not_run,
     instances_are_dropped_when_their_replica_is_cut_off,
     busy_key_delays_no_other_key,
+    dropped_requests_leave_their_queue,
     idle_instance_makes_room_for_new_key,
 }
 
@@ -32,7 +34,6 @@ scenarios! {
     few_shards_save_at_a_time_unless_the_limit_is_near,
     request_runs_once_when_last_replies_of_a_replica_are_lost,
     leave_notice_keeps_request_from_a_replica_that_leaves,
-    expired_requests_leave_their_inbox,
     keys_that_become_idle_together_end_in_turns,
     all_shards_save_at_once_when_the_quorum_has_left,
 }
@@ -355,13 +356,8 @@ async fn busy_key_delays_no_other_key(rt: Runtime) {
     let _owner = spawn_until_dropped(rt, counters(&nodes[0]).shards(1).run(function));
     let caller = counters(&nodes[1]).shards(1);
     let results = request_many(rt, &caller, "busy", 400);
-    wait_until(rt, "the share of the key", || held.len() == 52).await;
+    wait_until(rt, "all requests", || held.len() == 400).await;
     assert_eq!(cause(&caller, "other", 7).await, Ok(7));
-
-    let hurried = nodes[1].topic("counters").timeout(SHORT).entities().shards(1);
-    let began = rt.now();
-    assert_eq!(cause(&hurried, "busy", 1).await, Err(MessageError::Full));
-    assert!(rt.now() - began >= SHORT && held.len() == 52);
     for _ in 0..400 {
         held.recv().await.expect("a request").send(1);
         assert_eq!(results.recv().await, Ok(Ok(1)));
@@ -527,39 +523,59 @@ async fn leave_notice_keeps_request_from_a_replica_that_leaves(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The instances hang, and their inboxes fill the room of the node with requests whose callers then give up.
-#[cfg(feature = "simulated")]
-async fn expired_requests_leave_their_inbox(rt: Runtime) {
-    let config = super::group_config().tune(|tuning| tuning.window_bytes(1_usize << 16));
-    let node = crate::start(rt, config.max_message_size(1_usize << 16)).await;
-    let (open, opened) = async_channel::bounded::<()>(1);
-    let function = move |key: String, mut inbox: Inbox<quorate::Bytes, quorate::Bytes>| {
-        let opened = opened.clone();
-        async move {
-            if key != "sound" {
-                opened.recv().await.expect_err("nothing is sent");
+/// Holds for entities and for handlers, on this node and on another node.
+async fn dropped_requests_leave_their_queue(rt: Runtime) {
+    let nodes = group(rt).await;
+    for (is_entity, caller) in [true, false].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
+        let (open, opened) = async_channel::bounded::<()>(1);
+        let (count, name) = (Arc::new(AtomicU64::new(0)), format!("{is_entity} {caller}"));
+        let counted = Arc::clone(&count);
+        let work = move || {
+            let (number, opened) = (counted.fetch_add(1, Ordering::Relaxed), opened.clone());
+            async move { zip(opened.recv(), async { number }).await.1 }
+        };
+        let topic = |node: usize| nodes[node].topic::<(), u64>(&name).concurrency(1);
+        let _running = match is_entity {
+            false => spawn_until_dropped(
+                rt,
+                topic(0).serve(move |(), _| {
+                    let work = work();
+                    async { Ok(work.await) }
+                }),
+            ),
+            true => spawn_until_dropped(
+                rt,
+                topic(0).entities().shards(1).run(move |_, mut inbox| {
+                    let work = work.clone();
+                    async move {
+                        while let Some(((), reply)) = inbox.next().await {
+                            reply.send(work().await);
+                        }
+                        Ok(())
+                    }
+                }),
+            ),
+        };
+        let (topic, entities) = (topic(caller), topic(caller).entities().shards(1));
+        let request = async || match is_entity {
+            false => topic.request(nodes[0].id(), &()).await,
+            true => entities.request("k", &()).await.map_err(|error| error.cause),
+        };
+        let give_up = async {
+            wait_until(rt, "the first request", || count.load(Ordering::Relaxed) == 1).await;
+            for _ in 0..20 {
+                assert_eq!(crate::within(rt, ms(5), request()).await, None);
             }
-            while let Some((_, reply)) = inbox.next().await {
-                assert_eq!(key, "sound", "the caller of this request has given up");
-                reply.send(quorate::Bytes::new());
-            }
-            Ok(())
-        }
-    };
-    let blobs = node.byte_topic("blobs").timeout(ms(500)).entities().shards(1);
-    let _owner = spawn_until_dropped(rt, blobs.clone().run(function));
-    wait_until_async(rt, "a shard", async || stats(&node).await.shards_running == 1).await;
-    let large = quorate::Bytes::from(vec![0; 60_000]);
-    // The node has room for 69 of these requests.
-    for key in 0..150 {
-        let error = blobs
-            .request(&key.to_string(), &large)
-            .await
-            .expect_err("no reply");
-        assert_eq!(error.cause, MessageError::Timeout);
+            // This answer follows all cancellations.
+            let unserved = nodes[caller]
+                .byte_topic("none")
+                .request(nodes[0].id(), &quorate::Bytes::new())
+                .await;
+            assert_eq!(unserved, Err(MessageError::NotServed));
+            drop(open);
+        };
+        assert_eq!(finish(rt, "a reply", zip(request(), give_up)).await.0, Ok(0));
+        assert_eq!(request().await, Ok(1), "{name}");
     }
-    drop(open);
-    assert_eq!(blobs.request("sound", &large).await, Ok(quorate::Bytes::new()));
-    assert_eq!(stats(&node).await.entities_failed, 0);
-    shutdown(rt, vec![node]).await;
+    shutdown(rt, nodes).await;
 }

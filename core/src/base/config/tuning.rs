@@ -76,7 +76,7 @@ tuning! {
         /// begins when all locks of the node are released. Default 10 s.
         leave_wait: Duration = secs(10),
         /// Maximum number of received messages that wait for the handler of one topic, 1 to 65,536. Beyond it, senders
-        /// wait. The node itself keeps as many unread messages of each peer. Default 256.
+        /// wait. Requests do not count. Default 256.
         message_queue_size: usize = 256,
         /// Maximum number of message bytes in flight to one peer. Also the maximum number of received bytes of one peer
         /// that wait for the application. At least `max_message_size`, at most 64 MiB. Default 1 MiB.
@@ -110,12 +110,8 @@ tuning! {
         bootstrap_delay: Duration = ms(200),
         /// Time that a bootstrap candidate with enough votes waits for the remaining voters, 0 to 1 min. Default 3 s.
         bootstrap_wait: Duration = secs(3),
-        /// Maximum number of messages in flight to one peer, 1 to 1,024. Default 256.
+        /// Maximum number of messages in flight to one peer, and of unread messages of one peer, 1 to 1,024. Default 256.
         window_messages: usize = 256,
-        /// Maximum number of messages and requests that wait to be sent to one peer, 1 to 65,536. Together they have at
-        /// most eight times `window_bytes`. The same limits hold for all broadcasts that wait for a quorum.
-        /// Default 1,024.
-        send_queue_size: usize = 1024,
         /// Maximum number of peers with a session, 64 to 65,536. For a new peer beyond it, the least recently used
         /// session is closed. The minimum leaves room for up to 23 direct partners, which exchange heartbeats all the
         /// time. Default 1,024.

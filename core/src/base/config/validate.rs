@@ -253,7 +253,6 @@ impl Config {
             self.max_message_size.min(16 << 20),
             64 << 20,
         );
-        faults.range("send_queue_size", self.tuning.send_queue_size, 1, 1 << 16);
         faults.range("max_members", self.tuning.max_members, 2, 1 << 16);
         faults.range("max_sessions", self.tuning.max_sessions, 64, 1 << 16);
         faults.range("max_half_open", self.tuning.max_half_open, 8, 4096);

@@ -1,10 +1,8 @@
 //! Reports lost messages to the peer that should have received them.
 
-use super::Sender;
 use crate::base::{Duration, Instant};
-use crate::messaging::frame::{LaneId, Lost};
+use crate::messaging::frame::{Lost, NoRoom, write_frame};
 use crate::messaging::numbers::Generation;
-use crate::messaging::outgoing::{NoRoom, Outgoing, Phase, write_frame};
 use crate::wire::{FrameWriter, kind};
 
 /// Time after which an unacknowledged LOST is sent again.
@@ -42,48 +40,28 @@ impl Loss {
             *sent_at = None;
         }
     }
-}
-
-impl Sender {
-    /// Schedules a report that a message to the peer was lost.
-    pub(in crate::messaging) fn report_loss(&mut self) {
-        self.loss = Loss::New;
-    }
-
-    /// Schedules such a report for a message that was given up, unless the peer has received it. Replies need none:
-    /// without a reply, the request of the caller fails.
-    pub(super) fn report_loss_of(&mut self, message: &Outgoing) {
-        let arrived = matches!(message.phase, Phase::AwaitingReply { .. });
-        if message.head.lane() == LaneId::Ordered && !arrived {
-            self.report_loss();
-        }
-    }
-
-    /// Returns whether a loss is not acknowledged yet.
-    pub(in crate::messaging) fn has_unacknowledged_loss(&self) -> bool {
-        self.loss != Loss::None
-    }
 
     /// Handles the acknowledgement of a loss.
-    pub(in crate::messaging) fn on_loss_ack(&mut self, acknowledged: Generation) {
-        if matches!(self.loss, Loss::Reported { number, .. } if number == acknowledged) {
-            self.loss = Loss::None;
+    pub(super) fn on_ack(&mut self, acknowledged: Generation) {
+        if matches!(*self, Self::Reported { number, .. } if number == acknowledged) {
+            *self = Self::None;
         }
     }
 
-    /// Writes a report that is due. `numbers` is the source of the number for a new one.
-    pub(super) fn fill_loss(
+    /// Writes a report that is due. `numbers` is the source of the number for a new report.
+    pub(super) fn fill(
         &mut self,
         now: Instant,
         numbers: &mut Generation,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
-        if !self.loss.is_due() {
-            return Ok(());
-        }
-        let number = match self.loss {
-            Loss::Reported { number, .. } => number,
-            Loss::None | Loss::New => numbers.advance(),
+        let number = match *self {
+            Self::New => numbers.advance(),
+            Self::Reported {
+                number,
+                sent_at: None,
+            } => number,
+            Self::None | Self::Reported { .. } => return Ok(()),
         };
         let lost = Lost {
             acknowledged: false,
@@ -91,7 +69,7 @@ impl Sender {
         };
         write_frame(writer, kind::LOST, &lost)?;
         let sent_at = Some(now);
-        self.loss = Loss::Reported { number, sent_at };
+        *self = Self::Reported { number, sent_at };
         Ok(())
     }
 }

@@ -1,5 +1,7 @@
 use super::*;
-use crate::messaging::frame::{Begin, Head, LaneId, MAX_FRAGMENT, Ranges, ReplyStatus, Room};
+use crate::messaging::frame::{
+    Begin, CallHead, Head, LaneId, MAX_FRAGMENT, Ranges, Timeout, decode_answer, encode_answer,
+};
 use crate::wire::Tagged as _;
 use crate::wire::put_frame;
 use crate::wire::vectors::check;
@@ -23,16 +25,13 @@ quickcheck! {
     fn fragments_round_trip(numbers: (u64, u64, u64, u64), choice: (u8, bool, bool), payload: Vec<u8>) -> bool {
         let (kind, begins, end) = choice;
         let sequence = |number: u64| Sequence(number >> 3);
+        let (id, payload) = (MessageId(numbers.2), [&b"tk"[..], &payload].concat());
+        let call = CallHead { id, timeout: Timeout(numbers.3 as u32), topic_len: 1, key_len: 0 };
         let head = match kind % 3 {
-            0 => Head::Data,
-            1 => Head::Request { remaining: numbers.2 as u32 },
-            _ => Head::Response {
-                epoch: Epoch(numbers.2),
-                sequence: sequence(numbers.3),
-                status: if kind < 128 { ReplyStatus::Ok } else { ReplyStatus::Lost },
-            },
+            0 => Head::Data(call),
+            1 => Head::Request(CallHead { key_len: 1, ..call }),
+            _ => Head::Response { id, status: kind },
         };
-        let payload = if payload.is_empty() && !(begins && end) { vec![1] } else { payload };
         let total = payload.len() as u32 + u32::from(!end);
         let fragment = Fragment {
             kind: head.tag(),
@@ -43,10 +42,10 @@ quickcheck! {
             payload: &payload,
         };
         let body = encoded(|buf| fragment.put(buf));
-        body.len() == fragment.wire_len() && Fragment::decode(fragment.kind, &body) == Ok(fragment)
+        Fragment::decode(fragment.kind, &body) == Ok(fragment)
     }
 
-    fn acks_round_trip(ordered: bool, epoch: u64, cumulative: u64, room: (bool, u16, u32), pairs: Vec<(u16, u16)>) -> bool {
+    fn acks_round_trip(ordered: bool, epoch: u64, cumulative: u64, pairs: Vec<(u16, u16)>) -> bool {
         let mut ranges = Ranges::default();
         for (i, &(gap, len)) in pairs.iter().enumerate() {
             assert_eq!(ranges.push(gap, len), i < frame::MAX_RANGES);
@@ -55,11 +54,6 @@ quickcheck! {
             lane: if ordered { LaneId::Ordered } else { LaneId::Unordered },
             epoch: Epoch(epoch),
             cumulative: Sequence(cumulative >> 3),
-            room: if ordered {
-                Room { busy: room.0, messages: room.1, bytes: room.2 }
-            } else {
-                Room::UNLIMITED
-            },
             ranges,
         };
         is_exact(ack)
@@ -85,27 +79,81 @@ fn sequence_numbers_have_limit() {
         assert_eq!(Ack::decode_exact(&body).is_ok(), is_valid);
         assert_eq!(Skip::decode_exact(&body).is_ok(), is_valid);
         assert_eq!(Refused::decode_exact(&body).is_ok(), is_valid);
-        // An empty reply in one fragment, with its own number and that of the request.
-        for offset in [8, 25] {
-            let mut body = [0; 34];
-            (body[16], body[offset]) = (3, first_byte);
-            assert_eq!(Fragment::decode(kind::RESPONSE, &body).is_ok(), is_valid);
-        }
+        // An empty reply in one fragment.
+        let mut body = [0; 26];
+        (body[16], body[8]) = (3, first_byte);
+        assert_eq!(Fragment::decode(kind::RESPONSE, &body).is_ok(), is_valid);
     }
+}
+
+fn call(topic_len: u8, key_len: u16) -> CallHead {
+    CallHead {
+        id: MessageId(9),
+        timeout: Timeout(5000),
+        topic_len,
+        key_len,
+    }
+}
+
+#[test]
+fn first_fragment_is_malformed_when_its_lengths_do_not_fit() {
+    for (head, len, is_valid) in [
+        (Head::Request(call(255, 511)), 766, true),
+        (Head::Request(call(255, 511)), 765, false),
+        (Head::Request(call(1, 512)), 1000, false),
+        (Head::Request(call(0, 0)), 1, false),
+        (Head::Data(call(1, 1)), 2, false),
+        (Head::Cancel(MessageId(9)), 1, false),
+        (Head::LeaveNotice { confirms: false }, 1, false),
+    ] {
+        let fragment = Fragment {
+            kind: head.tag(),
+            epoch: Epoch(1),
+            sequence: Sequence(1),
+            begin: Some(Begin {
+                head,
+                total: len as u32,
+            }),
+            end: true,
+            payload: &vec![0; len],
+        };
+        let body = encoded(|buf| fragment.put(buf));
+        assert_eq!(
+            Fragment::decode(head.tag(), &body).is_ok(),
+            is_valid,
+            "{head:?} with {len} bytes"
+        );
+    }
+}
+
+#[test]
+fn each_status_round_trips_and_texts_are_bounded() {
+    for status in 0..10 {
+        let (written, payload) = encode_answer(decode_answer(status, vec![b'x'; 5000].into()));
+        let len = match status {
+            0 => 5000,
+            4..=8 => 1024,
+            _ => 0,
+        };
+        assert_eq!((written, payload.len()), (status, len));
+    }
+    assert!(decode_answer(10, Bytes::new()).is_err_and(|error| error.may_have_run()));
+    assert_eq!(
+        encode_answer(Err(DeliveryError::Failed("x".repeat(5000))))
+            .1
+            .len(),
+        1024
+    );
 }
 
 #[test]
 fn largest_fragment_leaves_room_for_acknowledgement() {
     let begin = Begin {
-        head: Head::Response {
-            epoch: Epoch(1),
-            sequence: Sequence(1),
-            status: ReplyStatus::Ok,
-        },
+        head: Head::Request(call(1, 0)),
         total: 1 << 20,
     };
     let fragment = Fragment {
-        kind: kind::RESPONSE,
+        kind: kind::REQUEST,
         epoch: Epoch(1),
         sequence: Sequence(1),
         begin: Some(begin),
@@ -114,12 +162,11 @@ fn largest_fragment_leaves_room_for_acknowledgement() {
     };
     let mut datagram = Vec::new();
     let mut writer = FrameWriter::new(&mut datagram, LIMIT);
-    assert!(writer.frame(kind::RESPONSE, |buf| fragment.put(buf)));
+    assert!(writer.frame(kind::REQUEST, |buf| fragment.put(buf)));
     let ack = Ack {
         lane: LaneId::Ordered,
         epoch: Epoch(1),
         cumulative: Sequence(1),
-        room: Room::UNLIMITED,
         ranges: Ranges::default(),
     };
     assert!(writer.frame(kind::ACK, |buf| ack.put(buf)));
@@ -148,11 +195,8 @@ fn documented_vectors_match_encoded_frames() {
         );
         whole(fragment.kind, &|buf| fragment.put(buf))
     };
-    let response = |status| Head::Response {
-        epoch: Epoch(0x0a0b),
-        sequence: Sequence(9),
-        status,
-    };
+    let id = MessageId(9);
+    let response = |status| Head::Response { id, status };
     let last = Fragment {
         kind: kind::DATA,
         epoch,
@@ -163,20 +207,14 @@ fn documented_vectors_match_encoded_frames() {
     };
     let mut ranges = Ranges::default();
     assert!(ranges.push(1, 2));
-    let ack = |lane, room, ranges| {
+    let ack = |lane, ranges| {
         let ack = Ack {
             lane,
             epoch,
             cumulative: sequence,
-            room,
             ranges,
         };
         whole(kind::ACK, &|buf| ack.put(buf))
-    };
-    let room = Room {
-        busy: true,
-        messages: 0,
-        bytes: 4096,
     };
     let skip = Skip {
         lane: LaneId::Ordered,
@@ -190,29 +228,27 @@ fn documented_vectors_match_encoded_frames() {
     check(
         "messaging",
         &[
-            ("messaging.data", fragment(Head::Data, None, b"quorate")),
-            ("messaging.data_first", fragment(Head::Data, Some(7), b"quo")),
+            (
+                "messaging.data",
+                fragment(Head::Data(call(1, 0)), None, b"tquorate"),
+            ),
+            (
+                "messaging.data_first",
+                fragment(Head::Data(call(1, 0)), Some(8), b"tquo"),
+            ),
             ("messaging.data_last", whole(kind::DATA, &|buf| last.put(buf))),
             (
                 "messaging.request",
-                fragment(Head::Request { remaining: 5000 }, None, b"hi"),
+                fragment(Head::Request(call(1, 3)), None, b"t\x01kehi"),
             ),
+            ("messaging.response", fragment(response(0), None, b"yes")),
+            ("messaging.response_failed", fragment(response(6), None, b"no")),
+            ("messaging.cancel_request", fragment(Head::Cancel(id), None, b"")),
             (
-                "messaging.response",
-                fragment(response(ReplyStatus::Ok), None, b"yes"),
+                "messaging.leave_notice",
+                fragment(Head::LeaveNotice { confirms: false }, None, b""),
             ),
-            (
-                "messaging.response_lost",
-                fragment(response(ReplyStatus::Lost), None, b""),
-            ),
-            (
-                "messaging.ack_ordered",
-                ack(LaneId::Ordered, room, ranges.clone()),
-            ),
-            (
-                "messaging.ack_unordered",
-                ack(LaneId::Unordered, Room::UNLIMITED, ranges),
-            ),
+            ("messaging.ack", ack(LaneId::Unordered, ranges)),
             (
                 "messaging.open",
                 whole(kind::OPEN, &|buf| {

@@ -1,7 +1,6 @@
 //! Messages arrive whole and at most once, or the receiver is notified that one was lost.
 
 use super::*;
-use crate::event::ClusterEvent;
 
 #[test]
 fn request_runs_once_when_session_opens_again() {
@@ -9,7 +8,7 @@ fn request_runs_once_when_session_opens_again() {
     net.request(0, 1, 1, named(1), ms(5000));
     net.run(ms(100));
     for (at, other) in [(0, 1), (1, 0)] {
-        net.peers[at].messaging.link_up(id(other));
+        net.act(at, |m, cx| m.link_up(cx, id(other)));
     }
     net.send(0, 2, 1, named(2), ms(5000));
     net.run(ms(1000));
@@ -19,7 +18,7 @@ fn request_runs_once_when_session_opens_again() {
 #[test]
 fn message_arrives_whole_when_last_fragment_is_full() {
     let mut net = Net::new(2);
-    let payload = pattern(2 * MAX_FRAGMENT, 1);
+    let payload = pattern(2 * MAX_FRAGMENT - TOPIC.len(), 1);
     net.send(0, 1, 1, payload.clone(), ms(1000));
     net.run(ms(1000));
     assert_eq!(net.payloads(1), [payload]);

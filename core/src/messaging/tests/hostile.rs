@@ -1,5 +1,5 @@
 use super::*;
-use crate::messaging::frame::{Begin, Head, LaneId, ReplyStatus};
+use crate::messaging::frame::{Begin, CallHead, Head, LaneId, Timeout};
 use crate::wire::Tagged as _;
 use quickcheck::quickcheck;
 
@@ -28,13 +28,22 @@ fn put(net: &mut Net, fragment: &Fragment<'_>) {
     let _ = net.act(0, |m, cx| m.handle_frame(cx, id(1), fragment.kind, &body));
 }
 
+const fn call(id: u64) -> CallHead {
+    CallHead {
+        id: MessageId(id),
+        timeout: Timeout::NONE,
+        topic_len: 1,
+        key_len: 0,
+    }
+}
+
 fn data(epoch: Epoch, sequence: u64, total: Option<u32>, end: bool, payload: &[u8]) -> Fragment<'_> {
     Fragment {
         kind: kind::DATA,
         epoch,
         sequence: Sequence(sequence),
         begin: total.map(|total| Begin {
-            head: Head::Data,
+            head: Head::Data(call(sequence)),
             total,
         }),
         end,
@@ -48,16 +57,16 @@ fn endless_message_stays_within_announced_size() {
     put(&mut net, &data(epoch, 0, Some(100_000), false, &[1; 1000]));
     for sequence in 1..5000 {
         put(&mut net, &data(epoch, sequence, None, false, &[1; 1000]));
-        assert!(net.peers[0].messaging.receive_bytes(id(1)) <= 100_000);
+        assert!(net.receive_bytes(0, 1) <= 100_000);
     }
-    assert!(!net.peers[0].messaging.peers[&id(1)].receiver.has_messages());
+    assert!(!net.peers[0].messaging.peers[&id(1)].peer.has_messages());
 }
 
 #[test]
 fn message_is_dropped_when_announced_too_large() {
     let (mut net, epoch) = victim(Config::default());
     put(&mut net, &data(epoch, 0, Some(u32::MAX), false, &[1; 1000]));
-    assert_eq!(net.peers[0].messaging.receive_bytes(id(1)), 0);
+    assert_eq!(net.receive_bytes(0, 1), 0);
     assert_eq!(net.peers[0].stats.dropped(DropReason::BeyondWindow), 1);
 }
 
@@ -68,7 +77,7 @@ fn fragments_beyond_receive_window_are_dropped() {
         put(&mut net, &data(epoch, sequence, Some(10), true, &[1; 10]));
     }
     assert_eq!(net.peers[0].stats.dropped(DropReason::BeyondWindow), 3);
-    assert_eq!(net.peers[0].messaging.receive_bytes(id(1)), 0);
+    assert_eq!(net.receive_bytes(0, 1), 0);
     let body = [0xff; 30];
     let bad = net.act(0, |m, cx| m.handle_frame(cx, id(1), kind::DATA, &body));
     assert_eq!(bad, Err(BadFrame));
@@ -85,8 +94,7 @@ fn maximum_skip_harms_only_its_sender() {
             .unwrap();
         put(&mut net, &data(epoch, to.0, Some(10), true, &[1; 10]));
     }
-    let peer = &mut net.peers[0];
-    assert!(peer.messaging.poll_message(net.now, &mut peer.stats).is_some());
+    assert!(net.act(0, Messaging::poll_message).is_some());
 }
 
 #[test]
@@ -94,7 +102,7 @@ fn memory_stays_bounded_when_flood_is_unread() {
     let config = Config::default()
         .max_message_size(20_000_usize)
         .tune(|tuning| tuning.window_bytes(30_000_usize));
-    let bound = 2 * 30_000 + 20_000;
+    let bound = 3 * 30_000 + 20_000;
     let (mut net, epoch) = victim(config);
     let mut rng = Rng::new(&[5; 32], Stream::Discovery);
     let payload = [1; 1100];
@@ -105,12 +113,11 @@ fn memory_stays_bounded_when_flood_is_unread() {
         base[usize::from(reply)] += u64::from(rng.below(10) == 0);
         let head = if reply {
             Head::Response {
-                epoch: Epoch(1),
-                sequence: Sequence(1),
-                status: ReplyStatus::Ok,
+                id: MessageId(1),
+                status: 0,
             }
         } else {
-            Head::Request { remaining: u32::MAX }
+            Head::Request(call(sequence))
         };
         let total = 1101 + rng.below(20_000) as u32;
         let fragment = Fragment {
@@ -122,9 +129,41 @@ fn memory_stays_bounded_when_flood_is_unread() {
             payload: &payload[..1 + rng.below(1100) as usize],
         };
         put(&mut net, &fragment);
-        assert!(net.peers[0].messaging.receive_bytes(id(1)) <= bound);
-        assert!(net.peers[0].messaging.stored_items() <= 2 * RECEIVE_WINDOW + 3 * 256 + 8);
+        assert!(net.receive_bytes(0, 1) <= bound);
+        assert!(net.stored_items(0) <= 2 * RECEIVE_WINDOW + 256 + 1);
     }
+}
+
+#[test]
+fn node_stops_reading_when_peer_exceeds_its_open_requests_twofold() {
+    let (mut net, epoch) = victim(Config::default());
+    net.peers[0].confirms = false;
+    for sequence in 0..=delivered::MAX_DELIVERED as u64 {
+        put(&mut net, &data(epoch, sequence, Some(1), true, b"t"));
+        net.consume(0);
+    }
+    assert_eq!(net.peers[0].received.len(), 131_072);
+    // An answer still counts until the peer has acknowledged it.
+    net.answer(0, 0, Ok(Bytes::new()));
+    assert_eq!(net.act(0, Messaging::poll_message), None);
+}
+
+#[test]
+fn message_is_dropped_when_it_repeats_an_open_id() {
+    let (mut net, epoch) = victim(Config::default());
+    net.peers[0].confirms = false;
+    for sequence in 0..2 {
+        put(
+            &mut net,
+            &Fragment {
+                sequence: Sequence(sequence),
+                ..data(epoch, 7, Some(1), true, b"t")
+            },
+        );
+    }
+    net.consume(0);
+    assert_eq!(net.peers[0].received.len(), 1);
+    assert_eq!(net.peers[0].stats.dropped(DropReason::DuplicateMessage), 1);
 }
 
 #[test]
@@ -146,7 +185,6 @@ fn acknowledgement_of_unsent_fragment_is_malformed() {
         lane: LaneId::Ordered,
         epoch: epoch.unwrap(),
         cumulative: Sequence(1000),
-        room: frame::Room::UNLIMITED,
         ranges: frame::Ranges::default(),
     };
     let result = net.act(0, |m, cx| m.handle_frame(cx, id(1), kind::ACK, &ack.encode()));
@@ -161,7 +199,7 @@ quickcheck! {
         for (choice, tail) in frames {
             let kinds = [
                 kind::DATA, kind::ACK, kind::OPEN, kind::OPENED, kind::STALE, kind::SKIP, kind::LOST, kind::REQUEST,
-                kind::RESPONSE,
+                kind::RESPONSE, kind::CANCEL_REQUEST, kind::LEAVE_NOTICE,
             ];
             let kind = kinds[usize::from(choice) % kinds.len()];
             // Half of the frames pass the epoch check.
@@ -172,6 +210,7 @@ quickcheck! {
             body.extend_from_slice(&tail);
             let _ = net.act(0, |m, cx| m.handle_frame(cx, id(1), kind, &body));
         }
+        net.peers[0].consumes = true;
         net.run(ms(10_000));
         true
     }
@@ -185,7 +224,7 @@ quickcheck! {
         let mut cuts = cuts.into_iter().cycle();
         for _ in 0..40 {
             net.pump();
-            let in_flight = core::mem::take(&mut net.in_flight);
+            let in_flight = mem::take(&mut net.in_flight);
             for (_, (from, to, datagram)) in in_flight {
                 for frame in Frames::new(&datagram) {
                     let cut = usize::from(cuts.next().unwrap_or(3));
@@ -194,10 +233,10 @@ quickcheck! {
                 }
             }
             net.now += ms(40);
-            net.act(0, |m, cx| m.handle_timeout(cx));
-            net.act(1, |m, cx| m.handle_timeout(cx));
+            net.act(0, |m, cx| m.handle_timeout(cx, true, |_| None));
+            net.act(1, |m, cx| m.handle_timeout(cx, true, |_| None));
         }
         net.run(ms(10_000));
-        net.peers[0].messaging.broadcasts.is_empty()
+        net.peers[0].messaging.common.outcomes.len() == 0
     }
 }

@@ -20,7 +20,7 @@ fn silent_member_fails_while_others_send() {
     let to = Target::Node(nodes[0].1.id());
     for now in (3_000..23_000).step_by(100) {
         let sender = &mut nodes[1].1;
-        sender.send(at(now), to, Bytes::new(), None).unwrap();
+        sender.send(at(now), to, message("")).unwrap();
         run_from(&mut nodes, at(now), at(now + 99));
         while nodes[0].1.poll_message(at(now + 99)).is_some() {}
     }
@@ -52,10 +52,9 @@ fn broadcast_is_delivered_when_quorum_is_reached() {
         (addr(1), node(config.clone(), 1)),
         (addr(2), node(config.seed("10.0.0.1"), 2)),
     ];
-    nodes[0].1.send(at(0), Target::All, Bytes::new(), None).unwrap();
-    run(&mut nodes, at(6_000));
-    let is_delivered = |event: Event| matches!(event, Event::SendDone { result: Ok(()), .. });
-    assert!(core::iter::from_fn(|| nodes[0].1.poll_event()).any(is_delivered));
+    nodes[0].1.send(at(0), Target::Others, message("")).unwrap();
+    run(&mut nodes, at(4_000));
+    assert!(nodes[1].1.poll_message(at(4_000)).is_some());
 }
 
 #[test]

@@ -19,7 +19,6 @@ fn small() -> Config {
                 .window_bytes(4096_usize)
                 .window_messages(4_usize)
                 .message_queue_size(4_usize)
-                .send_queue_size(4_usize)
                 .outbox_bytes(4096_usize)
         })
 }
@@ -44,9 +43,9 @@ fn overload() -> Vec<UsageRow> {
                 let to = Target::Node(ids[(i + 1) % ids.len()]);
                 let payload = Bytes::from(vec![step; 150 * n + 1]);
                 let node = &mut nodes[i].1;
-                // Most of these are refused.
-                let _ = node.send(now, to, payload.clone(), None);
-                let _ = node.request(now, to, payload, None);
+                // Most of these have to wait.
+                let _ = node.send(now, to, message(payload.clone()));
+                let _ = node.send(now, to, NewMessage::new(MessageKind::Request, "t", payload));
             }
         }
         run_from(&mut nodes, now, now + Duration::from_millis(199));
@@ -73,7 +72,7 @@ fn small_limits_are_reached_but_not_exceeded() {
         assert!(row.used <= row.limit, "{row:?}");
     }
     let full = |name| rows.iter().any(|row| row.name == name && row.used == row.limit);
-    for name in ["worst inbox messages", "dials"] {
+    for name in ["worst messages under way", "dials"] {
         assert!(full(name), "{name}: {rows:?}");
     }
     let used = |name| rows.iter().any(|row| row.name == name && row.used > 0);
@@ -81,10 +80,9 @@ fn small_limits_are_reached_but_not_exceeded() {
         "members",
         "tombstones",
         "sessions",
-        "worst send queue",
-        "worst messages under way",
+        "worst open calls",
         "dial candidates",
-        "worst inbox bytes",
+        "worst received bytes",
         "seed addresses",
     ] {
         assert!(used(name), "{name}: {rows:?}");

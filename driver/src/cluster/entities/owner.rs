@@ -1,53 +1,54 @@
 //! Runs the instances of the shards that this replica owns.
 
+use super::log;
 use super::table::{End, Instance, Limits, Table};
 use crate::cluster::concurrent::{Tasks, catch_panic};
-use crate::cluster::inbox::{Inbox, InboxQueue, Request};
+use crate::cluster::mailbox::Mailbox;
 use crate::cluster::shards::shard_of;
-use crate::cluster::{HandlerError, Lease, Shared, Topic, lock, unless};
-use crate::error::MessageError;
-use crate::log;
+use crate::cluster::{Extension, HandlerError, Inbox, Lease, Shared, Topic, lock, unless};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 use async_lock::{Semaphore, SemaphoreGuard};
 use core::future::{pending, poll_fn};
 use core::pin::pin;
 use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use core::task::{Context, Poll};
+use core::task::{Context, Poll, ready};
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::{Duration, LockMode, Stats};
+use quorate_core::{DeliveryError, Duration, LockMode, Stats};
 use std::sync::{Mutex, MutexGuard};
 
 /// The number of shards whose instances save at the same time. All saves share the application's pool of connections.
 const TURNS: usize = 4;
-/// A shard yields after this many requests, or polls of instances. So it delays neither other shards nor other tasks.
-const BATCH: usize = 64;
+/// The task of the instances yields after this many polls of instances, and a shard after this many starts. The node can
+/// then send the first replies while the other instances work.
+const BATCH: usize = 24;
 /// Minimum time between two looks at the table for idle and overdue instances.
 const TICK: Duration = Duration::from_millis(5);
 
 /// The state that all sets of entities on a node have in common.
 #[derive(Debug)]
-pub(crate) struct AllEntities {
+struct AllEntities {
     turns: Semaphore,
     started: AtomicU64,
     /// Indexed by [`End`].
     ended: [AtomicU64; 6],
 }
 
-impl AllEntities {
-    pub(crate) const fn new() -> Self {
+impl Default for AllEntities {
+    fn default() -> Self {
         Self {
             turns: Semaphore::new(TURNS),
             started: AtomicU64::new(0),
             ended: [const { AtomicU64::new(0) }; 6],
         }
     }
+}
 
-    pub(crate) fn add_to(&self, stats: &mut Stats) {
+impl Extension for AllEntities {
+    fn add_to(&self, stats: &mut Stats) {
         let ended = self.ended.each_ref().map(|count| count.load(Ordering::Relaxed));
         stats.entities_idled = ended[End::Idle as usize];
         stats.entities_evicted = ended[End::Evicted as usize];
@@ -93,23 +94,28 @@ enum Exit<'a> {
 /// One call of [`Entities::run`](super::Entities::run).
 pub(super) struct Owner<Q, R, W> {
     topic: Topic<Q, R>,
+    all: Arc<AllEntities>,
     function: W,
     shards: usize,
     save_within: Duration,
     table: Mutex<Table>,
     /// One place for each instance. A new instance waits here until the instance that makes room has ended.
     places: Semaphore,
+    /// The number of polls of instances since their task has last yielded.
+    polls: AtomicUsize,
 }
 
 impl<Q, R, W> Owner<Q, R, W> {
     pub(super) fn new(topic: Topic<Q, R>, shards: usize, limits: Limits, function: W) -> Self {
         Self {
+            all: topic.cluster().handle.shared.extension(),
             topic,
             function,
             shards,
             save_within: limits.save_within,
             table: Mutex::new(Table::new(shards, limits)),
             places: Semaphore::new(limits.max_instances),
+            polls: AtomicUsize::new(0),
         }
     }
 
@@ -119,6 +125,11 @@ impl<Q, R, W> Owner<Q, R, W> {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         lock(&self.table)
+    }
+
+    /// Records that the task of the instances runs again.
+    pub(super) fn begin_slice(&self) {
+        self.polls.store(0, Ordering::Relaxed);
     }
 
     /// Is the one timer of all instances. It never returns.
@@ -152,7 +163,7 @@ impl<Q, R, W> Owner<Q, R, W> {
         let has_witness = cluster.config().locks.mode() == LockMode::Witness;
         let no_quorum = shared.wait(|view| (!view.has_quorum && !has_witness).then_some(()));
         let too_late = unless(near_limit, unless(no_quorum, lease.at_risk()));
-        unless(too_late, shared.entities.turns.acquire()).await
+        unless(too_late, self.all.turns.acquire()).await
     }
 }
 
@@ -164,52 +175,45 @@ where
     /// Is the work of one shard. Returns when the shard has to move, and all of its instances have ended.
     pub(super) async fn run_shard(&self, number: usize, lease: Lease) {
         let shared = self.shared();
-        let arrivals = shared.inboxes.add();
-        shared.endpoints.add_inbox(&lease, self.topic.name(), &arrivals);
+        let mailboxes = self
+            .topic
+            .cluster()
+            .mailboxes
+            .open_named(&lease, self.topic.name());
         let shard = Shard {
             owner: self,
             number,
             lease,
-            polls: AtomicUsize::new(0),
         };
         // The futures are dropped before `shard`, which removes the instances from the table.
         let Tasks(instances) = &mut Tasks(FuturesUnordered::new());
         let mut poll = |cx: &mut Context<'_>| {
-            shard.polls.store(0, Ordering::Relaxed);
-            let mut requests = take_batch(&arrivals, cx, shared);
-            loop {
-                let started = requests.drain(..).filter_map(|request| shard.route(request));
-                instances.extend(started.map(Box::pin));
-                match instances.poll_next_unpin(cx) {
-                    Poll::Ready(Some((key, exit))) => requests = shard.on_exit(&key, exit),
-                    Poll::Ready(None) => return Poll::Ready(()),
-                    Poll::Pending => return Poll::Pending,
+            for _ in 0..BATCH {
+                if let Poll::Ready((key, mailbox)) = mailboxes.poll_unread(cx) {
+                    instances.extend(shard.start(key, mailbox).map(Box::pin));
+                    continue;
+                }
+                match ready!(instances.poll_next_unpin(cx)) {
+                    Some((key, exit)) => shard.on_exit(&key, exit),
+                    None => return Poll::Ready(()),
                 }
             }
+            cx.waker().wake_by_ref();
+            // A flood of new keys must not starve the instances that run.
+            if let Poll::Ready(Some((key, exit))) = instances.poll_next_unpin(cx) {
+                shard.on_exit(&key, exit);
+            }
+            Poll::Pending
         };
         let serve = poll_fn(|cx| {
             let _ = poll(cx);
             Poll::<()>::Pending
         });
         let _turn = unless(serve, self.take_turn(number, &shard.lease)).await;
-        arrivals.close();
+        mailboxes.close();
         self.table().stop_shard(shared.now(), number);
         poll_fn(poll).await;
     }
-}
-
-/// Takes the requests that have arrived for a shard. The task is woken again if there may be more.
-fn take_batch(arrivals: &InboxQueue, cx: &Context<'_>, shared: &Shared) -> Vec<Request> {
-    let mut requests = Vec::new();
-    let now = shared.now();
-    while let Poll::Ready(Some(request)) = arrivals.poll_pop(cx, now) {
-        requests.push(request);
-        if requests.len() == BATCH {
-            cx.waker().wake_by_ref();
-            break;
-        }
-    }
-    requests
 }
 
 /// One shard under one lease.
@@ -217,8 +221,6 @@ struct Shard<'a, Q, R, W> {
     owner: &'a Owner<Q, R, W>,
     number: usize,
     lease: Lease,
-    /// The number of polls of instances since the shard has last yielded.
-    polls: AtomicUsize,
 }
 
 impl<Q, R, W, F> Shard<'_, Q, R, W>
@@ -226,53 +228,43 @@ where
     W: Fn(String, Inbox<Q, R>) -> F,
     F: Future<Output = Result<(), HandlerError>>,
 {
-    /// Passes a request to the instance of its key. Returns the future of that instance if it is new.
-    fn route(&self, request: Request) -> Option<impl Future<Output = (Arc<str>, Exit<'_>)>> {
-        let owner = self.owner;
-        let Ok(key) = str::from_utf8(request.entity()) else {
-            request.refuse(MessageError::BadRequest("its key is not UTF-8".into()));
-            return None;
+    /// Returns the future of a new instance for a mailbox that has requests. Otherwise refuses those requests.
+    fn start(&self, key: Arc<str>, mailbox: Mailbox) -> Option<impl Future<Output = (Arc<str>, Exit<'_>)>> {
+        let (mut table, now) = (self.owner.table(), self.owner.shared().now());
+        let refusal = if shard_of(key.as_bytes(), self.owner.shards) != self.number {
+            // The caller has another number of shards, and its next lookup reports that.
+            Some(DeliveryError::NoHolder)
+        } else {
+            (!table.make_room(now)).then_some(DeliveryError::Full)
         };
-        // The caller has another number of shards, and its next lookup reports that.
-        if shard_of(key.as_bytes(), owner.shards) != self.number {
+        if let Some(error) = refusal {
+            mailbox.refuse_waiting(&error);
+            mailbox.release();
             return None;
         }
-        let mut table = owner.table();
-        if let Some(instance) = table.get(self.number, key) {
-            instance.queue().push(request);
-            return None;
-        }
-        let now = owner.shared().now();
-        if !table.make_room(now) {
-            request.refuse(MessageError::Full);
-            return None;
-        }
-        let key = Arc::<str>::from(key);
-        let queue = owner.shared().inboxes.add();
-        queue.push(request);
         let (abort, registration) = AbortHandle::new_pair();
-        table.add(now, (self.number, Arc::clone(&key)), Arc::clone(&queue), abort);
+        table.add(now, (self.number, Arc::clone(&key)), mailbox.clone(), abort);
         Some(async move {
-            let exit = Abortable::new(self.run_instance(&key, queue), registration).await;
+            let exit = Abortable::new(self.run_instance(&key, mailbox), registration).await;
             (key, exit.unwrap_or(Exit::Overdue))
         })
     }
 
-    async fn run_instance(&self, key: &str, queue: Arc<InboxQueue>) -> Exit<'_> {
+    async fn run_instance(&self, key: &str, mailbox: Mailbox) -> Exit<'_> {
         let owner = self.owner;
         let _place = owner.places.acquire().await;
-        if queue.is_stopped() {
+        if mailbox.is_stopped() {
             return Exit::Skipped;
         }
-        let counted = Counted::new(&owner.shared().entities);
+        let counted = Counted::new(&owner.all);
         let mut life = pin!(async {
-            let inbox = Inbox::new(&owner.topic, queue, self.lease.clone());
+            let inbox = Inbox::new(&owner.topic, Some(mailbox), self.lease.clone());
             let result = (owner.function)(key.into(), inbox).await;
             result.map_err(|error| error.to_string())
         });
         let result = poll_fn(|cx| {
             // The shard has checked its lease too, but the process may have been paused in the step of another instance.
-            if self.polls.fetch_add(1, Ordering::Relaxed) >= BATCH || self.lease.must_stop_work() {
+            if owner.polls.fetch_add(1, Ordering::Relaxed) >= BATCH || self.lease.must_stop_work() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -282,13 +274,12 @@ where
         Exit::Returned(counted, result.await)
     }
 
-    /// Removes an instance. Returns the requests for the next instance of its key.
-    fn on_exit(&self, key: &str, exit: Exit<'_>) -> Vec<Request> {
+    /// Removes an instance. If requests wait in its mailbox, the next instance starts.
+    fn on_exit(&self, key: &str, exit: Exit<'_>) {
         let topic = &self.owner.topic;
         let Some(instance) = self.owner.table().remove(self.number, key) else {
-            return Vec::new();
+            return;
         };
-        let waiting = instance.queue().close();
         match exit {
             Exit::Skipped => {}
             Exit::Overdue => {
@@ -301,25 +292,21 @@ where
                     log::entity_failed(topic.cluster().id(), topic.name(), key, error);
                 }
                 if let Some(error) = start_error(&instance, result) {
-                    waiting
-                        .into_iter()
-                        .for_each(|request| request.refuse(error.clone()));
-                    return Vec::new();
+                    instance.mailbox().refuse_waiting(&error);
                 }
             }
         }
-        waiting.into()
     }
 }
 
 /// Returns the error for the waiting requests of an instance that has ended by itself without a request. The next
 /// instance would probably end in the same way, and so on without a pause.
-fn start_error(instance: &Instance, result: Result<(), String>) -> Option<MessageError> {
-    if instance.end().is_some() || instance.queue().has_taken() {
+fn start_error(instance: &Instance, result: Result<(), String>) -> Option<DeliveryError> {
+    if instance.end().is_some() || instance.mailbox().has_taken() {
         return None;
     }
     let text = result.err().unwrap_or_else(|| "its function has returned".into());
-    Some(MessageError::StartFailed(text))
+    Some(DeliveryError::StartFailed(text))
 }
 
 impl<Q, R, W> Drop for Shard<'_, Q, R, W> {

@@ -1,7 +1,7 @@
-//! The instances of one set of entities on this replica. The table decides which instance gets a request, and when an
-//! instance has to end. It reads no clock, and runs no instance.
+//! The instances of one set of entities on this replica. The table decides when an instance has to end.
+//! It reads no clock, and runs no instance.
 
-use crate::cluster::inbox::InboxQueue;
+use crate::cluster::mailbox::Mailbox;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -43,10 +43,10 @@ type Place = (Instant, u64);
 /// The shard and the key of an instance.
 type Id = (usize, Arc<str>);
 
-/// One instance. The requests that it has taken fail when this value is dropped.
+/// One instance. When this value is dropped, the requests that it has taken fail, and the others go to the next instance.
 #[derive(Debug)]
 pub(super) struct Instance {
-    queue: Arc<InboxQueue>,
+    mailbox: Mailbox,
     abort: AbortHandle,
     place: Place,
     /// Why it has to end. `None` while it serves.
@@ -54,8 +54,8 @@ pub(super) struct Instance {
 }
 
 impl Instance {
-    pub(super) fn queue(&self) -> &InboxQueue {
-        &self.queue
+    pub(super) const fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
     }
 
     pub(super) const fn end(&self) -> Option<End> {
@@ -65,7 +65,7 @@ impl Instance {
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        self.queue.end();
+        self.mailbox.release();
     }
 }
 
@@ -93,10 +93,6 @@ impl Table {
         }
     }
 
-    pub(super) fn get(&self, shard: usize, key: &str) -> Option<&Instance> {
-        self.shards[shard].get(key)
-    }
-
     pub(super) fn count(&self, shard: usize) -> usize {
         self.shards[shard].len()
     }
@@ -111,11 +107,11 @@ impl Table {
         self.serving.len() < self.limits.max_instances
     }
 
-    pub(super) fn add(&mut self, now: Instant, (shard, key): Id, queue: Arc<InboxQueue>, abort: AbortHandle) {
+    pub(super) fn add(&mut self, now: Instant, (shard, key): Id, mailbox: Mailbox, abort: AbortHandle) {
         let place = self.place_at(now);
         self.serving.insert(place, (shard, Arc::clone(&key)));
         let instance = Instance {
-            queue,
+            mailbox,
             abort,
             place,
             end: None,
@@ -139,13 +135,10 @@ impl Table {
         }
     }
 
-    /// Stops all instances of a shard, and sends their waiting requests back to the callers.
+    /// Stops all instances of a shard.
     pub(super) fn stop_shard(&mut self, now: Instant, shard: usize) {
         for key in self.keys(shard) {
             self.stop(now, (shard, key), End::Moved);
-        }
-        for instance in self.shards[shard].values() {
-            instance.queue.close();
         }
     }
 
@@ -191,8 +184,8 @@ impl Table {
             }
             let (shard, key) = first.remove();
             let idle_since = self.shards[shard][&key]
-                .queue
-                .idle_since(now)
+                .mailbox
+                .idle_since()
                 .map(|since| since.min(now));
             let place = self.place_at(idle_since.unwrap_or(now));
             self.shards[shard].get_mut(&key)?.place = place;
@@ -216,7 +209,7 @@ impl Table {
         self.serving.remove(&instance.place);
         instance.place = place;
         instance.end = Some(end);
-        instance.queue.stop();
+        instance.mailbox.stop();
         self.ending.insert(place, id);
     }
 }
@@ -224,16 +217,23 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::inbox::AllInboxes;
+    use crate::cluster::tests::TestClock;
+    use crate::cluster::{Mailboxes, Shared, View, lock};
     use core::task::{Context, Waker};
-    use quorate_core::Config;
+    use quorate_core::{Config, NodeId};
 
     fn at(seconds: u64) -> Instant {
         Instant::ZERO + Duration::from_secs(seconds)
     }
 
     /// Returns a table that is full with the instances `a`, `b` and `c`, which still load their state.
-    fn full_table() -> Table {
+    fn full_table(clock: &Arc<TestClock>) -> Table {
+        let shared = Arc::new(Shared::new(View::default(), Arc::<TestClock>::clone(clock)));
+        let mailboxes = Arc::new(Mailboxes::new(
+            shared,
+            NodeId::from_bytes([1; 16]),
+            &Config::default(),
+        ));
         let limits = Limits {
             idle_after: Duration::from_secs(100),
             save_within: Duration::from_secs(10),
@@ -242,40 +242,39 @@ mod tests {
         let mut table = Table::new(1, limits);
         for key in ["a", "b", "c"] {
             assert!(table.make_room(at(0)));
-            let queue = AllInboxes::new(&Config::default()).add();
-            table.add(at(0), (0, key.into()), queue, AbortHandle::new_pair().0);
+            let mailbox = mailboxes.serve(&key.into()).unwrap();
+            table.add(at(0), (0, key.into()), mailbox, AbortHandle::new_pair().0);
         }
         table
     }
 
-    fn begin_to_wait(table: &Table, key: &str, now: Instant) {
-        let queue = table.get(0, key).unwrap().queue();
-        assert!(
-            queue
-                .poll_pop(&Context::from_waker(Waker::noop()), now)
-                .is_pending()
-        );
+    fn begin_to_wait(table: &Table, clock: &TestClock, key: &str, now: Instant) {
+        *lock(&clock.0) = now;
+        let cx = Context::from_waker(Waker::noop());
+        assert!(table.shards[0][key].mailbox.poll_take(&cx).is_pending());
     }
 
     fn ends(table: &Table) -> [Option<End>; 3] {
-        ["a", "b", "c"].map(|key| table.get(0, key).unwrap().end())
+        ["a", "b", "c"].map(|key| table.shards[0][key].end())
     }
 
     #[test]
     fn instance_that_is_idle_longest_makes_room() {
-        let mut table = full_table();
+        let clock = Arc::default();
+        let mut table = full_table(&clock);
         assert!(!table.make_room(at(0)));
-        begin_to_wait(&table, "c", at(1));
-        begin_to_wait(&table, "b", at(2));
+        begin_to_wait(&table, &clock, "c", at(1));
+        begin_to_wait(&table, &clock, "b", at(2));
         assert!(table.make_room(at(2)));
         assert_eq!(ends(&table), [None, None, Some(End::Evicted)]);
     }
 
     #[test]
     fn idle_instance_ends_and_is_dropped_after_its_time_to_save() {
-        let mut table = full_table();
-        let is_dropped = |table: &Table| table.get(0, "b").unwrap().abort.is_aborted();
-        begin_to_wait(&table, "b", at(5));
+        let clock = Arc::default();
+        let mut table = full_table(&clock);
+        let is_dropped = |table: &Table| table.shards[0]["b"].abort.is_aborted();
+        begin_to_wait(&table, &clock, "b", at(5));
         assert_eq!(table.handle_timeout(at(100)), at(105));
         assert_eq!(ends(&table), [None; 3]);
         assert_eq!(table.handle_timeout(at(105)), at(115));

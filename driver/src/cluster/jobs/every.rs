@@ -4,8 +4,8 @@
 //! two decide which run is due. The clocks of this node decide only when the next turn begins.
 
 use super::Job;
-use super::runs::{OpenRun, Reporter};
 use super::turn::{Facts, Progress, SHORTEST};
+use crate::cluster::locks::runs::{OpenRun, Reporter};
 use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, Lease, unless};
 use crate::error::{LockError, WorkError};

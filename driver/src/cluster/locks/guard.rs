@@ -1,8 +1,7 @@
 //! The guard that holds a lock and releases it when dropped.
 
 use super::lease::{Hold, Lease};
-use crate::cluster::command::{Command, LockCommand};
-use crate::cluster::shared::Handle;
+use crate::cluster::command::{Command, Handle, LockCommand};
 use crate::cluster::slot::{Wake, Writer, slot};
 use crate::error::{Closed, LockError, WorkError};
 use alloc::sync::Arc;

@@ -1,6 +1,6 @@
 //! The holder's view of its lock, based on the clock of this process.
 
-use crate::cluster::jobs::OpenRun;
+use super::runs::OpenRun;
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
@@ -292,10 +292,6 @@ impl Lease {
     pub async fn changed(&self, known: LeaseState) -> LeaseState {
         self.wait(|lease| Some(lease.state()).filter(|&state| state != known))
             .await
-    }
-
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.0.shared
     }
 
     /// Returns whether the lease has ended or is about to end, so that work under it may take no further step.

@@ -86,7 +86,7 @@ impl LockWatch {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {
+    pub(in crate::cluster) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {
         let Some(call) = &mut self.call else {
             return Poll::Ready(None);
         };

@@ -1,12 +1,12 @@
 //! Lists the locks of the shards when something has changed, and starts and stops the shards of this replica.
 
+use super::log;
 use super::replicas::ReplicaInfo;
 use super::running::{Running, StopReason};
 use super::steps::{Facts, Memory, ShardLock, Step};
 use super::{Names, ShardSet};
 use crate::cluster::{LockWatch, unless};
 use crate::error::LockError;
-use crate::log;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::convert::Infallible;

@@ -1,13 +1,12 @@
 //! The shards that this replica requests or runs.
 
-use super::{MOVES, ShardSet};
+use super::{MOVES, ShardSet, log};
 use crate::cluster::concurrent::Tasks;
-use crate::cluster::endpoints::Endpoint;
-use crate::cluster::inbox::SAVE_WITHIN;
+use crate::cluster::mailbox::Endpoint;
+use crate::cluster::topics::SAVE_WITHIN;
 use crate::cluster::work::Work;
-use crate::cluster::{Lease, LockGuard, RESTART_PAUSE, Shared, lock, unless};
+use crate::cluster::{Extension, Lease, LockGuard, RESTART_PAUSE, Shared, lock, unless};
 use crate::error::LockError;
-use crate::log;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
@@ -27,7 +26,7 @@ const MAX_REQUESTS: usize = 512;
 
 /// The state that all sets of shards on a node have in common.
 #[derive(Debug)]
-pub(crate) struct AllShards {
+struct AllShards {
     requests: Semaphore,
     running: AtomicU64,
     unowned: AtomicU64,
@@ -35,8 +34,8 @@ pub(crate) struct AllShards {
     stopped: AtomicU64,
 }
 
-impl AllShards {
-    pub(crate) const fn new() -> Self {
+impl Default for AllShards {
+    fn default() -> Self {
         Self {
             requests: Semaphore::new(MAX_REQUESTS),
             running: AtomicU64::new(0),
@@ -45,8 +44,10 @@ impl AllShards {
             stopped: AtomicU64::new(0),
         }
     }
+}
 
-    pub(crate) fn add_to(&self, stats: &mut Stats) {
+impl Extension for AllShards {
+    fn add_to(&self, stats: &mut Stats) {
         stats.shards_running = self.running.load(Ordering::Relaxed);
         stats.shards_unowned = self.unowned.load(Ordering::Relaxed);
         stats.shards_moved = self.moved.load(Ordering::Relaxed);
@@ -85,6 +86,7 @@ struct State {
 /// The shards of one call of [`Shards::run`](super::Shards::run).
 pub(super) struct Running {
     shared: Arc<Shared>,
+    all: Arc<AllShards>,
     state: Mutex<State>,
     added: Event,
 }
@@ -92,6 +94,7 @@ pub(super) struct Running {
 impl Running {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self {
+            all: shared.extension(),
             shared,
             state: Mutex::default(),
             added: Event::new(),
@@ -171,7 +174,7 @@ impl Running {
         let before = mem::replace(&mut lock(&self.state).unowned, count as u64);
         // The addition wraps, so it also subtracts.
         let change = (count as u64).wrapping_sub(before);
-        self.shared.shards.unowned.fetch_add(change, Ordering::Relaxed);
+        self.all.unowned.fetch_add(change, Ordering::Relaxed);
     }
 
     fn with_entry<T>(&self, name: &str, act: impl FnOnce(&mut Entry) -> T) -> Option<T> {
@@ -220,7 +223,7 @@ impl Running {
         let cluster = &set.cluster;
         loop {
             let acquire = async {
-                let _turn = self.shared.shards.requests.acquire().await;
+                let _turn = self.all.requests.acquire().await;
                 let moves = self.with_entry(&name, |entry| entry.moves).unwrap_or(0);
                 let mut request = set.with_ttl(cluster.lock(set.key(&name)));
                 if moves > 0 {
@@ -254,7 +257,7 @@ impl Running {
     ) -> bool {
         let cluster = &set.cluster;
         let mut report = Report::begin(self, set, name, guard.token());
-        let endpoint = Endpoint::new(guard.lease());
+        let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
         let given_up = async {
             self.stop_requested(name).await;
             guard.request_finish();
@@ -269,7 +272,7 @@ impl Running {
             }
         };
         let ended = unless(given_up, guard.run(pin!(work(name, guard.lease())))).await;
-        if endpoint.has_inbox() && !set.has_entities && !matches!(ended, Some(Some(()))) {
+        if endpoint.has_inbox() && !matches!(ended, Some(Some(()))) {
             log::shard_dropped(cluster.id(), &set.name, name);
         }
         report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
@@ -311,7 +314,7 @@ impl<'a> Report<'a> {
             entry.is_running = true;
             mem::take(&mut entry.is_move)
         });
-        let (counts, is_move) = (&running.shared.shards, is_move == Some(true));
+        let (counts, is_move) = (&running.all, is_move == Some(true));
         counts.running.fetch_add(1, Ordering::Relaxed);
         counts.moved.fetch_add(is_move.into(), Ordering::Relaxed);
         let reason = if is_move {
@@ -331,7 +334,7 @@ impl<'a> Report<'a> {
 
 impl Drop for Report<'_> {
     fn drop(&mut self) {
-        let counts = &self.running.shared.shards;
+        let counts = &self.running.all;
         counts.running.fetch_sub(1, Ordering::Relaxed);
         counts.stopped.fetch_add(1, Ordering::Relaxed);
         log::shard_stopped(self.set.cluster.id(), &self.set.name, self.name, self.reason);

@@ -6,8 +6,7 @@ use crate::error::{LockError, MessageError};
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
 use alloc::sync::Arc;
-use bytes::Bytes;
-use quorate_core::{Duration, NodeId};
+use quorate_core::{Duration, NewMessage, NodeId};
 use std::sync::Mutex;
 
 /// Pause before a request is sent again. It doubles from the first to the second value.
@@ -63,6 +62,7 @@ impl Route {
             let holder = match look_up().await {
                 // A request to a dead replica would end without a result, so it waits for the next holder.
                 Ok(Some(id)) if cluster.is_alive(id) => Ok((id, name_of(cluster, id))),
+                Ok(Some(id)) if cluster.member(id).is_some() => Err(MessageError::Unreachable),
                 Ok(_) => Err(MessageError::NoHolder),
                 Err(error) => Err(MessageError::Lookup(error)),
             };
@@ -100,14 +100,14 @@ impl<Q, R> Topic<Q, R> {
     pub(in crate::cluster) async fn request_holder<F>(
         &self,
         route: &Route,
-        payload: Bytes,
+        request: NewMessage,
         look_up: impl Fn() -> F,
     ) -> Result<R, RouteError>
     where
         F: Future<Output = Result<Option<NodeId>, LockError>>,
     {
         let cluster = &self.cluster;
-        let deadline = cluster.instant() + self.timeout;
+        let deadline = self.deadline();
         let left = || deadline.saturating_since(cluster.instant());
         let mut pause = Duration::ZERO;
         let mut tried = None;
@@ -121,7 +121,7 @@ impl<Q, R> Topic<Q, R> {
             };
             tried = Some(found.number);
             let failure = match found.holder {
-                Ok((id, name)) => match self.exchange(id, payload.clone(), left()).await {
+                Ok((id, name)) => match self.exchange(id, request.clone(), deadline).await {
                     Ok(reply) => {
                         return self
                             .replies
@@ -132,11 +132,8 @@ impl<Q, R> Topic<Q, R> {
                 },
                 Err(error) => (error, None),
             };
-            match failure.0 {
-                MessageError::Timeout | MessageError::Disconnected => route.forget(found.number),
-                // The driver gives up a moment before the time limit.
-                MessageError::Full if left() <= PAUSES.1 => drop(cluster.sleep(left()).await),
-                _ => {}
+            if matches!(failure.0, MessageError::Timeout | MessageError::Disconnected) {
+                route.forget(found.number);
             }
             pause = (pause * 2).clamp(PAUSES.0, PAUSES.1);
             // The last attempt needs some time too, because after a timeout the request may have run.
@@ -154,7 +151,10 @@ impl<Q, R> Topic<Q, R> {
 /// Returns whether an error is expected while a lock passes to another node. The request has not run then.
 fn is_handover(error: &MessageError) -> bool {
     match error {
-        MessageError::NoHolder | MessageError::NotServed | MessageError::UnknownMember(_) => true,
+        MessageError::NoHolder
+        | MessageError::NotServed
+        | MessageError::Unreachable
+        | MessageError::UnknownMember(_) => true,
         MessageError::Lookup(error) => error.retry_after().is_some(),
         _ => false,
     }

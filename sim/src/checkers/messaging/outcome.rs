@@ -1,116 +1,139 @@
-//! Rules for outcomes: each command has one outcome for each target, in time.
+//! Rules for outcomes: each message has one true outcome for each receiver, in time.
 
 use super::super::{describe_id, slot};
-use super::{Messaging, Op};
+use super::{Answer, Fate, Messaging, NodeState, Sent};
 use crate::world::{NodeIndex, World};
-use bytes::Bytes;
-use quorate_core::{DeliveryError, Duration, NodeId};
+use quorate_core::{DeliveryError, Duration, Instant, MessageId, MessageKind, NodeId, Target};
+use std::collections::BTreeMap;
 
 /// Maximum delay of an outcome. Timers fire on time in the simulator.
 const SLACK: Duration = Duration::from_millis(50);
 
+/// Returns the message that an event is about.
+fn find(sent: &mut BTreeMap<MessageId, Sent>, node: NodeIndex, id: MessageId) -> Result<&mut Sent, String> {
+    require!(
+        OneOutcomePerTarget,
+        sent.get_mut(&id).filter(|sent| !sent.has_ended),
+        "{node} has an event for {id:?}, which has ended before, was cancelled, or never existed"
+    )
+}
+
+impl Sent {
+    /// Returns whether the receiver has to learn that it may have missed this message.
+    fn is_lost(&self, error: &DeliveryError) -> bool {
+        match error {
+            DeliveryError::Full | DeliveryError::Unreachable | DeliveryError::TooLarge => self.has_departed,
+            DeliveryError::Timeout | DeliveryError::Disconnected => self.message.kind != MessageKind::Request,
+            _ => false,
+        }
+    }
+}
+
 impl Messaging {
+    pub(super) fn on_departed(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        id: MessageId,
+    ) -> Result<(), String> {
+        let NodeState {
+            sent,
+            deadlines,
+            members,
+            channels,
+            ..
+        } = slot(&mut self.states, node.0);
+        let sent = find(sent, node, id)?;
+        sent.has_departed = true;
+        if sent.message.kind == MessageKind::Cast {
+            deadlines.remove(&(sent.deadline, id));
+            sent.deadline = Instant::FAR_FUTURE;
+        }
+        if sent.is_broadcast() {
+            let own_id = (sent.to == Target::All).then(|| world.process(node).id);
+            sent.receivers = Some(members.iter().copied().chain(own_id).collect());
+            for channel in channels.values_mut().filter(|channel| channel.is_absent) {
+                channel.unreported_loss = Some(world.now());
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn on_outcome(
         &mut self,
         world: &World,
         node: NodeIndex,
-        op: Op,
-        to: Option<NodeId>,
-        error: Option<DeliveryError>,
-        reply: Option<&Bytes>,
+        id: MessageId,
+        from: NodeId,
+        result: &Answer,
     ) -> Result<(), String> {
-        let state = slot(&mut self.states, node.0);
-        let pending = require!(
-            OneOutcomePerTarget,
-            state.ops.get_mut(&op),
-            "{node} reports an outcome of {op:?}, which has ended, was cancelled, or never existed"
-        )?;
-        let violation = |detail: &str| {
-            let target = to.map_or_else(|| "no single target".to_owned(), |id| describe_id(world, id));
-            format!("{node} reports {op:?} to {target}: {detail}")
-        };
-        // A broadcast that has waited for a quorum fails without a target.
-        let Some(target) = to else {
-            state.held.retain(|&held| held != op);
-            pending.open_targets = Some(Vec::new());
-            return check!(
-                OneOutcomePerTarget,
-                matches!(error, Some(DeliveryError::NoQuorum | DeliveryError::Leaving)),
-                "{}",
-                violation("an outcome without a target")
-            );
-        };
-        let position = pending
-            .open_targets
-            .as_ref()
-            .and_then(|targets| targets.iter().position(|&targets| targets == target));
-        let position = require!(
-            OneOutcomePerTarget,
-            position,
-            "{}",
-            violation("a second outcome, or one of a node that it was not sent to")
-        )?;
-        if let Some(targets) = &mut pending.open_targets {
-            targets.swap_remove(position);
-        }
-        let peer = require!(
-            OneOutcomePerTarget,
-            world.find(target),
-            "{}",
-            violation("an outcome of a process that never ran")
-        )?;
-        let channel = state.channels.entry(peer).or_default();
-        if error.is_some() {
-            if matches!(op, Op::Send(_)) {
-                channel.unreported_loss = Some(world.now());
-            }
-            return Ok(());
-        }
-        if let Some(reply) = reply {
-            let was_sent = pending
-                .replies
-                .iter()
-                .any(|(replier, sent)| *replier == peer && sent == reply);
-            // If several requests have the same payload, it is unknown which request this reply answers.
-            return check!(
-                ReplyFitsRequest.unless(channel.same_payloads || channel.order_unknown),
-                was_sent,
-                "{}",
-                violation("a reply that the peer's application did not send to this request")
-            );
-        }
-        if let Some(item) = channel.items.iter_mut().flatten().find(|item| item.op == op) {
-            item.is_acknowledged = true;
-        }
+        let NodeState { sent, channels, .. } = slot(&mut self.states, node.0);
+        let sent = find(sent, node, id)?;
+        let violation =
+            |detail: &str| format!("{node} reports {id:?} to {}: {detail}", describe_id(world, from));
         check!(
-            AcknowledgedMessageArrives,
-            !pending.skipped.contains(&peer),
+            OneOutcomePerTarget,
+            sent.receivers.iter().flatten().any(|&to| to == from) && !sent.reported.contains(&from),
             "{}",
-            violation(
-                "the receiver acknowledged it, but its application received a later message and never this one"
-            )
+            violation("a second outcome, or the outcome of a node that it was not sent to")
+        )?;
+        sent.reported.push(from);
+        if let (Err(error), Some(peer)) = (result, world.find(from))
+            && sent.is_lost(error)
+        {
+            channels.entry(peer).or_default().unreported_loss = Some(world.now());
+        }
+        let is_true = match (sent.fates.get(&from), result) {
+            (Some(Fate::Answered(answer)), _) if answer == result => true,
+            (Some(Fate::Answered(Ok(_))), Err(DeliveryError::BadReply(_))) => true,
+            (_, Err(DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving)) => true,
+            (
+                fate,
+                Err(
+                    DeliveryError::Full
+                    | DeliveryError::Unreachable
+                    | DeliveryError::TooLarge
+                    | DeliveryError::NoHolder,
+                ),
+            ) => {
+                check!(
+                    RefusedRequestDoesNotRun,
+                    fate.is_none(),
+                    "{}",
+                    violation(&format!("{result:?}, although the receiver has it: {fate:?}"))
+                )?;
+                sent.fates.insert(from, Fate::Withdrawn);
+                true
+            }
+            _ => false,
+        };
+        check!(
+            ReplyFitsRequest,
+            is_true,
+            "{}",
+            violation("an answer that the receiver did not give")
         )
     }
 
-    pub(super) fn on_finished(&mut self, world: &World, node: NodeIndex, op: Op) -> Result<(), String> {
+    pub(super) fn on_finished(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        id: MessageId,
+        is_ok: bool,
+    ) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
-        let pending = require!(
-            OneOutcomePerTarget,
-            state.forget(op),
-            "{node} reports the end of {op:?}, which has ended before, was cancelled, or never existed"
-        )?;
-        state.held.retain(|&held| held != op);
-        let open_targets = pending.open_targets.unwrap_or_default();
+        let sent = find(&mut state.sent, node, id)?;
         check!(
             OneOutcomePerTarget,
-            open_targets.is_empty() || pending.cancelled,
-            "{node} reports the end of {op:?} without an outcome for {}",
-            open_targets
-                .first()
-                .map_or_else(String::new, |&id| describe_id(world, id))
+            sent.receivers.as_ref().map(Vec::len) == is_ok.then_some(sent.reported.len()),
+            "{node} reports the end of {id:?} without an outcome for each of {:?}",
+            sent.receivers
         )?;
-        let process = world.process(node);
-        let late = world.clock(process.host).saturating_since(pending.deadline);
+        let late = world
+            .clock(world.process(node).host)
+            .saturating_since(sent.deadline);
+        state.end(id);
         let undisturbed = self
             .truth
             .borrow()
@@ -118,15 +141,15 @@ impl Messaging {
         check!(
             OutcomeIsInTime.unless(!undisturbed),
             late <= SLACK,
-            "{node} reports {late:.3?} too late the end of {op:?}"
+            "{node} reports {late:.3?} too late the end of {id:?}"
         )
     }
 
-    /// Each command must have its outcomes by its deadline.
+    /// Each message must have its outcomes by its deadline.
     pub(super) fn check_overdue(&self, world: &World) -> Result<(), String> {
         let truth = self.truth.borrow();
         for (index, state) in self.states.iter().enumerate() {
-            let Some(&(deadline, op)) = state.deadlines.first() else {
+            let Some(&(deadline, id)) = state.deadlines.first() else {
                 continue;
             };
             let node = NodeIndex(index);
@@ -139,7 +162,7 @@ impl Messaging {
             check!(
                 OutcomeIsInTime.unless(is_disturbed),
                 late <= SLACK,
-                "{node} has not reported an outcome of {op:?}, {late:.3?} after its deadline"
+                "{node} has not reported an outcome of {id:?}, {late:.3?} after its deadline"
             )?;
         }
         Ok(())

@@ -2,214 +2,126 @@ use crate::checkers::testing::{A, B, C, CheckerSet, cluster, expect_violation, s
 use crate::observe::{Command, SimEvent};
 use crate::sim::Sim;
 use bytes::Bytes;
-use quorate_core::{DeliveryError, Duration, Event, Instant, Message, SendId, Target};
+use quorate_core::{
+    DeliveryError, Duration, Event, Instant, Message, MessageId, MessageKind, NewMessage, Target,
+};
 
-#[test]
-fn message_is_reported_when_received_twice() {
-    let mut sim = cluster();
-    let id = sim.id(B);
-    sim.with(A, |cx| {
-        cx.send(Target::Node(id), Bytes::from_static(b"one"), None)
-    })
-    .expect("a send");
-    sim.run_for(secs(1));
-    assert_eq!(sim.violations(), []);
-    let (_, message) = sim.messages(B).last().cloned().expect("the message arrived");
-    let sim_event = SimEvent::Message {
-        node: B,
-        message: &message,
-    };
-    expect_violation(&mut sim, &sim_event, "messaging", "was never sent to it");
+fn expect_for_event(sim: &mut Sim, event: &Event, expected: &str) {
+    expect_violation(sim, &SimEvent::Event { node: A, event }, "messaging", expected);
 }
 
-#[test]
-fn acknowledged_message_is_reported_when_never_received() {
+/// Returns requests that B has received and not answered.
+fn received_requests<const N: usize>() -> (Sim, [Message; N]) {
     let mut sim = cluster();
-    sim.set_reading(B, false);
-    let id = sim.id(B);
-    for text in ["one", "two"] {
-        sim.with(A, |cx| cx.send(Target::Node(id), text, None))
-            .expect("a send");
+    let to = Target::Node(sim.id(B));
+    for _ in 0..N {
+        sim.with(A, |cx| cx.request(to, "ask", None)).expect("a request");
     }
     sim.run_for(secs(1));
-    let message = Message {
-        from: sim.id(A),
-        payload: Bytes::from_static(b"two"),
-        reply_to: None,
-        deadline: None,
-    };
-    let sim_event = SimEvent::Message {
-        node: B,
-        message: &message,
-    };
-    expect_violation(&mut sim, &sim_event, "messaging", "sent earlier and acknowledged");
-    let mut sim = cluster();
-    sim.set_reading(B, false);
-    sim.with(A, |cx| cx.send(Target::Node(id), "one", None))
-        .expect("a send");
-    sim.run_for(secs(10));
-    sim.finish();
-    assert!(
-        sim.violations()[0].message.contains("never received it"),
-        "{:?}",
-        sim.violations()
-    );
+    assert_eq!(sim.violations(), []);
+    let messages = std::array::from_fn(|index| sim.messages(B)[index].1.clone());
+    (sim, messages)
 }
 
-/// Returns a message in transit that cannot arrive.
-fn pending_message() -> (Sim, SendId) {
-    let mut sim = cluster();
-    sim.cut(A, B);
-    let id = sim.id(B);
-    let send = sim
-        .with(A, |cx| cx.send(Target::Node(id), "one", None))
-        .expect("a send");
-    sim.run_for(Duration::from_millis(100));
-    (sim, send)
+/// Returns checkers that have seen A send these requests, and have not seen them arrive.
+fn in_transit(sim: &mut Sim, messages: &[Message], timeout: Duration) -> CheckerSet {
+    let mut checkers = CheckerSet::new(sim);
+    // The checkers count the start of the processes as a disturbance.
+    sim.run_for(secs(1));
+    let deadline = sim.world().clock(sim.world().process(A).host) + timeout;
+    for received in messages {
+        let message = NewMessage::new(MessageKind::Request, received.topic.clone(), "ask");
+        let command = &Command::Send {
+            to: Target::Node(sim.id(B)),
+            message: NewMessage {
+                deadline: Some(deadline),
+                ..message
+            },
+            result: Ok(received.reply_to.id()),
+        };
+        checkers.observe(sim, &SimEvent::Command { node: A, command });
+    }
+    checkers
+}
+
+fn arrival(message: &Message) -> SimEvent<'_> {
+    SimEvent::Message { node: B, message }
+}
+
+fn outcome(sim: &Sim, id: MessageId, result: Result<Bytes, DeliveryError>) -> Event {
+    Event::Outcome {
+        id,
+        from: sim.id(B),
+        result,
+    }
+}
+
+#[test]
+fn message_is_reported_when_repeated_altered_or_overtaken() {
+    let (mut sim, messages) = received_requests::<2>();
+    let altered = Message {
+        key: "key".into(),
+        ..messages[0].clone()
+    };
+    let mut checkers = in_transit(&mut sim, &messages, secs(60));
+    checkers.expect_violation(&sim, &arrival(&altered), "messaging", "another content");
+    let mut checkers = in_transit(&mut sim, &messages, secs(60));
+    checkers.observe(&sim, &arrival(&messages[1]));
+    checkers.expect_violation(&sim, &arrival(&messages[0]), "messaging", "after a later message");
+    expect_violation(&mut sim, &arrival(&messages[0]), "messaging", "delivered before");
+}
+
+#[test]
+fn not_run_is_reported_when_request_arrives_before_or_after() {
+    let (mut sim, messages) = received_requests::<1>();
+    let event = &outcome(&sim, messages[0].reply_to.id(), Err(DeliveryError::Unreachable));
+    let mut checkers = in_transit(&mut sim, &messages, secs(60));
+    checkers.observe(&sim, &SimEvent::Event { node: A, event });
+    checkers.expect_violation(&sim, &arrival(&messages[0]), "messaging", "was withdrawn");
+    expect_for_event(&mut sim, event, "although the receiver has it");
 }
 
 #[test]
 fn wrong_outcome_is_reported() {
-    let (mut sim, id) = pending_message();
-    let to = Some(sim.id(C));
-    let event = Event::SendDone {
-        id,
-        to,
-        result: Ok(()),
+    let id = || {
+        let (sim, [message]) = received_requests();
+        (sim, message.reply_to.id())
     };
-    expect_violation(
-        &mut sim,
-        &SimEvent::Event {
-            node: A,
-            event: &event,
-        },
-        "messaging",
-        "not sent to",
-    );
-    let (mut sim, id) = pending_message();
-    let event = Event::SendFinished(id);
-    expect_violation(
-        &mut sim,
-        &SimEvent::Event {
-            node: A,
-            event: &event,
-        },
-        "messaging",
-        "without an outcome",
-    );
-    let (mut sim, id) = pending_message();
+    let finished = |id| Event::Finished { id, result: Ok(()) };
+    let (mut sim, id_1) = id();
+    let event = Event::Outcome {
+        id: id_1,
+        from: sim.id(C),
+        result: Err(DeliveryError::Timeout),
+    };
+    expect_for_event(&mut sim, &event, "not sent to");
+    let (mut sim, id_2) = id();
+    let event = outcome(&sim, id_2, Ok("made up".into()));
+    expect_for_event(&mut sim, &event, "did not give");
+    let (mut sim, id_3) = id();
+    expect_for_event(&mut sim, &finished(id_3), "without an outcome");
+    let (mut sim, id_4) = id();
     sim.run_for(secs(20));
     assert_eq!(sim.violations(), []);
-    let event = Event::SendFinished(id);
-    expect_violation(
-        &mut sim,
-        &SimEvent::Event {
-            node: A,
-            event: &event,
-        },
-        "messaging",
-        "has ended before",
-    );
+    expect_for_event(&mut sim, &finished(id_4), "has ended before");
 }
 
 #[test]
-fn invented_reply_is_reported() {
-    let mut sim = cluster();
-    let peer = sim.id(B);
-    let request = sim
-        .with(A, |cx| cx.request(Target::Node(peer), "ask", None))
-        .expect("a request");
-    let event = Event::Reply {
-        id: request,
-        from: peer,
-        payload: Bytes::from_static(b"made up"),
-    };
-    expect_violation(
-        &mut sim,
-        &SimEvent::Event {
-            node: A,
-            event: &event,
-        },
-        "messaging",
-        "did not send",
-    );
-}
-
-#[test]
-fn missing_outcome_is_reported() {
-    let mut sim = Sim::builder().seed(1).hosts(2).checkers(false).build();
-    sim.run_for(secs(5));
-    let peer = sim.id(B);
-    let id = sim
-        .with(A, |cx| cx.send(Target::Node(peer), "one", None))
-        .expect("a send");
-    let mut checkers = CheckerSet::new(&sim);
-    let command = Command::Send {
-        to: Target::Node(peer),
-        payload: Bytes::from_static(b"one"),
-        deadline: None,
-        result: Ok(id),
-    };
-    checkers.observe(
-        &sim,
-        &SimEvent::Command {
-            node: A,
-            command: &command,
-        },
-    );
-    sim.run_for(secs(7));
-    checkers.expect_violation(
+fn outcome_is_reported_when_missing_or_too_late() {
+    let (mut sim, messages) = received_requests::<1>();
+    let id = messages[0].reply_to.id();
+    let [mut missing, mut late] = [(); 2].map(|()| in_transit(&mut sim, &messages, Duration::ZERO));
+    sim.run_for(secs(2));
+    missing.expect_violation(
         &sim,
         &SimEvent::Settled { node: A },
         "messaging",
         "has not reported",
     );
-}
-
-/// Returns the id of a message that was never sent. No event about it follows.
-fn never_sent(sim: &mut Sim) -> SendId {
-    let to = Target::Node(sim.id(B));
-    sim.with(A, |cx| {
-        cx.node_mut(|node, now| {
-            let id = node.send(now, to, Bytes::new(), None).expect("there is room");
-            node.cancel_send(id);
-            id
-        })
-    })
-}
-
-/// Returns the time on the clock of the first process.
-fn clock(sim: &Sim) -> Instant {
-    sim.world().clock(sim.world().process(A).host)
-}
-
-fn send_command(to: Target, id: SendId, deadline: Instant) -> Command {
-    Command::Send {
-        to,
-        payload: Bytes::from_static(b"one"),
-        deadline: Some(deadline),
-        result: Ok(id),
-    }
-}
-
-#[test]
-fn outcome_is_reported_when_too_late() {
-    let mut sim = cluster();
-    let id = never_sent(&mut sim);
-    let mut checkers = CheckerSet::new(&sim);
-    sim.run_for(secs(1));
-    let (to, deadline) = (sim.id(B), clock(&sim));
-    let command = &send_command(Target::Node(to), id, deadline);
-    checkers.observe(&sim, &SimEvent::Command { node: A, command });
-    let event = &Event::SendDone {
-        id,
-        to: Some(to),
-        result: Err(DeliveryError::Timeout),
-    };
-    checkers.observe(&sim, &SimEvent::Event { node: A, event });
-    sim.run_for(secs(2));
-    let event = &Event::SendFinished(id);
-    checkers.expect_violation(
+    let event = &outcome(&sim, id, Err(DeliveryError::Timeout));
+    late.observe(&sim, &SimEvent::Event { node: A, event });
+    let event = &Event::Finished { id, result: Ok(()) };
+    late.expect_violation(
         &sim,
         &SimEvent::Event { node: A, event },
         "messaging",
@@ -217,65 +129,16 @@ fn outcome_is_reported_when_too_late() {
     );
 }
 
-/// Returns a request that B has received and not answered.
-fn received_request() -> (Sim, Message) {
-    let mut sim = cluster();
-    let to = Target::Node(sim.id(B));
-    sim.with(A, |cx| cx.request(to, "ask", None)).expect("a request");
-    sim.run_for(secs(1));
-    assert_eq!(sim.violations(), []);
-    let (_, message) = sim.messages(B).last().cloned().expect("the message arrived");
-    (sim, message)
-}
-
 #[test]
-fn second_reply_is_reported() {
-    let (mut sim, message) = received_request();
-    let to = message.reply_to.expect("a request");
-    sim.with(B, |cx| cx.reply(to, "answer")).expect("the first reply");
-    assert_eq!(sim.violations(), []);
-    let command = &Command::Reply {
-        to,
-        payload: Bytes::new(),
-        result: Ok(()),
-    };
-    let sim_event = SimEvent::Command { node: B, command };
-    expect_violation(&mut sim, &sim_event, "messaging", "not open");
-}
-
-#[test]
-fn request_is_reported_when_late_or_repeated() {
-    for (deadline, expected) in [
-        (Instant::ZERO, "after its deadline"),
-        (Instant::FAR_FUTURE, "twice"),
-    ] {
-        let (mut sim, mut message) = received_request();
-        sim.set_reading(B, false);
-        let to = Target::Node(sim.id(B));
-        sim.with(A, |cx| cx.request(to, "ask", None))
-            .expect("another one");
-        message.deadline = Some(deadline);
-        let sim_event = SimEvent::Message {
-            node: B,
-            message: &message,
-        };
-        expect_violation(&mut sim, &sim_event, "messaging", expected);
-    }
-}
-
-#[test]
-fn request_is_reported_when_its_sender_has_given_it_up() {
-    let (mut sim, mut message) = received_request();
-    sim.set_reading(B, false);
-    let (to, deadline) = (Target::Node(sim.id(B)), clock(&sim) + secs(1));
-    sim.with(A, |cx| cx.request(to, "late", Some(deadline)))
-        .expect("another one");
+fn request_is_reported_when_it_arrives_after_either_deadline() {
+    let (mut sim, messages) = received_requests::<1>();
+    let mut checkers = [secs(60), Duration::ZERO].map(|timeout| in_transit(&mut sim, &messages, timeout));
     sim.run_for(secs(2));
-    message.payload = Bytes::from_static(b"late");
-    message.deadline = Some(Instant::FAR_FUTURE);
-    let sim_event = SimEvent::Message {
-        node: B,
-        message: &message,
-    };
-    expect_violation(&mut sim, &sim_event, "messaging", "after its deadline");
+    for (checkers, deadline) in checkers.iter_mut().zip([Instant::ZERO, Instant::FAR_FUTURE]) {
+        let message = Message {
+            deadline,
+            ..messages[0].clone()
+        };
+        checkers.expect_violation(&sim, &arrival(&message), "messaging", "after its deadline");
+    }
 }

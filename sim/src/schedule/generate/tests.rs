@@ -228,7 +228,7 @@ fn cluster_settings_have_expected_shares() {
         ("voters", |run| run.voters, 0.12),
         ("real cryptography", |run| run.crypto == Crypto::Real, 1.0 / 16.0),
         ("no load", |run| run.workload == Workload::default(), 1.0 / 16.0),
-        ("the program", |run| run.program, 0.25),
+        ("the program", |run| run.program, 0.5),
     ];
     let runs: Vec<_> = drawn_schedules().collect();
     for (name, matches, expected) in cases {

@@ -61,7 +61,7 @@ impl Program {
         counter.saved
     }
 
-    /// Is one instance. During the chaos, some of its steps take long, and it may fail or return early.
+    /// Is one instance. During the chaos, some of its steps take long or hang, and it may fail or return early.
     async fn count(
         self: Rc<Self>,
         env: Env,
@@ -72,9 +72,7 @@ impl Program {
         let lease = inbox.lease().clone();
         let one_in = |count: u64| env.true_time() < self.until && env.random().is_multiple_of(count);
         let step = async || {
-            if one_in(3) {
-                env.sleep(Duration::from_millis(env.random() % 400)).await;
-            }
+            self.take_time(&env, 3, Duration::from_millis(400)).await;
             check!(
                 WorkStopsWithLease,
                 lease.is_held(),
@@ -141,12 +139,13 @@ impl User {
         result.map(drop)
     }
 
-    /// Sends several requests at once, for a few keys.
+    /// Sends several requests at once, for a few keys. Sometimes they overload one key.
     pub(super) async fn use_entities(&mut self) {
         let first = (self.env.true_time() - Instant::ZERO).as_secs() / KEYS_LAST.as_secs();
         let mut requests = Vec::new();
-        for _ in 0..self.random.scale(1, 24) {
-            let (mut user, key) = (self.fork(), format!("c{}", first + self.random.below(6)));
+        let (most, keys) = if self.random.one_in(6) { (200, 1) } else { (24, 6) };
+        for _ in 0..self.random.scale(1, most) {
+            let (mut user, key) = (self.fork(), format!("c{}", first + self.random.below(keys)));
             let pause = self.random.scaled_millis(1, 500);
             requests.push(self.env.spawn(async move {
                 user.env.sleep(pause).await;

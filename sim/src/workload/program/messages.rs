@@ -12,10 +12,11 @@ const TOPIC: &str = "echo";
 pub(super) const LARGE: &str = "large";
 /// The most requests that a process sends at once. They are more than the driver's queue of commands takes.
 pub(super) const BURST: u64 = 300;
+const SLOW_STEP: Duration = Duration::from_secs(1);
 /// Length of the number and the lane at the start of each payload, in bytes.
 const HEADER: usize = 16;
-/// Bytes that the driver adds to a payload for a node. A request for a leader or a shard also has the key of its lock.
-const ENVELOPE: usize = 7 + TOPIC.len();
+/// Bytes that a message counts beside its payload. A request for a leader or a shard also has the key of its lock.
+const FIELDS: usize = 7 + TOPIC.len();
 
 /// The two sequences of one task's messages that keep their order: those for single nodes, and those for all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +63,7 @@ impl User {
 
     /// Creates a message of any size. A few have exactly the size `max_message_size`, and a few are one byte too long.
     fn draw_any_payload(&mut self, lane: Option<u64>) -> Bytes {
-        let limit = (self.cluster.config().max_message_size - ENVELOPE) as u64;
+        let limit = (self.cluster.config().max_message_size - FIELDS) as u64;
         match self.random.below(64) {
             0 => self.payload(lane, limit),
             1 => self.payload(lane, limit + 1),
@@ -81,20 +82,19 @@ impl User {
         let _ = topic.serve(|_, _| std::future::ready(Ok(reply.clone()))).await;
     }
 
-    /// Serves the topic. During the chaos, some handlers fail or take long.
+    /// Serves the topic. During the chaos, some handlers fail, take long or hang.
     pub(super) async fn serve(mut self) {
         let topic = self.topic().concurrency(self.random.choose(&[1, 4, 256]));
         self.keep_running(|user| {
             let (program, env, node) = (Rc::clone(&user.program), user.env.clone(), user.cluster.id());
             topic.serve(move |payload: Bytes, _| {
                 let (number, lane) = read_header(&payload);
-                let (has_chaos, env) = (env.true_time() < program.until, env.clone());
+                let (has_chaos, env, program) =
+                    (env.true_time() < program.until, env.clone(), Rc::clone(&program));
                 let handled = program.ledger.on_handled(number, lane, node);
                 handled.unwrap_or_else(|message| env.fail(message));
                 async move {
-                    if has_chaos && number % 8 == 0 {
-                        env.sleep(Duration::from_millis(env.random() % 1_000)).await;
-                    }
+                    program.take_time(&env, 8, SLOW_STEP).await;
                     match has_chaos && number % 16 == 1 {
                         true => Err("on purpose".into()),
                         false => Ok(payload),
@@ -105,7 +105,7 @@ impl User {
         .await;
     }
 
-    /// Takes the requests for a leader or a shard, and never returns. During the chaos, some fail or take long.
+    /// Takes the requests for a leader or a shard, and never returns. During the chaos, some fail, take long or hang.
     pub(super) fn serve_inbox(&self, lease: &Lease) -> impl Future<Output = ()> + use<> {
         let (program, env, node) = (Rc::clone(&self.program), self.env.clone(), self.cluster.id());
         let mut inbox = self.topic().inbox(lease);
@@ -121,9 +121,7 @@ impl User {
                 .and_then(|()| program.ledger.on_handled(number, None, node))
                 .unwrap_or_else(|message| env.fail(message));
                 let has_chaos = env.true_time() < program.until;
-                if has_chaos && number % 8 == 0 {
-                    env.sleep(Duration::from_millis(env.random() % 1_000)).await;
-                }
+                program.take_time(&env, 8, SLOW_STEP).await;
                 if !has_chaos || number % 16 != 1 {
                     reply.send(payload);
                 }

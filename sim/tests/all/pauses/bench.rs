@@ -131,7 +131,7 @@ impl App for Client {
             ) => {
                 self.close(cx, id);
             }
-            Event::SendDone { result: Ok(()), .. } => self.is_sending = false,
+            Event::Outcome { result: Ok(_), .. } => self.is_sending = false,
             Event::Cluster(ClusterEvent::MemberLeft { .. }) => self.departures += 1,
             _ => {}
         }

@@ -1,10 +1,9 @@
 //! Elections: an election is a lock whose holder is the leader and publishes a value.
 
-use super::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
-use crate::cluster::endpoints::Endpoint;
-use crate::cluster::topics::Route;
-use crate::cluster::work::{Work, end_of_loop};
-use crate::cluster::{Cluster, RESTART_PAUSE, Topic, unless};
+use super::mailbox::Endpoint;
+use super::topics::Route;
+use super::work::{Work, end_of_loop};
+use super::{Cluster, Lease, LockBuilder, LockGuard, LockRow, LockWatch, RESTART_PAUSE, Topic, unless};
 use crate::error::{Closed, LockError, MessageError, WorkError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
@@ -32,9 +31,11 @@ impl Cluster {
     /// # }
     /// ```
     pub fn elect(&self, key: impl Into<String>) -> Election {
+        let key = key.into();
         Election {
             cluster: self.clone(),
-            lock: self.lock(key),
+            lock: self.lock(key.clone()),
+            key,
             value: String::new(),
             route: Arc::default(),
         }
@@ -47,6 +48,7 @@ impl Cluster {
 #[must_use = "no campaign starts until `campaign` or `lead` is awaited"]
 pub struct Election {
     cluster: Cluster,
+    key: String,
     lock: LockBuilder,
     value: String,
     route: Arc<Route>,
@@ -85,9 +87,11 @@ impl Election {
     /// # Limits
     /// There is no time limit.
     pub async fn campaign(self) -> Result<Leadership, LockError> {
-        let Self { lock, value, .. } = self;
+        let Self {
+            cluster, lock, value, ..
+        } = self;
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
-        let endpoint = Endpoint::new(guard.lease());
+        let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
         Ok(Leadership {
             endpoint,
             guard,
@@ -135,7 +139,7 @@ impl Election {
     /// Returns the lease of this node if it is the leader now. It only reads local state and the clock, so a handler of
     /// requests can call it each time. The lease has the token for the writes of the leader.
     pub fn lease(&self) -> Option<Lease> {
-        self.cluster.handle.shared.endpoints.lease(&self.lock.request.key)
+        self.cluster.mailboxes.lease(&self.key)
     }
 
     /// Sends a request to the leader, which may be this node, and returns the reply from its [inbox](Topic::inbox) for
@@ -156,10 +160,10 @@ impl Election {
         topic: &'a Topic<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
-        let payload = topic.encode_for_holder(&self.lock.request.key, "", request);
+        let request = topic.encode_for_holder(&self.key, "", request);
         let look_up = move || async move { Ok(self.leader().await?.map(|leader| leader.node)) };
         async move {
-            let reply = topic.request_holder(&self.route, payload?, look_up).await;
+            let reply = topic.request_holder(&self.route, request?, look_up).await;
             reply.map_err(|(error, _)| error)
         }
     }
@@ -172,7 +176,7 @@ impl Election {
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     pub async fn leader(&self) -> Result<Option<Leader>, LockError> {
-        let info = self.cluster.lock_info(&self.lock.request.key).await?;
+        let info = self.cluster.lock_info(&self.key).await?;
         Ok(info.holders.first().and_then(Leader::of))
     }
 
@@ -185,7 +189,7 @@ impl Election {
     /// Cancel safe: if the future is dropped before it completes, nothing is observed.
     pub async fn observe(&self) -> Result<Leaders, LockError> {
         Ok(Leaders {
-            watch: self.cluster.watch_lock(&self.lock.request.key).await?,
+            watch: self.cluster.watch_lock(&self.key).await?,
             last: None,
         })
     }

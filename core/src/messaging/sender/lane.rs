@@ -1,9 +1,9 @@
-//! The sending side of one lane: fragments in flight, lost fragments, and the free room at the peer.
+//! The fragments of one lane that are in flight or lost, and their retransmission.
 
-use super::frame::{Ack, Room};
-use super::numbers::{Sequence, Ticket};
-use super::{Limits, RECEIVE_WINDOW};
-use crate::base::{Congestion, Duration, Instant, Rtt};
+use crate::base::{Congestion, Duration, Instant, Rtt, earliest};
+use crate::messaging::RECEIVE_WINDOW;
+use crate::messaging::frame::Ack;
+use crate::messaging::numbers::{Sequence, Ticket};
 use crate::outbox::BadFrame;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -47,27 +47,6 @@ impl Sent {
     }
 }
 
-/// A number of messages, and their total size in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    pub(super) messages: usize,
-    pub(super) bytes: usize,
-}
-
-impl Tally {
-    const fn add(&mut self, len: usize) {
-        self.messages += 1;
-        self.bytes += len;
-    }
-
-    fn remove(&mut self, len: usize) {
-        debug_assert!(self.messages > 0 && self.bytes >= len);
-        self.messages -= 1;
-        self.bytes -= len;
-        debug_assert!(self.messages > 0 || self.bytes == 0);
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct Lane {
     /// First sequence number that is not cumulatively acknowledged. `fragments` begins with this fragment.
@@ -78,7 +57,7 @@ pub(super) struct Lane {
     transmissions: VecDeque<(u64, Sequence)>,
     /// Sequence numbers to retransmit. Those acknowledged or dropped since are skipped.
     lost: VecDeque<Sequence>,
-    /// Each lane has its own congestion window, so that messages to a full queue cannot hold back replies.
+    /// Each lane has its own congestion window, so that a flood of messages cannot hold back answers.
     congestion: Congestion,
     /// Whether the next retransmission ignores the congestion window, as a probe after a timeout.
     timed_out: bool,
@@ -92,23 +71,9 @@ pub(super) struct Lane {
     reorder_threshold: u64,
     backoff: u32,
 
-    /// Messages that wait to be sent, oldest first. Tickets of removed messages are skipped.
-    queue: VecDeque<Ticket>,
-    waiting: Tally,
-    /// Messages that were started and are not completely acknowledged.
-    started: Tally,
-    /// The started message that has unsent fragments.
-    sending: Option<Ticket>,
-
     /// No fragment below this number will be sent again.
     skip_to: Sequence,
     skip_sent_at: Option<Instant>,
-
-    /// Free room that the peer reported last.
-    room: Room,
-    probe_at: Option<Instant>,
-    probe_due: bool,
-    probe_backoff: u32,
 }
 
 impl Lane {
@@ -126,91 +91,9 @@ impl Lane {
             acked_at: Instant::ZERO,
             reorder_threshold: REORDER_THRESHOLD,
             backoff: 0,
-            queue: VecDeque::new(),
-            waiting: Tally::default(),
-            started: Tally::default(),
-            sending: None,
             skip_to: Sequence(0),
             skip_sent_at: None,
-            room: Room::UNLIMITED,
-            probe_at: None,
-            probe_due: false,
-            probe_backoff: 0,
         }
-    }
-
-    /// Restarts at sequence number 0 for a new epoch. Waiting messages stay.
-    pub(super) fn restart(&mut self) {
-        *self = Self {
-            queue: core::mem::take(&mut self.queue),
-            waiting: self.waiting,
-            ..Self::new()
-        };
-    }
-
-    pub(super) const fn waiting(&self) -> Tally {
-        self.waiting
-    }
-
-    pub(super) const fn started(&self) -> Tally {
-        self.started
-    }
-
-    /// Appends a new message of `len` bytes to the waiting messages.
-    pub(super) fn enqueue(&mut self, ticket: Ticket, len: usize) {
-        self.queue.push_back(ticket);
-        self.waiting.add(len);
-    }
-
-    /// Puts a message of the previous epoch in front of the waiting messages.
-    pub(super) fn requeue(&mut self, ticket: Ticket, len: usize) {
-        self.queue.push_front(ticket);
-        self.waiting.add(len);
-    }
-
-    /// Handles the removal of a waiting message. The tickets of removed messages are always dropped at the front of
-    /// the queue, and elsewhere only if they are the majority.
-    pub(super) fn remove_waiting(&mut self, len: usize, is_stored: impl Fn(Ticket) -> bool) {
-        self.waiting.remove(len);
-        self.skip_removed(&is_stored);
-        if self.queue.len() > 2 * self.waiting.messages + 16 {
-            self.queue.retain(|&ticket| is_stored(ticket));
-        }
-    }
-
-    fn skip_removed(&mut self, is_stored: impl Fn(Ticket) -> bool) {
-        while self.queue.front().is_some_and(|&ticket| !is_stored(ticket)) {
-            self.queue.pop_front();
-        }
-    }
-
-    /// Returns the message that the next new fragment belongs to.
-    pub(super) fn next_message(&mut self, is_stored: impl Fn(Ticket) -> bool) -> Option<Ticket> {
-        debug_assert!(self.sending.is_none_or(&is_stored));
-        self.sending.or_else(|| {
-            self.skip_removed(is_stored);
-            self.queue.front().copied()
-        })
-    }
-
-    /// Returns whether a message of `len` bytes may be started. Both the send window and the room at the peer limit it.
-    pub(super) fn may_start(&self, limits: &Limits, len: usize) -> bool {
-        let messages = limits.window_messages.min(usize::from(self.room.messages));
-        let peer_bytes = usize::try_from(self.room.bytes).unwrap_or(usize::MAX);
-        let bytes = limits.window_bytes.min(peer_bytes);
-        self.started.messages < messages && self.started.bytes.saturating_add(len) <= bytes
-    }
-
-    /// Starts the first waiting message, which has `len` bytes.
-    pub(super) fn start_message(&mut self, len: usize) {
-        self.queue.pop_front();
-        self.waiting.remove(len);
-        self.started.add(len);
-    }
-
-    /// Handles a started message that was completely acknowledged or was removed.
-    pub(super) fn end_message(&mut self, len: usize) {
-        self.started.remove(len);
     }
 
     /// Returns the sequence number of the next new fragment.
@@ -240,13 +123,9 @@ impl Lane {
         self.skip_to
     }
 
-    const fn has_waiting(&self) -> bool {
-        self.waiting.messages > 0 || self.sending.is_some()
-    }
-
     /// Returns whether one more fragment may be in flight.
     const fn may_transmit(&self) -> bool {
-        !self.room.busy && (self.congestion.room() > 0 || self.timed_out)
+        self.congestion.room() > 0 || self.timed_out
     }
 
     /// Returns whether one more new fragment may be sent.
@@ -263,7 +142,6 @@ impl Lane {
         len: usize,
         last: bool,
     ) {
-        self.sending = (!last).then_some(ticket);
         let ordinal = self.take_ordinal();
         self.transmissions.push_back((ordinal, self.next_sequence()));
         self.congestion.on_sent(now, len + OVERHEAD);
@@ -279,8 +157,9 @@ impl Lane {
         });
     }
 
-    /// Records a retransmission.
-    pub(super) fn fragment_retransmitted(&mut self, now: Instant, sequence: Sequence) {
+    /// Records the retransmission of the fragment from `peek_lost`.
+    pub(super) fn lost_retransmitted(&mut self, now: Instant, sequence: Sequence) {
+        self.lost.pop_front();
         let ordinal = self.take_ordinal();
         let Some(fragment) = self.get_mut(sequence) else {
             return;
@@ -288,11 +167,9 @@ impl Lane {
         fragment.ordinal = ordinal;
         fragment.sent_at = now;
         fragment.retransmitted = true;
-        if fragment.state == State::Lost {
-            fragment.state = State::InFlight;
-            let bytes = fragment.bytes();
-            self.congestion.on_sent(now, bytes);
-        }
+        fragment.state = State::InFlight;
+        let bytes = fragment.bytes();
+        self.congestion.on_sent(now, bytes);
         self.transmissions.push_back((ordinal, sequence));
         self.trim();
     }
@@ -315,21 +192,6 @@ impl Lane {
             };
         }
         None
-    }
-
-    pub(super) fn lost_retransmitted(&mut self, now: Instant, sequence: Sequence) {
-        self.lost.pop_front();
-        self.fragment_retransmitted(now, sequence);
-    }
-
-    /// Returns the oldest fragment that can be sent as a probe. Fragments that the peer has acknowledged may belong
-    /// to a message that was given up. Those cannot be sent, because their payload is no longer stored.
-    pub(super) fn peek_oldest(&self, is_stored: impl Fn(Ticket) -> bool) -> Option<(Sequence, Sent)> {
-        let index = self
-            .fragments
-            .iter()
-            .position(|fragment| fragment.state != State::Dropped && is_stored(fragment.ticket))?;
-        Some((self.base + index, self.fragments[index])) // `position` found this index
     }
 
     /// Handles an acknowledgement. Appends the tickets of messages that are now completely acknowledged to
@@ -371,7 +233,6 @@ impl Lane {
                 ));
             }
         };
-        let progress = ack.cumulative > self.base;
         while self.base < ack.cumulative {
             let Some(fragment) = self.fragments.pop_front() else {
                 break;
@@ -408,9 +269,6 @@ impl Lane {
             }
             index += usize::from(len);
         }
-        if progress {
-            self.probe_backoff = 0;
-        }
         if last_sent_at.is_some() {
             self.acked_at = now;
         }
@@ -435,18 +293,7 @@ impl Lane {
         }
         self.trim();
         self.advance_skip();
-        self.update_room(ack.room);
         Ok(sample)
-    }
-
-    fn update_room(&mut self, room: Room) {
-        let resumed = self.room.busy && !room.busy;
-        self.room = room;
-        if resumed {
-            // The peer may have dropped any fragment in flight while it had no room, so all are sent again.
-            self.mark_all_lost();
-            self.probe_backoff = 0;
-        }
     }
 
     /// Marks transmissions as lost if enough later ones were acknowledged, or if one was and they are overdue.
@@ -475,11 +322,6 @@ impl Lane {
         let fragment = self.get_mut(sequence)?;
         fragment.state = State::Lost;
         Some(*fragment)
-    }
-
-    /// Marks everything in flight as lost.
-    pub(super) fn mark_all_lost(&mut self) {
-        self.mark_oldest_lost(usize::MAX);
     }
 
     /// Marks the oldest transmissions in flight as lost, without evidence of congestion.
@@ -518,9 +360,6 @@ impl Lane {
             fragment.state = State::Dropped;
             self.dropped += 1;
         }
-        if self.sending == Some(ticket) {
-            self.sending = None;
-        }
         self.trim();
         self.advance_skip();
     }
@@ -546,12 +385,9 @@ impl Lane {
         }
     }
 
-    /// Returns whether there may be something to send.
-    pub(super) fn is_ready(&self) -> bool {
-        self.probe_due
-            || self.skip_to_send().is_some()
-            || (self.may_transmit() && !self.lost.is_empty())
-            || (self.has_room() && self.has_waiting())
+    /// Returns whether a SKIP or a retransmission may be due.
+    pub(super) fn has_repairs(&self) -> bool {
+        self.skip_to_send().is_some() || (self.may_transmit() && !self.lost.is_empty())
     }
 
     /// Returns the number for a SKIP, if the peer has to receive one.
@@ -563,30 +399,9 @@ impl Lane {
         self.skip_sent_at = Some(now);
     }
 
-    pub(super) const fn probe_due(&self) -> bool {
-        self.probe_due
-    }
-
-    pub(super) const fn probe_sent(&mut self) {
-        self.probe_due = false;
-    }
-
-    /// Keeps a probe timer running while something is unfinished and no retransmission timer runs. That is so if the
-    /// peer has no room, or if its last acknowledgement was lost.
-    pub(super) fn update_probe(&mut self, now: Instant, rtt: &Rtt) {
-        let unfinished = !self.fragments.is_empty() || self.has_waiting();
-        let idle = self.congestion.is_idle() && self.lost.is_empty() && self.skip_to <= self.base;
-        if !unfinished || !(self.room.busy || idle) {
-            self.probe_at = None;
-            self.probe_due = false;
-        } else if self.probe_at.is_none() && !self.probe_due {
-            self.probe_at = Some(now + rtt.timeout(self.probe_backoff));
-        }
-    }
-
-    /// Returns when the oldest transmission in flight times out. While the peer has no room, only probes are sent.
+    /// Returns when the oldest transmission in flight times out.
     fn oldest_due(&self, rtt: &Rtt) -> Option<Instant> {
-        let &(ordinal, sequence) = self.transmissions.front().filter(|_| !self.room.busy)?;
+        let &(ordinal, sequence) = self.transmissions.front()?;
         let sent_at = self.get(sequence)?.sent_at;
         // While acknowledgements arrive in order, the fragment may only wait in a queue (RFC 6298, section 5.3).
         let since = if ordinal < self.acked_ordinal {
@@ -604,15 +419,10 @@ impl Lane {
             Some(at) if self.skip_to > self.base => Some(at + timeout),
             _ => None,
         };
-        [oldest, skip, self.probe_at].into_iter().flatten().min()
+        earliest(oldest, skip)
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant, rtt: &mut Rtt) {
-        if self.probe_at.is_some_and(|at| at <= now) {
-            self.probe_at = None;
-            self.probe_due = true;
-            self.probe_backoff = (self.probe_backoff + 1).min(16);
-        }
         let timeout = rtt.timeout(self.backoff);
         if self.skip_to > self.base && self.skip_sent_at.is_some_and(|at| at + timeout <= now) {
             self.skip_sent_at = None;
@@ -640,17 +450,12 @@ impl Lane {
     /// Sends everything outstanding at once, because the peer is reachable again.
     pub(super) fn retransmit_all(&mut self) {
         self.backoff = 0;
-        self.probe_backoff = 0;
         self.skip_sent_at = None;
-        self.mark_all_lost();
-        if self.room.busy || self.lost.is_empty() {
-            self.probe_at = None;
-            self.probe_due = !self.fragments.is_empty() || self.has_waiting();
-        }
+        self.mark_oldest_lost(usize::MAX);
     }
 
     #[cfg(test)]
     pub(super) fn stored_items(&self) -> usize {
-        self.fragments.len() + self.transmissions.len() + self.lost.len() + self.queue.len()
+        self.fragments.len() + self.transmissions.len() + self.lost.len()
     }
 }

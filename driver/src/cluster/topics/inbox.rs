@@ -1,25 +1,22 @@
 //! The inbox, through which the holder of a lock takes its requests.
 
-mod queue;
-
-use super::shards::ENTITIES;
-use super::topics::{Format, Topic};
-use super::{Lease, Shared};
-use crate::error::MessageError;
-use crate::log;
+use super::{Format, Topic};
+#[cfg(doc)]
+use crate::MessageError;
+use crate::cluster::Lease;
+use crate::cluster::mailbox::{Mailbox, Responder};
+use crate::log::MESSAGES;
 use alloc::boxed::Box;
-use alloc::sync::Arc;
+use alloc::string::String;
 use core::fmt;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
-pub(crate) use queue::AllInboxes;
-pub(super) use queue::{InboxQueue, Request};
-use quorate_core::{Duration, NodeId};
+use quorate_core::{DeliveryError, Duration, NodeId};
 
 /// Default for the time in which work with an inbox saves its state.
-pub(super) const SAVE_WITHIN: Duration = Duration::from_secs(10);
+pub(in crate::cluster) const SAVE_WITHIN: Duration = Duration::from_secs(10);
 /// An inbox yields after this many requests in a row, so that a busy inbox lets other futures run.
 const BATCH: u8 = 32;
 
@@ -55,16 +52,12 @@ impl<Q, R> Topic<Q, R> {
     /// # }
     /// ```
     pub fn inbox(&self, lease: &Lease) -> Inbox<Q, R> {
-        let shared = lease.shared();
-        let queue = shared.inboxes.add();
-        // The requests for the shard of an entity belong to all of its entities.
-        if lease.key().starts_with(ENTITIES) || !shared.endpoints.add_inbox(lease, self.name(), &queue) {
-            queue.close();
-            if lease.is_held() {
-                log::inbox_unreachable(self.name(), lease);
-            }
+        let mailbox = self.cluster.mailboxes.open_inbox(lease, &self.name);
+        if mailbox.is_none() && lease.is_held() {
+            let (topic, key) = (&*String::from_utf8_lossy(&self.name), lease.key());
+            tracing::warn!(target: MESSAGES, topic, key, "an inbox ends at once, because its lease is not that of a shard or a leader");
         }
-        let mut inbox = Inbox::new(self, queue, lease.clone());
+        let mut inbox = Inbox::new(self, mailbox, lease.clone());
         let lease = lease.clone();
         inbox.finish = Some(Box::pin(async move { lease.finish_requested().await }));
         inbox
@@ -81,16 +74,17 @@ impl<Q, R> Topic<Q, R> {
 ///
 /// # Limits
 /// The requests in one inbox have up to eight times `window_bytes` (8 MiB), and those in all inboxes of a node 64 times
-/// `window_bytes`. Each request counts 256 bytes more than its value. Further requests fail with
-/// [`MessageError::Full`]. A request leaves the inbox when the time limit of its caller has passed, but not
-/// when its caller drops the future.
+/// `window_bytes`. The second half of that room is only for inboxes that are empty. Each request counts 256 bytes more than
+/// its size. Further requests fail at once with [`MessageError::Full`].
+///
+/// A request leaves the inbox when it has [waited too long](Topic#overload), and when its caller drops the future.
 #[must_use = "requests wait until they are taken from the inbox"]
 pub struct Inbox<Q, R> {
-    queue: Arc<InboxQueue>,
+    /// `None` if no request can reach the work.
+    mailbox: Option<Mailbox>,
     lease: Lease,
     requests: Format<Q>,
     replies: Format<R>,
-    max_size: usize,
     /// The number of requests since the inbox has last yielded.
     in_a_row: u8,
     /// Waits until the work has to finish. `None` for an entity, which serves until its shard has its turn.
@@ -98,14 +92,12 @@ pub struct Inbox<Q, R> {
 }
 
 impl<Q, R> Inbox<Q, R> {
-    pub(super) fn new(topic: &Topic<Q, R>, queue: Arc<InboxQueue>, lease: Lease) -> Self {
-        let (requests, replies) = topic.formats();
+    pub(in crate::cluster) const fn new(topic: &Topic<Q, R>, mailbox: Option<Mailbox>, lease: Lease) -> Self {
         Self {
-            queue,
+            mailbox,
             lease,
-            requests,
-            replies,
-            max_size: topic.cluster().config().max_message_size,
+            requests: topic.requests,
+            replies: topic.replies,
             in_a_row: 0,
             finish: None,
         }
@@ -126,10 +118,6 @@ impl<Q, R> Inbox<Q, R> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    fn shared(&self) -> &Shared {
-        self.lease.shared()
-    }
-
     fn must_end(&mut self, cx: &mut Context<'_>) -> bool {
         let is_finishing = self
             .finish
@@ -146,31 +134,41 @@ impl<Q, R> Stream for Inbox<Q, R> {
     type Item = (Q, Reply<R>);
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.must_end(cx) {
-            self.queue.close();
+        let must_end = self.must_end(cx);
+        let Self {
+            mailbox: Some(mailbox),
+            lease,
+            requests,
+            replies,
+            in_a_row,
+            ..
+        } = &mut *self
+        else {
+            return Poll::Ready(None);
+        };
+        if must_end {
+            mailbox.close();
         }
-        while self.in_a_row < BATCH {
-            let taken = self.queue.poll_take(cx, self.shared().now());
-            self.in_a_row = if taken.is_ready() { self.in_a_row + 1 } else { 0 };
-            let Some(taken) = ready!(taken) else {
-                self.in_a_row = 0;
+        while *in_a_row < BATCH {
+            let taken = mailbox.poll_take(cx);
+            *in_a_row = if matches!(taken, Poll::Ready(Some(_))) {
+                *in_a_row + 1
+            } else {
+                0
+            };
+            let Some((request, responder)) = ready!(taken) else {
                 return Poll::Ready(None);
             };
-            // The reply comes first, so that the request fails if the application's code for reading it panics.
-            let reply = Reply {
-                queue: Arc::clone(&self.queue),
-                lease: self.lease.clone(),
-                number: taken.number,
-                from: taken.from,
-                format: self.replies,
-                max_size: self.max_size,
-            };
-            match self.requests.read_request(taken.value) {
-                Ok(request) => return Poll::Ready(Some((request, reply))),
-                Err(error) => {
-                    self.shared().inboxes.count_refusal();
-                    self.queue.answer(taken.number, Err(error));
+            match requests.read_request(request) {
+                Ok(request) => {
+                    let reply = Reply {
+                        responder,
+                        lease: lease.clone(),
+                        format: *replies,
+                    };
+                    return Poll::Ready(Some((request, reply)));
                 }
+                Err(error) => responder.answer(Err(error)),
             }
         }
         self.in_a_row = 0;
@@ -182,8 +180,8 @@ impl<Q, R> Stream for Inbox<Q, R> {
 impl<Q, R> Drop for Inbox<Q, R> {
     fn drop(&mut self) {
         // The requests of an entity wait for its next instance.
-        if self.finish.is_some() {
-            self.queue.close();
+        if let (Some(mailbox), Some(_)) = (&self.mailbox, &self.finish) {
+            mailbox.close();
         }
     }
 }
@@ -201,41 +199,34 @@ impl<Q, R> fmt::Debug for Inbox<Q, R> {
 /// If it is dropped, or if the work ends before it is sent, the caller gets [`MessageError::Dropped`].
 #[must_use = "the request fails if its reply is dropped"]
 pub struct Reply<R> {
-    queue: Arc<InboxQueue>,
+    responder: Responder,
     lease: Lease,
-    number: u64,
-    from: NodeId,
     format: Format<R>,
-    max_size: usize,
 }
 
 impl<R> Reply<R> {
     /// Returns the node that has sent the request, which can be this node.
     pub const fn sender(&self) -> NodeId {
-        self.from
+        self.responder.sender()
     }
 
     /// Sends the reply, and does not wait. It sends nothing after the work or its lease has ended.
     ///
     /// If the value cannot be written, or is larger than `max_message_size`, the caller gets [`MessageError::BadReply`].
     pub fn send(self, value: R) {
-        let reply = self.format.write_reply(&value, self.max_size);
-        if self.lease.is_held() {
-            self.queue.answer(self.number, reply);
-        }
-    }
-}
-
-impl<R> Drop for Reply<R> {
-    fn drop(&mut self) {
-        self.queue.answer(self.number, Err(MessageError::Dropped));
+        let reply = self.format.write_reply(&value);
+        self.responder.answer(if self.lease.is_held() {
+            reply
+        } else {
+            Err(DeliveryError::Dropped)
+        });
     }
 }
 
 impl<R> fmt::Debug for Reply<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reply")
-            .field("sender", &self.from)
+            .field("sender", &self.sender())
             .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,7 @@
 //! The runs that wait or work on this node. Each run that has begun reports its end, however that end comes.
 
 use crate::cluster::slot::lock;
-use crate::cluster::{Cluster, Lease, Shared};
+use crate::cluster::{Cluster, Extension, Lease, Shared};
 use crate::log;
 use crate::schedule::system_time;
 use alloc::collections::BTreeMap;
@@ -25,7 +25,7 @@ type RunId = (LockKey, u64);
 
 /// The open runs of a node, and the counts of their outcomes.
 #[derive(Debug, Default)]
-pub(crate) struct Runs(Mutex<State>);
+struct Runs(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -55,13 +55,13 @@ impl State {
     }
 }
 
-impl Runs {
+impl Extension for Runs {
     #[cfg(feature = "simulation")]
-    pub(crate) fn len(&self) -> usize {
+    fn pending(&self) -> usize {
         lock(&self.0).open.len()
     }
 
-    pub(crate) fn add_to(&self, stats: &mut Stats) {
+    fn add_to(&self, stats: &mut Stats) {
         let state = lock(&self.0);
         stats.runs_finished = state.finished;
         stats.runs_failed = state.failed;
@@ -74,21 +74,23 @@ impl Runs {
 
 /// Writes the events of one node's jobs to its counters, its log and its subscribers.
 #[derive(Clone, Debug)]
-pub(super) struct Reporter {
+pub(in crate::cluster) struct Reporter {
     shared: Arc<Shared>,
+    runs: Arc<Runs>,
     node: NodeId,
 }
 
 impl Reporter {
-    pub(super) fn of(cluster: &Cluster) -> Self {
+    pub(in crate::cluster) fn of(cluster: &Cluster) -> Self {
         Self {
             shared: Arc::clone(&cluster.handle.shared),
+            runs: cluster.handle.shared.extension(),
             node: cluster.id(),
         }
     }
 
-    pub(super) fn report(&self, event: &ClusterEvent) {
-        let mut state = lock(&self.shared.runs.0);
+    pub(in crate::cluster) fn report(&self, event: &ClusterEvent) {
+        let mut state = lock(&self.runs.0);
         match *event {
             ClusterEvent::RunFinished { .. } => state.finished += 1,
             ClusterEvent::RunFailed { .. } => state.failed += 1,
@@ -103,8 +105,8 @@ impl Reporter {
     }
 
     /// Reports the run of this job that works here as overdue, if it was planned before the run for `next`.
-    pub(super) fn next_is_due(&self, key: &LockKey, next: WallTime) {
-        let mut state = lock(&self.shared.runs.0);
+    pub(in crate::cluster) fn next_is_due(&self, key: &LockKey, next: WallTime) {
+        let mut state = lock(&self.runs.0);
         let is_overdue = |entry: &&mut Entry| entry.has_begun && !entry.is_late && *entry.times.end() < next;
         let Some(entry) = state.of_job(key).find(is_overdue) else {
             return;
@@ -125,7 +127,7 @@ impl Reporter {
     }
 }
 
-pub(super) fn time(time: WallTime) -> SystemTime {
+pub(in crate::cluster) fn time(time: WallTime) -> SystemTime {
     system_time(time).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
@@ -148,12 +150,12 @@ pub(crate) struct OpenRun {
 
 impl OpenRun {
     /// Registers a run for the last of these `times`. A run for any of them counts as the same run.
-    pub(super) fn new(cluster: &Cluster, key: LockKey, times: RangeInclusive<WallTime>) -> Self {
+    pub(in crate::cluster) fn new(cluster: &Cluster, key: LockKey, times: RangeInclusive<WallTime>) -> Self {
         let (reporter, due) = (Reporter::of(cluster), *times.end());
         if reporter.is_due(*times.start()) {
             reporter.next_is_due(&key, *times.start());
         }
-        let mut state = lock(&reporter.shared.runs.0);
+        let mut state = lock(&reporter.runs.0);
         state.last_number += 1;
         let id = (key, state.last_number);
         let entry = Entry {
@@ -177,9 +179,9 @@ impl OpenRun {
     }
 
     /// Waits until a later run of the job is due and waits on this node. Cancel safe.
-    pub(super) async fn replaced(&self, cluster: &Cluster) {
+    pub(in crate::cluster) async fn replaced(&self, cluster: &Cluster) {
         while cluster.sleep(PATIENCE).await.is_ok() {
-            let mut state = lock(&self.reporter.shared.runs.0);
+            let mut state = lock(&self.reporter.runs.0);
             let is_later = |entry: &&mut Entry| {
                 let first = *entry.times.start();
                 !entry.has_begun && first > self.due && self.reporter.is_due(first)
@@ -196,12 +198,18 @@ impl OpenRun {
     }
 
     /// Records that the work begins under this lease. The run counts as interrupted unless it gets another outcome.
-    pub(super) fn begin(mut self, lease: &Lease, due: WallTime, began: Option<Instant>, attempt: u32) {
+    pub(in crate::cluster) fn begin(
+        mut self,
+        lease: &Lease,
+        due: WallTime,
+        began: Option<Instant>,
+        attempt: u32,
+    ) {
         self.due = due;
         self.began = began;
         self.attempt = attempt;
         self.must_report = true;
-        if let Some(entry) = lock(&self.reporter.shared.runs.0).open.get_mut(&self.id) {
+        if let Some(entry) = lock(&self.reporter.runs.0).open.get_mut(&self.id) {
             *entry = Entry {
                 times: due..=due,
                 has_begun: true,
@@ -240,7 +248,7 @@ impl OpenRun {
 
     /// Reports the outcome, unless it is reported already.
     pub(crate) fn close(&mut self) {
-        lock(&self.reporter.shared.runs.0).open.remove(&self.id);
+        lock(&self.reporter.runs.0).open.remove(&self.id);
         if !mem::take(&mut self.must_report) {
             return;
         }

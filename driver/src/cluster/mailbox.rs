@@ -1,0 +1,327 @@
+//! Mailboxes, in which received messages and requests wait for the application. Handlers, inboxes and the instances of
+//! entities all read the same kind of mailbox.
+//!
+//! Once the node has delivered a request, only its mailbox may answer that it has not run. All mailboxes of a node are
+//! behind one mutex, so a request is either taken or refused, and never both. No code of the application runs under that
+//! mutex.
+
+mod ledger;
+mod queue;
+mod routes;
+
+use super::work::Work;
+use super::{Lease, Shared, lock};
+use crate::log::MESSAGES;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use bytes::{BufMut as _, Bytes, BytesMut};
+use core::fmt;
+use core::task::{Context, Poll, Waker};
+pub(crate) use ledger::Answer;
+use ledger::{Ledger, QueueId};
+use queue::Queue;
+use quorate_core::{Config, DeliveryError, Instant, Message, NodeId, ReplyTo, Stats};
+use routes::Routes;
+use std::sync::Mutex;
+
+/// Returns the key of a request for the holder of a lock. `name` selects one of the holder's mailboxes for the topic, or is
+/// empty. Both have at most 255 bytes.
+pub(super) fn holder_key(lock: &str, name: &str) -> Bytes {
+    let mut key = BytesMut::with_capacity(1 + lock.len() + name.len());
+    key.put_u8(lock.len() as u8);
+    key.put_slice(lock.as_bytes());
+    key.put_slice(name.as_bytes());
+    key.freeze()
+}
+
+/// All mailboxes of a node.
+pub(crate) struct Mailboxes {
+    shared: Arc<Shared>,
+    node: NodeId,
+    routes: Mutex<Routes>,
+}
+
+impl fmt::Debug for Mailboxes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Mailboxes").finish_non_exhaustive()
+    }
+}
+
+impl Mailboxes {
+    pub(crate) fn new(shared: Arc<Shared>, node: NodeId, config: &Config) -> Self {
+        let routes = Mutex::new(Routes::new(node, config, shared.now()));
+        Self { shared, node, routes }
+    }
+
+    /// Changes the mailboxes. Wakes readers and writes to the log only after it has released the mutex.
+    fn change<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
+        let mut routes = lock(&self.routes);
+        let result = act(&mut routes);
+        let (wakers, failures) = routes.ledger().take_effects();
+        drop(routes);
+        wakers.into_iter().for_each(Waker::wake);
+        for (topic, from, error) in failures {
+            let (topic, error) = (
+                &*String::from_utf8_lossy(&topic),
+                crate::MessageError::from(error),
+            );
+            tracing::warn!(target: MESSAGES, node = %self.node, topic, %from, %error, "a message of a topic was not handled");
+        }
+        result
+    }
+
+    /// Changes the mailboxes from a task of the application, and wakes the driver if there is something for it to do.
+    fn update<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
+        let (result, has_answers, became_empty) = self.change(|routes| {
+            let was_empty = routes.ledger().is_empty();
+            let result = act(routes);
+            let ledger = routes.ledger();
+            (result, ledger.has_answers(), !was_empty && ledger.is_empty())
+        });
+        if has_answers || (became_empty && self.shared.works.is_finishing()) {
+            self.shared.doorbell.ring();
+        }
+        result
+    }
+
+    /// Opens the mailbox for the messages and requests of a topic without a key. Returns `None` if it is open already.
+    pub(super) fn serve(self: &Arc<Self>, topic: &Bytes) -> Option<Mailbox> {
+        let id = self.update(|routes| routes.serve(topic))?;
+        Some(self.mailbox(id, 0))
+    }
+
+    /// Opens the mailbox for the requests of a topic to the holder of `lease`, and closes an earlier mailbox for that
+    /// topic. Returns `None` if the lease has no [`Endpoint`] that allows it.
+    pub(super) fn open_inbox(self: &Arc<Self>, lease: &Lease, topic: &Bytes) -> Option<Mailbox> {
+        let id = self.update(|routes| routes.open_inbox(lease, topic, || Work::new(&self.shared)))?;
+        Some(self.mailbox(id, 0))
+    }
+
+    /// Lets the holder of `lease` have one mailbox for each name that the requests of a topic contain.
+    pub(super) fn open_named(self: &Arc<Self>, lease: &Lease, topic: &Bytes) -> NamedMailboxes {
+        self.update(|routes| routes.open_named(lease, topic));
+        NamedMailboxes {
+            all: Arc::clone(self),
+            lease: lease.clone(),
+        }
+    }
+
+    fn mailbox(self: &Arc<Self>, id: QueueId, reader: u64) -> Mailbox {
+        Mailbox {
+            all: Arc::clone(self),
+            id,
+            reader,
+        }
+    }
+
+    /// Returns the lease of the endpoint with this key, if its lock is held now.
+    pub(super) fn lease(&self, key: &str) -> Option<Lease> {
+        let lease = lock(&self.routes).lease(key);
+        lease.filter(Lease::is_held)
+    }
+
+    // Methods for the driver.
+
+    /// Puts messages into their mailboxes or refuses them. `members` is the number of other members.
+    pub(crate) fn deliver(&self, now: Instant, members: usize, messages: impl Iterator<Item = Message>) {
+        // Without this rule, the peers could keep a node busy until the limit of its shutdown.
+        let serves_peers = !self.shared.works.progress().is_some_and(|(_, is_idle)| is_idle);
+        self.change(|routes| {
+            for message in messages {
+                if serves_peers || message.reply_to.sender() == self.node {
+                    routes.deliver(now, members, message);
+                } else {
+                    routes
+                        .ledger()
+                        .answer(message.reply_to, Err(DeliveryError::NotServed));
+                }
+            }
+        });
+    }
+
+    /// Removes a request whose caller no longer waits, unless it was taken.
+    pub(crate) fn cancel(&self, request: ReplyTo) {
+        self.update(|routes| routes.cancel(request));
+    }
+
+    /// Refuses the requests that have waited too long.
+    pub(crate) fn handle_timeout(&self, now: Instant) {
+        self.change(|routes| routes.handle_timeout(now));
+    }
+
+    /// Moves all answers into the empty list `answers`. Returns when `handle_timeout` is due.
+    pub(crate) fn take_answers(&self, answers: &mut Vec<(ReplyTo, Answer)>) -> Option<Instant> {
+        let mut routes = lock(&self.routes);
+        routes.ledger().take_answers(answers);
+        routes.timer()
+    }
+
+    /// Returns whether no message waits or is being handled.
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.routes).ledger().is_empty()
+    }
+
+    /// Returns the number of messages, of endpoints and of their mailboxes.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn len(&self) -> usize {
+        lock(&self.routes).len()
+    }
+
+    pub(crate) fn add_to(&self, stats: &mut Stats) {
+        stats.requests_refused = lock(&self.routes).ledger().refused();
+    }
+}
+
+/// The reading end of one mailbox. It has no effect after the mailbox was [released](Self::release).
+#[derive(Clone, Debug)]
+pub(super) struct Mailbox {
+    all: Arc<Mailboxes>,
+    id: QueueId,
+    /// A named mailbox has one reader after the other.
+    reader: u64,
+}
+
+impl Mailbox {
+    fn with<T>(&self, act: impl FnOnce(&mut Queue, &mut Ledger) -> T) -> Option<T> {
+        self.all.update(|routes| {
+            routes.with_queue(self.id, |queue, ledger| {
+                queue.is_read_by(self.reader).then(|| act(queue, ledger))
+            })?
+        })
+    }
+
+    /// Takes the next message, which may have run from now on. Returns `None` after [`stop`](Self::stop).
+    pub(super) fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<(Bytes, Responder)>> {
+        let now = self.all.shared.now();
+        let taken = self.with(|queue, ledger| queue.poll_take(ledger, now, cx.waker()));
+        taken.unwrap_or(Poll::Ready(None)).map(|taken| {
+            let (request, payload) = taken?;
+            Some((
+                payload,
+                Responder {
+                    mailbox: Some(self.clone()),
+                    request,
+                },
+            ))
+        })
+    }
+
+    /// Ends the mailbox for its reader. Requests still enter it, and wait for the next reader.
+    pub(super) fn stop(&self) {
+        self.with(Queue::stop);
+    }
+
+    /// Ends the mailbox for its reader, and refuses all waiting and later requests. Taken requests can still be answered.
+    pub(super) fn close(&self) {
+        self.with(Queue::close);
+    }
+
+    /// Answers all waiting requests with an error that says that they have not run.
+    pub(super) fn refuse_waiting(&self, error: &DeliveryError) {
+        self.with(|queue, ledger| queue.refuse_waiting(ledger, error));
+    }
+
+    /// Ends the reader, and fails the requests that it has not answered. A named mailbox with waiting requests then needs
+    /// a new reader. Any other mailbox refuses them.
+    pub(super) fn release(&self) {
+        self.with(Queue::release);
+    }
+
+    /// Returns since when the reader waits for a request, and owes no reply.
+    pub(super) fn idle_since(&self) -> Option<Instant> {
+        self.with(|queue, _| queue.idle_since())?
+    }
+
+    pub(super) fn has_taken(&self) -> bool {
+        self.with(|queue, _| queue.has_taken()) == Some(true)
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.with(|queue, _| queue.is_stopped()) != Some(false)
+    }
+}
+
+/// The duty to answer a message that was taken from a mailbox. If it is dropped, the answer is `Dropped`.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct Responder {
+    /// `None` after the answer.
+    mailbox: Option<Mailbox>,
+    request: ReplyTo,
+}
+
+impl Responder {
+    pub(super) const fn sender(&self) -> NodeId {
+        self.request.sender()
+    }
+
+    /// Answers a request. A message has its answer already, so an error is only logged.
+    pub(super) fn answer(mut self, answer: Answer) {
+        self.finish(answer);
+    }
+
+    fn finish(&mut self, answer: Answer) {
+        if let Some(mailbox) = self.mailbox.take() {
+            let now = mailbox.all.shared.now();
+            mailbox.with(|queue, ledger| queue.answer(ledger, now, self.request, answer));
+        }
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        self.finish(Err(DeliveryError::Dropped));
+    }
+}
+
+/// The mailboxes that the holder of a lock has for one topic. The first request with a name creates its mailbox.
+#[derive(Debug)]
+pub(super) struct NamedMailboxes {
+    all: Arc<Mailboxes>,
+    lease: Lease,
+}
+
+impl NamedMailboxes {
+    /// Returns a mailbox that has requests and no reader, with its name. The caller becomes the reader.
+    pub(super) fn poll_unread(&self, cx: &Context<'_>) -> Poll<(Arc<str>, Mailbox)> {
+        match lock(&self.all.routes).take_unread(&self.lease, cx.waker()) {
+            Some((name, id, reader)) => Poll::Ready((name, self.all.mailbox(id, reader))),
+            None => Poll::Pending,
+        }
+    }
+
+    /// [Closes](Mailbox::close) all mailboxes, and creates no more.
+    pub(super) fn close(&self) {
+        self.all.update(|routes| routes.close_named(&self.lease));
+    }
+}
+
+/// While this value exists, the holder of a lock can open mailboxes. They end when it is dropped.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    all: Arc<Mailboxes>,
+    lease: Lease,
+}
+
+impl Endpoint {
+    pub(super) fn new(all: &Arc<Mailboxes>, lease: Lease) -> Self {
+        // This node may have lost the lock and acquired it again.
+        drop(all.update(|routes| routes.replace_holder(lease.key(), Some(lease.clone()))));
+        Self {
+            all: Arc::clone(all),
+            lease,
+        }
+    }
+
+    /// Returns whether the holder has ever opened an inbox.
+    pub(super) fn has_inbox(&self) -> bool {
+        lock(&self.all.routes).has_inbox(&self.lease)
+    }
+}
+
+impl Drop for Endpoint {
+    fn drop(&mut self) {
+        drop(self.all.update(|routes| routes.remove_holder(&self.lease)));
+    }
+}

@@ -1,0 +1,389 @@
+//! The content of one mailbox: the messages that wait, and the messages that were taken and have not ended.
+//!
+//! A request is answered by its handler, or is refused when it has waited too long. A message is *confirmed* to its sender
+//! when it is among the first messages that fit. Until then it keeps a slot in the window of its sender, which makes that
+//! sender wait.
+
+use super::ledger::{Answer, Ledger, QueueId};
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use bytes::Bytes;
+use core::mem;
+use core::task::{Poll, Waker};
+use quorate_core::{DeliveryError, Instant, LockKey, Message, NewMessage, ReplyTo, RisingMap, Shedding};
+
+/// The requests that reach a mailbox.
+#[derive(Debug)]
+pub(super) enum Address {
+    /// All messages and requests of a topic that have no key.
+    Topic(Box<Topic>),
+    /// The requests of a topic for the holder of a lock.
+    Inbox,
+    /// The same, with this name.
+    Named { lock: LockKey, name: Arc<str> },
+}
+
+/// The state for messages, which reach only the mailbox of a topic.
+#[derive(Debug)]
+pub(super) struct Topic {
+    name: Bytes,
+    /// The number and the bytes of further messages that can be confirmed.
+    room: (usize, usize),
+    /// All messages up to this message are confirmed.
+    confirmed: Option<ReplyTo>,
+}
+
+impl Topic {
+    pub(super) const fn new(name: Bytes, messages: usize, bytes: usize) -> Self {
+        Self {
+            name,
+            room: (messages, bytes),
+            confirmed: None,
+        }
+    }
+
+    pub(super) const fn name(&self) -> &Bytes {
+        &self.name
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Times {
+    /// When the message entered the mailbox, or when it was taken.
+    since: Instant,
+    deadline: Instant,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    payload: Bytes,
+    cost: usize,
+    is_request: bool,
+    times: Times,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reader {
+    None,
+    /// It has not asked for a message yet.
+    Starting,
+    Busy,
+    /// It has asked for a message since it took the last message.
+    Waiting,
+}
+
+/// Returns the bytes that a message counts while it waits.
+pub(super) const fn cost(message: &Message) -> usize {
+    message.topic.len() + message.key.len() + message.payload.len() + NewMessage::OVERHEAD
+}
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    id: QueueId,
+    address: Address,
+    waiting: RisingMap<ReplyTo, Waiting>,
+    bytes: usize,
+    /// Only requests have times here.
+    taken: RisingMap<ReplyTo, Option<Times>>,
+    shedding: Shedding,
+    reader: Reader,
+    /// The number of readers that were released.
+    earlier_readers: u64,
+    waker: Option<Waker>,
+    /// When the reader began to wait, or gave its last reply.
+    active_at: Instant,
+    has_taken: bool,
+    /// Whether the present reader may take no more messages.
+    is_stopped: bool,
+    /// Whether further messages are refused.
+    is_closed: bool,
+}
+
+impl Queue {
+    pub(super) fn new(id: QueueId, address: Address) -> Self {
+        Self {
+            id,
+            address,
+            waiting: RisingMap::default(),
+            bytes: 0,
+            taken: RisingMap::default(),
+            shedding: Shedding::default(),
+            reader: Reader::None,
+            earlier_readers: 0,
+            waker: None,
+            active_at: Instant::ZERO,
+            has_taken: false,
+            is_stopped: false,
+            is_closed: false,
+        }
+    }
+
+    pub(super) const fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Returns the bytes of the waiting messages.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn has_reader(&self) -> bool {
+        self.reader != Reader::None
+    }
+
+    pub(super) const fn is_read_by(&self, reader: u64) -> bool {
+        self.earlier_readers == reader
+    }
+
+    pub(super) const fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    pub(super) const fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
+    pub(super) const fn has_taken(&self) -> bool {
+        self.has_taken
+    }
+
+    /// Returns whether the mailbox has no messages, and nobody needs it.
+    pub(super) fn is_unused(&self) -> bool {
+        (self.is_closed || !self.has_reader()) && self.waiting.is_empty() && self.taken.is_empty()
+    }
+
+    pub(super) fn idle_since(&self) -> Option<Instant> {
+        let is_idle = self.reader == Reader::Waiting && self.waiting.is_empty() && self.taken.is_empty();
+        is_idle.then_some(self.active_at)
+    }
+
+    /// Gives the mailbox a reader, and returns the number of that reader.
+    pub(super) fn begin_reading(&mut self, ledger: &mut Ledger) -> u64 {
+        debug_assert!(!self.has_reader());
+        self.reader = Reader::Starting;
+        self.confirm_messages(ledger);
+        self.earlier_readers
+    }
+
+    pub(super) fn push(&mut self, ledger: &mut Ledger, now: Instant, message: Message) {
+        debug_assert!(!self.is_closed && (message.is_request || matches!(self.address, Address::Topic(_))));
+        let (to, cost) = (message.reply_to, cost(&message));
+        let times = Times {
+            since: now,
+            deadline: message.deadline,
+        };
+        self.bytes += cost;
+        self.waiting.insert(
+            to,
+            Waiting {
+                payload: message.payload,
+                cost,
+                is_request: message.is_request,
+                times,
+            },
+        );
+        ledger.on_accepted();
+        ledger.wake(&mut self.waker);
+        self.confirm_messages(ledger);
+        if !self.is_confirmed(to) || message.is_request {
+            self.check(ledger, now, to);
+        }
+    }
+
+    fn is_confirmed(&self, message: ReplyTo) -> bool {
+        matches!(&self.address, Address::Topic(topic) if Some(message) <= topic.confirmed)
+    }
+
+    /// Confirms further messages as far as there is room for them.
+    fn confirm_messages(&mut self, ledger: &mut Ledger) {
+        let Address::Topic(topic) = &mut self.address else {
+            return;
+        };
+        let Some(first) = topic
+            .confirmed
+            .or(self.waiting.first_key())
+            .filter(|_| self.reader != Reader::None)
+        else {
+            return;
+        };
+        for (&to, message) in self.waiting.iter_from(first) {
+            if !message.is_request && Some(to) > topic.confirmed {
+                let (count, bytes) = topic.room;
+                if count == 0 || bytes < message.payload.len() {
+                    return;
+                }
+                topic.room = (count - 1, bytes - message.payload.len());
+                ledger.clear_timer(to);
+                ledger.answer(to, Ok(Bytes::new()));
+            }
+            topic.confirmed = Some(to);
+        }
+    }
+
+    /// Refuses an unanswered message if it has waited too long. Otherwise sets its timer.
+    pub(super) fn check(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo) {
+        let Some(&Waiting {
+            is_request,
+            times: Times { since, deadline },
+            ..
+        }) = self.waiting.get(&to)
+        else {
+            return;
+        };
+        let next_check = match is_request {
+            true => self.shedding.next_check(now, since, deadline),
+            false => (now < deadline).then_some(deadline),
+        };
+        if let Some(at) = next_check {
+            return ledger.set_timer(to, self.id, at);
+        }
+        if is_request {
+            self.shedding.on_failure(now);
+        }
+        self.refuse(ledger, to, DeliveryError::Full);
+    }
+
+    /// Removes a waiting message.
+    fn remove(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<Waiting> {
+        let message = self.waiting.remove(&to)?;
+        ledger.clear_timer(to);
+        self.bytes -= message.cost;
+        if !message.is_request
+            && self.is_confirmed(to)
+            && let Address::Topic(topic) = &mut self.address
+        {
+            topic.room = (topic.room.0 + 1, topic.room.1 + message.payload.len());
+        }
+        if !self.is_closed {
+            self.confirm_messages(ledger);
+        }
+        Some(message)
+    }
+
+    /// Ends a waiting message with an error which says that it has not run.
+    pub(super) fn refuse(&mut self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
+        debug_assert!(!error.may_have_run());
+        let is_confirmed = self.is_confirmed(to);
+        let Some(message) = self.remove(ledger, to) else {
+            return;
+        };
+        ledger.on_ended();
+        match &self.address {
+            Address::Topic(topic) if is_confirmed && !message.is_request => {
+                ledger.report_failure(&topic.name, to, error)
+            }
+            _ => ledger.answer(to, Err(error)),
+        }
+    }
+
+    pub(super) fn refuse_waiting(&mut self, ledger: &mut Ledger, error: &DeliveryError) {
+        while let Some(to) = self.waiting.first_key() {
+            self.refuse(ledger, to, error.clone());
+        }
+    }
+
+    /// Takes the first message that has not waited too long. Returns `None` if the reader has to stop.
+    pub(super) fn poll_take(
+        &mut self,
+        ledger: &mut Ledger,
+        now: Instant,
+        waker: &Waker,
+    ) -> Poll<Option<(ReplyTo, Bytes)>> {
+        if self.is_stopped {
+            return Poll::Ready(None);
+        }
+        while let Some(to) = self.waiting.first_key() {
+            // The timer may be late, or the mailbox may have become overloaded since the last check.
+            let is_too_old = |&Waiting {
+                                  is_request, times, ..
+                              }: &Waiting| {
+                is_request
+                    && self
+                        .shedding
+                        .next_check(now, times.since, times.deadline)
+                        .is_none()
+            };
+            if self.waiting.get(&to).is_some_and(is_too_old) {
+                self.check(ledger, now, to);
+            } else if let Some(Waiting {
+                payload,
+                is_request,
+                times,
+                ..
+            }) = self.remove(ledger, to)
+            {
+                debug_assert!(is_request || self.is_confirmed(to));
+                self.taken
+                    .insert(to, is_request.then_some(Times { since: now, ..times }));
+                self.reader = Reader::Busy;
+                self.has_taken = true;
+                return Poll::Ready(Some((to, payload)));
+            }
+        }
+        debug_assert_eq!(self.bytes, 0);
+        // An idle mailbox keeps no buffer.
+        self.waiting = RisingMap::default();
+        if mem::replace(&mut self.reader, Reader::Waiting) != Reader::Waiting {
+            self.active_at = now;
+        }
+        self.waker = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// Ends a taken message, unless it has ended already.
+    pub(super) fn answer(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo, answer: Answer) {
+        if let Some(&Some(Times { since, deadline })) = self.taken.get(&to) {
+            self.shedding.on_step(now, now.min(deadline) - since);
+            if deadline <= now {
+                self.shedding.on_failure(now);
+            }
+        }
+        self.end_taken(ledger, to, answer);
+        if self.taken.is_empty() {
+            self.taken = RisingMap::default();
+            self.active_at = now;
+        }
+    }
+
+    fn end_taken(&mut self, ledger: &mut Ledger, to: ReplyTo, answer: Answer) {
+        let Some(request) = self.taken.remove(&to) else {
+            return;
+        };
+        ledger.on_ended();
+        match (request, answer, &self.address) {
+            (Some(_), answer, _) => ledger.answer(to, answer),
+            (None, Err(error), Address::Topic(topic)) => ledger.report_failure(&topic.name, to, error),
+            (None, ..) => {}
+        }
+    }
+
+    pub(super) fn stop(&mut self, ledger: &mut Ledger) {
+        self.is_stopped = true;
+        ledger.wake(&mut self.waker);
+    }
+
+    pub(super) fn close(&mut self, ledger: &mut Ledger) {
+        self.stop(ledger);
+        self.is_closed = true;
+        let error = match self.address {
+            Address::Topic(_) => DeliveryError::NotServed,
+            // The caller sends the request to the next holder.
+            Address::Inbox | Address::Named { .. } => DeliveryError::NoHolder,
+        };
+        self.refuse_waiting(ledger, &error);
+    }
+
+    pub(super) fn release(&mut self, ledger: &mut Ledger) {
+        while let Some(to) = self.taken.first_key() {
+            self.end_taken(ledger, to, Err(DeliveryError::Dropped));
+        }
+        if !matches!(self.address, Address::Named { .. }) {
+            self.close(ledger);
+        }
+        ledger.wake(&mut self.waker);
+        self.reader = Reader::None;
+        self.earlier_readers += 1;
+        self.has_taken = false;
+        self.is_stopped = false;
+    }
+}

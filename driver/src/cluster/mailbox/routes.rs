@@ -1,0 +1,372 @@
+//! Finds the mailbox for a received message, and decides whether that mailbox has room.
+
+use super::ledger::{Ledger, QueueId};
+use super::queue::{Address, Queue, Topic, cost};
+use crate::cluster::Lease;
+use crate::cluster::work::Work;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use bytes::Bytes;
+use core::task::Waker;
+use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, NodeId, ReplyTo};
+
+/// Time after the start of a node in which a message waits until its topic is served. A node joins its cluster within
+/// milliseconds, so without this wait the first messages would race with the application's calls of `serve`.
+const SERVE_WITHIN: Duration = Duration::from_secs(1);
+/// All mailboxes for holders together have room for this many full mailboxes.
+const MAILBOXES: usize = 8;
+
+/// A lock whose holder on this node can get requests.
+#[derive(Debug)]
+pub(super) struct Holder {
+    lease: Lease,
+    /// The inbox of each topic.
+    inboxes: BTreeMap<Bytes, QueueId>,
+    /// Set by the first inbox. A holder with an inbox has state to save, so a shutdown waits for it.
+    work: Option<Work>,
+    named: Option<Named>,
+}
+
+/// The named mailboxes of a holder.
+#[derive(Debug, Default)]
+struct Named {
+    topic: Bytes,
+    queues: BTreeMap<Arc<str>, QueueId>,
+    /// The mailboxes without a reader.
+    unread: BTreeSet<QueueId>,
+    waker: Option<Waker>,
+    is_closed: bool,
+}
+
+/// The first second of a node.
+#[derive(Clone, Copy, Debug)]
+struct Start {
+    until: Instant,
+    /// The bytes of further messages that may wait for topics that are not served.
+    room: usize,
+}
+
+/// All mailboxes, by their addresses.
+#[derive(Debug)]
+pub(super) struct Routes {
+    node: NodeId,
+    /// The bytes of a full inbox, which are also those of a sender's window for one topic.
+    mailbox_bytes: usize,
+    message_queue_size: usize,
+    queues: BTreeMap<QueueId, Box<Queue>>,
+    last_id: QueueId,
+    topics: BTreeMap<Bytes, QueueId>,
+    holders: BTreeMap<String, Holder>,
+    /// The bytes of all requests that wait for holders.
+    holder_bytes: usize,
+    start: Option<Start>,
+    ledger: Ledger,
+}
+
+impl Routes {
+    pub(super) fn new(node: NodeId, config: &Config, now: Instant) -> Self {
+        let mailbox_bytes = config.tuning.window_bytes.saturating_mul(8);
+        Self {
+            node,
+            mailbox_bytes,
+            message_queue_size: config.tuning.message_queue_size,
+            queues: BTreeMap::new(),
+            last_id: QueueId::default(),
+            topics: BTreeMap::new(),
+            holders: BTreeMap::new(),
+            holder_bytes: 0,
+            start: Some(Start {
+                until: now + SERVE_WITHIN,
+                room: mailbox_bytes,
+            }),
+            ledger: Ledger::default(),
+        }
+    }
+
+    pub(super) const fn ledger(&mut self) -> &mut Ledger {
+        &mut self.ledger
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(super) fn len(&self) -> usize {
+        usize::from(!self.ledger.is_empty()) + self.holders.len() + self.queues.len() - self.topics.len()
+    }
+
+    /// Changes a mailbox. Then removes it if it is unused, or lists it if it needs a reader.
+    pub(super) fn with_queue<T>(
+        &mut self,
+        id: QueueId,
+        act: impl FnOnce(&mut Queue, &mut Ledger) -> T,
+    ) -> Option<T> {
+        let queue = self.queues.get_mut(&id)?;
+        let bytes = queue.bytes();
+        let result = act(queue, &mut self.ledger);
+        if !matches!(queue.address(), Address::Topic(_)) {
+            self.holder_bytes = self.holder_bytes - bytes + queue.bytes();
+        }
+        let is_unused = queue.is_unused();
+        match queue.address() {
+            Address::Topic(topic) if is_unused => drop(self.topics.remove(topic.name())),
+            Address::Named { lock, name } if is_unused || !queue.has_reader() => {
+                if let Some(named) = self
+                    .holders
+                    .get_mut(&**lock)
+                    .and_then(|holder| holder.named.as_mut())
+                {
+                    if is_unused {
+                        named.queues.remove(name);
+                        named.unread.remove(&id);
+                    } else if named.unread.insert(id) {
+                        self.ledger.wake(&mut named.waker);
+                    }
+                }
+            }
+            _ => {}
+        }
+        if is_unused {
+            self.queues.remove(&id);
+        }
+        Some(result)
+    }
+
+    fn add(&mut self, address: Address) -> QueueId {
+        self.last_id.0 += 1;
+        self.queues
+            .insert(self.last_id, Box::new(Queue::new(self.last_id, address)));
+        self.last_id
+    }
+
+    fn add_topic(&mut self, name: &[u8]) -> QueueId {
+        // A slice would keep the whole message alive.
+        let name = Bytes::copy_from_slice(name);
+        let topic = Topic::new(name.clone(), self.message_queue_size, self.mailbox_bytes);
+        let id = self.add(Address::Topic(Box::new(topic)));
+        self.topics.insert(name, id);
+        id
+    }
+
+    pub(super) fn deliver(&mut self, now: Instant, members: usize, message: Message) {
+        let admitted = match message.key.is_empty() {
+            true => self.admit_to_topic(members, &message),
+            false => self.admit_to_holder(&message),
+        };
+        match admitted {
+            Ok(id) => drop(self.with_queue(id, |queue, ledger| queue.push(ledger, now, message))),
+            Err(error) => self.ledger.answer(message.reply_to, Err(error)),
+        }
+    }
+
+    fn admit_to_topic(&mut self, members: usize, message: &Message) -> Result<QueueId, DeliveryError> {
+        let id = self.topics.get(&message.topic).copied();
+        if let Some(id) = id
+            && self.queues[&id].has_reader()
+        {
+            // The windows of correct senders keep the mailbox well below this limit.
+            let limit = self.mailbox_bytes.saturating_mul(2 * members + 4);
+            return (self.queues[&id].bytes() < limit)
+                .then_some(id)
+                .ok_or(DeliveryError::Full);
+        }
+        let is_own = message.reply_to.sender() == self.node;
+        let start = self
+            .start
+            .as_mut()
+            .filter(|_| !is_own)
+            .ok_or(DeliveryError::NotServed)?;
+        start.room = start.room.checked_sub(cost(message)).ok_or(DeliveryError::Full)?;
+        Ok(id.unwrap_or_else(|| self.add_topic(&message.topic)))
+    }
+
+    fn admit_to_holder(&mut self, message: &Message) -> Result<QueueId, DeliveryError> {
+        let bad_key = || DeliveryError::BadRequest("its key is not valid".into());
+        let (lock, name) = split_key(&message.key).ok_or_else(bad_key)?;
+        let holder = self.holders.get(lock).filter(|holder| holder.lease.is_held());
+        let holder = holder.ok_or(DeliveryError::NoHolder)?;
+        let id = match holder.named.as_ref().filter(|named| named.topic == message.topic) {
+            Some(named) if named.is_closed => return Err(DeliveryError::NoHolder),
+            Some(_) if name.is_empty() => return Err(bad_key()),
+            Some(named) => named.queues.get(name).copied(),
+            None => Some(
+                *holder
+                    .inboxes
+                    .get(&message.topic)
+                    .ok_or(DeliveryError::NotServed)?,
+            ),
+        };
+        let waiting = match id.map(|id| self.queues.get(&id)) {
+            None => 0,
+            Some(Some(queue)) if !queue.is_closed() => queue.bytes(),
+            Some(_) => return Err(DeliveryError::NoHolder),
+        };
+        // The second half of the room is for mailboxes that keep up, so that busy keys cannot lock out the other keys.
+        let (cost, all_bytes) = (cost(message), self.mailbox_bytes.saturating_mul(MAILBOXES));
+        let has_room = match waiting {
+            0 => self.holder_bytes + cost <= all_bytes,
+            _ => waiting + cost <= self.mailbox_bytes && self.holder_bytes < all_bytes / 2,
+        };
+        if !has_room {
+            return Err(DeliveryError::Full);
+        }
+        let lock = holder.lease.lock_key().clone();
+        Ok(id.unwrap_or_else(|| self.add_named(&lock, name.into())))
+    }
+
+    fn add_named(&mut self, lock: &LockKey, name: Arc<str>) -> QueueId {
+        let id = self.add(Address::Named {
+            lock: lock.clone(),
+            name: Arc::clone(&name),
+        });
+        if let Some(named) = self
+            .holders
+            .get_mut(&**lock)
+            .and_then(|holder| holder.named.as_mut())
+        {
+            named.queues.insert(name, id);
+        }
+        id
+    }
+
+    pub(super) fn cancel(&mut self, request: ReplyTo) {
+        if let Some(id) = self.ledger.clear_timer(request) {
+            // The sender needs an answer to free the room of the request. No caller reads it.
+            self.with_queue(id, |queue, ledger| {
+                queue.refuse(ledger, request, DeliveryError::NotServed)
+            });
+        }
+    }
+
+    pub(super) fn timer(&self) -> Option<Instant> {
+        self.start
+            .map(|start| start.until)
+            .into_iter()
+            .chain(self.ledger.timer())
+            .min()
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        if self.start.take_if(|start| start.until <= now).is_some() {
+            let unserved = self.topics.values().filter(|id| !self.queues[id].has_reader());
+            for id in Vec::from_iter(unserved.copied()) {
+                self.with_queue(id, Queue::close);
+            }
+        }
+        while let Some((id, message)) = self.ledger.pop_due(now) {
+            self.with_queue(id, |queue, ledger| queue.check(ledger, now, message));
+        }
+    }
+
+    pub(super) fn serve(&mut self, topic: &Bytes) -> Option<QueueId> {
+        let id = self
+            .topics
+            .get(topic)
+            .copied()
+            .unwrap_or_else(|| self.add_topic(topic));
+        self.with_queue(id, |queue, ledger| {
+            (!queue.has_reader()).then(|| queue.begin_reading(ledger))
+        })??;
+        Some(id)
+    }
+
+    fn holder(&mut self, lease: &Lease) -> Option<&mut Holder> {
+        let holder = self.holders.get_mut(lease.key());
+        holder.filter(|holder| holder.lease.id() == lease.id())
+    }
+
+    pub(super) fn lease(&self, key: &str) -> Option<Lease> {
+        self.holders.get(key).map(|holder| holder.lease.clone())
+    }
+
+    pub(super) fn has_inbox(&mut self, lease: &Lease) -> bool {
+        self.holder(lease).is_some_and(|holder| holder.work.is_some())
+    }
+
+    pub(super) fn open_inbox(
+        &mut self,
+        lease: &Lease,
+        topic: &Bytes,
+        work: impl FnOnce() -> Work,
+    ) -> Option<QueueId> {
+        // The requests for a holder with named mailboxes belong to all of their readers.
+        self.holder(lease)
+            .filter(|holder| holder.named.is_none())?
+            .work
+            .get_or_insert_with(work);
+        let id = self.add(Address::Inbox);
+        self.with_queue(id, Queue::begin_reading);
+        if let Some(earlier) = self.holder(lease)?.inboxes.insert(topic.clone(), id) {
+            self.with_queue(earlier, Queue::close);
+        }
+        Some(id)
+    }
+
+    pub(super) fn open_named(&mut self, lease: &Lease, topic: &Bytes) {
+        if let Some(holder) = self.holder(lease) {
+            holder.named = Some(Named {
+                topic: topic.clone(),
+                ..Named::default()
+            });
+        }
+    }
+
+    /// Gives a reader to a named mailbox that has none. Returns its name, its id and the number of the reader.
+    pub(super) fn take_unread(&mut self, lease: &Lease, waker: &Waker) -> Option<(Arc<str>, QueueId, u64)> {
+        let named = self.holder(lease)?.named.as_mut()?;
+        let Some(id) = named.unread.pop_first() else {
+            named.waker = Some(waker.clone());
+            return None;
+        };
+        self.with_queue(id, |queue, ledger| match queue.address() {
+            Address::Named { name, .. } => Some((Arc::clone(name), id, queue.begin_reading(ledger))),
+            Address::Topic(_) | Address::Inbox => None,
+        })?
+    }
+
+    pub(super) fn close_named(&mut self, lease: &Lease) {
+        if let Some(named) = self.holder(lease).and_then(|holder| holder.named.as_mut()) {
+            named.is_closed = true;
+            for id in Vec::from_iter(named.queues.values().copied()) {
+                self.with_queue(id, Queue::close);
+            }
+        }
+    }
+
+    /// Ends all mailboxes of the holder of a lock, and sets the next holder. The caller drops the earlier holder after it
+    /// has released the mutex.
+    pub(super) fn replace_holder(&mut self, key: &str, next: Option<Lease>) -> Option<Holder> {
+        let earlier = self.holders.remove(key);
+        if let Some(holder) = &earlier {
+            let named = holder.named.iter().flat_map(|named| named.queues.values());
+            for &id in holder.inboxes.values().chain(named) {
+                self.with_queue(id, |queue, ledger| {
+                    queue.close(ledger);
+                    queue.release(ledger);
+                });
+            }
+        }
+        if let Some(lease) = next {
+            let holder = Holder {
+                lease,
+                inboxes: BTreeMap::new(),
+                work: None,
+                named: None,
+            };
+            self.holders.insert(key.into(), holder);
+        }
+        earlier
+    }
+
+    pub(super) fn remove_holder(&mut self, lease: &Lease) -> Option<Holder> {
+        self.holder(lease)?;
+        self.replace_holder(lease.key(), None)
+    }
+}
+
+/// Returns the key of the lock and the name of the mailbox, which [`holder_key`](super::holder_key) has joined.
+fn split_key(key: &[u8]) -> Option<(&str, &str)> {
+    let (&len, rest) = key.split_first()?;
+    let (lock, name) = rest.split_at_checked(len.into())?;
+    Some((str::from_utf8(lock).ok()?, str::from_utf8(name).ok()?))
+}
