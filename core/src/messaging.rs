@@ -41,9 +41,10 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
 use alloc::vec::Vec;
 use broadcasts::{Broadcast, Broadcasts};
+use bytes::Bytes;
 use core::mem;
 use core::net::SocketAddr;
-use frame::Answer;
+use frame::{Answer, encode_answer};
 use numbers::Generation;
 use outcomes::{Outcomes, Receivers, finish};
 use peer::{Common, Peer};
@@ -274,7 +275,8 @@ impl Messaging {
         }
     }
 
-    /// Sends the answer to a delivered message. A reply that is too large, or finds no room, becomes an error.
+    /// Sends the answer to a delivered message. A reply that is too large, or finds no room, becomes an error. An error
+    /// that finds no room loses its text.
     pub(crate) fn answer(&mut self, cx: &mut Context<'_>, to: ReplyTo, answer: Answer) {
         let Some(entry) = self.peers.get(&to.sender) else {
             return;
@@ -288,6 +290,8 @@ impl Messaging {
         let size = answer.as_ref().map_or(0, |reply| reply.len());
         let has_room = self.answer_bytes + size <= answer_bytes
             || entry.peer.sender().answer_bytes() + size <= window_bytes;
+        let is_over_budget = self.answer_bytes > answer_bytes.saturating_add(window_bytes)
+            && entry.peer.sender().answer_bytes() > window_bytes;
         let fault = if size > max_message {
             Some(format!(
                 "it has {size} bytes; the limit is max_message_size = {max_message}"
@@ -301,7 +305,11 @@ impl Messaging {
         };
         cx.stats.messages_refused += u64::from(fault.is_some());
         let answer = fault.map_or(answer, |text| Err(DeliveryError::BadReply(text)));
-        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, answer));
+        let (status, mut payload) = encode_answer(answer);
+        if status != 0 && !payload.is_empty() && is_over_budget {
+            payload = Bytes::from_static(b"no room for more answers");
+        }
+        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, status, payload));
     }
 
     /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait earlier.

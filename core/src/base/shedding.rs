@@ -15,6 +15,8 @@ const MEMORY_STEPS: u32 = 10;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shedding {
     failed_at: Option<Instant>,
+    /// The most time that a request had which has failed in the present overload.
+    failed_time: Duration,
     /// The time that the handler has needed for its latest request.
     step: Duration,
 }
@@ -23,7 +25,8 @@ impl Shedding {
     /// Returns when to check a waiting request again, or `None` if it has to be refused now.
     ///
     /// The request may wait for four fifths of the time that it had left when it `entered` the queue, or for a quarter
-    /// while the queue is overloaded.
+    /// while the queue is overloaded. An overload counts only for requests with at most twice the time of a failed request,
+    /// so that an impatient caller harms no other.
     pub fn next_check(&self, now: Instant, entered: Instant, deadline: Instant) -> Option<Instant> {
         let time = (deadline - entered).as_nanos() as u64; // an `Instant` has 64 bits
         let short_limit = entered + Duration::from_nanos(time / 4);
@@ -31,7 +34,8 @@ impl Shedding {
         if now < short_limit {
             return Some(short_limit);
         }
-        (now < long_limit && !self.is_overloaded(now)).then_some(long_limit)
+        let is_strict = self.is_overloaded(now) && (deadline - entered) / 2 <= self.failed_time;
+        (now < long_limit && !is_strict).then_some(long_limit)
     }
 
     fn is_overloaded(&self, now: Instant) -> bool {
@@ -39,9 +43,15 @@ impl Shedding {
         self.failed_at.is_some_and(|at| now < at + memory)
     }
 
-    /// Records that a request was refused for its age, or has timed out.
-    pub const fn on_failure(&mut self, now: Instant) {
-        self.failed_at = Some(now);
+    /// Records that a request was refused for its age, or has timed out. It had this `time` left when it entered the queue.
+    pub fn on_failure(&mut self, now: Instant, time: Duration) {
+        if !self.is_overloaded(now) {
+            self.failed_time = time;
+        }
+        if self.failed_time / 2 <= time {
+            self.failed_at = Some(now);
+            self.failed_time = self.failed_time.max(time);
+        }
     }
 
     /// Records the time that the handler has needed for a request.
@@ -79,11 +89,21 @@ mod tests {
     #[test]
     fn limit_is_short_for_five_seconds_or_ten_steps_after_a_failure() {
         let mut shedding = Shedding::default();
-        shedding.on_failure(at(100));
+        shedding.on_failure(at(100), Duration::from_secs(20));
         assert_eq!([104, 105].map(|now| is_strict(&shedding, now)), [true, false]);
         shedding.on_step(at(102), Duration::from_secs(2));
         assert_eq!([119, 120].map(|now| is_strict(&shedding, now)), [true, false]);
         shedding.on_step(at(200), Duration::from_secs(60));
         assert!(!is_strict(&shedding, 200));
+    }
+
+    #[test]
+    fn impatient_request_neither_starts_nor_prolongs_an_overload() {
+        let mut shedding = Shedding::default();
+        shedding.on_failure(at(100), Duration::from_secs(9));
+        assert!(!is_strict(&shedding, 100));
+        shedding.on_failure(at(101), Duration::from_secs(20));
+        shedding.on_failure(at(104), Duration::from_secs(9));
+        assert_eq!([105, 106].map(|now| is_strict(&shedding, now)), [true, false]);
     }
 }

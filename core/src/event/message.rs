@@ -19,7 +19,7 @@ pub enum Target {
     Others,
 }
 
-/// What the sender of a message waits for.
+/// The answer that the sender of a message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MessageKind {
     /// A message whose deadline applies only until it [departs](crate::Event::Departed).
@@ -33,7 +33,7 @@ pub enum MessageKind {
 /// A message or request for [`Node::send`](crate::Node::send).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NewMessage {
-    /// What the sender waits for.
+    /// The answer that the sender waits for.
     pub kind: MessageKind,
     /// The name of the topic, 1 to 255 bytes.
     pub topic: Bytes,

@@ -5,7 +5,7 @@ use super::frame::{Answer, CallHead, Head, LaneId, Timeout};
 use super::numbers::Ticket;
 use super::outcomes::Outcomes;
 use super::sender::{Outgoing, Report, Sender};
-use super::windows::{Cost, MAX_QUEUED, WindowId, Windows};
+use super::windows::{Cost, MAX_QUEUED, Place, WindowId, Windows};
 use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, RisingMap, Timers};
 use crate::event::{MessageId, MessageKind, NewMessage};
 use crate::outbox::Context;
@@ -43,6 +43,8 @@ struct Call {
     kind: MessageKind,
     window: WindowId,
     cost: Cost,
+    /// Its place in the queue of its window, if it had to wait.
+    place: Option<Place>,
     submitted_at: Instant,
     deadline: Instant,
     stage: Stage,
@@ -111,23 +113,24 @@ impl Calls {
             ..
         } = message;
         let window = (topic, !key.is_empty());
-        let queue_len = self.windows.push(scope.limits, &window, id, cost);
+        let queued = self.windows.push(scope.limits, &window, id, &key, cost);
         let mut call = Call {
             kind,
             window,
             cost,
+            place: queued.map(|(place, _)| place),
             submitted_at: scope.cx.now,
             deadline,
             stage: Stage::Queued { key, payload },
             is_broadcast,
             is_awaited: true,
         };
-        if queue_len.is_none() {
+        if queued.is_none() {
             Self::start(scope, id, &mut call);
         }
         self.calls.insert(id, call);
-        match queue_len {
-            Some(len) if len > MAX_QUEUED => self.end(scope, id, Err(DeliveryError::Full)),
+        match queued {
+            Some((_, len)) if len > MAX_QUEUED => self.end(scope, id, Err(DeliveryError::Full)),
             _ => self.check(scope, id),
         }
     }
@@ -195,9 +198,10 @@ impl Calls {
         }
         if is_unsent && call.has_key() {
             let may_wait = !is_silent || now < call.submitted_at + REROUTE_AFTER;
-            next_check = next_check
-                .filter(|_| may_wait)
-                .map(|at| at.min(now + REROUTE_AFTER));
+            next_check = match may_wait {
+                true => next_check.map(|at| at.min(now + REROUTE_AFTER)),
+                false => None,
+            };
         }
         let error = match next_check {
             Some(at) => return self.timers.set(id, at),
@@ -206,7 +210,7 @@ impl Calls {
             None => DeliveryError::Full,
         };
         if is_request && error != DeliveryError::Unreachable {
-            shedding.on_failure(now);
+            shedding.on_failure(now, call.deadline - call.submitted_at);
         }
         self.end(scope, id, Err(error));
     }
@@ -217,7 +221,7 @@ impl Calls {
             return;
         };
         self.timers.clear(id);
-        self.windows.remove(&call.window, id, call.cost);
+        self.windows.remove(&call.window, call.place, call.cost);
         if let Err(error) = &answer {
             if call.is_lost(error) {
                 scope.sender.report_loss();
@@ -228,7 +232,7 @@ impl Calls {
         }
         match call.stage {
             Stage::Queued { .. } => {}
-            // This is what makes an error such as `Unreachable` final: the rest of the message never leaves.
+            // An error such as `Unreachable` is final, because the rest of the message never leaves.
             Stage::InLane(ticket) => scope.sender.withdraw(LaneId::Ordered, ticket),
             Stage::Arrived => self.arrived -= 1,
         }
@@ -256,9 +260,7 @@ impl Calls {
         {
             call.stage = Stage::Arrived;
             self.arrived += 1;
-            if call.has_key() {
-                self.windows.free(&call.window, &mut call.cost);
-            }
+            self.windows.on_arrival(&call.window, &mut call.cost);
         }
     }
 

@@ -1,11 +1,12 @@
 //! The messages and requests of one peer that the application has got, until their answers are acknowledged or expire.
 
-use super::frame::{Answer, Head, LaneId, encode_answer};
+use super::frame::{Head, LaneId};
 use super::numbers::Ticket;
 use super::sender::{Outgoing, Sender};
 use super::windows::MAX_OPEN;
 use crate::base::{Instant, RisingMap, Timers};
 use crate::event::{MessageId, ReplyTo};
+use bytes::Bytes;
 
 /// The number at which the node stops reading from a peer. A correct peer stays below it, although it gives its requests
 /// up a little earlier than they expire here.
@@ -50,12 +51,11 @@ impl Delivered {
     }
 
     /// Sends the answer, unless the message has an answer already or has expired.
-    pub(super) fn answer(&mut self, sender: &mut Sender, to: ReplyTo, answer: Answer) {
+    pub(super) fn answer(&mut self, sender: &mut Sender, to: ReplyTo, status: u8, payload: Bytes) {
         let Some(state) = self.states.get_mut(&to.id) else {
             return;
         };
         if matches!(*state, State::Open(open) | State::Cancelled(open) if open == to) {
-            let (status, payload) = encode_answer(answer);
             *state =
                 State::Answered(sender.push(Outgoing::new(Head::Response { id: to.id, status }, payload)));
         }

@@ -2,7 +2,7 @@
 
 use super::calls::{Calls, Scope};
 use super::delivered::{Delivered, MAX_DELIVERED};
-use super::frame::{Ack, Answer, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Refused, Skip, Stale};
+use super::frame::{Ack, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Refused, Skip, Stale};
 use super::frame::{Timeout, decode_answer};
 use super::numbers::Generation;
 use super::outcomes::Outcomes;
@@ -118,8 +118,8 @@ impl Peer {
         });
     }
 
-    pub(super) fn answer(&mut self, to: ReplyTo, answer: Answer) {
-        self.delivered.answer(&mut self.sender, to, answer);
+    pub(super) fn answer(&mut self, to: ReplyTo, status: u8, payload: Bytes) {
+        self.delivered.answer(&mut self.sender, to, status, payload);
     }
 
     /// Passes the results of a step from part to part.

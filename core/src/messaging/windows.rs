@@ -7,13 +7,17 @@
 //! | a message or cast | one of 256 slots, and its bytes | the receiver has queued it |
 //! | a request without a key | its bytes | it ends |
 //! | a request with a key | its bytes, in a second window of the topic | it has arrived, so it never waits for a handler |
+//!
+//! A window has at most `window_messages` messages in the lane, so a burst delays another topic by one round trip. The keys
+//! in a queue take turns, as in start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996).
 
 use super::Limits;
-use crate::base::{RisingMap, Shedding};
+use crate::base::Shedding;
 use crate::event::{MessageId, MessageKind, NewMessage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use bytes::Bytes;
+use core::mem;
 
 /// Maximum number of messages and casts in one window.
 const SLOTS: usize = 256;
@@ -28,10 +32,12 @@ const MAX_KEPT: usize = 10_000;
 pub(super) type WindowId = (Bytes, bool);
 
 /// The room that one message takes.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     slots: usize,
     bytes: usize,
+    /// 1 until the message has arrived.
+    in_lane: usize,
 }
 
 impl Cost {
@@ -39,14 +45,64 @@ impl Cost {
         Self {
             slots: (message.kind != MessageKind::Request).into(),
             bytes: message.size() + NewMessage::OVERHEAD,
+            in_lane: 1,
         }
+    }
+}
+
+/// The place of a message in a queue. Each key has one message in each round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    round: u64,
+    id: MessageId,
+}
+
+/// The messages in front of a window. Those with the same key, or without a key, keep their order.
+#[derive(Debug, Default)]
+struct Queue {
+    messages: BTreeMap<Place, (Bytes, Cost)>,
+    /// For each key, the number of its messages, and the round of its last message.
+    keys: BTreeMap<Bytes, (usize, u64)>,
+    bytes: usize,
+}
+
+impl Queue {
+    fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    fn first(&self) -> Option<(Place, Cost)> {
+        let (&place, &(_, cost)) = self.messages.first_key_value()?;
+        Some((place, cost))
+    }
+
+    fn push(&mut self, id: MessageId, key: &Bytes, cost: Cost) -> Place {
+        let current = self.first().map_or(0, |(place, _)| place.round);
+        let (count, round) = self.keys.entry(key.clone()).or_insert((0, current));
+        *count += 1;
+        *round += 1;
+        let place = Place { round: *round, id };
+        self.messages.insert(place, (key.clone(), cost));
+        self.bytes += cost.bytes;
+        place
+    }
+
+    fn remove(&mut self, place: Place) -> bool {
+        let Some((key, cost)) = self.messages.remove(&place) else {
+            return false;
+        };
+        self.bytes -= cost.bytes;
+        match self.keys.get_mut(&key) {
+            Some((count @ 2.., _)) => *count -= 1,
+            _ => drop(self.keys.remove(&key)),
+        }
+        true
     }
 }
 
 #[derive(Debug, Default)]
 struct Window {
-    queue: RisingMap<MessageId, Cost>,
-    queued_bytes: usize,
+    queue: Queue,
     /// The messages that have left the queue and have not ended, and the room that they take.
     open: usize,
     taken: Cost,
@@ -59,12 +115,14 @@ impl Window {
         // A window takes at most three quarters of the open messages that the other windows leave.
         let has_share = self.open < 3 * (MAX_OPEN - *all_open);
         let has_bytes = self.taken.bytes == 0 || self.taken.bytes + cost.bytes <= limits.topic_bytes;
-        let fits = has_share && has_bytes && self.taken.slots + cost.slots <= SLOTS;
+        let has_slot = self.taken.slots + cost.slots <= SLOTS && self.taken.in_lane < limits.window_messages;
+        let fits = has_share && has_bytes && has_slot;
         if fits {
             *all_open += 1;
             self.open += 1;
             self.taken.slots += cost.slots;
             self.taken.bytes += cost.bytes;
+            self.taken.in_lane += cost.in_lane;
         }
         fits
     }
@@ -80,24 +138,23 @@ pub(super) struct Windows {
 }
 
 impl Windows {
-    /// Adds a message to its window. If it has to wait in the queue instead, returns the length of that queue.
+    /// Adds a message to its window. If it has to wait in the queue instead, returns its place and the length of that queue.
     pub(super) fn push(
         &mut self,
         limits: &Limits,
         window_id: &WindowId,
         id: MessageId,
+        key: &Bytes,
         cost: Cost,
-    ) -> Option<usize> {
+    ) -> Option<(Place, usize)> {
         let window = self.windows.entry(window_id.clone()).or_default();
-        if window.queue.is_empty() {
+        if window.queue.len() == 0 {
             if window.take(limits, &mut self.open, cost) {
                 return None;
             }
             self.blocked.insert(window_id.clone());
         }
-        window.queue.insert(id, cost);
-        window.queued_bytes += cost.bytes;
-        Some(window.queue.len())
+        Some((window.queue.push(id, key, cost), window.queue.len()))
     }
 
     /// Moves messages from the queues into their windows as far as these have room, and returns their ids.
@@ -107,41 +164,41 @@ impl Windows {
             let Some(window) = self.windows.get_mut(window_id) else {
                 return false;
             };
-            while let Some(id) = window.queue.first_key()
-                && let Some(&cost) = window.queue.get(&id)
+            while let Some((place, cost)) = window.queue.first()
                 && window.take(limits, &mut self.open, cost)
             {
-                window.queue.remove(&id);
-                window.queued_bytes -= cost.bytes;
-                admitted.push(id);
+                window.queue.remove(place);
+                admitted.push(place.id);
             }
-            !window.queue.is_empty()
+            window.queue.len() > 0
         });
         admitted
     }
 
-    /// Frees the bytes of an open request before its end. It costs nothing from now on.
-    pub(super) fn free(&mut self, window_id: &WindowId, cost: &mut Cost) {
+    /// Frees the room that a message needs only until it has arrived, and reduces its cost.
+    pub(super) fn on_arrival(&mut self, window_id @ (_, has_key): &WindowId, cost: &mut Cost) {
         if let Some(window) = self.windows.get_mut(window_id) {
-            window.taken.bytes -= core::mem::take(&mut cost.bytes);
+            window.taken.in_lane -= mem::take(&mut cost.in_lane);
+            if *has_key {
+                window.taken.bytes -= mem::take(&mut cost.bytes);
+            }
         }
     }
 
-    /// Removes a message from its queue or its window.
-    pub(super) fn remove(&mut self, window_id: &WindowId, id: MessageId, cost: Cost) {
+    /// Removes a message from its window, or from the queue if it still has this place there.
+    pub(super) fn remove(&mut self, window_id: &WindowId, place: Option<Place>, cost: Cost) {
         let Some(window) = self.windows.get_mut(window_id) else {
             return;
         };
-        if window.queue.remove(&id).is_some() {
-            window.queued_bytes -= cost.bytes;
-        } else {
+        if !place.is_some_and(|place| window.queue.remove(place)) {
             self.open -= 1;
             window.open -= 1;
             window.taken.slots -= cost.slots;
             window.taken.bytes -= cost.bytes;
+            window.taken.in_lane -= cost.in_lane;
         }
-        if window.open == 0 && window.queue.is_empty() {
-            debug_assert_eq!(window.queued_bytes + window.taken.bytes + window.taken.slots, 0);
+        if window.open == 0 && window.queue.len() == 0 {
+            debug_assert!(window.taken == Cost::default() && window.queue.keys.is_empty());
             self.windows.remove(window_id);
         }
     }
@@ -155,7 +212,7 @@ impl Windows {
         self.windows
             .get(&(message.topic.clone(), false))
             .is_none_or(|window| {
-                window.queue.len() < MAX_KEPT && window.queued_bytes + message.size() <= limits.topic_bytes
+                window.queue.len() < MAX_KEPT && window.queue.bytes + message.size() <= limits.topic_bytes
             })
     }
 

@@ -195,7 +195,7 @@ impl<Q, R> Entities<Q, R> {
     ///   that cannot be written or read.
     /// - [`MessageError::Lookup`], for example if the replicas have another number of shards.
     /// - [`MessageError::NoHolder`] if no replica has owned the key within the time limit.
-    /// - [`MessageError::Unreachable`] if the owner has not answered this node until then.
+    /// - [`MessageError::Unreachable`] if the owner has stopped answering this node, so that the request was never sent.
     /// - [`MessageError::StartFailed`] and [`MessageError::Full`].
     ///
     /// # Cancel safety

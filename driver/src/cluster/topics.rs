@@ -270,7 +270,7 @@ impl<Q, R> Topic<Q, R> {
     /// answer. For example, an agent answers [`MessageError::NotServed`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message if it still waits for room.
+    /// Dropping the future cancels the message unless it has departed, which it does for all receivers at once.
     pub fn broadcast<'a>(
         &'a self,
         message: &Q,
@@ -286,7 +286,7 @@ impl<Q, R> Topic<Q, R> {
     /// Those of [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message if it still waits for room or for a quorum.
+    /// Dropping the future cancels the message unless it has departed, which it does for all receivers at once.
     pub fn cast_all<'a>(
         &'a self,
         message: &Q,
@@ -302,7 +302,7 @@ impl<Q, R> Topic<Q, R> {
     /// Those of [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request if it still waits for room.
+    /// Dropping the future cancels the request unless it has departed, which it does for all receivers at once.
     pub fn request_all<'a>(
         &'a self,
         request: &Q,
@@ -317,7 +317,7 @@ impl<Q, R> Topic<Q, R> {
     /// Those of [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future or the stream cancels the request if it still waits for room.
+    /// Dropping the future or the stream cancels the request unless it has departed, which it does for all receivers at once.
     ///
     /// # Examples
     ///

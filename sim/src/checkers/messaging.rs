@@ -22,7 +22,7 @@ const CLEAR: Duration = Duration::from_millis(4_500);
 
 type Answer = Result<Bytes, DeliveryError>;
 
-/// What has become of a message at one receiver.
+/// The state of a message at one receiver.
 #[derive(Debug, PartialEq, Eq)]
 enum Fate {
     /// Its sender has reported that it has not run, without an answer of the receiver.

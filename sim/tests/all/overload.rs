@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 type Results = Task<Vec<Timed<Result<Bytes, MessageError>>>>;
 
-/// Who handles the requests.
+/// The code that handles the requests.
 #[derive(Clone, Copy, Debug)]
 enum Handler {
     Entity,
@@ -152,6 +152,58 @@ fn burst_and_slow_load_fail_nothing() {
             }
         });
     }
+}
+
+#[test]
+fn impatient_request_fails_no_other_request() {
+    // The requests wait for a load, or for the requests before them.
+    for (load, step) in [(2000, 0), (0, 200)] {
+        run(async {
+            let replicas = Replicas::start(1, settings()).await;
+            let sleeper = Sleeper::start(Handler::Entity, &replicas[0], &replicas[0], ms(load)).await;
+            let patient = sleeper.load(10, ms(0), step);
+            replicas.env.sleep(ms(10)).await;
+            let timeout = ms(if load > 0 { 2400 } else { 200 });
+            let impatient = sleeper.topic.timeout(timeout).entities().shards(1);
+            let error = impatient.request("k", &to_bytes(0)).await.unwrap_err();
+            assert_eq!(error.cause, MessageError::Full);
+            assert_eq!(count_failures(&patient.await), 0);
+        });
+    }
+}
+
+#[test]
+fn hanging_keys_leave_open_requests_for_other_keys() {
+    run(async {
+        let replicas = Replicas::start(1, settings()).await;
+        let sleeper = Sleeper::start(Handler::Entity, &replicas[0], &replicas[0], ms(0)).await;
+        let asker = sleeper.clone();
+        at_fixed_rate(50_000, ms(0), move |key| {
+            asker.clone().request((key % 2).to_string(), 60_000)
+        });
+        replicas.env.sleep(ms(100)).await;
+        let other = replicas.env.timeout(ms(10), sleeper.request("other".into(), 0));
+        assert_eq!(other.await, Some(Ok(Bytes::new())));
+    });
+}
+
+#[test]
+fn request_from_a_replaced_inbox_fails_when_its_leadership_ends() {
+    run(async {
+        let replicas = Replicas::start(1, settings()).await;
+        let (election, topic) = (replicas[0].elect("leader"), replicas[0].byte_topic("t"));
+        let leadership = election.clone().campaign().await.unwrap();
+        let lease = election.lease().unwrap();
+        let mut inbox = topic.inbox(&lease);
+        let keep_reply = async {
+            let taken = inbox.next().await;
+            drop(topic.inbox(&lease));
+            leadership.step_down().await.unwrap();
+            taken
+        };
+        let (result, _taken) = zip(election.request(&topic, &Bytes::new()), keep_reply).await;
+        assert_eq!(result, Err(MessageError::Dropped));
+    });
 }
 
 #[test]

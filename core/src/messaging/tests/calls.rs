@@ -87,11 +87,45 @@ fn topic_takes_three_quarters_of_the_open_requests_that_others_leave() {
         for name in 0..count {
             net.submit(0, name, OTHER, request(&net, topic, "k", 0, LONG));
         }
+        net.run(ms(2000));
     }
-    assert_eq!(
-        net.peers[0].messaging.peers[&id(1)].peer.calls().windows().open(),
-        49_152 + 12_288
-    );
+    assert_eq!((received(&net, "a"), received(&net, "b")), (49_152, 12_288));
+}
+
+#[test]
+fn burst_delays_other_topics_and_keys_by_few_round_trips() {
+    for (key, count, len, other, round_trips) in [
+        ("", 20_000, 8, ("b", ""), 3),
+        ("hot", 20_000, 8, ("a", "cold"), 3),
+        ("hot", 60, 9_000, ("a", "cold"), 12),
+    ] {
+        let mut net = connected(if len > 8 { small() } else { Config::default() });
+        net.latency = ms(10);
+        for _ in 0..count {
+            net.submit(0, 1, OTHER, request(&net, "a", key, len, LONG));
+        }
+        net.submit(0, 2, OTHER, request(&net, other.0, other.1, 8, LONG));
+        net.run(ms(20) * round_trips);
+        let mut received = net.peers[1].received.iter();
+        assert!(received.len() < count / 2);
+        assert!(
+            received.any(|it| it.topic == other.0 && it.key == other.1),
+            "{key} {len}"
+        );
+    }
+}
+
+#[test]
+fn errors_lose_their_texts_when_answers_have_no_room() {
+    let mut net = connected(small());
+    for _ in 0..5000 {
+        net.submit(0, 1, OTHER, request(&net, "t", "k", 0, LONG));
+    }
+    net.run(ms(1000));
+    for place in 0..5000 {
+        net.answer(1, place, Err(DeliveryError::BadRequest("x".repeat(1024))));
+    }
+    assert!((640_000..800_000).contains(&net.peers[1].messaging.answer_bytes));
 }
 
 #[test]

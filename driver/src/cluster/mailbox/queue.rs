@@ -49,7 +49,7 @@ impl Topic {
 
 #[derive(Clone, Copy, Debug)]
 struct Times {
-    /// When the message entered the mailbox, or when it was taken.
+    /// When the message entered the mailbox.
     since: Instant,
     deadline: Instant,
 }
@@ -83,8 +83,8 @@ pub(super) struct Queue {
     address: Address,
     waiting: RisingMap<ReplyTo, Waiting>,
     bytes: usize,
-    /// Only requests have times here.
-    taken: RisingMap<ReplyTo, Option<Times>>,
+    /// Only requests have times here, together with the instant at which they were taken.
+    taken: RisingMap<ReplyTo, Option<(Times, Instant)>>,
     shedding: Shedding,
     reader: Reader,
     /// The number of readers that were released.
@@ -127,6 +127,11 @@ impl Queue {
         self.bytes
     }
 
+    /// Returns the number of waiting messages.
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
     pub(super) fn has_reader(&self) -> bool {
         self.reader != Reader::None
     }
@@ -147,7 +152,7 @@ impl Queue {
         self.has_taken
     }
 
-    /// Returns whether the mailbox has no messages, and nobody needs it.
+    /// Returns whether the mailbox has no messages, and is closed or has no reader.
     pub(super) fn is_unused(&self) -> bool {
         (self.is_closed || !self.has_reader()) && self.waiting.is_empty() && self.taken.is_empty()
     }
@@ -196,14 +201,10 @@ impl Queue {
 
     /// Confirms further messages as far as there is room for them.
     fn confirm_messages(&mut self, ledger: &mut Ledger) {
-        let Address::Topic(topic) = &mut self.address else {
+        let (true, Address::Topic(topic)) = (self.has_reader(), &mut self.address) else {
             return;
         };
-        let Some(first) = topic
-            .confirmed
-            .or(self.waiting.first_key())
-            .filter(|_| self.reader != Reader::None)
-        else {
+        let Some(first) = topic.confirmed.or(self.waiting.first_key()) else {
             return;
         };
         for (&to, message) in self.waiting.iter_from(first) {
@@ -237,8 +238,9 @@ impl Queue {
         if let Some(at) = next_check {
             return ledger.set_timer(to, self.id, at);
         }
-        if is_request {
-            self.shedding.on_failure(now);
+        // A slow start is no overload: the reader may answer all other requests at once when it is ready.
+        if is_request && self.has_taken {
+            self.shedding.on_failure(now, deadline - since);
         }
         self.refuse(ledger, to, DeliveryError::Full);
     }
@@ -313,8 +315,7 @@ impl Queue {
             }) = self.remove(ledger, to)
             {
                 debug_assert!(is_request || self.is_confirmed(to));
-                self.taken
-                    .insert(to, is_request.then_some(Times { since: now, ..times }));
+                self.taken.insert(to, is_request.then_some((times, now)));
                 self.reader = Reader::Busy;
                 self.has_taken = true;
                 return Poll::Ready(Some((to, payload)));
@@ -332,10 +333,10 @@ impl Queue {
 
     /// Ends a taken message, unless it has ended already.
     pub(super) fn answer(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo, answer: Answer) {
-        if let Some(&Some(Times { since, deadline })) = self.taken.get(&to) {
-            self.shedding.on_step(now, now.min(deadline) - since);
+        if let Some(&Some((Times { since, deadline }, taken_at))) = self.taken.get(&to) {
+            self.shedding.on_step(now, now.min(deadline) - taken_at);
             if deadline <= now {
-                self.shedding.on_failure(now);
+                self.shedding.on_failure(now, deadline - since);
             }
         }
         self.end_taken(ledger, to, answer);

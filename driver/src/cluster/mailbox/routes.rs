@@ -18,6 +18,9 @@ use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, N
 const SERVE_WITHIN: Duration = Duration::from_secs(1);
 /// All mailboxes for holders together have room for this many full mailboxes.
 const MAILBOXES: usize = 8;
+/// While this many requests wait for holders, only empty mailboxes admit more. It is below the number of open requests that a
+/// sender allows for one topic.
+const MANY_REQUESTS: usize = 32_768;
 
 /// A lock whose holder on this node can get requests.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub(super) struct Holder {
     lease: Lease,
     /// The inbox of each topic.
     inboxes: BTreeMap<Bytes, QueueId>,
+    /// Inboxes that were replaced, and whose taken requests may still be open.
+    replaced: Vec<QueueId>,
     /// Set by the first inbox. A holder with an inbox has state to save, so a shutdown waits for it.
     work: Option<Work>,
     named: Option<Named>,
@@ -60,7 +65,8 @@ pub(super) struct Routes {
     last_id: QueueId,
     topics: BTreeMap<Bytes, QueueId>,
     holders: BTreeMap<String, Holder>,
-    /// The bytes of all requests that wait for holders.
+    /// The number and the bytes of all requests that wait for holders.
+    holder_requests: usize,
     holder_bytes: usize,
     start: Option<Start>,
     ledger: Ledger,
@@ -77,6 +83,7 @@ impl Routes {
             last_id: QueueId::default(),
             topics: BTreeMap::new(),
             holders: BTreeMap::new(),
+            holder_requests: 0,
             holder_bytes: 0,
             start: Some(Start {
                 until: now + SERVE_WITHIN,
@@ -102,9 +109,10 @@ impl Routes {
         act: impl FnOnce(&mut Queue, &mut Ledger) -> T,
     ) -> Option<T> {
         let queue = self.queues.get_mut(&id)?;
-        let bytes = queue.bytes();
+        let (len, bytes) = (queue.len(), queue.bytes());
         let result = act(queue, &mut self.ledger);
         if !matches!(queue.address(), Address::Topic(_)) {
+            self.holder_requests = self.holder_requests - len + queue.len();
             self.holder_bytes = self.holder_bytes - bytes + queue.bytes();
         }
         let is_unused = queue.is_unused();
@@ -171,11 +179,9 @@ impl Routes {
                 .ok_or(DeliveryError::Full);
         }
         let is_own = message.reply_to.sender() == self.node;
-        let start = self
-            .start
-            .as_mut()
-            .filter(|_| !is_own)
-            .ok_or(DeliveryError::NotServed)?;
+        let (Some(start), false) = (&mut self.start, is_own) else {
+            return Err(DeliveryError::NotServed);
+        };
         start.room = start.room.checked_sub(cost(message)).ok_or(DeliveryError::Full)?;
         Ok(id.unwrap_or_else(|| self.add_topic(&message.topic)))
     }
@@ -203,9 +209,10 @@ impl Routes {
         };
         // The second half of the room is for mailboxes that keep up, so that busy keys cannot lock out the other keys.
         let (cost, all_bytes) = (cost(message), self.mailbox_bytes.saturating_mul(MAILBOXES));
+        let is_half_full = self.holder_bytes >= all_bytes / 2 || self.holder_requests >= MANY_REQUESTS;
         let has_room = match waiting {
             0 => self.holder_bytes + cost <= all_bytes,
-            _ => waiting + cost <= self.mailbox_bytes && self.holder_bytes < all_bytes / 2,
+            _ => waiting + cost <= self.mailbox_bytes && !is_half_full,
         };
         if !has_room {
             return Err(DeliveryError::Full);
@@ -298,6 +305,9 @@ impl Routes {
         self.with_queue(id, Queue::begin_reading);
         if let Some(earlier) = self.holder(lease)?.inboxes.insert(topic.clone(), id) {
             self.with_queue(earlier, Queue::close);
+            let replaced = &mut self.holders.get_mut(lease.key())?.replaced;
+            replaced.push(earlier);
+            replaced.retain(|id| self.queues.contains_key(id));
         }
         Some(id)
     }
@@ -339,7 +349,7 @@ impl Routes {
         let earlier = self.holders.remove(key);
         if let Some(holder) = &earlier {
             let named = holder.named.iter().flat_map(|named| named.queues.values());
-            for &id in holder.inboxes.values().chain(named) {
+            for &id in holder.inboxes.values().chain(&holder.replaced).chain(named) {
                 self.with_queue(id, |queue, ledger| {
                     queue.close(ledger);
                     queue.release(ledger);
@@ -350,6 +360,7 @@ impl Routes {
             let holder = Holder {
                 lease,
                 inboxes: BTreeMap::new(),
+                replaced: Vec::new(),
                 work: None,
                 named: None,
             };
