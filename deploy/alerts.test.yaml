@@ -122,11 +122,11 @@ tests:
   - name: one late renewal is no alert
     interval: 1m
     input_series:
-      - { series: 'quorate_locks_at_risk_total{job="quorate", instance="alpha"}', values: 0 0 1 1 3 6 }
+      - { series: 'quorate_locks_at_risk_total{job="quorate", instance="alpha"}', values: 0 0 43 43 44 45 46 }
     alert_rule_test:
       - { alertname: QuorateRenewalsLate, eval_time: 3m }
       - alertname: QuorateRenewalsLate
-        eval_time: 5m
+        eval_time: 6m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
@@ -171,3 +171,48 @@ tests:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
               summary: "alpha cannot reach a living replica, so requests for it fail. The log has its address."
+
+  - name: the alerts about entities name their topic
+    interval: 1m
+    input_series:
+      - { series: 'quorate_application_blocked{job="quorate", instance="alpha"}', values: 0 0 1x8 }
+      - { series: 'quorate_shards_suspended{job="quorate", instance="alpha", topic="rooms"}', values: 0 43 0 43x7 }
+      - { series: 'quorate_entities_dropped_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0 5x8 }
+      - { series: 'quorate_entities_stuck{job="quorate", instance="alpha", topic="rooms"}', values: 0 1 0 1x7 }
+      - { series: 'quorate_entity_requests_refused_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
+    alert_rule_test:
+      - { alertname: QuorateApplicationBlocked, eval_time: 1m }
+      - alertname: QuorateApplicationBlocked
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "Code on alpha has blocked its thread for 10 s, and gives its locks up. The log has the key."
+      - { alertname: QuorateShardsSuspended, eval_time: 1m }
+      - alertname: QuorateShardsSuspended
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: critical }
+            exp_annotations:
+              summary: "The entities of rooms on alpha sleep, because no lease is renewed."
+      - { alertname: QuorateEntitiesDropped, eval_time: 1m }
+      - alertname: QuorateEntitiesDropped
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
+            exp_annotations:
+              summary: "Entities of rooms on alpha were dropped without a save. The log has the reason."
+      - { alertname: QuorateEntitiesStuck, eval_time: 1m }
+      - alertname: QuorateEntitiesStuck
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
+            exp_annotations:
+              summary: "Entities of rooms on alpha take no requests. `quorate entities` has their keys."
+      - { alertname: QuorateEntitiesOverloaded, eval_time: 1m }
+      - alertname: QuorateEntitiesOverloaded
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
+            exp_annotations:
+              summary: "Entities of rooms on alpha refuse requests. `quorate entities` has the busiest keys."

@@ -62,8 +62,9 @@ groups:
         annotations:
           summary: "Work on {{ $labels.instance }} has lost its lock. The log has the key and the reason."
 
+      # One late renewal concerns all shards of a replica, so the rule counts minutes.
       - alert: QuorateRenewalsLate
-        expr: increase(quorate_locks_at_risk_total[15m]) > 3
+        expr: count_over_time((increase(quorate_locks_at_risk_total[90s]) > 0)[15m:1m]) > 3
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} often renews its locks late. Look for load and packet loss."
@@ -74,6 +75,39 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot reach a living replica, so requests for it fail. The log has its address."
+
+      - alert: QuorateApplicationBlocked
+        expr: quorate_application_blocked == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Code on {{ $labels.instance }} has blocked its thread for 10 s, and gives its locks up. The log has the key."
+
+      - alert: QuorateShardsSuspended
+        expr: quorate_shards_suspended > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The entities of {{ $labels.topic }} on {{ $labels.instance }} sleep, because no lease is renewed."
+
+      - alert: QuorateEntitiesDropped
+        expr: increase(quorate_entities_dropped_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} were dropped without a save. The log has the reason."
+
+      - alert: QuorateEntitiesStuck
+        expr: quorate_entities_stuck > 0
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} take no requests. `quorate entities` has their keys."
+
+      - alert: QuorateEntitiesOverloaded
+        expr: rate(quorate_entity_requests_refused_total[2m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} refuse requests. `quorate entities` has the busiest keys."
 
       # 26 hours fit a nightly job. Copy the rule for jobs with another period, and select them with key=~"..".
       - alert: QuorateJobHasNotSucceeded

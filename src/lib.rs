@@ -65,7 +65,7 @@ pub use quorate_tokio::start_filtered;
 #[cfg(feature = "tokio")]
 pub use quorate_tokio::{start, start_test_nodes, start_with_witness};
 
-/// Starts nodes on smol's global executor. That also works inside any other executor, such as async-std.
+/// Starts nodes with smol. That also works inside any other executor, such as async-std.
 #[cfg(feature = "smol")]
 pub mod smol {
     #[cfg(feature = "testing")]

@@ -32,7 +32,7 @@ pub use path::Path;
 #[doc(hidden)]
 pub use rising::{RisingMap, RisingSet};
 pub use shedding::Shedding;
-pub use stats::{DropReason, Metric, MetricValue, Stats};
+pub use stats::{DropReason, Metric, MetricValue, Stats, TopicStats};
 pub use status::*;
 pub use time::{Duration, Instant, WallTime};
 pub use usage::{Usage, UsageRow};

@@ -10,7 +10,6 @@
 mod announce;
 mod announcement;
 mod bootstrap;
-mod catch_up;
 mod conflict;
 mod doubt;
 mod duties;
@@ -43,7 +42,7 @@ use crate::base::{
 };
 use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
-use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
+use crate::locks::{Actions, CatchUp, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, Message, Observations, Replica, Rules, codec};
 use crate::wire::{Wire as _, kind};
@@ -52,7 +51,6 @@ use alloc::vec::Vec;
 use announce::Announcer;
 use announcement::Announcement;
 use bootstrap::Search;
-use catch_up::CatchUp;
 use core::net::SocketAddr;
 use failover::{Failover, Stance};
 use founding::Founding;

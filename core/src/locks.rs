@@ -9,6 +9,7 @@
 
 mod ages;
 mod call;
+mod catch_up;
 mod change;
 mod client;
 mod codec;
@@ -29,6 +30,7 @@ mod table;
 mod tokens;
 
 pub use call::{Denial, Grant, LockCall, LockMessage, LockReply, LockSpec, Reply, RunCall};
+pub use catch_up::CatchUp;
 pub(crate) use change::is_readable;
 pub use change::{Change, Effect, Offer};
 pub use client::Client;

@@ -12,6 +12,7 @@ pub(crate) mod mailbox;
 mod shards;
 mod shared;
 mod slot;
+pub(crate) mod stalls;
 mod subscribers;
 #[cfg(test)]
 mod tests;
@@ -23,13 +24,13 @@ use crate::schedule::system_time;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use command::Command;
-use concurrent::unless;
+pub(crate) use concurrent::unless;
 use core::future::poll_fn;
 use core::net::SocketAddr;
 use core::pin::pin;
 use core::task::Poll;
 pub use elect::{Election, Leader, Leaders, Leadership};
-pub use entities::Entities;
+pub use entities::{Entities, EntityList, EntityRow};
 pub use events::Events;
 pub use health::Health;
 pub use jobs::{Job, LastRun, RunPlan};
@@ -56,7 +57,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// A handle to a node of a cluster.
 ///
-/// Cloning it is cheap. It works on any thread and with any executor, because the node runs in its own task.
+/// Cloning it is cheap. It works on any thread and with any executor, because the node has a thread or a task of its own.
 ///
 /// The node runs until [`Cluster::shutdown`] is called, or until its last handle is dropped. These types are handles
 /// too: [`Events`], [`LockBuilder`], [`LockGuard`], [`Job`], [`Election`], [`Leadership`], [`Shards`], [`Topic`],

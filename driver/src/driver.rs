@@ -1,5 +1,6 @@
 //! The task that drives a node.
 
+mod apart;
 mod locks;
 mod messages;
 mod metrics;
@@ -14,6 +15,7 @@ mod view;
 mod witness;
 
 use crate::cluster::command::{COMMAND_QUEUE, Command};
+use crate::cluster::stalls::CHECK_INTERVAL;
 use crate::cluster::{Cluster, Handle, Mailboxes, OpKey, Shared, SlotWriter, View};
 use crate::error::DriverError;
 use crate::io::{Io, SendBatch};
@@ -21,6 +23,7 @@ use crate::log;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use apart::Pulse;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
@@ -126,6 +129,10 @@ pub struct Driver<I: Io> {
     /// Calls that wait for an instant, each with a number of its own.
     sleepers: BTreeMap<(Instant, u64), SlotWriter<()>>,
     last_sleeper: u64,
+    /// When the stall detector checks the application next.
+    check_at: Instant,
+    /// The runtime of the application, if the node runs apart from it.
+    runtime: Option<Pulse>,
 }
 
 impl<I: Io> fmt::Debug for Driver<I> {
@@ -176,6 +183,8 @@ impl<I: Io> Driver<I> {
             locks: Locks::new(node.id(), Arc::clone(&shared)),
             sleepers: BTreeMap::new(),
             last_sleeper: 0,
+            check_at: now,
+            runtime: None,
             node,
             io,
             shared,
@@ -465,6 +474,22 @@ impl<I: Io> Driver<I> {
         {
             sleeper.remove().finish(Some(()));
         }
+        if self.check_at <= now {
+            self.check_application(now);
+        }
+    }
+
+    /// Stops renewing the locks of code that blocks, and sums up repeated warnings.
+    fn check_application(&mut self, now: Instant) {
+        self.check_at = now + CHECK_INTERVAL;
+        if let Some(runtime) = &self.runtime {
+            runtime.probe();
+        }
+        for monitor in self.shared.stalls.check(&self.shared) {
+            self.locks
+                .stop_renewing(|lease| monitor.covers(lease.key(), lease.token()));
+        }
+        self.shared.warnings.sum_up(now, self.node.id());
     }
 
     /// Returns whether a resolution has finished, so that others can start.
@@ -554,6 +579,7 @@ impl<I: Io> Driver<I> {
             self.locks.poll_timeout(),
             self.messages.poll_timeout(),
             self.sleepers.keys().next().map(|&(until, _)| until),
+            Some(self.check_at),
             self.retry_receive_at,
             self.leave_deadline.or(self.leave_at),
         ];
@@ -582,6 +608,7 @@ impl Drop for StopGuard {
         self.shared.stop(result.clone());
         // Callers keep the queue alive, so its commands are dropped here. This ends the calls that wait for them.
         while self.commands.try_recv().is_ok() {}
+        self.shared.warnings.sum_up(Instant::FAR_FUTURE, self.id);
         log::stopped(self.id, &result);
     }
 }

@@ -455,6 +455,10 @@ impl From<DeliveryError> for MessageError {
 pub struct ShardError {
     /// The name of the set and the number or name of the shard, as in `tenants/acme` or `entities:rooms/7`.
     pub shard: String,
+    /// The topic of the request.
+    pub topic: String,
+    /// The key of the entity. `None` in a request for a shard.
+    pub key: Option<String>,
     /// The `name` of the replica that got the last attempt, or its id. `None` if no owner was found.
     pub replica: Option<String>,
     /// The cause of the failure.
@@ -470,18 +474,29 @@ impl ShardError {
 
 impl core::fmt::Display for ShardError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "the request for the shard {:?}", self.shard)?;
+        let subject = match &self.key {
+            Some(key) => write!(
+                f,
+                "the request for the entity {key:?} of the topic {:?}",
+                self.topic
+            )
+            .map(|()| "entity"),
+            None => write!(f, "the request for the shard {:?}", self.shard).map(|()| "shard"),
+        }?;
         if let Some(replica) = &self.replica {
             write!(f, " at the replica {replica:?}")?;
         }
         f.write_str(" has failed: ")?;
         match &self.cause {
-            MessageError::NoHolder => f.write_str("no replica ran the shard within the time limit"),
+            MessageError::NoHolder => write!(f, "no replica ran the {subject} within the time limit"),
             MessageError::NotServed => {
                 f.write_str("its work had no inbox for the topic within the time limit")
             }
             MessageError::Lookup(error) if error.retry_after().is_some() => {
-                f.write_str("the cluster has not answered which replica runs the shard. It may be waiting for earlier leases to end: see its health or its log")
+                write!(
+                    f,
+                    "the cluster has not answered which replica runs the {subject}. It may be waiting for earlier leases to end: see its health or its log"
+                )
             }
             MessageError::Lookup(error) => error.fmt(f),
             cause => cause.fmt(f),

@@ -27,7 +27,7 @@
 //!
 //! # Logs
 //!
-//! The driver writes events with the crate `tracing`, from its own task. So a subscriber must never block for long: it
+//! The driver writes events with the crate `tracing`, from its own thread or task. So a subscriber must never block for long: it
 //! would delay the heartbeats and the renewal of locks. `docs/guide/operations.md` in the repository lists targets, levels and
 //! fields.
 //!
@@ -102,10 +102,11 @@ pub mod messages {
 
 /// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.
 pub mod status {
+    pub use crate::cluster::{EntityList, EntityRow};
     pub use crate::error::DriverError;
     pub use quorate_core::{
         AbandonReason, BootstrapRefusal, ConsensusProblem, CoordinatorLostReason, DropReason, Histogram,
         KeyUsage, LeaveReason, MemberState, Metric, MetricValue, NotReady, QuarantineReason, Quarantined,
-        RejectReason, Settings, Stats, Status,
+        RejectReason, Settings, Stats, Status, TopicStats,
     };
 }

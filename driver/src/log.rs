@@ -4,8 +4,11 @@
 //! `warn` is for events that an operator should act on. This module logs the events of the node. Locks, shards and
 //! entities log their own events.
 
+mod limit;
+
 use crate::error::DriverError;
 use core::net::SocketAddr;
+pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, WallTime,
     WitnessUrl,
@@ -13,7 +16,7 @@ use quorate_core::{
 use tracing::{debug, info, warn};
 
 // `docs/guide/operations.md` has a table of these targets.
-const CLUSTER: &str = "quorate::cluster";
+pub(crate) const CLUSTER: &str = "quorate::cluster";
 pub(crate) const ENTITIES: &str = "quorate::entities";
 const JOBS: &str = "quorate::jobs";
 pub(crate) const LOCKS: &str = "quorate::locks";

@@ -22,6 +22,7 @@ use quorate_core::{Config, LockMode, MAX_NAME};
 use std::io;
 use std::net::{ToSocketAddrs as _, UdpSocket};
 pub use test_nodes::start_test_nodes;
+use tracing::subscriber::NoSubscriber;
 pub use udp::Udp;
 use zeroize::Zeroizing;
 
@@ -65,6 +66,23 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
     #[cfg(feature = "ring")]
     let setup = setup.aead(Box::new(RingAead));
     Ok((setup, udp))
+}
+
+/// Runs a function on a new thread for a node. The thread has the caller's subscriber of `tracing`.
+///
+/// # Errors
+/// [`StartError::System`] if the system refuses the thread.
+pub fn spawn_thread(run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
+    let dispatch = tracing::dispatcher::get_default(Clone::clone);
+    let spawned = std::thread::Builder::new().name("quorate".into()).spawn(move || {
+        // Without a subscriber, the thread follows a global one that is set later.
+        let _default = (!dispatch.is::<NoSubscriber>()).then(|| tracing::dispatcher::set_default(&dispatch));
+        run();
+    });
+    spawned.map(drop).map_err(|error| StartError::System {
+        what: "thread",
+        error,
+    })
 }
 
 /// Resolves a host name with the resolver of the operating system. Blocks for many seconds in the worst case, so it

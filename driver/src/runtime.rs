@@ -9,7 +9,7 @@ pub use crate::io::{Io, ResolveFuture, Run, SendBatch, SteadyClock};
 pub use crate::os::RingAead;
 #[cfg(feature = "os")]
 pub use crate::os::{
-    Alarm, Clock, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, start_test_nodes,
+    Alarm, Clock, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, spawn_thread, start_test_nodes,
 };
 pub use quorate_core::{
     Aead, AeadFailed, AeadProvider, Instant, MAX_DATAGRAM, Path, TransmitError, WallTime,

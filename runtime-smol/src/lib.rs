@@ -1,6 +1,5 @@
-//! quorate for smol. Nodes run on smol's global executor, which has its own thread, or `SMOL_THREADS` of
-//! them. So the crate also works inside any other executor. `docs/guide/runtimes.md` in the
-//! repository compares the runtimes.
+//! quorate for smol. A node has a thread of its own, so the crate also works inside any other executor.
+//! `docs/guide/runtimes.md` in the repository compares the runtimes.
 #![forbid(unsafe_code)]
 
 extern crate alloc;
@@ -16,7 +15,7 @@ use core::time::Duration;
 use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{
     Alarm, Clock, Driver, Instant, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
-    prepare, resolve_blocking,
+    prepare, resolve_blocking, spawn_thread,
 };
 use quorate_driver::witness::Witness;
 use quorate_driver::{Cluster, Config, StartError};
@@ -24,7 +23,8 @@ use smol::{Async, Timer};
 use std::io;
 use std::net::UdpSocket;
 
-/// Starts a node on smol's global executor, and returns a handle to it.
+/// Starts a node, and returns a handle to it. The node has a thread of its own, or runs on smol's global executor if
+/// [`Config::own_thread`] is false. It renews no locks while that executor has not run for 10 s.
 ///
 /// Returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the cluster.
 ///
@@ -76,8 +76,15 @@ pub async fn start_filtered(config: Config, filter: PacketFilter) -> Result<Clus
 }
 
 fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
-    let (cluster, driver) = node(setup, udp)?;
-    smol::spawn(driver).detach();
+    let has_own_thread = setup.config().own_thread;
+    let (cluster, driver) = create(setup, udp)?;
+    if has_own_thread {
+        let (driver, pulse) = driver.run_apart();
+        spawn_thread(|| smol::block_on(driver))?;
+        smol::spawn(pulse).detach();
+    } else {
+        smol::spawn(driver.run()).detach();
+    }
     Ok(cluster)
 }
 
@@ -104,12 +111,16 @@ pub fn node(
     setup: Setup,
     udp: Udp,
 ) -> Result<(Cluster, impl Future<Output = ()> + Send + 'static), StartError> {
+    let (cluster, driver) = create(setup, udp)?;
+    Ok((cluster, driver.run()))
+}
+
+fn create(setup: Setup, udp: Udp) -> Result<(Cluster, Driver<SmolIo>), StartError> {
     let io = SmolIo::new(udp).map_err(|error| StartError::System {
         what: "socket",
         error,
     })?;
-    let (cluster, driver) = Driver::new(setup, io)?;
-    Ok((cluster, driver.run()))
+    Ok(Driver::new(setup, io)?)
 }
 
 struct SmolIo {

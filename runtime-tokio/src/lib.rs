@@ -1,4 +1,4 @@
-//! quorate for tokio: [`start`] runs a node in a task of the current runtime.
+//! quorate for tokio: [`start`] runs a node beside the current runtime.
 #![forbid(unsafe_code)]
 
 extern crate alloc;
@@ -14,24 +14,26 @@ use core::time::Duration;
 use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{
     Alarm, Clock, Driver, Instant, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
-    prepare,
+    prepare, spawn_thread,
 };
 use quorate_driver::witness::Witness;
 use quorate_driver::{Cluster, Config, StartError};
 use std::io;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::unconstrained;
 use tokio::time::Sleep;
 
-/// Starts a node in a task of the current runtime, and returns a handle to it.
+/// Starts a node, and returns a handle to it. The node has a thread of its own, unless [`Config::own_thread`] is false. It
+/// stops when the current runtime shuts down.
 ///
 /// Returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the cluster.
 ///
 /// [`StartError`] names all invalid settings, or the resource that the system refused. Outside a tokio runtime,
 /// it is [`StartError::NoRuntime`].
 ///
-/// Tokio panics if the runtime was built without I/O or without time. `enable_all` enables both.
+/// Without its own thread, tokio panics if the runtime was built without I/O or without time. `enable_all` enables both.
 ///
 /// Cancel safe: if the future is dropped before it completes, no node is started.
 pub async fn start(config: Config) -> Result<Cluster, StartError> {
@@ -44,6 +46,8 @@ pub async fn start(config: Config) -> Result<Cluster, StartError> {
 ///
 /// Set such a URL here too if a rollout could mix different witnesses: nodes compare that text. Any other value of `locks`
 /// is ignored.
+///
+/// The node polls the calls of the witness on its own thread, in a tokio runtime that ends with the node.
 ///
 /// Cancel safe: if the future is dropped before it completes, no node is started.
 ///
@@ -79,9 +83,45 @@ pub async fn start_filtered(config: Config, filter: PacketFilter) -> Result<Clus
 }
 
 fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
-    let (cluster, driver) = node(setup, udp)?;
-    tokio::spawn(driver);
+    let application = Handle::try_current().map_err(|_| StartError::NoRuntime("tokio"))?;
+    if !setup.config().own_thread {
+        let (cluster, driver) = node(setup, udp)?;
+        application.spawn(driver);
+        return Ok(cluster);
+    }
+    let built = Builder::new_current_thread().enable_all().build();
+    let runtime = built.map_err(|error| StartError::System {
+        what: "runtime",
+        error,
+    })?;
+    let handle = runtime.handle().clone();
+    let runtime = OwnRuntime(Some(runtime));
+    let _context = handle.enter();
+    let (cluster, driver) = create(setup, udp)?;
+    let (driver, pulse) = driver.run_apart();
+    let driver = handle.spawn(unconstrained(driver));
+    spawn_thread(move || runtime.block_on(driver))?;
+    application.spawn(pulse);
     Ok(cluster)
+}
+
+/// The runtime of a node's thread. Unlike a [`Runtime`], it may be dropped in async code, and does not wait for a name lookup.
+struct OwnRuntime(Option<Runtime>);
+
+impl OwnRuntime {
+    fn block_on(self, future: impl Future) {
+        if let Some(runtime) = &self.0 {
+            runtime.block_on(future);
+        }
+    }
+}
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 /// Creates a node and the future that drives it. Use this instead of [`start`] to run the future yourself,
@@ -112,14 +152,18 @@ pub fn node(
     udp: Udp,
 ) -> Result<(Cluster, impl Future<Output = ()> + Send + 'static), StartError> {
     Handle::try_current().map_err(|_| StartError::NoRuntime("tokio"))?;
+    let (cluster, driver) = create(setup, udp)?;
+    // The driver limits its own work. With tokio's limit for each task, the socket could seem empty too early. Timers
+    // would then run before the driver has processed the datagrams that arrived during a pause.
+    Ok((cluster, unconstrained(driver.run())))
+}
+
+fn create(setup: Setup, udp: Udp) -> Result<(Cluster, Driver<TokioIo>), StartError> {
     let io = TokioIo::new(udp).map_err(|error| StartError::System {
         what: "socket",
         error,
     })?;
-    let (cluster, driver) = Driver::new(setup, io)?;
-    // The driver limits its own work. With tokio's limit for each task, the socket could seem empty too early. Timers
-    // would then run before the driver has processed the datagrams that arrived during a pause.
-    Ok((cluster, tokio::task::unconstrained(driver.run())))
+    Ok(Driver::new(setup, io)?)
 }
 
 struct TokioIo {

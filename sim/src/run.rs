@@ -17,6 +17,7 @@ use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, Workload};
 use crate::sim::{Builder, Sim};
 use crate::twice;
+use crate::workload::deployments::Service;
 use crate::workload::program::{Phase, Program, SHARD_CHECKS};
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
 use crate::world::{NodeIndex, START};
@@ -55,6 +56,17 @@ fn drive_built_in(
         let build = |builder: Builder| build_with_users(schedule, builder.checkers(checkers));
         return drive(schedule, observers, build, |sim| {
             run_phases(sim, schedule, |sim, config| check_users(sim, config, schedule))
+        });
+    }
+    if schedule.deployments {
+        let service = Service::new(schedule);
+        let build = |builder: Builder| {
+            let service = Rc::clone(&service);
+            let program = move |cluster, env| Rc::clone(&service).run(cluster, env);
+            builder.checkers(checkers).program(program).build_with(|_| Idle)
+        };
+        return drive(schedule, observers, build, |sim| {
+            run_phases(sim, schedule, |_, _| {})
         });
     }
     let program = Program::new(schedule);

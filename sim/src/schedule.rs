@@ -84,6 +84,9 @@ pub struct Schedule {
     /// Whether `run` gives each host the built-in async program instead of the built-in users. The
     /// program uses the driver, as real applications do.
     pub program: bool,
+    /// Whether that program is a service of entities, which stops cleanly. It must lose nothing, so rolling updates should
+    /// be the only faults.
+    pub deployments: bool,
     /// Number of single faults that the built-in users meet after the recovery, 0 to 100. The seed chooses them.
     pub single_faults: u8,
     /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to recover.
@@ -113,6 +116,7 @@ impl Default for Schedule {
             by_name: true,
             hints: false,
             program: false,
+            deployments: false,
             single_faults: 0,
             chaos: Duration::from_secs(60),
             workload: Workload::default(),

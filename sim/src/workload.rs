@@ -1,5 +1,6 @@
 //! The built-in users: an application that exchanges messages with all members, and takes locks.
 
+pub(crate) mod deployments;
 mod locks;
 mod probe;
 pub(crate) mod program;

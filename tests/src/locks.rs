@@ -68,7 +68,7 @@ fn short_lease_config() -> Config {
 }
 
 /// Starts three nodes, and waits until their group grants locks.
-async fn group(rt: Runtime) -> Vec<Cluster> {
+pub(crate) async fn group(rt: Runtime) -> Vec<Cluster> {
     group_of(rt, group_config).await
 }
 

@@ -2,6 +2,7 @@
 
 mod check;
 mod doctor;
+mod entities;
 mod jobs;
 mod locks;
 mod shards;
@@ -30,6 +31,8 @@ pub(crate) enum Inspect {
     Jobs(jobs::Jobs),
     /// Show which replica runs how many shards, which shards have no owner, and how many have moved.
     Shards(View),
+    /// List the stuck and the busiest instances of entities on all replicas.
+    Entities(entities::Entities),
     /// Print the events of the cluster from now on.
     Events(View),
     /// Show the keys that the agent's node accepts, and the number of peers that use each one.
@@ -68,6 +71,7 @@ pub(crate) fn run(command: &Inspect) -> anyhow::Result<ExitCode> {
             Inspect::Locks(args) => locks::run(args).await?,
             Inspect::Jobs(args) => jobs::run(args).await?,
             Inspect::Shards(view) => shards::run(view).await?,
+            Inspect::Entities(args) => entities::run(args).await?,
             Inspect::Events(view) => events(view).await?,
             Inspect::Keys(view) => keys(view).await?,
             Inspect::Check(client) => return check::run(client).await,

@@ -24,6 +24,7 @@
 //! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; the release records its `outcome` |
 //! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last run of each job; the removal of such a record |
 //! | `GET /v1/shards` | which replica runs how many shards |
+//! | `GET /v1/entities` | the stuck and the busiest instances of entities |
 //! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
 //! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
 //! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
@@ -35,6 +36,7 @@ mod access;
 mod body;
 mod caller;
 mod drain;
+mod entities;
 mod jobs;
 mod leases;
 mod locks;
@@ -236,7 +238,8 @@ impl Api {
             };
         }
         match path {
-            "/v1/locks" | "/v1/jobs" | "/v1/shards" | "/v1/status" | "/v1/members" | "/v1/events"
+            "/v1/locks" | "/v1/jobs" | "/v1/shards" | "/v1/entities" | "/v1/status" | "/v1/members"
+            | "/v1/events"
                 if !is_get =>
             {
                 Err(Problem::method("GET"))
@@ -249,6 +252,9 @@ impl Api {
             "/v1/status" => status::status(self).await,
             "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix").unwrap_or_default()).await,
             "/v1/shards" => shards::list(&self.cluster).await,
+            "/v1/entities" => {
+                entities::list(&self.cluster, query.text("topic"), query.number("limit")?).await
+            }
             "/v1/members" => node::members(&self.cluster).await,
             "/v1/events" if query.text("recent").is_some() => Ok(node::recent_events(&self.cluster)),
             "/v1/events" => Ok(node::events(&self.cluster)),

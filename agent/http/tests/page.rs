@@ -178,3 +178,36 @@ async fn shards_are_listed_with_their_replicas() {
         assert_eq!(run.await.expect("no panic"), Ok(()));
     }
 }
+
+#[tokio::test]
+async fn entities_are_listed_with_their_replicas() {
+    let nodes = quorate::start_test_nodes(Config::default(), 2)
+        .await
+        .expect("free ports");
+    let echoes = |node: &Cluster| {
+        node.byte_topic("echoes")
+            .timeout(Duration::from_secs(60))
+            .entities()
+            .shards(1)
+    };
+    tokio::spawn(echoes(&nodes[1]).run(|_, mut inbox| async move {
+        while let Some((request, reply)) = inbox.next().await {
+            reply.send(request);
+        }
+        Ok(())
+    }));
+    echoes(&nodes[0]).request("k", &"".into()).await.expect("a reply");
+    let mut api = quorate_http::api(&nodes[0], Access::unix_socket());
+    let list: Value =
+        serde_json::from_str(&text(get(&mut api, "/v1/entities?topic=echoes").await).await).expect("JSON");
+    let row = &list["instances"][0];
+    assert_eq!(
+        json!([row["key"], row["name"], row["stuck"], list["unanswered"]]),
+        json!(["k", "node-1", false, []])
+    );
+    let problem = text(get(&mut api, "/v1/entities?limit=0").await).await;
+    assert!(
+        problem.contains("the limit of the list is 0; allowed: 1 to 1000"),
+        "{problem}"
+    );
+}

@@ -81,6 +81,7 @@ macro_rules! setter {
             self
         }
     };
+    ($field:ident bool) => { setter!($field: bool, core::convert::identity); };
     ($field:ident u8) => { setter!($field: u8, core::convert::identity); };
     ($field:ident u16) => { setter!($field: u16, core::convert::identity); };
     ($field:ident u32) => { setter!($field: u32, core::convert::identity); };
@@ -186,6 +187,10 @@ config! {
     metadata: Vec<u8> = Vec::new(),
     /// Whether this node votes and counts for quorums. Default [`Role::Voter`].
     role: Role = Role::Voter,
+    /// Whether the node runs on a thread of its own, so that a busy application cannot delay its heartbeats and renewals.
+    /// Otherwise it is a task of the application's runtime, which saves some microseconds in each call. Only the runtime
+    /// uses this setting. Default `true`.
+    own_thread: bool = true,
 
     /// Maximum number of replicas that vote about locks, with a witness or best effort, 1 to 13. The group keeps
     /// an odd number of seats, and goes on at once if less than half of them fail. With a witness it also keeps two seats,

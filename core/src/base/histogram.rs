@@ -43,6 +43,13 @@ impl Histogram {
         self.sum = self.sum.saturating_add(duration);
     }
 
+    pub(super) fn add(&mut self, other: &Self) {
+        for (count, more) in self.counts.iter_mut().zip(other.counts) {
+            *count += more;
+        }
+        self.sum = self.sum.saturating_add(other.sum);
+    }
+
     /// Returns the number of durations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()

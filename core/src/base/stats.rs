@@ -2,6 +2,7 @@
 
 use super::Histogram;
 use alloc::collections::BTreeMap;
+use alloc::format;
 use alloc::string::String;
 use core::fmt;
 
@@ -113,7 +114,32 @@ macro_rules! stats {
     (@type $number:ident) => { u64 };
     (@value Histogram, $field:expr) => { MetricValue::Histogram(&$field) };
     (@value $kind:ident, $field:expr) => { MetricValue::$kind($field) };
-    ($($(#[doc = $doc:literal])+ $name:ident: $kind:ident in $unit:ident,)+) => {
+    (@add Histogram, $sum:expr, $part:expr) => { $sum.add(&$part) };
+    (@add $kind:ident, $sum:expr, $part:expr) => { $sum += $part };
+    (@metric $($doc:literal)+, $name:ident: $kind:ident in $unit:ident, $of:expr) => {
+        Metric {
+            name: stringify!($name),
+            unit: stringify!($unit),
+            help: concat!($($doc),+).trim_ascii(),
+            reason: None,
+            topic: None,
+            value: stats!(@value $kind, $of.$name),
+            begins_family: true,
+        }
+    };
+    (
+        $($(#[doc = $doc:literal])+ $name:ident: $kind:ident in $unit:ident,)+
+        ;
+        $($(#[doc = $topic_doc:literal])+ $topic_name:ident: $topic_kind:ident in $topic_unit:ident,)+
+    ) => {
+        /// The part of the [`Stats`] that belongs to the entities of one topic.
+        #[derive(Clone, Debug, PartialEq, Eq, Default)]
+        #[cfg_attr(feature = "serde", derive(serde::Serialize))]
+        #[non_exhaustive]
+        pub struct TopicStats {
+            $($(#[doc = $topic_doc])+ pub $topic_name: stats!(@type $topic_kind),)+
+        }
+
         /// Counters since the start of the node, and some present values.
         ///
         /// `Cluster::stats` of the async API sets the gauges, the counters of runs, shards and entities, `lock_waits` and `lock_holds`. They
@@ -126,6 +152,10 @@ macro_rules! stats {
         #[non_exhaustive]
         pub struct Stats {
             $($(#[doc = $doc])+ pub $name: stats!(@type $kind),)+
+            $($(#[doc = $topic_doc])+ pub $topic_name: stats!(@type $topic_kind),)+
+            /// The values of entities for each topic that this node has run. The fields above have their sums. All topics
+            /// after the first 256 share the empty name.
+            pub topics: BTreeMap<String, TopicStats>,
             /// When each job last succeeded, as far as this node knows, in seconds since 1970. 0 stands for never. It
             /// has the first 256 jobs by key, and is not a part of [`iter`](Self::iter). `Display` prints it as
             /// `quorate_job_last_success_timestamp_seconds`. Clear it first if the reader must not learn the keys.
@@ -134,26 +164,39 @@ macro_rules! stats {
         }
 
         impl Stats {
-            /// Returns all values, for an exporter of metrics. Their number is fixed, and no name depends on a peer
-            /// or on a lock.
+            /// Returns all values, for an exporter of metrics. No name depends on a peer or on a lock.
             ///
-            /// One counter for each [`DropReason`] follows at the end. All of them are called `drops`.
+            /// The values of entities occur once for each of the [`topics`](Self::topics), or once without a topic if there is
+            /// none. One counter for each [`DropReason`] follows at the end. All of them are called `drops`.
             pub fn iter(&self) -> impl Iterator<Item = Metric<'_>> {
-                let fields = [$(Metric {
-                    name: stringify!($name),
-                    unit: stringify!($unit),
-                    help: concat!($($doc),+).trim_ascii(),
-                    reason: None,
-                    value: stats!(@value $kind, self.$name),
-                },)+];
+                let mut fields = alloc::vec![$(stats!(@metric $($doc)+, $name: $kind in $unit, self),)+];
+                $(
+                    let sum = stats!(@metric $($topic_doc)+, $topic_name: $topic_kind in $topic_unit, self);
+                    fields.extend(self.topics.is_empty().then_some(sum));
+                    fields.extend(self.topics.iter().enumerate().map(|(place, (topic, part))| Metric {
+                        topic: Some(topic),
+                        value: stats!(@value $topic_kind, part.$topic_name),
+                        begins_family: place == 0,
+                        ..sum
+                    }));
+                )+
                 let drops = DropReason::ALL.iter().map(|&reason| Metric {
                     name: "drops",
                     unit: "drops",
                     help: "Datagrams, frames and records that were dropped, by reason.",
                     reason: Some(reason),
+                    topic: None,
                     value: MetricValue::Counter(self.dropped(reason)),
+                    begins_family: reason == DropReason::ALL[0],
                 });
                 fields.into_iter().chain(drops)
+            }
+
+            /// Adds the values of a topic. It is public for the driver.
+            #[doc(hidden)]
+            pub fn add_topic(&mut self, topic: String, part: TopicStats) {
+                $(stats!(@add $topic_kind, self.$topic_name, part.$topic_name);)+
+                self.topics.insert(topic, part);
             }
         }
     };
@@ -216,6 +259,8 @@ stats! {
     locks_lost: Counter in locks,
     /// Times that a lease was not renewed for two thirds of its length.
     locks_at_risk: Counter in locks,
+    /// Times that the lease of a shard of entities, or of their replica, ran out and was suspended.
+    locks_suspended: Counter in locks,
     /// Lock requests that were refused, timed out or were cancelled. Also counts lists and revocations of locks that
     /// timed out or were cancelled.
     lock_requests_failed: Counter in requests,
@@ -233,20 +278,6 @@ stats! {
     shards_moved: Counter in shards,
     /// Shards whose work has ended on this node, for any reason.
     shards_stopped: Counter in shards,
-    /// Instances of entities that have begun on this node.
-    entities_started: Counter in instances,
-    /// Instances that have ended because they were idle.
-    entities_idled: Counter in instances,
-    /// Instances that have ended to make room for other keys.
-    entities_evicted: Counter in instances,
-    /// Instances that have ended because their shard has moved, or this node has stopped.
-    entities_moved: Counter in instances,
-    /// Instances that have returned before their inbox ended.
-    entities_returned: Counter in instances,
-    /// Instances that have returned an error, or have panicked.
-    entities_failed: Counter in instances,
-    /// Instances that were dropped without a save: their lease or their time to save had ended.
-    entities_dropped: Counter in instances,
     /// Messages and requests that this node has refused: because they had waited too long, for lack of room, because they
     /// could not be read, or because their instance failed to start.
     requests_refused: Counter in requests,
@@ -291,8 +322,37 @@ stats! {
     shards_running: Gauge in shards,
     /// Number of shards without a living owner, in the sets of shards in which this node takes part.
     shards_unowned: Gauge in shards,
+    /// 1 if the application has not run for 10 s, so that this node gives its locks up. Otherwise 0.
+    application_blocked: Gauge in boolean,
+    ;
+    /// Instances of entities that have begun on this node.
+    entities_started: Counter in instances,
+    /// Instances that have ended because they were idle.
+    entities_idled: Counter in instances,
+    /// Instances that have ended to make room for other keys.
+    entities_evicted: Counter in instances,
+    /// Instances that have ended because their shard has moved, or this node has stopped.
+    entities_moved: Counter in instances,
+    /// Instances that have returned before their inbox ended.
+    entities_returned: Counter in instances,
+    /// Instances that have returned an error, or have panicked.
+    entities_failed: Counter in instances,
+    /// Instances that were dropped without a save: they were stuck, or their lease or their time to save had ended.
+    entities_dropped: Counter in instances,
+    /// Instances that were found stuck: a request has waited in vain, and they have taken none meanwhile.
+    entities_found_stuck: Counter in instances,
+    /// Requests for entities that this node has refused. They also count in `requests_refused`.
+    entity_requests_refused: Counter in requests,
+    /// Times that requests have waited in the inbox of an instance before it took them.
+    entity_request_waits: Histogram in seconds,
     /// Number of instances of entities on this node.
     entities_running: Gauge in instances,
+    /// Number of instances that are stuck.
+    entities_stuck: Gauge in instances,
+    /// Number of requests in the inboxes of instances.
+    entity_requests_waiting: Gauge in requests,
+    /// Number of shards of entities whose leases are suspended, so that their instances sleep.
+    shards_suspended: Gauge in shards,
 }
 
 /// One value of [`Stats::iter`].
@@ -307,16 +367,19 @@ pub struct Metric<'a> {
     pub help: &'static str,
     /// Reason of the drops that are counted. `None` for all other values.
     pub reason: Option<DropReason>,
+    /// The topic of the entities that are counted. `None` for all other values.
+    pub topic: Option<&'a str>,
     /// The value.
     pub value: MetricValue<'a>,
+    /// All values with one name are a family, which has one header.
+    begins_family: bool,
 }
 
 /// Prints the value in the text format of Prometheus, without a line break at the end.
 impl fmt::Display for Metric<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name;
-        // All drops are one family, which has one header.
-        if self.reason.is_none_or(|reason| reason == DropReason::ALL[0]) {
+        if self.begins_family {
             let (suffix, kind) = match self.value {
                 MetricValue::Counter(_) => ("_total", "counter"),
                 MetricValue::Gauge(_) => ("", "gauge"),
@@ -325,26 +388,43 @@ impl fmt::Display for Metric<'_> {
             writeln!(f, "# HELP quorate_{name}{suffix} {}", self.help)?;
             writeln!(f, "# TYPE quorate_{name}{suffix} {kind}")?;
         }
-        match (self.value, self.reason) {
-            (MetricValue::Counter(count), Some(reason)) => {
-                write!(f, "quorate_{name}_total{{reason=\"{}\"}} {count}", reason.name())
-            }
-            (MetricValue::Counter(count), None) => write!(f, "quorate_{name}_total {count}"),
-            (MetricValue::Gauge(value), _) => write!(f, "quorate_{name} {value}"),
-            (MetricValue::Histogram(times), _) => {
+        let label = match (self.reason, self.topic) {
+            (Some(reason), _) => format!("reason=\"{}\"", reason.name()),
+            (_, Some(topic)) => format!("topic=\"{}\"", escape(topic)),
+            (None, None) => String::new(),
+        };
+        let (labels, before_limit) = match label.is_empty() {
+            true => (String::new(), String::new()),
+            false => (format!("{{{label}}}"), format!("{label},")),
+        };
+        match self.value {
+            MetricValue::Counter(count) => write!(f, "quorate_{name}_total{labels} {count}"),
+            MetricValue::Gauge(value) => write!(f, "quorate_{name}{labels} {value}"),
+            MetricValue::Histogram(times) => {
                 for (limit, count) in times.buckets() {
                     let limit = limit.as_secs_f64();
-                    writeln!(f, "quorate_{name}_seconds_bucket{{le=\"{limit}\"}} {count}")?;
+                    writeln!(
+                        f,
+                        "quorate_{name}_seconds_bucket{{{before_limit}le=\"{limit}\"}} {count}"
+                    )?;
                 }
                 let (sum, count) = (times.sum().as_secs_f64(), times.count());
-                writeln!(f, "quorate_{name}_seconds_bucket{{le=\"+Inf\"}} {count}")?;
-                write!(
+                writeln!(
                     f,
-                    "quorate_{name}_seconds_sum {sum}\nquorate_{name}_seconds_count {count}"
-                )
+                    "quorate_{name}_seconds_bucket{{{before_limit}le=\"+Inf\"}} {count}"
+                )?;
+                writeln!(f, "quorate_{name}_seconds_sum{labels} {sum}")?;
+                write!(f, "quorate_{name}_seconds_count{labels} {count}")
             }
         }
     }
+}
+
+/// Returns a text as the value of a label.
+fn escape(text: &str) -> String {
+    text.replace('\\', r"\\")
+        .replace('"', "\\\"")
+        .replace('\n', r"\n")
 }
 
 /// Value of a [`Metric`].
@@ -404,7 +484,7 @@ impl fmt::Display for Stats {
             writeln!(f, "# HELP {NAME} {help}\n# TYPE {NAME} gauge")?;
         }
         self.job_successes.iter().try_for_each(|(key, time)| {
-            let key = key.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+            let key = escape(key);
             writeln!(f, "{NAME}{{key=\"{key}\"}} {time}")
         })
     }
@@ -456,6 +536,25 @@ mod tests {
         let replayed = Some(DropReason::Replayed);
         assert_eq!(find("drops", replayed), ("drops", MetricValue::Counter(1)));
         assert!(!stats.to_string().contains("job_last_success"));
+        assert!(stats.to_string().contains("\nquorate_entities_dropped_total 0\n"));
+        for topic in ["a", "b"] {
+            let mut part = TopicStats {
+                entities_dropped: 2,
+                ..TopicStats::default()
+            };
+            part.entity_request_waits.record(Duration::ZERO);
+            stats.add_topic(topic.into(), part);
+        }
+        assert_eq!(
+            (stats.entities_dropped, stats.entity_request_waits.count()),
+            (4, 2)
+        );
+        for lines in [
+            " counter\nquorate_entities_dropped_total{topic=\"a\"} 2\nquorate_entities_dropped_total{topic=\"b\"} 2\n#",
+            "\nquorate_entity_request_waits_seconds_bucket{topic=\"a\",le=\"+Inf\"} 1\n",
+        ] {
+            assert!(stats.to_string().contains(lines), "{lines}");
+        }
         stats.job_successes.insert("a\"b".into(), 9);
         let text = stats.to_string();
         for line in [

@@ -16,6 +16,8 @@ use alloc::collections::BTreeMap;
 pub(super) const MAX_LEARNERS: usize = 16;
 /// Minimum time between two searches of the lock table for processes that have departed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Time in which the holders can renew their leases after a leader was unable to answer them. They repeat a renewal sooner.
+const RENEWAL_GRACE: Duration = Duration::from_secs(1);
 
 /// A step that a [`Leader`] wants the replica to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +67,8 @@ pub(super) struct Leader {
     /// When the leader next searches the lock table for processes that have departed.
     sweep_at: Instant,
     handover: Handover,
+    /// No lease expires before this instant.
+    expires_leases_from: Instant,
 }
 
 impl Leader {
@@ -84,6 +88,7 @@ impl Leader {
             lifted: 0,
             sweep_at: view.now,
             handover: Handover::default(),
+            expires_leases_from: Instant::ZERO,
         }
     }
 
@@ -103,6 +108,23 @@ impl Leader {
             self.sweep_at = now + SWEEP_INTERVAL;
         }
         is_due
+    }
+
+    /// Postpones the expiry of leases while this leader cannot renew them. Their holders may be alive, and
+    /// [suspended](crate::LockEvent::Suspended).
+    pub(super) fn check_renewals(&mut self, view: &View<'_>) {
+        if !view.locks.has_mandate(view.now) || self.is_unanswered(view) {
+            self.expires_leases_from = view.now + RENEWAL_GRACE;
+        }
+    }
+
+    pub(super) const fn expires_leases_from(&self) -> Instant {
+        self.expires_leases_from
+    }
+
+    /// Returns whether no quorum has answered for two election timeouts.
+    fn is_unanswered(&self, view: &View<'_>) -> bool {
+        view.now - self.rounds.confirmed().unwrap_or(self.since) >= view.config.tuning.election_timeout * 2
     }
 
     pub(super) const fn awaits_runs(&self) -> bool {
@@ -216,9 +238,8 @@ impl Leader {
     /// A leader of two seats stays while only the witness keeps it from emptying the other seat. As a follower it could
     /// be neither elected nor promoted.
     pub(super) fn has_lost_quorum(&self, view: &View<'_>) -> bool {
-        let silence = view.now - self.rounds.confirmed().unwrap_or(self.since);
         let can_go_on_alone = standby::other_seat(view).is_some() && view.raft.has_settled_seats();
-        silence >= view.config.tuning.election_timeout * 2 && view.raft.quorum() > 1 && !can_go_on_alone
+        self.is_unanswered(view) && view.raft.quorum() > 1 && !can_go_on_alone
     }
 
     /// Keeps the tokens of a best-effort group above those of all other groups that its nodes have heard of. The holders

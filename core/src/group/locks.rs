@@ -81,9 +81,7 @@ impl Participant {
 
     /// Passes a call to this node's service, or a reply to its client.
     fn deliver(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
-        if !self.catch_up.hold_back(cx.now, &self.locks, envelope) {
-            self.deliver_now(cx, envelope);
-        } else if let Some(part) = super::catch_up::known_part(&self.locks, envelope) {
+        if let Some(part) = self.catch_up.admit(cx.now, &self.locks, envelope) {
             self.deliver_now(cx, &part);
         }
     }
@@ -247,6 +245,7 @@ impl Participant {
             self.client.abandon_all_but(group, reason, &mut actions);
         }
         self.client.set_leader(cx.now, leader);
+        self.client.set_served(cx.now, view.is_served());
         let group = leader.map(|(group, _)| group);
         let sighting = group.and_then(|group| self.sightings.get(group));
         let is_announced = sighting.is_some_and(|sighting| sighting.awaits_runs);
@@ -271,9 +270,14 @@ impl Participant {
         if self.is_handing_over() {
             return None;
         }
+        // A leader that closes its group has no mandate, and has to empty the table all the same.
+        let earliest = match self.phase.leader() {
+            Some(leader) if !self.is_closing() => leader.expires_leases_from(),
+            _ => Instant::ZERO,
+        };
         let departed = self.departed_owners.poll_timeout(&self.locks);
         let deadlines = [self.locks.poll_timeout(), departed.map(|at| at.max(now))];
-        deadlines.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min().map(|at| at.max(earliest))
     }
 
     /// Emits lock events and counts them.
@@ -295,6 +299,7 @@ impl Participant {
                 LockEvent::Renewed { .. } => Some(&mut cx.stats.locks_renewed),
                 LockEvent::Failed { .. } => Some(&mut cx.stats.lock_requests_failed),
                 LockEvent::AtRisk { .. } => Some(&mut cx.stats.locks_at_risk),
+                LockEvent::Suspended { .. } => Some(&mut cx.stats.locks_suspended),
                 LockEvent::Lost { .. } => Some(&mut cx.stats.locks_lost),
                 LockEvent::Released { .. } => Some(&mut cx.stats.locks_released),
                 _ => None,
@@ -323,6 +328,7 @@ impl Participant {
         let (Phase::Leading(leader), Some(_)) = (&mut self.phase, self.locks.leases()) else {
             return;
         };
+        leader.check_renewals(view!(self, cx));
         // A leader that begins to answer calls has applied all grants of earlier leaders.
         if leader.begin_sweep(now) {
             let is_present = |node| node == self.locks.raft().id().node || self.peers.is_peer(node);

@@ -71,6 +71,11 @@ impl Client {
         self.resend(now);
     }
 
+    /// Sets whether this node hears of a leader with a quorum and a mandate. Only that time counts against a suspended lease.
+    pub(crate) fn set_served(&mut self, now: Instant, is_served: bool) {
+        self.leases.set_served(now, is_served);
+    }
+
     /// Makes all open calls due, because the leader has not received them or has dropped them.
     pub(crate) fn resend(&mut self, now: Instant) {
         self.leases.resend(now);

@@ -68,7 +68,7 @@ impl RequestNumber {
     }
 
     /// Returns the id of the request or query that began with this number.
-    pub(super) const fn id(self) -> LockId {
+    pub const fn id(self) -> LockId {
         LockId(self.0)
     }
 

@@ -78,6 +78,14 @@ pub enum LockEvent {
         /// End of the lease, unless it is renewed.
         until: Instant,
     },
+    /// A [resumable](crate::LockRequest::resumable) lease has run out. The lock is not held, but the node goes on renewing it.
+    ///
+    /// [`Renewed`](Self::Renewed) follows if no other holder has had the lock meanwhile, and otherwise [`Lost`](Self::Lost). The
+    /// node gives the lock up when it has heard of a working leader for twice the ttl.
+    Suspended {
+        /// Id of the lock.
+        id: LockId,
+    },
     /// The holder has to stop and to release the lock, because the lock was revoked, its group was
     /// abandoned, or this node is leaving.
     ///

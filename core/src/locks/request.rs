@@ -41,6 +41,8 @@ pub struct LockRequest {
     pub wait: Option<Duration>,
     /// See [`metadata`](Self::metadata()).
     pub metadata: Vec<(String, String)>,
+    /// See [`resumable`](Self::resumable()).
+    pub is_resumable: bool,
 }
 
 impl LockRequest {
@@ -64,6 +66,7 @@ impl LockRequest {
             ttl: None,
             wait: None,
             metadata: Vec::new(),
+            is_resumable: false,
         }
     }
 
@@ -99,6 +102,14 @@ impl LockRequest {
     #[must_use]
     pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.metadata.push((name.into(), value.into()));
+        self
+    }
+
+    /// Suspends the lease when it runs out, instead of losing the lock: see [`LockEvent::Suspended`](super::LockEvent::Suspended).
+    /// This is the *jeopardy* of Chubby (Burrows, OSDI 2006, section 2.8).
+    #[must_use]
+    pub const fn resumable(mut self) -> Self {
+        self.is_resumable = true;
         self
     }
 

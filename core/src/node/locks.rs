@@ -25,8 +25,15 @@ impl Node {
     /// - [`LockError::NotConfigured`]: this node has no setting for locks.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
         self.participant.check_access()?;
+        let is_resumable = request.is_resumable;
         let (spec, deadline) = request.check(now, &self.config, self.participant.locks().limits().max_ttl)?;
-        self.with_client(now, |client, _| client.acquire(now, spec, deadline))
+        self.with_client(now, |client, _| {
+            let id = client.acquire(now, spec, deadline)?;
+            if is_resumable {
+                client.make_resumable(id);
+            }
+            Ok(id)
+        })
     }
 
     /// Releases a lock, or cancels an open request.

@@ -5,15 +5,47 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::mem;
 use core::panic::AssertUnwindSafe;
-use core::pin::{Pin, pin};
-use futures_util::future::{Either, select};
+use core::pin::Pin;
+use core::task::{Context, Poll};
+use futures_util::FutureExt as _;
 use futures_util::stream::FuturesUnordered;
+use pin_project_lite::pin_project;
 
 /// Returns the output of `future`, or `None` if `stop` ends first. `stop` is polled first.
-pub(super) async fn unless<T>(stop: impl Future, future: impl Future<Output = T>) -> Option<T> {
-    match select(pin!(stop), pin!(future)).await {
-        Either::Left(_) => None,
-        Either::Right((output, _)) => Some(output),
+pub(crate) fn unless<T>(
+    stop: impl Future,
+    future: impl Future<Output = T>,
+) -> impl Future<Output = Option<T>> {
+    first_of(stop.map(|_| None), future.map(Some))
+}
+
+/// Returns the output of the future that ends first. `preferred` is polled first, and dropped last.
+pub(super) const fn first_of<T>(
+    preferred: impl Future<Output = T>,
+    other: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    FirstOf { other, preferred }
+}
+
+pin_project! {
+    /// An async function would store each argument twice. With a few nested calls, a future then overflows the stack.
+    struct FirstOf<A, B> {
+        #[pin]
+        other: B,
+        #[pin]
+        preferred: A,
+    }
+}
+
+impl<A: Future, B: Future<Output = A::Output>> Future for FirstOf<A, B> {
+    type Output = A::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<A::Output> {
+        let this = self.project();
+        match this.preferred.poll(cx) {
+            Poll::Pending => this.other.poll(cx),
+            ready => ready,
+        }
     }
 }
 

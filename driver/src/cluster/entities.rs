@@ -3,25 +3,31 @@
 //! Keys are hashed to numbered shards. The work of each shard runs one instance for each key that gets requests, so an
 //! entity needs no lock of its own.
 
+mod counts;
+mod list;
 mod log;
 mod owner;
+mod shard;
 mod table;
+mod task;
 
 use super::topics::SAVE_WITHIN;
 use super::{HandlerError, Inbox, Shards, Topic};
 use crate::error::{MessageError, ShardError, WorkError};
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
 use core::fmt;
-use core::future::poll_fn;
-use core::pin::pin;
-use futures_util::future::select;
+use core::pin::Pin;
+pub use list::{EntityList, EntityRow};
 use owner::Owner;
 use quorate_core::Duration;
 use table::Limits;
 
 /// Default for [`Entities::shards`]. It is the same in all versions, because a change needs a stop of all replicas.
 const SHARDS: usize = 128;
+/// Default for [`Entities::ttl`]. The keys of a dead replica then move within the 5 s that their callers wait.
+const TTL: Duration = Duration::from_secs(3);
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 255;
 /// Maximum length of the name of the topic, in bytes. It leaves room for the rest of the keys of the locks.
@@ -33,11 +39,12 @@ impl<Q, R> Topic<Q, R> {
     pub fn entities(self) -> Entities<Q, R> {
         Entities {
             shards: shards_of(&self, SHARDS),
+            ttl: TTL.min(self.cluster().config().max_ttl),
             topic: self,
-            ttl: None,
             limits: Limits {
                 idle_after: Duration::from_secs(120),
                 save_within: SAVE_WITHIN,
+                stuck_after: Duration::from_secs(60),
                 max_instances: 100_000,
             },
         }
@@ -82,17 +89,25 @@ impl<Q, R> Topic<Q, R> {
 ///
 /// # Promises
 /// - **A key has at most one instance** in the cluster, under the conditions for locks. The next instance begins only
-///   after the function of the last one has returned or was dropped.
+///   after the function of the last one has returned, was dropped, or will never be polled again.
 /// - **The inbox ends** when the instance has been [idle](Self::idle_after), when it has to
 ///   [make room](Self::max_instances), when its shard moves, and at [`shutdown_within`](crate::Cluster::shutdown_within).
 ///   The instance then has [time to save](Self::save_within), under a lease that is still renewed.
 /// - **A planned move loses nothing.** A request that no instance has taken goes to the next instance. A request never
 ///   runs twice.
-/// - **An unplanned end is logged and counted.** The function is dropped if the lease is lost, if its time to save ends,
-///   and at [`shutdown`](crate::Cluster::shutdown). After a crash, the keys of a replica pause for the [ttl](Self::ttl).
+/// - **An unplanned end is logged and counted.** The function is dropped if its lock is lost, if it is
+///   [stuck](Self::stuck_after), if its time to save ends, and at [`shutdown`](crate::Cluster::shutdown).
 /// - **An error or a panic ends one instance.** The requests that it has taken and not answered fail with
 ///   [`MessageError::Dropped`], and the others go to a new instance. If it has taken no request, those that wait fail with
 ///   [`MessageError::StartFailed`]. An error skips a save after the loop, so send a refusal such as "no funds" as a reply.
+///
+/// # Crashes and outages
+/// The keys of a replica that has crashed move after about 4 s, and their callers wait. The same holds for a replica that is
+/// paused or cut off for more than two thirds of the [ttl](Self::ttl): it may lose its keys, and their unsaved state.
+///
+/// If no replica can get a lock, as in an outage of the witness or of the network, the shards are only *suspended*. Their
+/// instances are not polled, each [`Lease`](crate::Lease) of them ends, and their requests go back to their callers. When the
+/// cluster works again, the instances go on with their state. Their timers then fire late.
 ///
 /// # Fencing
 /// The [token](crate::Lease::token) rises from owner to owner. But two instances of a key on one owner have the same
@@ -107,7 +122,7 @@ impl<Q, R> Topic<Q, R> {
 pub struct Entities<Q, R> {
     topic: Topic<Q, R>,
     shards: Shards,
-    ttl: Option<Duration>,
+    ttl: Duration,
     limits: Limits,
 }
 
@@ -121,10 +136,12 @@ impl<Q, R> Entities<Q, R> {
         self
     }
 
-    /// Sets the length of the leases, as [`LockBuilder::ttl`](crate::LockBuilder::ttl) does. If a replica dies, its keys
-    /// pause this long.
+    /// Sets the length of the leases, from 1 s to `max_ttl`. Default 3 s, or `max_ttl` if that is shorter. If a replica dies,
+    /// its keys pause for up to a second longer than this.
+    ///
+    /// A replica that is paused or cut off for two thirds of this time can lose its keys. Raise it if instances save rarely.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(ttl);
+        self.ttl = ttl;
         self
     }
 
@@ -141,8 +158,22 @@ impl<Q, R> Entities<Q, R> {
     /// A replica ends the instances of four shards at a time, because all saves share the application's connections to
     /// its database. The other shards serve until their turn. They do not wait longer if their leases are at risk, or if
     /// at most this time and at most half of the limit of a shutdown remain. Idle instances end 64 at a time.
+    ///
+    /// If an instance has been inside one step for more than 0.5 s, its shard first waits this long for that step, and serves
+    /// its other keys meanwhile.
     pub const fn save_within(mut self, limit: Duration) -> Self {
         self.limits.save_within = limit;
+        self
+    }
+
+    /// Sets the time after which a stuck instance is dropped, with its unsaved state. Default 60 s. The next request then
+    /// begins a new instance.
+    ///
+    /// An instance is *stuck* when a request has waited for it in vain, until it asks its inbox for a request again. That is
+    /// logged once, and counted. Work that no request waits for is never stuck. An instance that sleeps inside a step during
+    /// a [suspension](Self#crashes-and-outages) is dropped after this time too, because it may hold a connection or a mutex.
+    pub const fn stuck_after(mut self, limit: Duration) -> Self {
+        self.limits.stuck_after = limit;
         self
     }
 
@@ -158,7 +189,9 @@ impl<Q, R> Entities<Q, R> {
     /// Takes part in the division of the keys, and calls `function` with the key and the inbox of each new instance.
     /// Returns `Ok` when the node shuts down and all instances have ended, as all [loops](WorkError#loops) do.
     ///
-    /// All instances run in the task of this future. So they may borrow, and must not block.
+    /// All instances run in the task of this future. So they may borrow, and share one core:
+    /// [`run_parallel`](Self::run_parallel) uses all cores. A step that blocks for 1 s is logged. After 10 s, this replica gives
+    /// all shards of the topic up, and only fencing stops that step.
     ///
     /// # Errors
     /// [`WorkError::Invalid`] if the name of the topic is out of range, and the errors of [`Shards::run`].
@@ -169,19 +202,57 @@ impl<Q, R> Entities<Q, R> {
     where
         F: Future<Output = Result<(), HandlerError>>,
     {
+        let (owner, shards) = self.into_owner(function)?;
+        owner.run(shards).await
+    }
+
+    /// Works like [`run`](Self::run), but passes each shard to `spawn`, so that the instances use all threads of the runtime.
+    /// A step that blocks then delays only the keys of its shard, as long as the runtime has other threads.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # mod tokio { pub fn spawn(_: impl Future + Send + 'static) {} }
+    /// # fn resize(image: quorate_driver::Bytes) -> quorate_driver::Bytes { image }
+    /// let albums = cluster.byte_topic("albums").entities();
+    /// albums.run_parallel(tokio::spawn, |_album, mut inbox| async move {
+    ///     while let Some((image, reply)) = inbox.next().await {
+    ///         reply.send(resize(image));
+    ///     }
+    ///     Ok(())
+    /// }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The value that `spawn` returns is kept until its shard has ended, so `smol::spawn` works too.
+    ///
+    /// # Errors
+    /// Those of `run`.
+    ///
+    /// # Cancel safety
+    /// As for `run`. Each task drops its instances when it runs next, and only then releases its shard.
+    pub async fn run_parallel<T, F>(
+        self,
+        spawn: impl Fn(Pin<Box<dyn Future<Output = ()> + Send>>) -> T,
+        function: impl Fn(String, Inbox<Q, R>) -> F + Send + Sync + 'static,
+    ) -> Result<(), WorkError>
+    where
+        Q: 'static,
+        R: 'static,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let (owner, shards) = self.into_owner(function)?;
+        owner.run_parallel(shards, spawn).await
+    }
+
+    fn into_owner<W>(self, function: W) -> Result<(Owner<Q, R, W>, Shards), WorkError> {
         self.check_name().map_err(WorkError::Invalid)?;
         // Each instance has its own limit, which begins with the turn of its shard.
-        let mut shards = self.shards.finish_within(Duration::MAX);
-        if let Some(ttl) = self.ttl {
-            shards = shards.ttl(ttl);
-        }
-        let owner = &Owner::new(self.topic, shards.checked_count()?, self.limits, function);
-        let mut shards = pin!(shards.run(move |shard, lease| owner.run_shard(shard, lease)));
-        let work = poll_fn(|cx| {
-            owner.begin_slice();
-            shards.as_mut().poll(cx)
-        });
-        select(work, pin!(owner.keep_time())).await.factor_first().0
+        let shards = self.shards.finish_within(Duration::MAX).ttl(self.ttl);
+        Ok((
+            Owner::new(self.topic, shards.checked_count()?, self.limits, function),
+            shards,
+        ))
     }
 
     /// Sends a request to the instance of a key, and returns its reply. The key has 1 to 255 bytes. This node does not
@@ -228,7 +299,7 @@ impl<Q, R> Entities<Q, R> {
 
 fn shards_of<Q, R>(topic: &Topic<Q, R>, count: usize) -> Shards {
     let name = format!("entities:{}", String::from_utf8_lossy(topic.name()));
-    topic.cluster().shards(name, count).internal()
+    topic.cluster().shards(name, count).for_entities()
 }
 
 fn check_length(subject: &str, len: usize, max: usize) -> Result<(), String> {

@@ -17,6 +17,9 @@ pub struct Health {
     pub not_ready: Option<NotReady>,
     /// Whether the node is leaving the cluster.
     pub leaving: bool,
+    /// Whether the runtime of the application has not run for 10 s, or one step of an entity has blocked its thread for that
+    /// long. The node no longer renews the locks of that code. The log names the entity.
+    pub blocked: bool,
     /// See [`Cluster::has_quorum`].
     pub has_quorum: bool,
     /// The voter that decides about all locks, if known. It is unrelated to the leader of an [election](Cluster::elect).
@@ -46,10 +49,13 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the node is ready, has a quorum and is not leaving. Use it for the readiness probe of a service
+    /// Returns whether the node is ready, has a quorum, and is neither leaving nor blocked. Use it for the readiness probe of a service
     /// that cannot work without a quorum. With a witness it does not need a quorum, because messages work without.
     pub const fn is_serving(&self) -> bool {
-        self.ready && (self.has_quorum || matches!(self.lock_mode, LockMode::Witness)) && !self.leaving
+        self.ready
+            && (self.has_quorum || matches!(self.lock_mode, LockMode::Witness))
+            && !self.leaving
+            && !self.blocked
     }
 
     /// Returns whether the group can probably grant locks to this node now.
@@ -72,6 +78,7 @@ impl Health {
             ready,
             not_ready: status.not_ready.clone().filter(|_| !ready),
             leaving: status.leaving,
+            blocked: cluster.handle.shared.stalls.is_blocked(),
             has_quorum: status.has_quorum,
             coordinator: group.coordinator,
             coordinator_addr: group.coordinator.and_then(addr),
@@ -107,7 +114,8 @@ impl Cluster {
     ///
     /// [`Cluster::status`] returns the full state, and [`Cluster::stats`] the counters (metrics).
     ///
-    /// For a readiness probe, return [`Health::is_serving`]. For a liveness probe, check only that this call returns.
+    /// For a readiness probe, return [`Health::is_serving`]. For a liveness probe, check that this call returns, and
+    /// that [`Health::blocked`] is false.
     /// Do not restart a process because it has no quorum: that takes another seat from its group.
     ///
     /// # Errors

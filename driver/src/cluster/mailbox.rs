@@ -5,13 +5,16 @@
 //! behind one mutex, so a request is either taken or refused, and never both. No code of the application runs under that
 //! mutex.
 
+mod activity;
 mod ledger;
+pub(super) mod overview;
 mod queue;
 mod routes;
 
 use super::work::Work;
 use super::{Lease, Shared, lock};
-use crate::log::MESSAGES;
+use crate::log::{MESSAGES, warn_limited};
+pub(super) use activity::NamedCounts;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -66,7 +69,7 @@ impl Mailboxes {
                 &*String::from_utf8_lossy(&topic),
                 crate::MessageError::from(error),
             );
-            tracing::warn!(target: MESSAGES, node = %self.node, topic, %from, %error, "a message of a topic was not handled");
+            warn_limited!(self.shared, MESSAGES, topic, "a message of a topic was not handled", node = %self.node, topic, %from, %error);
         }
         result
     }
@@ -87,20 +90,27 @@ impl Mailboxes {
 
     /// Opens the mailbox for the messages and requests of a topic without a key. Returns `None` if it is open already.
     pub(super) fn serve(self: &Arc<Self>, topic: &Bytes) -> Option<Mailbox> {
-        let id = self.update(|routes| routes.serve(topic))?;
+        let id = self.update(|routes| routes.serve(self.shared.now(), topic))?;
         Some(self.mailbox(id, 0))
     }
 
     /// Opens the mailbox for the requests of a topic to the holder of `lease`, and closes an earlier mailbox for that
     /// topic. Returns `None` if the lease has no [`Endpoint`] that allows it.
     pub(super) fn open_inbox(self: &Arc<Self>, lease: &Lease, topic: &Bytes) -> Option<Mailbox> {
-        let id = self.update(|routes| routes.open_inbox(lease, topic, || Work::new(&self.shared)))?;
+        let id = self.update(|routes| {
+            routes.open_inbox(self.shared.now(), lease, topic, || Work::new(&self.shared))
+        })?;
         Some(self.mailbox(id, 0))
     }
 
     /// Lets the holder of `lease` have one mailbox for each name that the requests of a topic contain.
-    pub(super) fn open_named(self: &Arc<Self>, lease: &Lease, topic: &Bytes) -> NamedMailboxes {
-        self.update(|routes| routes.open_named(lease, topic));
+    pub(super) fn open_named(
+        self: &Arc<Self>,
+        lease: &Lease,
+        topic: &Bytes,
+        counts: &Arc<NamedCounts>,
+    ) -> NamedMailboxes {
+        self.update(|routes| routes.open_named(lease, topic, Arc::clone(counts)));
         NamedMailboxes {
             all: Arc::clone(self),
             lease: lease.clone(),
@@ -142,7 +152,7 @@ impl Mailboxes {
 
     /// Removes a request whose caller no longer waits, unless it was taken.
     pub(crate) fn cancel(&self, request: ReplyTo) {
-        self.update(|routes| routes.cancel(request));
+        self.update(|routes| routes.cancel(self.shared.now(), request));
     }
 
     /// Refuses the requests that have waited too long.
@@ -192,8 +202,7 @@ impl Mailbox {
     }
 
     /// Takes the next message, which may have run from now on. Returns `None` after [`stop`](Self::stop).
-    pub(super) fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<(Bytes, Responder)>> {
-        let now = self.all.shared.now();
+    pub(super) fn poll_take(&self, cx: &Context<'_>, now: Instant) -> Poll<Option<(Bytes, Responder)>> {
         let taken = self.with(|queue, ledger| queue.poll_take(ledger, now, cx.waker()));
         taken.unwrap_or(Poll::Ready(None)).map(|taken| {
             let (request, payload) = taken?;
@@ -205,6 +214,25 @@ impl Mailbox {
                 },
             ))
         })
+    }
+
+    /// Waits without taking a message. Returns `Ready` after [`stop`](Self::stop).
+    pub(super) fn poll_stopped(&self, cx: &Context<'_>, now: Instant) -> Poll<()> {
+        match self.with(|queue, _| queue.wait(now, cx.waker())) {
+            Some(true) => Poll::Pending,
+            Some(false) | None => Poll::Ready(()),
+        }
+    }
+
+    /// Logs a request that its reader cannot decode. That is how a new version of a caller shows in a rollout.
+    pub(super) fn report_unreadable(&self, topic: &[u8], from: NodeId, error: &DeliveryError) {
+        let (topic, node) = (&*String::from_utf8_lossy(topic), self.all.node);
+        let error = crate::MessageError::from(error.clone());
+        warn_limited!(self.all.shared, MESSAGES, topic, "a request cannot be read", %node, topic, %from, %error);
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.all.shared.now()
     }
 
     /// Ends the mailbox for its reader. Requests still enter it, and wait for the next reader.
@@ -231,6 +259,16 @@ impl Mailbox {
     /// Returns since when the reader waits for a request, and owes no reply.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         self.with(|queue, _| queue.idle_since())?
+    }
+
+    /// Returns since when the reader is inside one step.
+    pub(super) fn busy_since(&self) -> Option<Instant> {
+        self.with(|queue, _| queue.busy_since())?
+    }
+
+    /// Returns when a request has first waited in vain, if the reader has not asked for a request since.
+    pub(super) fn stuck_since(&self) -> Option<Instant> {
+        self.with(|queue, _| queue.stuck_since())?
     }
 
     pub(super) fn has_taken(&self) -> bool {
@@ -283,18 +321,44 @@ pub(super) struct NamedMailboxes {
 }
 
 impl NamedMailboxes {
-    /// Returns a mailbox that has requests and no reader, with its name. The caller becomes the reader.
-    pub(super) fn poll_unread(&self, cx: &Context<'_>) -> Poll<(Arc<str>, Mailbox)> {
-        match lock(&self.all.routes).take_unread(&self.lease, cx.waker()) {
-            Some((name, id, reader)) => Poll::Ready((name, self.all.mailbox(id, reader))),
+    pub(super) fn poll_news(&self, cx: &Context<'_>) -> Poll<News<Mailbox>> {
+        let news = lock(&self.all.routes).take_news(|| self.all.shared.now(), &self.lease, cx.waker());
+        match news {
+            Some(News::Unread(name, (id, reader))) => {
+                Poll::Ready(News::Unread(name, self.all.mailbox(id, reader)))
+            }
+            Some(News::Stuck(name)) => Poll::Ready(News::Stuck(name)),
             None => Poll::Pending,
         }
     }
 
+    /// Returns all waiting requests to their callers, which then look for the holder again.
+    pub(super) fn return_waiting(&self) {
+        let refuse =
+            |queue: &mut Queue, ledger: &mut Ledger| queue.refuse_waiting(ledger, &DeliveryError::NoHolder);
+        self.all
+            .update(|routes| routes.for_each_named(&self.lease, false, refuse));
+    }
+
+    /// Makes [`Mailbox::busy_since`] exact for the readers that owe replies, as soon as they have had a turn.
+    pub(super) fn probe_readers(&self) {
+        self.all
+            .update(|routes| routes.for_each_named(&self.lease, false, Queue::probe_reader));
+    }
+
     /// [Closes](Mailbox::close) all mailboxes, and creates no more.
     pub(super) fn close(&self) {
-        self.all.update(|routes| routes.close_named(&self.lease));
+        self.all
+            .update(|routes| routes.for_each_named(&self.lease, true, Queue::close));
     }
+}
+
+/// A change of the mailbox with this name.
+pub(super) enum News<M> {
+    /// It has requests and had no reader. The recipient of this news is its reader now.
+    Unread(Arc<str>, M),
+    /// A request has waited in vain for its reader.
+    Stuck(Arc<str>),
 }
 
 /// While this value exists, the holder of a lock can open mailboxes. They end when it is dropped.

@@ -4,6 +4,7 @@
 //! few shards as possible. The plan only decides who requests which lock, so an outdated plan does no harm.
 
 mod log;
+mod membership;
 mod overview;
 mod plan;
 mod planner;
@@ -11,9 +12,10 @@ mod replicas;
 mod running;
 mod steps;
 
+use super::concurrent::first_of;
 use super::topics::Route;
 use super::work::end_of_loop;
-use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Topic, lock, unless};
+use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Topic, lock};
 use crate::error::{LockError, MessageError, ShardError, WorkError};
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -21,17 +23,12 @@ use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::convert::Infallible;
 use core::fmt::Display;
-use core::future::pending;
-use core::pin::pin;
 use event_listener::Event;
-use futures_util::future::{Either, select};
 pub use overview::ShardsInfo;
-use planner::Planner;
 use quorate_core::{Duration, LockFilter, NodeId};
-use replicas::{PREFIX, ReplicaInfo, SetId, Stage};
-use running::{Running, StopReason};
+use replicas::{PREFIX, ReplicaInfo, SetId};
+use running::Running;
 use std::sync::Mutex;
 use steps::ShardLock;
 use twox_hash::XxHash64;
@@ -42,9 +39,6 @@ const MAX_COUNT: usize = 10_000;
 const MAX_NAME: usize = 200;
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 255;
-/// Time after which a replica gets shards from healthy replicas. It is longer than a usual step of a rollout, and than the
-/// life of a process that keeps crashing.
-const SETTLES_AFTER: Duration = Duration::from_secs(30);
 /// The name of an application's set begins with neither of these texts.
 const RESERVED: [&str; 2] = [PREFIX, "entities:"];
 /// The name of the number of moves in the metadata of a shard's lock.
@@ -124,8 +118,8 @@ struct ShardSet {
     name: String,
     ttl: Option<Duration>,
     finish_within: Option<Duration>,
-    /// Whether the name may be [`RESERVED`].
-    is_internal: bool,
+    /// Whether the shards are those of entities. Their name is [`RESERVED`], and their leases are resumable.
+    has_entities: bool,
     known: Arc<Known>,
 }
 
@@ -186,9 +180,9 @@ impl Shards {
         shard_of(key.as_ref(), self.set.names().id.count)
     }
 
-    /// Allows a name that is reserved for quorate itself.
-    pub(super) const fn internal(mut self) -> Self {
-        self.set.is_internal = true;
+    /// Allows the name that is reserved for entities, and makes the leases resumable.
+    pub(super) const fn for_entities(mut self) -> Self {
+        self.set.has_entities = true;
         self
     }
 
@@ -207,7 +201,18 @@ impl Shards {
         request: Result<&Q, MessageError>,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
         self.set
-            .request(self.shard_of(key).to_string(), key, topic, request)
+            .request(self.shard_of(key).to_string(), Some(key), topic, request)
+    }
+
+    /// Returns a function that recognises the keys of the locks of these shards, and that of the lock of their replicas.
+    pub(super) fn lock_filter(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+        let (prefix, replicas) = (self.set.key(""), self.set.replicas_key());
+        move |key| {
+            key == replicas
+                || key
+                    .strip_prefix(&prefix)
+                    .is_some_and(|shard| shard.parse::<usize>().is_ok())
+        }
     }
 }
 
@@ -272,15 +277,26 @@ impl<S> Shards<S> {
     /// # Cancel safety
     /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
     pub async fn run<F: Future<Output = ()>>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError> {
+        self.run_with_guards(move |shard, guard| work(shard, guard.lease()))
+            .await
+    }
+
+    /// Works like [`run`](Self::run). The lock of a shard is released only when its work has dropped all clones of the guard.
+    pub(super) async fn run_with_guards<F: Future<Output = ()>>(
+        self,
+        work: impl Fn(S, &Arc<LockGuard>) -> F,
+    ) -> Result<(), WorkError> {
         let Self { set, parse } = self;
         set.check(&set.names())?;
         let shared = &set.cluster.handle.shared;
         let running = Running::new(Arc::clone(shared));
-        let work = move |name: &str, lease| work(parse(name), lease);
-        match select(pin!(set.take_part(&running)), pin!(running.run(&set, &work))).await {
-            Either::Left((error, _)) | Either::Right((Err(error), _)) => Err(error.into()),
-            Either::Right((Ok(()), _)) => end_of_loop(shared).await,
-        }
+        let work = move |name: &str, guard: &Arc<LockGuard>| work(parse(name), guard);
+        first_of(
+            async { Err(set.take_part(&running).await) },
+            running.run(&set, &work),
+        )
+        .await?;
+        end_of_loop(shared).await
     }
 
     /// Returns the replica that holds the lock of a shard, or `None` if the shard has no owner now. This node does not have
@@ -318,7 +334,7 @@ impl<S> Shards<S> {
         topic: &'a Topic<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, S, N, Q, R> {
-        self.set.request(shard.to_string(), "", topic, Ok(request))
+        self.set.request(shard.to_string(), None, topic, Ok(request))
     }
 }
 
@@ -329,7 +345,7 @@ impl ShardSet {
             name,
             ttl: None,
             finish_within: None,
-            is_internal: false,
+            has_entities: false,
             known: Arc::new(Known {
                 names: Mutex::new(Arc::new(names)),
                 names_changed: Event::new(),
@@ -350,79 +366,6 @@ impl ShardSet {
                 return;
             }
             listener.await;
-        }
-    }
-
-    /// Holds the lock of the replicas, and follows the plan. Returns only after an error.
-    async fn take_part(&self, running: &Running) -> LockError {
-        let mut held = None;
-        let following = async {
-            loop {
-                let own = ReplicaInfo {
-                    id: self.cluster.id(),
-                    since: None,
-                    set_id: self.names().id,
-                    stage: Stage::New,
-                };
-                let guard = self.publish(own).await?;
-                let since = Some(guard.token());
-                let held = held.insert((guard, ReplicaInfo { since, ..own }));
-                match select(
-                    pin!(self.keep_published(held)),
-                    pin!(Planner::new(self, running).run()),
-                )
-                .await
-                {
-                    Either::Left((lost, _)) => lost?,
-                    Either::Right((Err(error), _)) => return Err(error),
-                }
-                running.stop_unless(StopReason::NoShare, |_| false);
-            }
-        };
-        match unless::<Result<Infallible, _>>(self.cluster.leaving(), following).await {
-            Some(Err(LockError::Closed)) | None => {}
-            Some(Err(error)) => return error,
-        }
-        // The other replicas may request the shards now. But no replica with another number of shards may begin while
-        // the work finishes here.
-        if let Some((guard, own)) = held {
-            let stage = Stage::Finishing;
-            let _finishing = self.publish(ReplicaInfo { stage, ..own }).await;
-            drop(guard);
-            pending().await
-        }
-        pending().await
-    }
-
-    async fn publish(&self, own: ReplicaInfo) -> Result<LockGuard, LockError> {
-        let request = own.describe(self.with_ttl(self.cluster.lock_shared(self.replicas_key())));
-        self.cluster.retry(|| request.clone().acquire()).await
-    }
-
-    /// Replaces the lock of this replica whenever its metadata has changed. Returns `Ok` when the lock is lost.
-    async fn keep_published(&self, held: &mut (LockGuard, ReplicaInfo)) -> Result<(), LockError> {
-        let cluster = &self.cluster;
-        let settles_at = cluster.instant() + SETTLES_AFTER;
-        loop {
-            let (guard, mut own) = (&held.0, held.1);
-            let replace = async move {
-                let changed = self.names_differ(own.set_id);
-                if own.stage != Stage::New {
-                    changed.await;
-                } else if cluster
-                    .within(settles_at.saturating_since(cluster.instant()), changed)
-                    .await
-                    .is_none()
-                {
-                    own.stage = Stage::Settled;
-                }
-                own.set_id = self.names().id;
-                Ok::<_, LockError>((self.publish(own).await?, own))
-            };
-            match unless(guard.lost(), replace).await {
-                Some(replaced) => *held = replaced?,
-                None => return Ok(()),
-            }
         }
     }
 
@@ -461,15 +404,16 @@ impl ShardSet {
     fn request<'a, Q, R>(
         &'a self,
         shard: String,
-        mailbox: &str,
+        entity: Option<&str>,
         topic: &'a Topic<Q, R>,
         request: Result<&Q, MessageError>,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
         let key = self.key(&shard);
         let request = request.and_then(|request| {
             self.check_shard(&shard).map_err(MessageError::Lookup)?;
-            topic.encode_for_holder(&key, mailbox, request)
+            topic.encode_for_holder(&key, entity.unwrap_or_default(), request)
         });
+        let entity = entity.map(String::from);
         async move {
             let reply = match request {
                 Ok(request) => {
@@ -481,6 +425,8 @@ impl ShardSet {
             };
             reply.map_err(|(cause, replica)| ShardError {
                 shard: key,
+                topic: String::from_utf8_lossy(topic.name()).into(),
+                key: entity,
                 replica: replica.map(|name| name.to_string()),
                 cause,
             })
@@ -505,7 +451,7 @@ impl ShardSet {
 
     fn check_set(&self, SetId { count, names }: SetId) -> Result<(), LockError> {
         let (name, least) = (&self.name, usize::from(names.is_none()));
-        let is_reserved = !self.is_internal && RESERVED.iter().any(|prefix| name.starts_with(prefix));
+        let is_reserved = !self.has_entities && RESERVED.iter().any(|prefix| name.starts_with(prefix));
         if !(1..=MAX_NAME).contains(&name.len()) || is_reserved {
             let allowed = format!(
                 "1 to {MAX_NAME} bytes that do not begin with {:?} or {:?}",
@@ -552,11 +498,11 @@ impl ShardSet {
         replicas::key(&self.name)
     }
 
-    fn with_ttl(&self, request: LockBuilder) -> LockBuilder {
-        match self.ttl {
-            Some(ttl) => request.ttl(ttl),
-            None => request,
-        }
+    /// Adds the settings that all locks of these shards have.
+    fn configure(&self, mut lock: LockBuilder) -> LockBuilder {
+        lock.request.ttl = self.ttl;
+        lock.request.is_resumable = self.has_entities;
+        lock
     }
 }
 

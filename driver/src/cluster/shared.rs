@@ -1,10 +1,12 @@
 //! State that the driver shares with all handles.
 
 use super::slot::{OpKey, Reader, lock};
+use super::stalls::StallDetector;
 use super::subscribers::{History, Subscriber};
 use super::work::Works;
 use crate::error::DriverError;
 use crate::io::SteadyClock;
+use crate::log::Limiter;
 use alloc::collections::BTreeMap;
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
@@ -46,6 +48,8 @@ pub(crate) trait Extension: Any + fmt::Debug + Send + Sync {
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) works: Works,
+    pub(crate) stalls: StallDetector,
+    pub(crate) warnings: Limiter,
     /// At most one value of each type.
     extensions: Mutex<Vec<Arc<dyn Extension>>>,
     pub(super) history: History,
@@ -73,6 +77,8 @@ impl Shared {
         Self {
             doorbell: Doorbell::default(),
             works: Works::default(),
+            stalls: StallDetector::default(),
+            warnings: Limiter::default(),
             extensions: Mutex::default(),
             history: History::default(),
             view: RwLock::new(view),

@@ -16,8 +16,8 @@ use alloc::vec::Vec;
 pub use answers::{Answer, Answers};
 use bytes::Bytes;
 use core::fmt;
-pub(super) use inbox::SAVE_WITHIN;
 pub use inbox::{Inbox, Reply};
+pub(super) use inbox::{SAVE_WITHIN, TIME_SLICE};
 use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, NodeId, SendRefusal, Target};
 pub(super) use route::Route;
 pub use serve::{Caller, HandlerError};
@@ -106,13 +106,18 @@ impl Cluster {
         Q: serde::Serialize + serde::de::DeserializeOwned,
         R: serde::Serialize + serde::de::DeserializeOwned,
     {
-        Topic::new(self, name.into(), Format::JSON, Format::JSON)
+        Topic::new(self, name.into().into(), Format::JSON, Format::JSON)
     }
 
     /// Returns the topic with this name of 1 to 255 bytes, for bytes in a format of your own. `Cluster::topic` is for
     /// serde types, and needs the feature `serde`.
     pub fn byte_topic(&self, name: impl Into<String>) -> Topic<Bytes, Bytes> {
-        Topic::new(self, name.into(), Format::BYTES, Format::BYTES)
+        self.raw_topic(name.into().into())
+    }
+
+    /// Works like [`byte_topic`](Self::byte_topic), for a name that need not be text.
+    pub(super) fn raw_topic(&self, name: Bytes) -> Topic<Bytes, Bytes> {
+        Topic::new(self, name, Format::BYTES, Format::BYTES)
     }
 }
 
@@ -167,10 +172,10 @@ pub struct Topic<Q, R> {
 }
 
 impl<Q, R> Topic<Q, R> {
-    fn new(cluster: &Cluster, name: String, requests: Format<Q>, replies: Format<R>) -> Self {
+    fn new(cluster: &Cluster, name: Bytes, requests: Format<Q>, replies: Format<R>) -> Self {
         Self {
             cluster: cluster.clone(),
-            name: name.into(),
+            name,
             timeout: cluster.config().message_timeout,
             concurrency: CONCURRENCY,
             all: Target::All,

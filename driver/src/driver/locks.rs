@@ -18,6 +18,7 @@ enum Entry {
         since: Instant,
         /// Ends with the request, not with the lock.
         span: Span,
+        is_resumable: bool,
     },
     Held {
         lease: Lease,
@@ -106,10 +107,19 @@ impl Locks {
         if slot.is_abandoned() {
             return;
         }
+        let is_resumable = request.is_resumable;
         match node.lock(now, request) {
             Ok(id) if slot.set_operation(OpKey::Lock(id)) => {
                 let since = now;
-                self.entries.insert(id, Entry::Acquire { slot, since, span });
+                self.entries.insert(
+                    id,
+                    Entry::Acquire {
+                        slot,
+                        since,
+                        span,
+                        is_resumable,
+                    },
+                );
             }
             Ok(id) => cancel(node, now, id),
             Err(error) => {
@@ -258,7 +268,7 @@ impl Locks {
 
     fn emit_lost(&mut self, lease: &Lease, reason: LostReason, held: Duration) {
         self.lost += 1;
-        log::lock_lost(self.node_id, lease, reason, held);
+        log::lock_lost(&self.shared, self.node_id, lease, reason, held);
         let (key, token) = (lease.key().into(), lease.token());
         self.emit(ClusterEvent::LockLost { key, token, reason });
     }
@@ -282,8 +292,13 @@ impl Locks {
                 until,
                 ttl,
             } => match self.entries.remove(&id) {
-                Some(Entry::Acquire { slot, since, span }) => {
-                    let lease = Lease::new(id, key, token, ttl, Arc::clone(&self.shared));
+                Some(Entry::Acquire {
+                    slot,
+                    since,
+                    span,
+                    is_resumable,
+                }) => {
+                    let lease = Lease::new(id, key, token, ttl, is_resumable, Arc::clone(&self.shared));
                     let waited = now.saturating_since(since);
                     self.waits.record(waited);
                     log::lock_granted(self.node_id, &span, &lease, waited);
@@ -317,8 +332,14 @@ impl Locks {
                     lease.set_at_risk();
                     let (key, token) = (lease.key().into(), lease.token());
                     let left = until.saturating_since(now);
-                    log::lock_at_risk(self.node_id, lease, left);
+                    log::lock_at_risk(&self.shared, self.node_id, lease, left);
                     self.emit(ClusterEvent::LockAtRisk { key, token, left });
+                }
+            }
+            LockEvent::Suspended { id } => {
+                if let Some(Entry::Held { lease, .. }) = self.entries.get(&id) {
+                    lease.set_at_risk();
+                    log::lock_suspended(&self.shared, self.node_id, lease);
                 }
             }
             LockEvent::Stop { id, reason, .. } => {
@@ -344,7 +365,9 @@ impl Locks {
                 None => {}
             },
             LockEvent::Failed { id, error } => match self.remove(id) {
-                Some(Entry::Acquire { slot, since, span }) => {
+                Some(Entry::Acquire {
+                    slot, since, span, ..
+                }) => {
                     log::lock_refused(self.node_id, &span, &error, now.saturating_since(since));
                     slot.finish(Some(Err(error)));
                 }
@@ -388,6 +411,17 @@ impl Locks {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Lets the leases run out whose holders cannot work.
+    pub(super) fn stop_renewing(&self, is_blocked: impl Fn(&Lease) -> bool) {
+        for entry in self.entries.values() {
+            if let Entry::Held { lease, .. } = entry
+                && is_blocked(lease)
+            {
+                lease.stop_renewing();
+            }
         }
     }
 

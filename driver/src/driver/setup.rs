@@ -87,7 +87,7 @@ impl Setup {
     }
 
     /// Returns the settings.
-    pub(super) const fn config(&self) -> &Config {
+    pub const fn config(&self) -> &Config {
         &self.config
     }
 

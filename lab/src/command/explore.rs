@@ -89,7 +89,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
         "ci" => Ok(configs().cloned().collect()),
         "large" => Ok(configs().cloned().map(Config::larger).collect()),
         // Each of these subjects is split into several configs, whose names begin with it.
-        "locks" | "witness" | "pair" => Ok(configs()
+        "locks" | "witness" | "pair" | "resume" => Ok(configs()
             .filter(|config| config.name.starts_with(name))
             .cloned()
             .collect()),
@@ -98,7 +98,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
             let found = configs().find(|config| config.name == name);
             let config = found.with_context(|| {
                 format!(
-                    "--config: there is no {name:?}; expected ci, large, locks, witness, pair, or one of {}",
+                    "--config: there is no {name:?}; expected ci, large, locks, witness, pair, resume, or one of {}",
                     names.join(" ")
                 )
             })?;

@@ -2,6 +2,7 @@
 
 mod locks;
 mod pair;
+mod resume;
 mod standby;
 mod witness;
 
@@ -71,6 +72,10 @@ pub(crate) struct Config {
     /// Whether clients retransmit requests and renew leases, and leaders end expired leases. Otherwise each request
     /// is sent once.
     pub(crate) upkeep: bool,
+    /// Whether leases are resumable.
+    pub(crate) resumable: bool,
+    /// Whether a copy of a grant stays in the network although its client has that lock.
+    pub(crate) late_grants: bool,
     /// Maximum number of releases and cancelled requests.
     pub(crate) releases: u8,
     /// Maximum number of client requests that arrive twice.
@@ -195,6 +200,8 @@ pub(super) const NO_STEPS: Config = Config {
     locks: 0,
     owners: ANYWHERE,
     upkeep: false,
+    resumable: false,
+    late_grants: false,
     releases: 0,
     copies: 0,
     ttl: 1,
@@ -438,4 +445,5 @@ pub(crate) fn configs() -> impl Iterator<Item = &'static Config> {
         .chain(witness::ALL)
         .chain(standby::ALL)
         .chain(pair::ALL)
+        .chain(resume::ALL)
 }

@@ -94,7 +94,8 @@ impl History {
             self.counts.writes += 1;
         }
         for &token in &effects.new_leases {
-            if token <= self.highest_token {
+            // A lease may resume only if no other holder has had the lock.
+            if token < self.highest_token || (token == self.highest_token && !process.is_resumable) {
                 return Err(format!(
                     "{} starts a local lease with token {token} after a local lease with token {}",
                     name(process.id()),

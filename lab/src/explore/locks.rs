@@ -73,6 +73,9 @@ impl Process {
             (LockAction::Lock, None) => {
                 let spec = spec(self.locks.limits().max_ttl);
                 self.lock = self.client.acquire(clock, spec, None).ok();
+                if let (Some(lock), true) = (self.lock, self.is_resumable) {
+                    self.client.make_resumable(lock);
+                }
             }
             (LockAction::Release, Some(lock)) => {
                 // A lock that the client no longer knows needs no release.

@@ -4,7 +4,7 @@ use super::config::Config;
 use super::locks::{LockAction, granted};
 use super::state::rules;
 use quorate_core::locks::{
-    Actions, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature,
+    Actions, CatchUp, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature,
 };
 use quorate_core::raft::{
     Command, Entry, Envelope, Message, Observations, RaftRole, Replica, SeatChange, Term,
@@ -51,6 +51,10 @@ impl Frame {
             to,
             message: (),
         }
+    }
+
+    pub(super) const fn is_grant(&self) -> bool {
+        matches!(self, Self::Lock(envelope) if matches!(envelope.message, LockMessage::Reply(LockReply::Granted(_))))
     }
 
     pub(super) const fn is_call(&self) -> bool {
@@ -129,7 +133,7 @@ pub(super) struct Effects {
     pub(super) grants: Vec<Grant>,
     pub(super) created: bool,
     pub(super) write: Option<WitnessCall>,
-    /// Tokens of local leases that began.
+    /// Tokens of local leases that began or resumed.
     pub(super) new_leases: Vec<u64>,
 }
 
@@ -137,6 +141,7 @@ pub(super) struct Effects {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Process {
     pub(super) locks: Service,
+    catch_up: CatchUp,
     pub(super) client: Client,
     /// The lock that the client waits for or holds.
     pub(super) lock: Option<LockId>,
@@ -145,6 +150,7 @@ pub(super) struct Process {
     pub(super) leases: Vec<LocalLease>,
     /// Whether the clock of its service is slow, and not fast.
     pub(super) is_slow: bool,
+    pub(super) is_resumable: bool,
 }
 
 impl Process {
@@ -158,11 +164,13 @@ impl Process {
                 Instant::ZERO,
                 WallTime::default(),
             ),
+            catch_up: CatchUp::default(),
             client: Client::new(limits),
             lock: None,
             last_leader: None,
             leases: Vec::new(),
             is_slow: config.slow_leaders.contains(&host),
+            is_resumable: config.resumable,
         }
     }
 
@@ -280,6 +288,9 @@ impl Process {
                     _ => unreachable!("{action:?} has another kind of target"),
                 }),
         }
+        for envelope in self.catch_up.take_due(&self.locks) {
+            self.deliver(now, &envelope, &mut actions, &mut effects);
+        }
         self.locks.drive(clock, &mut actions, Replica::flush);
         for (to, reply) in std::mem::take(&mut actions.replies) {
             let grant = granted(&reply).map(|(token, request)| Grant {
@@ -313,9 +324,25 @@ impl Process {
         actions: &mut Actions,
         effects: &mut Effects,
     ) {
-        let Envelope { group, from, to, .. } = envelope;
+        if envelope.to != self.id() {
+            effects.sends.push(Frame::Lock(envelope));
+        } else if let Some(part) = self
+            .catch_up
+            .admit(self.leader_clock(now), &self.locks, &envelope)
+        {
+            self.deliver(now, &part, actions, effects);
+        }
+    }
+
+    fn deliver(
+        &mut self,
+        now: Tick,
+        envelope: &Envelope<LockMessage>,
+        actions: &mut Actions,
+        effects: &mut Effects,
+    ) {
+        let Envelope { group, from, .. } = *envelope;
         match &envelope.message {
-            _ if to != self.id() => effects.sends.push(Frame::Lock(envelope)),
             LockMessage::Call(call) => {
                 self.locks
                     .handle_call(self.leader_clock(now), group, from, call, actions)

@@ -80,6 +80,9 @@ const RULES: &[(&str, &str)] = &[
     ("logged-lease-outlasts-mandate", "pair-takeover"),
     ("logged-token-above-ceiling", "pair-ceiling"),
     ("whole-lease-in-the-log", "pair-queue"),
+    ("renewal-misses-logged-grant", "resume-late-grant"),
+    ("suspension-releases", "resume-rival"),
+    ("late-grant-releases-suspended", "resume-late-grant"),
 ];
 
 /// Returns the config in which a search shows this bug. `None` if no search can show it, see lab/README.md.

@@ -579,7 +579,10 @@ impl Space {
         let effective_messages = self.lists.get(effective_messages);
         let remaining = self.lists.get(inbox).iter().copied();
         let remaining = remaining.filter(|message| {
-            effective_messages.contains(message) || !receiver.can_drop_answered(self.messages.get(*message))
+            let frame = self.messages.get(*message);
+            effective_messages.contains(message)
+                || !receiver.can_drop_answered(frame)
+                || (self.config.late_grants && frame.is_grant())
         });
         let remaining = remaining.collect();
         let number = self.lists.intern(remaining);

@@ -111,7 +111,9 @@ impl Observer for Locks {
                 node,
                 content: Content::Lock(envelope),
             } => match &envelope.message {
-                LockMessage::Call(LockCall::Release { tokens }) => self.check_released(world, node, tokens),
+                LockMessage::Call(LockCall::Release { tokens }) => {
+                    self.check_released(world, node, envelope.group, tokens)
+                }
                 _ => Ok(()),
             },
             SimEvent::Stopped { node } => {
@@ -244,6 +246,7 @@ impl Locks {
                 ..
             } => self.on_granted(world, node, id, key, token, until),
             LockEvent::Renewed { id, until } => self.on_renewed(world, node, id, until),
+            LockEvent::Suspended { id } => self.on_suspended(world, node, id),
             LockEvent::Changed { id } => {
                 let client = self.clients.entry(node).or_default();
                 // The node may have queued the event before the watch ended.
@@ -304,6 +307,9 @@ impl Locks {
     ) -> Result<(), String> {
         self.count_end(reason);
         let local_lease = self.remove_held(node, id)?;
+        if local_lease.is_suspended {
+            self.tally.count(Situation::SuspendedLockLost);
+        }
         // The lease may have expired before the lock was released.
         let was_released = self.clients.entry(node).or_default().releasing.remove(&id);
         let may_end_early =
@@ -335,7 +341,7 @@ impl Locks {
         let is_overdue = local_lease.until + EXPIRY_SLACK < world.clock(world.process(node).host);
         check!(
             LossIsOnTime.unless(self.is_disturbed(world, node)),
-            !is_overdue,
+            !is_overdue || local_lease.is_suspended,
             "{node} receives no loss of its lease of {}, which expired at {:?}",
             local_lease.key,
             local_lease.until
@@ -343,10 +349,19 @@ impl Locks {
     }
 
     /// **Local lease ends first** A client sends a release only after the application has stopped to use the lock.
-    fn check_released(&self, world: &World, node: NodeIndex, tokens: &[Token]) -> Result<(), String> {
-        let Some(client) = self.clients.get(&node) else {
+    fn check_released(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        group: GroupId,
+        tokens: &[Token],
+    ) -> Result<(), String> {
+        let Some(client) = self.clients.get_mut(&node) else {
             return Ok(());
         };
+        for local_lease in client.held.values_mut().filter(|it| it.group == group) {
+            local_lease.has_release |= tokens.contains(&Token(local_lease.token));
+        }
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
         let used = client.held.iter().find(|&(id, local_lease)| {

@@ -31,6 +31,7 @@ struct Request {
     units: u32,
     capacity: u32,
     at: Instant,
+    is_resumable: bool,
 }
 
 /// Checks that the holders of a lock never have more units than its capacity.
@@ -112,6 +113,7 @@ impl Promises {
                     units: request.units,
                     capacity: request.capacity,
                     at: world.now(),
+                    is_resumable: request.is_resumable,
                 };
                 self.requests.insert((node, id), request);
             }
@@ -151,9 +153,21 @@ impl Promises {
                 self.holders.entry(key.clone()).or_default().insert((node, id));
                 self.check(world, key)
             }
-            // A renewal needs no check of its own: a lease that has ended must not be renewed.
             LockEvent::Renewed { id, until } => {
-                self.set_end((node, id), until);
+                let holder = (node, id);
+                let key = self.promises.get(&holder).map(|promise| promise.key.clone());
+                let resumes = key.is_some() && self.time_left(world, holder).is_zero();
+                self.set_end(holder, until);
+                match key {
+                    Some(key) if resumes => self.check(world, &key),
+                    _ => Ok(()),
+                }
+            }
+            // The promise stays until its end, but can no longer resume.
+            LockEvent::Lost { id, .. } => {
+                if let Some(promise) = self.promises.get_mut(&(node, id)) {
+                    promise.request.is_resumable = false;
+                }
                 Ok(())
             }
             LockEvent::Failed { id, .. } => {
@@ -207,13 +221,15 @@ impl Promises {
         !self.is_void && !is_hold_lost && has_right_clock
     }
 
-    /// Checks the holders of a lock after a grant.
+    /// Checks the holders of a lock after a grant, or after a lease has resumed.
     fn check(&mut self, world: &World, key: &LockKey) -> Result<(), String> {
         let holders = self.holders.get(key).into_iter().flatten().copied();
         let (mut holders, ended): (Vec<_>, Vec<_>) =
             holders.partition(|&holder| !self.time_left(world, holder).is_zero());
         for holder in ended {
-            self.end(holder);
+            if !self.promises[&holder].request.is_resumable {
+                self.end(holder);
+            }
         }
         let fit = |holders: &[(NodeIndex, LockId)]| {
             let requests = holders.iter().map(|holder| self.promises[holder].request);

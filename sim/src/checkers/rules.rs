@@ -97,7 +97,7 @@ rules! {
         StopIsWithinLease, LeaseIsNotLostEarly, LossIsOnTime, LocalLeaseEndsFirst, OlderGroupHasNoLease,
         HoldersFitCapacity, TokensRise, FenceRefusesEarlierGrant, AbandonStopsHolders, FirstLeaseIsShort,
         LeaderOutlastsHolder, ConfirmedReleaseIsCommitted, RevocationIsTrue, ListedHolderIsReal, ListObeysFilter,
-        TableForgetsUnusedLocks,
+        TableForgetsUnusedLocks, SuspensionKeepsLock,
         // membership
         NoEventAfterLeaving, JoinsAndDeparturesAlternate, MemberIsCompatible, GoodbyeIsReal, QuorumEventIsTrue,
         ListMatchesEvents, FinalListIsExact, OldKeyIsUnused,
@@ -111,7 +111,7 @@ rules! {
         MembersFindEachOther, GroupOpensInTime, OperationsWorkInCalm, RecoveryLasts, VotersLearnCommits,
         ProgramEndsInCalm, DriverReturnsToIdle,
         // program
-        WorkersFitCapacity, WorkStopsWithLease, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
+        WorkersFitCapacity, WorkStopsWithLease, OldInstanceIsNotPolled, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
         ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
         RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests,
     }
@@ -132,6 +132,8 @@ rules! {
         RecoveredNodeIsHealthy, WatchIsCurrent, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler,
         ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
         BurstIsAnswered,
+        // deployments
+        DeploymentDropsNoInstance, DeploymentLeavesNoDoubt,
     }
 }
 

@@ -346,6 +346,7 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             format!("{id:?}: until {until:?}"),
         ),
         LockEvent::Failed { id, error } => (Class::Failure, "no lock".into(), format!("{id:?}: {error}")),
+        LockEvent::Suspended { id } => (Class::Trouble, "lock suspended".into(), format!("{id:?}")),
         LockEvent::AtRisk { id, until } => (
             Class::Trouble,
             "lock at risk".into(),

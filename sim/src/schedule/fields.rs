@@ -306,6 +306,7 @@ impl Schedule {
         visit("by_name", Field::Flag(&mut self.by_name));
         visit("hints", Field::Flag(&mut self.hints));
         visit("program", Field::Flag(&mut self.program));
+        visit("deployments", Field::Flag(&mut self.deployments));
         visit("single_faults", Field::Number(&mut self.single_faults, 0..=100));
         visit("chaos", Field::Time(&mut self.chaos, MAX_CHAOS));
         visit("messages", Field::Number(&mut self.workload.messages, 0..=60_000));

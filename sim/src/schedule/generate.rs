@@ -97,6 +97,8 @@ impl Schedule {
     /// their members. Of the runs with a witness, half have no seeds, and half begin with two voters. One run in eight is
     /// *exotic*: it can have [exotic faults](FaultKind::is_exotic), best-effort locks, or more voters than seats.
     ///
+    /// About one run in 16 has only rolling updates, see [`deployments`](Self::deployments).
+    ///
     /// All faults end no later than the chaos.
     pub fn draw(seed: u64, options: &Draw) -> Self {
         let one_in = |times, purpose| Random::new(seed, purpose, 0).one_in(times);
@@ -126,11 +128,17 @@ impl Schedule {
             by_name: witness || !one_in(4, "by_name"),
             hints: one_in(2, "hints"),
             program: one_in(2, "program"),
+            deployments: false,
             single_faults: if has_single_faults { SINGLE_FAULTS } else { 0 },
             chaos: options.chaos.saturating_add(max_ttl).min(MAX_CHAOS),
             workload: draw_workload(seed, hosts),
             faults: Vec::new(),
         };
+        // With fewer voters, each step of a rolling update would end the group.
+        let can_deploy = hosts - observers >= if witness { 2 } else { 3 };
+        if can_deploy && has_single_faults && options.loss.is_none() && one_in(12, "deployments") {
+            return schedule.with_deployments();
+        }
         schedule.faults = schedule.draw_faults(options.kinds);
         if !is_exotic && options.kinds.len() > FEW_KINDS {
             schedule.faults = schedule.faults.into_iter().filter_map(as_ordinary).collect();
@@ -146,6 +154,27 @@ impl Schedule {
         }
         schedule.faults.sort_by_key(|fault| fault.at);
         schedule
+    }
+
+    /// Makes rolling updates the only faults. They begin when the first group grants locks.
+    fn with_deployments(mut self) -> Self {
+        let mut random = Random::new(self.seed, "deployments", 1);
+        let mut at = self.max_ttl + Duration::from_secs(10);
+        loop {
+            let duration = random.millis(6_000, 20_000) * self.hosts as u32;
+            if at + duration > self.chaos {
+                break;
+            }
+            self.faults
+                .push(Fault::new(at, duration, FaultKind::RollingUpdate));
+            at += duration + random.scaled_millis(100, 40_000);
+        }
+        Self {
+            program: true,
+            deployments: true,
+            small: false,
+            ..self
+        }
     }
 
     fn draw_faults(&self, allowed: Kinds) -> Vec<Fault> {

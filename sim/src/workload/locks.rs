@@ -160,7 +160,8 @@ impl Locks {
             }
             _ => LockRequest::new(name),
         };
-        let request = request.ttl(self.ttl());
+        let mut request = request.ttl(self.ttl());
+        request.is_resumable = self.random.one_in(3);
         let request = match self.random.below(8) {
             0..3 => request,
             3 | 4 => request.wait(self.random.millis(50, 2_000)),

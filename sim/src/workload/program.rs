@@ -238,7 +238,8 @@ impl User {
             2..8 => _ = cluster.refresh_seeds().await,
             8..14 => _ = cluster.ping_coordinator(time).await,
             14..20 => _ = cluster.health().await,
-            20..26 => _ = self.env.timeout(time, cluster.wait_for_quorum()).await,
+            20..24 => _ = self.env.timeout(time, cluster.wait_for_quorum()).await,
+            24..28 => _ = cluster.list_entities(None, 5).await,
             _ => _ = self.env.timeout(time, cluster.closed()).await,
         }
     }

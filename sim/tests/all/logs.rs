@@ -1,5 +1,6 @@
 //! The log of the nodes, as the subscriber of an application receives it.
 
+use crate::replicas::{Replicas, settings};
 use quorate_core::Locks;
 use quorate_sim::{Duration, Host, Sim};
 use std::collections::BTreeMap;
@@ -116,6 +117,7 @@ impl Subscriber for Log {
 }
 
 const CLUSTER: &str = "quorate::cluster";
+const ENTITIES: &str = "quorate::entities";
 const LOCKS: &str = "quorate::locks";
 
 /// The scenario runs in a process of its own. `tracing` caches for the whole process whether a place in the code is
@@ -125,7 +127,10 @@ fn log_has_events_of_cluster_and_locks() {
     const IS_ALONE: &str = "QUORATE_TEST_IS_ALONE";
     if env::var_os(IS_ALONE).is_some() {
         let log = Log::default();
-        return subscriber::with_default(log.clone(), || scenario(&log));
+        return subscriber::with_default(log.clone(), || {
+            scenario(&log);
+            entities_scenario(&log);
+        });
     }
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", "logs::log_has_events_of_cluster_and_locks"])
@@ -135,6 +140,52 @@ fn log_has_events_of_cluster_and_locks() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stdout.contains(" 1 passed;"), "{stdout}{stderr}");
+}
+
+fn entities_scenario(log: &Log) {
+    let node = crate::replicas::run(async {
+        let replicas = Replicas::start(1, settings()).await;
+        let rooms = replicas[0].byte_topic("rooms").entities().shards(1);
+        replicas.env.spawn(rooms.clone().run(|key, _inbox| async move {
+            match &*key {
+                "hangs" => std::future::pending().await,
+                _ => Err("no database".into()),
+            }
+        }));
+        for _ in 0..100 {
+            let error = rooms.request("fails", &"".into()).await.unwrap_err().to_string();
+            assert!(
+                error.starts_with(r#"the request for the entity "fails" of the topic "rooms" at"#),
+                "{error}"
+            );
+        }
+        for _ in 0..3 {
+            rooms.request("hangs", &"".into()).await.unwrap_err();
+        }
+        replicas[0].id().to_string()
+    });
+    assert_eq!(log.find(&node, "an entity has failed").len(), 5);
+    let rest = log.only(
+        &node,
+        Level::WARN,
+        ENTITIES,
+        "further warnings of one kind were left out",
+    );
+    assert_eq!(
+        (&*rest.fields["warning"], rest.number("count")),
+        ("an entity has failed", 95)
+    );
+    let stuck = log.only(
+        &node,
+        Level::WARN,
+        ENTITIES,
+        "an entity is stuck: it takes no requests",
+    );
+    assert_eq!([&stuck.fields["topic"], &stuck.fields["key"]], ["rooms", "hangs"]);
+    let is_span = |record: &Record| {
+        record.target == ENTITIES && Vec::from_iter(record.fields.values()) == ["hangs", "rooms"]
+    };
+    assert!(log.position(is_span).is_some());
 }
 
 fn scenario(log: &Log) {

@@ -24,6 +24,7 @@ mod programs;
 mod repair;
 mod replacement;
 mod replicas;
+mod resilience;
 mod restarts;
 mod rollouts;
 mod round_trips;

@@ -181,7 +181,8 @@ fn hanging_keys_leave_open_requests_for_other_keys() {
         at_fixed_rate(50_000, ms(0), move |key| {
             asker.clone().request((key % 2).to_string(), 60_000)
         });
-        replicas.env.sleep(ms(100)).await;
+        // The simulated process is busy with these tasks for a while.
+        replicas.env.sleep(secs(2)).await;
         let other = replicas.env.timeout(ms(10), sleeper.request("other".into(), 0));
         assert_eq!(other.await, Some(Ok(Bytes::new())));
     });

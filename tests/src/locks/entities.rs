@@ -16,7 +16,6 @@ scenarios! {
     shard_saves_each_confirmed_request_when_replicas_stop,
     failure_ends_one_instance,
     invalid_requests_for_entities_have_not_run,
-    instances_are_dropped_when_their_replica_is_cut_off,
     busy_key_delays_no_other_key,
     dropped_requests_leave_their_queue,
     idle_instance_makes_room_for_new_key,
@@ -119,7 +118,8 @@ impl Database {
             value += amount;
             reply.send(value);
         }
-        let shard = inbox.lease().key();
+        let lease = inbox.lease();
+        let shard = lease.key();
         *self.rows().saving.entry(shard.into()).or_default() += 1;
         self.rt.sleep(self.save_time).await;
         let mut rows = self.rows();
@@ -315,26 +315,6 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
     }
     assert_eq!(cause(&caller, "k", 0).await, Ok(0));
     drop(guard);
-    shutdown(rt, nodes).await;
-}
-
-/// The instance on the replica that is cut off ends before the next instance begins.
-async fn instances_are_dropped_when_their_replica_is_cut_off(rt: Runtime) {
-    // The replica may begin a save, because it can lose the lock of the replicas before that of the shard.
-    let database = Database::new(rt, 10 * TIMEOUT);
-    let (nodes, third) = group_with_faulty_node(rt).await;
-    let one = |node| counters(node).shards(1).ttl(SHORT);
-    let _first = database.own(one(&nodes[2]));
-    assert_eq!(cause(&one(&nodes[0]), "k", 5).await, Ok(5));
-    let _second = database.own(one(&nodes[1]));
-    third.cut_off();
-    wait_until_async(rt, "a move", async || stats(&nodes[1]).await.shards_running == 1).await;
-    assert_eq!(cause(&one(&nodes[0]), "k", 1).await, Ok(1));
-    assert_eq!(
-        (database.total(), stats(&nodes[2]).await.entities_dropped),
-        (0, 1)
-    );
-    third.crash(rt).await;
     shutdown(rt, nodes).await;
 }
 

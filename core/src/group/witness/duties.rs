@@ -269,6 +269,11 @@ impl Participant {
             self.witness.wait.on_read_failed();
             self.dial_seats(cx);
         }
+        // A witness that reads but cannot write also fails the leader, whose group can go on when the writes work again.
+        let hears_leader = self.locks.raft().group().is_some() && !view!(self, cx).is_leaderless();
+        if call.step == Step::Write(Purpose::TakeOver) && error.is_some() && hears_leader {
+            self.witness.wait.restart(cx.now);
+        }
         cx.stats.witness_failures += u64::from(self.witness.is_failing() && !call.is_overdue);
         if self.witness.is_failing() && !was_failing {
             self.announce_failure(cx);

@@ -58,7 +58,7 @@ impl Participant {
         }
         let record = self.locks.witness().record();
         if self.witness.versions.hear(version) && record.is_some_and(|it| version.is_ahead_of(it.version())) {
-            self.witness.wait.on_later_write(cx.now);
+            self.witness.wait.restart(cx.now);
         }
     }
 
@@ -113,7 +113,7 @@ impl Participant {
         if self.witness.versions.is_copy() && answer.version.is_ahead_of(record.version()) {
             // The seats of the original may only pause their writes, because their own witness fails.
             if record.lists(answer.peer) {
-                self.witness.wait.on_later_write(cx.now);
+                self.witness.wait.restart(cx.now);
             }
             return Err(RejectReason::CopiedRecord);
         }

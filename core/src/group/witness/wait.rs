@@ -29,8 +29,8 @@ impl TakeoverWait {
         self.restarted_at.is_some()
     }
 
-    /// Records that another node knows of a later write. The record may be a copy, whose original is still in use.
-    pub(super) const fn on_later_write(&mut self, now: Instant) {
+    /// Begins the wait again, for example because another node knows of a later write.
+    pub(super) const fn restart(&mut self, now: Instant) {
         self.restarted_at = Some(now);
     }
 

@@ -27,6 +27,7 @@ pub(super) struct OpenRequest<'a> {
     pub(super) id: LockId,
     pub(super) spec: &'a LockSpec,
     pub(super) numbered_at: Instant,
+    pub(super) is_resumable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,6 +38,7 @@ struct Acquire {
     numbered_at: Instant,
     /// `None` if the request has no time limit.
     deadline: Option<Deadline>,
+    is_resumable: bool,
     /// Whether the leader has queued the request.
     queued: bool,
     /// Number of acquires sent under the current number; 2 stands for more.
@@ -88,6 +90,7 @@ impl Acquires {
             spec,
             numbered_at: now,
             deadline,
+            is_resumable: false,
             queued: false,
             copies: 0,
             send_at: now,
@@ -103,7 +106,14 @@ impl Acquires {
             id: acquire.id,
             spec: &acquire.spec,
             numbered_at: acquire.numbered_at,
+            is_resumable: acquire.is_resumable,
         })
+    }
+
+    pub(super) fn make_resumable(&mut self, id: LockId) {
+        if let Some(acquire) = self.open.get_mut(&RequestNumber(id.0)) {
+            acquire.is_resumable = true;
+        }
     }
 
     /// Returns the key of a request, also if the request was cancelled.

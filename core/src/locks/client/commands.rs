@@ -37,6 +37,11 @@ impl Client {
         Ok(request.id())
     }
 
+    /// Makes the lease of a new request [resumable](crate::LockRequest::resumable).
+    pub fn make_resumable(&mut self, id: LockId) {
+        self.acquires.make_resumable(id);
+    }
+
     /// Releases a lock, or cancels a request, a query or a watch.
     ///
     /// **SAFETY (local lease ends first)** The local lease ends before the first release is sent.

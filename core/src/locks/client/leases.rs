@@ -15,7 +15,15 @@ use alloc::vec::Vec;
 /// Minimum interval between two renewals of a lease.
 const MIN_INTERVAL: Duration = Duration::from_millis(80);
 
-/// Lock that this node holds.
+/// The effect of the end of a lease that is still renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Expiry {
+    Loses,
+    Suspends,
+    HasSuspended,
+}
+
+/// Lock that this node holds, or whose lease is suspended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Held {
     id: LockId,
@@ -40,16 +48,39 @@ struct Held {
     abandoned: bool,
     /// Why the lease is no longer renewed; `None` if it is renewed.
     end_reason: Option<LostReason>,
+    expiry: Expiry,
 }
 
 impl Held {
     /// Returns when the lock has to be renewed, reported as at risk, or ended.
     fn due_at(&self) -> Instant {
+        if self.is_suspended() && self.end_reason.is_none() {
+            return self.renew_at;
+        }
         let next = self.renew_at.min(self.until);
         if self.at_risk {
             next
         } else {
             next.min(self.risk_at)
+        }
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.expiry == Expiry::HasSuspended
+    }
+
+    /// **SAFETY (resume)** Returns whether the lease stays after its end. Each other end of a lease is final, because a
+    /// release follows it.
+    fn may_resume(&self) -> bool {
+        self.expiry != Expiry::Loses && self.end_reason.is_none()
+    }
+
+    /// Suspends a lease that has run out, and reports that once.
+    fn suspend(&mut self, out: &mut Actions) {
+        if !self.is_suspended() {
+            self.expiry = Expiry::HasSuspended;
+            self.at_risk = true;
+            out.events.push(LockEvent::Suspended { id: self.id });
         }
     }
 
@@ -112,11 +143,17 @@ pub(super) struct LocalLeases {
     due: RisingSet<(Instant, Token)>,
     /// Held locks whose runs have finished. Each is released when the group has committed its record.
     finishing: BTreeSet<LockId>,
+    /// Since when the node has heard of a leader that answers renewals, without a break.
+    served_since: Option<Instant>,
 }
 
 impl LocalLeases {
     pub(super) const fn set_drift(&mut self, drift_permille: u16) {
         self.drift_permille = drift_permille;
+    }
+
+    pub(super) fn set_served(&mut self, now: Instant, is_served: bool) {
+        self.served_since = is_served.then(|| self.served_since.unwrap_or(now));
     }
 
     /// **SAFETY (holder's clock)** Returns the end of a lease that counts from `sent_at`. This clock may be slow, so
@@ -161,6 +198,10 @@ impl LocalLeases {
             raising: false,
             abandoned: false,
             end_reason: None,
+            expiry: match request.is_resumable {
+                true => Expiry::Suspends,
+                false => Expiry::Loses,
+            },
         };
         out.events.push(LockEvent::Granted {
             id: held.id,
@@ -186,19 +227,17 @@ impl LocalLeases {
     ) {
         let sent_at = sent_at.instant();
         for &(token, lease) in leases {
-            let renewed = self.extend(now, group, token, sent_at, lease);
+            let renewed = self.extend(now, group, token, sent_at, lease, out);
             let is_current = |held: &Held| held.group == group && held.end_reason.is_none() && sent_at <= now;
             if self.held.get(&token).is_some_and(is_current) {
-                self.change(token, |held| held.follow(now, sent_at, lease, renewed.is_some()));
+                self.change(token, |held| held.follow(now, sent_at, lease, renewed));
             }
-            out.events.extend(renewed);
         }
     }
 
     /// Handles a late copy of a grant. It may have a shorter lease, so the renewal that is under way goes on.
     pub(super) fn on_granted_again(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
-        let renewed = self.extend(now, group, grant.token, grant.sent_at.instant(), grant.lease);
-        out.events.extend(renewed);
+        self.extend(now, group, grant.token, grant.sent_at.instant(), grant.lease, out);
     }
 
     pub(super) fn on_raised(&mut self, group: GroupId, token: Token, ttl: u32) {
@@ -208,7 +247,8 @@ impl LocalLeases {
     }
 
     /// **SAFETY (stamps)** Extends a local lease. The lease counts from the `sent_at` that the leader answers, and
-    /// lasts no longer than the reply allows. A lease that has ended is never extended.
+    /// lasts no longer than the reply allows. A lease that has ended is extended only if it is resumable.
+    /// Returns whether the lease was extended.
     fn extend(
         &mut self,
         now: Instant,
@@ -216,20 +256,28 @@ impl LocalLeases {
         token: Token,
         sent_at: Instant,
         lease: u32,
-    ) -> Option<LockEvent> {
-        let held = self.held.get(&token)?;
-        let has_expired = held.until <= now;
+        out: &mut Actions,
+    ) -> bool {
+        let Some(held) = self.held.get(&token) else {
+            return false;
+        };
+        let has_expired = held.until <= now && !held.may_resume();
         // A lease that is no longer renewed keeps the end that the holder received.
         let is_ending = held.end_reason.is_some();
         if held.group != group || sent_at < held.numbered_at || sent_at > now || has_expired || is_ending {
-            return None;
+            return false;
         }
         let lease = lease.min(held.ttl);
         let until = self.local_expiry(sent_at, lease);
-        if until <= held.until {
-            return None;
+        if until <= held.until.max(now) {
+            return false;
         }
         self.change(token, |held| {
+            if held.until <= now && held.may_resume() {
+                // After a pause, the reply can come before the timer.
+                held.suspend(out);
+                held.expiry = Expiry::Suspends;
+            }
             // While the mandate of the leader runs out, each renewal names almost the same end, with an ever shorter
             // lease. The warning then keeps its distance from the end.
             let extension = until - held.until;
@@ -241,8 +289,9 @@ impl LocalLeases {
             };
             held.at_risk &= !is_full && held.risk_at <= now;
             held.until = until;
-            LockEvent::Renewed { id: held.id, until }
-        })
+            out.events.push(LockEvent::Renewed { id: held.id, until });
+        });
+        true
     }
 
     /// Changes the length of a lease, and returns its current end.
@@ -386,7 +435,14 @@ impl LocalLeases {
                 continue;
             };
             let (id, until) = (held.id, held.until);
-            if until <= now {
+            // If its renewals arrive and their replies come too late, a suspended lease would block the lock forever.
+            let patience = 2 * Duration::from_millis(held.ttl.into());
+            let is_hopeless = self
+                .served_since
+                .is_some_and(|since| since.max(until) + patience <= now);
+            if until <= now && held.may_resume() && !is_hopeless {
+                self.change(token, |held| held.suspend(out));
+            } else if until <= now {
                 ended.extend(self.release(now, token, out).map(|key| (token, key)));
             } else if held.risk_at <= now && !held.at_risk {
                 self.change(token, |held| held.at_risk = true);
@@ -435,9 +491,9 @@ impl LocalLeases {
         self.held.get(&token).map(|held| &held.key)
     }
 
-    /// Returns id, key, token and end of each lease.
+    /// Returns id, key, token and end of each lease that is not suspended.
     pub(super) fn iter(&self) -> impl Iterator<Item = (LockId, &Key, Token, Instant)> {
-        let held = self.held.iter();
+        let held = self.held.iter().filter(|(_, held)| !held.is_suspended());
         held.map(|(&token, held)| (held.id, &held.key, token, held.until))
     }
 
@@ -506,6 +562,7 @@ mod tests {
             id: grant.request.id(),
             spec: &spec(3000),
             numbered_at: at(0),
+            is_resumable: false,
         };
         let (mut leases, mut out) = (LocalLeases::default(), Actions::default());
         assert!(leases.begin(at(10), group(), grant, request, &mut out));

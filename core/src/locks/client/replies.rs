@@ -90,6 +90,7 @@ impl Client {
 
     fn on_granted(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
         let Grant { request, token, .. } = grant;
+        // SAFETY (resume): this also finds a suspended lease, whose lock must not be released.
         if self.leases.contains(token) {
             return self.leases.on_granted_again(now, group, grant, out);
         }

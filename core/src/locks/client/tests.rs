@@ -590,3 +590,106 @@ fn fast_grant_shortens_wait_before_retransmission() {
     client.on_direct_reply(at(1), raft_id(1), &granted(0, 10_000));
     assert!(client.link.resend_after() < unmeasured);
 }
+
+/// Returns a client whose resumable lease of 10 s has run out at 9.9 s.
+fn suspended_holder() -> (Client, LockId) {
+    let (mut client, id) = resumable_holder();
+    let out = timeout(&mut client, 9900);
+    assert_eq!(out.events, [LockEvent::Suspended { id }]);
+    assert!(matches!(out.calls[..], [LockCall::Renew { .. }]));
+    (client, id)
+}
+
+fn resumable_holder() -> (Client, LockId) {
+    let mut client = client();
+    let id = client.acquire(at(0), spec(10_000), None).unwrap();
+    client.make_resumable(id);
+    timeout(&mut client, 0);
+    handle_reply(&mut client, 50, &granted(0, 10_000));
+    (client, id)
+}
+
+#[test]
+fn suspended_lease_resumes_only_in_its_group_and_with_time_left() {
+    let (mut client, id) = suspended_holder();
+    assert!(!client.is_holder());
+    assert_eq!(handle_reply(&mut client, 30_000, &renewed(9900, 10_000)), []);
+    let other = GroupId {
+        attempt: 9,
+        ..group()
+    };
+    client.handle_reply(
+        at(30_000),
+        other,
+        &renewed(29_000, 10_000),
+        &mut Actions::default(),
+    );
+    assert!(!client.is_holder());
+    let events = handle_reply(&mut client, 30_000, &renewed(29_000, 10_000));
+    assert_eq!(
+        events,
+        [LockEvent::Renewed {
+            id,
+            until: at(38_900)
+        }]
+    );
+    assert_eq!(until(&client), Some(38_900));
+}
+
+#[test]
+fn suspension_is_reported_when_reply_comes_before_timer() {
+    let (mut client, id) = resumable_holder();
+    assert_eq!(
+        handle_reply(&mut client, 10_000, &renewed(5000, 10_000)),
+        [
+            LockEvent::Suspended { id },
+            LockEvent::Renewed {
+                id,
+                until: at(14_900)
+            }
+        ]
+    );
+}
+
+#[test]
+fn suspended_lease_never_resumes_after_another_end() {
+    let ends: [fn(&mut Client, LockId, &mut Actions); 6] = [
+        |client, id, out| client.release(at(10_000), id, out).unwrap(),
+        |client, id, _| client.stop_renewing(id).unwrap(),
+        |client, _, out| client.leave(at(10_000), out),
+        |client, _, out| client.abandon_group(at(10_000), LostReason::Abandoned, out),
+        |client, _, out| client.handle_reply(at(10_000), group(), &not_held(101, false), out),
+        |client, _, out| {
+            client.handle_reply(
+                at(10_000),
+                group(),
+                &LockReply::Stop {
+                    tokens: vec![Token(101)],
+                },
+                out,
+            )
+        },
+    ];
+    for end in ends {
+        let ((mut client, id), mut out) = (suspended_holder(), Actions::default());
+        end(&mut client, id, &mut out);
+        assert_eq!(handle_reply(&mut client, 10_001, &renewed(9900, 10_000)), []);
+        client.handle_timeout(at(10_002), &mut out);
+        assert!(matches!(
+            out.events.last(),
+            Some(LockEvent::Lost { token: 101, .. })
+        ));
+    }
+}
+
+#[test]
+fn suspension_ends_after_two_ttls_with_a_working_leader() {
+    let (mut client, _) = suspended_holder();
+    for (millis, is_served) in [(10_000, true), (29_000, false), (50_000, true), (69_000, true)] {
+        client.set_served(at(millis), is_served);
+        assert_eq!(timeout(&mut client, millis).events, []);
+    }
+    let out = timeout(&mut client, 70_000);
+    assert!(matches!(out.events[..], [LockEvent::Lost { .. }]));
+    assert!(matches!(out.calls[..], [LockCall::Release { .. }]));
+}

@@ -76,7 +76,10 @@ impl LockGuard {
     /// # }
     /// ```
     pub async fn lost(&self) -> LostReason {
-        match self.hold.0.ended().await {
+        // A suspension is no loss.
+        let lease = &self.hold.0;
+        lease.until(|it| !it.is_lock_held() && it.has_ended()).await;
+        match lease.latest().ended().await {
             Some(reason) => reason,
             // Unreachable: only this guard can release the lock, and it is borrowed here.
             None => core::future::pending().await,

@@ -1,5 +1,7 @@
 //! The holder's view of its lock, based on the clock of this process.
 
+mod resume;
+
 use super::runs::OpenRun;
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
@@ -11,7 +13,7 @@ use core::future::poll_fn;
 use core::mem;
 use core::pin::Pin;
 use core::sync::atomic::{AtomicU64, Ordering};
-use core::task::Poll;
+use core::task::{Context, Poll, ready};
 use event_listener::{Event, EventListener};
 use quorate_core::{Attempt, Duration, FinishedRun, Instant, LockId, LockKey, LostReason};
 use std::sync::{Mutex, MutexGuard};
@@ -33,12 +35,18 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// If the lock is revoked, its group has ended or the node is shut down, the lock counts as lost at once, so that work
 /// under it ends. No other holder gets the lock before the guard is dropped or [`Lease::remaining`] has passed.
 #[derive(Clone)]
-pub struct Lease(Arc<Inner>);
+pub struct Lease(Arc<Inner>, Period);
+
+/// How often a lock has resumed. A [`Lease`] belongs to one period, so it never becomes valid again.
+type Period = u64;
 
 struct Inner {
     id: LockId,
     key: LockKey,
     token: u64,
+    is_resumable: bool,
+    /// The present period. It rises before `deadline` is extended, and is read after `deadline`.
+    period: AtomicU64,
     /// End of the local lease: the lock is held while the clock is below. 0 after the lease has ended. Never later
     /// than in the node's lock client.
     deadline: AtomicU64,
@@ -75,6 +83,9 @@ struct State {
     ttl: Duration,
     /// Whether the work was stopped for lack of a renewal, so that the release counts as a loss.
     is_given_up: bool,
+    /// The end of the last suspension, and the length of all suspensions until then.
+    resumed_at: Instant,
+    suspended_for: Duration,
 }
 
 impl State {
@@ -128,23 +139,35 @@ impl fmt::Display for LeaseState {
 }
 
 impl Lease {
-    pub(crate) fn new(id: LockId, key: LockKey, token: u64, ttl: Duration, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(
+        id: LockId,
+        key: LockKey,
+        token: u64,
+        ttl: Duration,
+        is_resumable: bool,
+        shared: Arc<Shared>,
+    ) -> Self {
         let state = State {
             ttl,
             ..State::default()
         };
-        Self(Arc::new(Inner {
-            id,
-            key,
-            token,
-            deadline: AtomicU64::new(0),
-            free_at: AtomicU64::new(0),
-            stop_at: AtomicU64::new(0),
-            state: Mutex::new(state),
-            run: Mutex::default(),
-            changed: Event::new(),
-            shared,
-        }))
+        Self(
+            Arc::new(Inner {
+                id,
+                key,
+                token,
+                is_resumable,
+                period: AtomicU64::new(0),
+                deadline: AtomicU64::new(0),
+                free_at: AtomicU64::new(0),
+                stop_at: AtomicU64::new(0),
+                state: Mutex::new(state),
+                run: Mutex::default(),
+                changed: Event::new(),
+                shared,
+            }),
+            0,
+        )
     }
 
     /// Returns the key of the lock.
@@ -174,8 +197,12 @@ impl Lease {
     pub fn remaining(&self) -> Duration {
         // If the lease has ended, this check makes the end permanent.
         let _ = self.check();
+        self.free_at().saturating_since(self.0.shared.now())
+    }
+
+    fn free_at(&self) -> Instant {
         let free_at = Instant::from_nanos(self.0.free_at.load(Ordering::Acquire));
-        free_at.saturating_since(self.0.shared.now())
+        if self.is_latest() { free_at } else { Instant::ZERO }
     }
 
     /// Returns the length of the lease after each renewal, as set with [`LockBuilder::ttl`](crate::LockBuilder::ttl) or
@@ -187,7 +214,7 @@ impl Lease {
     /// Returns the token if the lock is held now.
     ///
     /// # Errors
-    /// [`LockError::Lost`] or [`LockError::Released`]. The lock is then never held again with this token.
+    /// [`LockError::Lost`] or [`LockError::Released`]. This lease then never becomes valid again.
     pub fn check(&self) -> Result<u64, LockError> {
         self.held().map_err(|end| match end {
             NotHeld::Released => LockError::Released,
@@ -198,14 +225,16 @@ impl Lease {
     fn held(&self) -> Result<u64, NotHeld> {
         // Read the deadline before the clock: a pause between the two then counts against the lease.
         let deadline = self.deadline();
-        if self.0.shared.now() < deadline {
+        if self.0.shared.now() < deadline && self.is_latest() {
             return Ok(self.0.token);
         }
         let state = lock(&self.0.state);
         match state.end_reason {
+            _ if !self.is_latest() => Err(NotHeld::Lost(LostReason::Expired)),
             Some(end_reason) => Err(end_reason),
             // The lease was renewed in the meantime.
             None if self.0.shared.now() < self.deadline() => Ok(self.0.token),
+            None if self.0.is_resumable => Err(NotHeld::Lost(LostReason::Expired)),
             None => {
                 // The node has not noticed the end yet. Release the lock there, so that a late renewal does not
                 // extend it.
@@ -255,7 +284,7 @@ impl Lease {
     /// Returns whether work under this lock should finish: the node [shuts down](crate::Cluster::shutdown_within), the
     /// shard of the lock moves to another replica, or the lock is no longer held.
     pub fn should_finish(&self) -> bool {
-        !self.is_held() || lock(&self.0.state).should_finish || self.0.shared.works.is_finishing()
+        !self.is_held() || self.is_asked_to_finish()
     }
 
     /// Waits until [`should_finish`](Lease::should_finish) is true.
@@ -270,10 +299,12 @@ impl Lease {
     /// Returns the state of the lease.
     pub fn state(&self) -> LeaseState {
         // If the lease has ended, this check makes the end permanent.
-        let _ = self.check();
+        let is_held = self.is_held();
         let state = lock(&self.0.state);
-        let until = Duration::from_nanos(self.0.free_at.load(Ordering::Acquire));
+        let until = self.free_at() - Instant::ZERO;
         match state.end_reason {
+            _ if !self.is_latest() => LeaseState::Lost(LostReason::Expired),
+            None if !is_held => LeaseState::Lost(LostReason::Expired),
             Some(NotHeld::Lost(reason)) if self.0.shared.now() - Instant::ZERO < until => {
                 LeaseState::Stopping { reason, until }
             }
@@ -300,23 +331,41 @@ impl Lease {
     }
 
     /// Runs `work` until shortly before the end of the lease. Returns `None` if the work was not finished by then.
+    ///
+    /// Under a resumable lease, the work goes on until the lock is lost, and has to [pause](Self::poll_until) by itself.
     pub(crate) async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
-        let mut listener: Option<EventListener> = None;
-        poll_fn(|cx| {
-            loop {
-                let changed = listener.get_or_insert_with(|| self.0.changed.listen());
-                // Create the listener before this check, so that no change is missed. Check before each step of the
-                // work, also before the first one after a pause.
-                if self.must_stop_work() {
-                    return Poll::Ready(None);
-                }
-                if Pin::new(changed).poll(cx).is_pending() {
-                    return work.as_mut().poll(cx).map(Some);
-                }
-                listener = None;
-            }
+        let must_end = match self.0.is_resumable {
+            true => Self::has_ended,
+            false => Self::must_stop_work,
+        };
+        let mut listener = None;
+        // The check comes before each step of the work, also before the first one after a pause.
+        poll_fn(|cx| match self.poll_until(&mut listener, cx, must_end) {
+            Poll::Ready(()) => Poll::Ready(None),
+            Poll::Pending => work.as_mut().poll(cx).map(Some),
         })
         .await
+    }
+
+    /// Returns `Ready` if the lease fulfils a condition. Otherwise `listener` wakes the task at the next change.
+    pub(crate) fn poll_until(
+        &self,
+        listener: &mut Option<EventListener>,
+        cx: &mut Context<'_>,
+        condition: impl Fn(&Self) -> bool,
+    ) -> Poll<()> {
+        while !condition(self) {
+            match listener {
+                // The condition is checked again, because it may have changed before the listener existed.
+                None => *listener = Some(self.0.changed.listen()),
+                Some(changed) => {
+                    ready!(Pin::new(changed).poll(cx));
+                    *listener = None;
+                }
+            }
+        }
+        *listener = None;
+        Poll::Ready(())
     }
 
     /// Returns why [`run`](Self::run) has stopped the work.
@@ -364,7 +413,7 @@ impl Lease {
         }
     }
 
-    pub(super) fn stop_renewing(&self) {
+    pub(crate) fn stop_renewing(&self) {
         let mut state = lock(&self.0.state);
         // Queued at most once, which bounds the queue.
         if !mem::replace(&mut state.renewals_stopped, true) {
@@ -428,6 +477,7 @@ impl Lease {
     pub(crate) fn extend(&self, now: Instant, until: Instant) -> Instant {
         let mut state = lock(&self.0.state);
         state.at_risk = false;
+        self.resume_if_suspended(&mut state);
         let stop_at = self.set_end(&state, now, until);
         drop(state);
         self.wake();

@@ -4,7 +4,9 @@
 //! when it is among the first messages that fit. Until then it keeps a slot in the window of its sender, which makes that
 //! sender wait.
 
+use super::activity::{Activity, NamedCounts, Sample};
 use super::ledger::{Answer, Ledger, QueueId};
+use super::overview::Row;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use bytes::Bytes;
@@ -20,7 +22,11 @@ pub(super) enum Address {
     /// The requests of a topic for the holder of a lock.
     Inbox,
     /// The same, with this name.
-    Named { lock: LockKey, name: Arc<str> },
+    Named {
+        lock: LockKey,
+        name: Arc<str>,
+        counts: Arc<NamedCounts>,
+    },
 }
 
 /// The state for messages, which reach only the mailbox of a topic.
@@ -86,6 +92,9 @@ pub(super) struct Queue {
     /// Only requests have times here, together with the instant at which they were taken.
     taken: RisingMap<ReplyTo, Option<(Times, Instant)>>,
     shedding: Shedding,
+    activity: Activity,
+    /// Whether a request has just shown that the reader is stuck.
+    has_stuck_news: bool,
     reader: Reader,
     /// The number of readers that were released.
     earlier_readers: u64,
@@ -108,6 +117,8 @@ impl Queue {
             bytes: 0,
             taken: RisingMap::default(),
             shedding: Shedding::default(),
+            activity: Activity::default(),
+            has_stuck_news: false,
             reader: Reader::None,
             earlier_readers: 0,
             waker: None,
@@ -125,11 +136,6 @@ impl Queue {
     /// Returns the bytes of the waiting messages.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    /// Returns the number of waiting messages.
-    pub(super) fn len(&self) -> usize {
-        self.waiting.len()
     }
 
     pub(super) fn has_reader(&self) -> bool {
@@ -162,10 +168,53 @@ impl Queue {
         is_idle.then_some(self.active_at)
     }
 
+    /// Returns when the present step of the reader began. `None` if it waits for a request, as far as the mailbox can tell.
+    pub(super) fn busy_since(&self) -> Option<Instant> {
+        let is_busy = matches!(self.reader, Reader::Starting | Reader::Busy) || self.stuck_since().is_some();
+        is_busy.then_some(self.activity.asked_at())
+    }
+
+    /// Wakes a reader that owes replies, and counts it as busy until it asks again. A reader that takes batches has asked for
+    /// one more request before its step, so only this shows whether it waits.
+    pub(super) fn probe_reader(&mut self, ledger: &mut Ledger) {
+        if self.reader == Reader::Waiting && !self.taken.is_empty() {
+            self.reader = Reader::Busy;
+            ledger.wake(&mut self.waker);
+        }
+    }
+
+    pub(super) const fn stuck_since(&self) -> Option<Instant> {
+        self.activity.stuck_since()
+    }
+
+    pub(super) fn take_stuck_news(&mut self) -> bool {
+        mem::take(&mut self.has_stuck_news)
+    }
+
+    pub(super) fn sample(&self, ledger: &Ledger) -> Sample {
+        Sample {
+            waiting: self.waiting.len() as u64,
+            stuck: self.stuck_since().is_some().into(),
+            refused: ledger.refused(),
+        }
+    }
+
+    pub(super) fn row(&self, now: Instant, topic: &Bytes, name: &Arc<str>) -> Row {
+        Row {
+            topic: topic.clone(),
+            name: Arc::clone(name),
+            is_stuck: self.stuck_since().is_some(),
+            rate: self.activity.rate(now),
+            waiting: u32::try_from(self.waiting.len()).unwrap_or(u32::MAX),
+            step: self.busy_since().map(|since| now - since),
+        }
+    }
+
     /// Gives the mailbox a reader, and returns the number of that reader.
-    pub(super) fn begin_reading(&mut self, ledger: &mut Ledger) -> u64 {
+    pub(super) fn begin_reading(&mut self, ledger: &mut Ledger, now: Instant) -> u64 {
         debug_assert!(!self.has_reader());
         self.reader = Reader::Starting;
+        self.activity.on_asked(now);
         self.confirm_messages(ledger);
         self.earlier_readers
     }
@@ -187,6 +236,7 @@ impl Queue {
                 times,
             },
         );
+        self.activity.on_arrival(now);
         ledger.on_accepted();
         ledger.wake(&mut self.waker);
         self.confirm_messages(ledger);
@@ -242,7 +292,17 @@ impl Queue {
         if is_request && self.has_taken {
             self.shedding.on_failure(now, deadline - since);
         }
+        self.has_stuck_news |= self.has_reader() && self.activity.on_waited_in_vain(now, since, false);
         self.refuse(ledger, to, DeliveryError::Full);
+    }
+
+    /// Removes a request whose caller no longer waits.
+    pub(super) fn cancel(&mut self, ledger: &mut Ledger, now: Instant, request: ReplyTo) {
+        if let (Some(waiting), true) = (self.waiting.get(&request), self.has_reader()) {
+            self.has_stuck_news |= self.activity.on_waited_in_vain(now, waiting.times.since, true);
+        }
+        // The sender needs an answer to free the room of the request. No caller reads it.
+        self.refuse(ledger, request, DeliveryError::NotServed);
     }
 
     /// Removes a waiting message.
@@ -263,7 +323,7 @@ impl Queue {
     }
 
     /// Ends a waiting message with an error which says that it has not run.
-    pub(super) fn refuse(&mut self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
+    fn refuse(&mut self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
         debug_assert!(!error.may_have_run());
         let is_confirmed = self.is_confirmed(to);
         let Some(message) = self.remove(ledger, to) else {
@@ -291,7 +351,7 @@ impl Queue {
         now: Instant,
         waker: &Waker,
     ) -> Poll<Option<(ReplyTo, Bytes)>> {
-        if self.is_stopped {
+        if !self.on_asked(now) {
             return Poll::Ready(None);
         }
         while let Some(to) = self.waiting.first_key() {
@@ -318,17 +378,38 @@ impl Queue {
                 self.taken.insert(to, is_request.then_some((times, now)));
                 self.reader = Reader::Busy;
                 self.has_taken = true;
+                if let Address::Named { counts, .. } = &self.address {
+                    counts.on_taken(now - times.since);
+                }
                 return Poll::Ready(Some((to, payload)));
             }
         }
         debug_assert_eq!(self.bytes, 0);
         // An idle mailbox keeps no buffer.
         self.waiting = RisingMap::default();
+        self.wait(now, waker);
+        Poll::Pending
+    }
+
+    /// Records that the reader waits for a message, although it may not take one now. Returns `false` if it has to stop.
+    pub(super) fn wait(&mut self, now: Instant, waker: &Waker) -> bool {
+        if !self.on_asked(now) {
+            return false;
+        }
         if mem::replace(&mut self.reader, Reader::Waiting) != Reader::Waiting {
             self.active_at = now;
         }
         self.waker = Some(waker.clone());
-        Poll::Pending
+        true
+    }
+
+    /// Records that the reader asks for a message. Returns `false` if it has to stop, so that its last step begins.
+    const fn on_asked(&mut self, now: Instant) -> bool {
+        self.activity.on_asked(now);
+        if self.is_stopped {
+            self.reader = Reader::Busy;
+        }
+        !self.is_stopped
     }
 
     /// Ends a taken message, unless it has ended already.
@@ -383,6 +464,7 @@ impl Queue {
         }
         ledger.wake(&mut self.waker);
         self.reader = Reader::None;
+        self.activity.on_released();
         self.earlier_readers += 1;
         self.has_taken = false;
         self.is_stopped = false;

@@ -1,6 +1,9 @@
 //! Finds the mailbox for a received message, and decides whether that mailbox has room.
 
+use super::News;
+use super::activity::NamedCounts;
 use super::ledger::{Ledger, QueueId};
+use super::overview::{self, Query, Row};
 use super::queue::{Address, Queue, Topic, cost};
 use crate::cluster::Lease;
 use crate::cluster::work::Work;
@@ -10,6 +13,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
+use core::cmp::Reverse;
 use core::task::Waker;
 use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, NodeId, ReplyTo};
 
@@ -20,7 +24,7 @@ const SERVE_WITHIN: Duration = Duration::from_secs(1);
 const MAILBOXES: usize = 8;
 /// While this many requests wait for holders, only empty mailboxes admit more. It is below the number of open requests that a
 /// sender allows for one topic.
-const MANY_REQUESTS: usize = 32_768;
+const MANY_REQUESTS: u64 = 32_768;
 
 /// A lock whose holder on this node can get requests.
 #[derive(Debug)]
@@ -42,6 +46,9 @@ struct Named {
     queues: BTreeMap<Arc<str>, QueueId>,
     /// The mailboxes without a reader.
     unread: BTreeSet<QueueId>,
+    /// The mailboxes whose readers were found stuck since the holder has last asked.
+    stuck: BTreeSet<Arc<str>>,
+    counts: Arc<NamedCounts>,
     waker: Option<Waker>,
     is_closed: bool,
 }
@@ -61,12 +68,13 @@ pub(super) struct Routes {
     /// The bytes of a full inbox, which are also those of a sender's window for one topic.
     mailbox_bytes: usize,
     message_queue_size: usize,
+    max_message_size: usize,
     queues: BTreeMap<QueueId, Box<Queue>>,
     last_id: QueueId,
     topics: BTreeMap<Bytes, QueueId>,
     holders: BTreeMap<String, Holder>,
     /// The number and the bytes of all requests that wait for holders.
-    holder_requests: usize,
+    holder_requests: u64,
     holder_bytes: usize,
     start: Option<Start>,
     ledger: Ledger,
@@ -79,6 +87,7 @@ impl Routes {
             node,
             mailbox_bytes,
             message_queue_size: config.tuning.message_queue_size,
+            max_message_size: config.max_message_size,
             queues: BTreeMap::new(),
             last_id: QueueId::default(),
             topics: BTreeMap::new(),
@@ -109,16 +118,20 @@ impl Routes {
         act: impl FnOnce(&mut Queue, &mut Ledger) -> T,
     ) -> Option<T> {
         let queue = self.queues.get_mut(&id)?;
-        let (len, bytes) = (queue.len(), queue.bytes());
+        let (before, bytes) = (queue.sample(&self.ledger), queue.bytes());
         let result = act(queue, &mut self.ledger);
+        let after = queue.sample(&self.ledger);
         if !matches!(queue.address(), Address::Topic(_)) {
-            self.holder_requests = self.holder_requests - len + queue.len();
+            self.holder_requests = self.holder_requests - before.waiting + after.waiting;
             self.holder_bytes = self.holder_bytes - bytes + queue.bytes();
         }
-        let is_unused = queue.is_unused();
+        if let Address::Named { counts, .. } = queue.address() {
+            counts.update(before, after);
+        }
+        let (is_unused, is_stuck) = (queue.is_unused(), queue.take_stuck_news());
         match queue.address() {
             Address::Topic(topic) if is_unused => drop(self.topics.remove(topic.name())),
-            Address::Named { lock, name } if is_unused || !queue.has_reader() => {
+            Address::Named { lock, name, .. } if is_unused || is_stuck || !queue.has_reader() => {
                 if let Some(named) = self
                     .holders
                     .get_mut(&**lock)
@@ -127,6 +140,10 @@ impl Routes {
                     if is_unused {
                         named.queues.remove(name);
                         named.unread.remove(&id);
+                        named.stuck.remove(name);
+                    } else if is_stuck {
+                        named.stuck.insert(Arc::clone(name));
+                        self.ledger.wake(&mut named.waker);
                     } else if named.unread.insert(id) {
                         self.ledger.wake(&mut named.waker);
                     }
@@ -157,6 +174,11 @@ impl Routes {
     }
 
     pub(super) fn deliver(&mut self, now: Instant, members: usize, message: Message) {
+        if message.topic == overview::TOPIC {
+            let list = Query::decode(message.payload).map(|query| self.list(now, &query));
+            let answer = list.ok_or_else(|| DeliveryError::BadRequest("it has no limit".into()));
+            return self.ledger.answer(message.reply_to, answer);
+        }
         let admitted = match message.key.is_empty() {
             true => self.admit_to_topic(members, &message),
             false => self.admit_to_holder(&message),
@@ -165,6 +187,29 @@ impl Routes {
             Ok(id) => drop(self.with_queue(id, |queue, ledger| queue.push(ledger, now, message))),
             Err(error) => self.ledger.answer(message.reply_to, Err(error)),
         }
+    }
+
+    /// Returns the encoded list of the named mailboxes with the highest ranks.
+    fn list(&self, now: Instant, query: &Query) -> Bytes {
+        let mut rows = Vec::new();
+        let keep_highest = |rows: &mut Vec<Row>| {
+            rows.sort_by_key(|row| Reverse(row.rank()));
+            rows.truncate(query.limit);
+        };
+        let all_named = self.holders.values().filter_map(|holder| holder.named.as_ref());
+        for named in all_named.filter(|named| query.topic.is_empty() || named.topic == query.topic) {
+            rows.extend(
+                named
+                    .queues
+                    .iter()
+                    .map(|(name, id)| self.queues[id].row(now, &named.topic, name)),
+            );
+            if rows.len() > 2 * query.limit {
+                keep_highest(&mut rows);
+            }
+        }
+        keep_highest(&mut rows);
+        Row::encode_all(&rows, self.max_message_size)
     }
 
     fn admit_to_topic(&mut self, members: usize, message: &Message) -> Result<QueueId, DeliveryError> {
@@ -189,9 +234,13 @@ impl Routes {
     fn admit_to_holder(&mut self, message: &Message) -> Result<QueueId, DeliveryError> {
         let bad_key = || DeliveryError::BadRequest("its key is not valid".into());
         let (lock, name) = split_key(&message.key).ok_or_else(bad_key)?;
-        let holder = self.holders.get(lock).filter(|holder| holder.lease.is_held());
+        let holder = self
+            .holders
+            .get(lock)
+            .filter(|holder| holder.lease.is_lock_held());
         let holder = holder.ok_or(DeliveryError::NoHolder)?;
-        let id = match holder.named.as_ref().filter(|named| named.topic == message.topic) {
+        let named = holder.named.as_ref().filter(|named| named.topic == message.topic);
+        let id = match named {
             Some(named) if named.is_closed => return Err(DeliveryError::NoHolder),
             Some(_) if name.is_empty() => return Err(bad_key()),
             Some(named) => named.queues.get(name).copied(),
@@ -214,17 +263,24 @@ impl Routes {
             0 => self.holder_bytes + cost <= all_bytes,
             _ => waiting + cost <= self.mailbox_bytes && !is_half_full,
         };
-        if !has_room {
-            return Err(DeliveryError::Full);
+        match (id, named) {
+            (Some(id), _) if has_room => Ok(id),
+            (None, Some(named)) if has_room => {
+                let (lock, counts) = (holder.lease.lock_key().clone(), Arc::clone(&named.counts));
+                Ok(self.add_named(&lock, name.into(), counts))
+            }
+            _ => {
+                named.inspect(|named| named.counts.on_refused());
+                Err(DeliveryError::Full)
+            }
         }
-        let lock = holder.lease.lock_key().clone();
-        Ok(id.unwrap_or_else(|| self.add_named(&lock, name.into())))
     }
 
-    fn add_named(&mut self, lock: &LockKey, name: Arc<str>) -> QueueId {
+    fn add_named(&mut self, lock: &LockKey, name: Arc<str>, counts: Arc<NamedCounts>) -> QueueId {
         let id = self.add(Address::Named {
             lock: lock.clone(),
             name: Arc::clone(&name),
+            counts,
         });
         if let Some(named) = self
             .holders
@@ -236,12 +292,9 @@ impl Routes {
         id
     }
 
-    pub(super) fn cancel(&mut self, request: ReplyTo) {
+    pub(super) fn cancel(&mut self, now: Instant, request: ReplyTo) {
         if let Some(id) = self.ledger.clear_timer(request) {
-            // The sender needs an answer to free the room of the request. No caller reads it.
-            self.with_queue(id, |queue, ledger| {
-                queue.refuse(ledger, request, DeliveryError::NotServed)
-            });
+            self.with_queue(id, |queue, ledger| queue.cancel(ledger, now, request));
         }
     }
 
@@ -265,14 +318,14 @@ impl Routes {
         }
     }
 
-    pub(super) fn serve(&mut self, topic: &Bytes) -> Option<QueueId> {
+    pub(super) fn serve(&mut self, now: Instant, topic: &Bytes) -> Option<QueueId> {
         let id = self
             .topics
             .get(topic)
             .copied()
             .unwrap_or_else(|| self.add_topic(topic));
         self.with_queue(id, |queue, ledger| {
-            (!queue.has_reader()).then(|| queue.begin_reading(ledger))
+            (!queue.has_reader()).then(|| queue.begin_reading(ledger, now))
         })??;
         Some(id)
     }
@@ -292,6 +345,7 @@ impl Routes {
 
     pub(super) fn open_inbox(
         &mut self,
+        now: Instant,
         lease: &Lease,
         topic: &Bytes,
         work: impl FnOnce() -> Work,
@@ -302,7 +356,7 @@ impl Routes {
             .work
             .get_or_insert_with(work);
         let id = self.add(Address::Inbox);
-        self.with_queue(id, Queue::begin_reading);
+        self.with_queue(id, |queue, ledger| queue.begin_reading(ledger, now));
         if let Some(earlier) = self.holder(lease)?.inboxes.insert(topic.clone(), id) {
             self.with_queue(earlier, Queue::close);
             let replaced = &mut self.holders.get_mut(lease.key())?.replaced;
@@ -312,33 +366,51 @@ impl Routes {
         Some(id)
     }
 
-    pub(super) fn open_named(&mut self, lease: &Lease, topic: &Bytes) {
+    pub(super) fn open_named(&mut self, lease: &Lease, topic: &Bytes, counts: Arc<NamedCounts>) {
         if let Some(holder) = self.holder(lease) {
             holder.named = Some(Named {
                 topic: topic.clone(),
+                counts,
                 ..Named::default()
             });
         }
     }
 
-    /// Gives a reader to a named mailbox that has none. Returns its name, its id and the number of the reader.
-    pub(super) fn take_unread(&mut self, lease: &Lease, waker: &Waker) -> Option<(Arc<str>, QueueId, u64)> {
+    /// Returns the next change of the named mailboxes of a holder. A mailbox without a reader gets one.
+    pub(super) fn take_news(
+        &mut self,
+        now: impl FnOnce() -> Instant,
+        lease: &Lease,
+        waker: &Waker,
+    ) -> Option<News<(QueueId, u64)>> {
         let named = self.holder(lease)?.named.as_mut()?;
+        if let Some(name) = named.stuck.pop_first() {
+            return Some(News::Stuck(name));
+        }
         let Some(id) = named.unread.pop_first() else {
             named.waker = Some(waker.clone());
             return None;
         };
         self.with_queue(id, |queue, ledger| match queue.address() {
-            Address::Named { name, .. } => Some((Arc::clone(name), id, queue.begin_reading(ledger))),
+            Address::Named { name, .. } => Some(News::Unread(
+                Arc::clone(name),
+                (id, queue.begin_reading(ledger, now())),
+            )),
             Address::Topic(_) | Address::Inbox => None,
         })?
     }
 
-    pub(super) fn close_named(&mut self, lease: &Lease) {
+    /// Changes each named mailbox of a holder. With `closes`, no further mailboxes are created.
+    pub(super) fn for_each_named(
+        &mut self,
+        lease: &Lease,
+        closes: bool,
+        act: impl Fn(&mut Queue, &mut Ledger),
+    ) {
         if let Some(named) = self.holder(lease).and_then(|holder| holder.named.as_mut()) {
-            named.is_closed = true;
+            named.is_closed |= closes;
             for id in Vec::from_iter(named.queues.values().copied()) {
-                self.with_queue(id, Queue::close);
+                self.with_queue(id, &act);
             }
         }
     }

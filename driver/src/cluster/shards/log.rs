@@ -1,8 +1,9 @@
 //! The log of shards.
 
-use crate::log::SHARDS;
+use crate::cluster::Shared;
+use crate::log::{SHARDS, warn_limited};
 use quorate_core::NodeId;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 pub(super) fn shards_settled(node: NodeId, shards: &str, count: usize) {
     info!(target: SHARDS, %node, shards, count, "the number of shards on this replica has changed");
@@ -16,6 +17,6 @@ pub(super) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &st
     debug!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
 }
 
-pub(super) fn shard_dropped(node: NodeId, shards: &str, shard: &str) {
-    warn!(target: SHARDS, %node, shards, shard, "the work of a shard with an inbox was dropped before it had ended");
+pub(super) fn shard_dropped(shared: &Shared, node: NodeId, shards: &str, shard: &str) {
+    warn_limited!(shared, SHARDS, "", "the work of a shard with an inbox was dropped before it had ended", %node, shards, shard);
 }

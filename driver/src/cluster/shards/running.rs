@@ -1,11 +1,11 @@
 //! The shards that this replica requests or runs.
 
 use super::{MOVES, ShardSet, log};
-use crate::cluster::concurrent::Tasks;
+use crate::cluster::concurrent::{Tasks, first_of};
 use crate::cluster::mailbox::Endpoint;
 use crate::cluster::topics::SAVE_WITHIN;
 use crate::cluster::work::Work;
-use crate::cluster::{Extension, Lease, LockGuard, RESTART_PAUSE, Shared, lock, unless};
+use crate::cluster::{Extension, LockGuard, RESTART_PAUSE, Shared, lock, unless};
 use crate::error::LockError;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -62,6 +62,15 @@ pub(super) enum StopReason {
     Removed,
     /// The replica has lost the lock of the replicas, or the plan gives a shard that has not begun to another replica.
     NoShare,
+}
+
+/// How the work of a shard has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WorkEnd {
+    Returned,
+    LockLost,
+    /// The shard was given up, and the time to finish has ended.
+    Overdue,
 }
 
 #[derive(Debug)]
@@ -195,7 +204,7 @@ impl Running {
     pub(super) async fn run<F: Future<Output = ()>>(
         &self,
         set: &ShardSet,
-        work: &impl Fn(&str, Lease) -> F,
+        work: &impl Fn(&str, &Arc<LockGuard>) -> F,
     ) -> Result<(), LockError> {
         let Tasks(tasks) = &mut Tasks(FuturesUnordered::new());
         loop {
@@ -218,27 +227,13 @@ impl Running {
         &self,
         set: &ShardSet,
         name: Arc<str>,
-        work: &impl Fn(&str, Lease) -> F,
+        work: &impl Fn(&str, &Arc<LockGuard>) -> F,
     ) -> Result<(), LockError> {
-        let cluster = &set.cluster;
-        loop {
-            let acquire = async {
-                let _turn = self.all.requests.acquire().await;
-                let moves = self.with_entry(&name, |entry| entry.moves).unwrap_or(0);
-                let mut request = set.with_ttl(cluster.lock(set.key(&name)));
-                if moves > 0 {
-                    request = request.metadata(MOVES, moves.to_string());
-                }
-                cluster.retry(|| request.clone().acquire()).await
-            };
-            let (_work, guard) =
-                match Work::begin(&self.shared, unless(self.stop_requested(&name), acquire)).await {
-                    Err(_) | Ok((_, None | Some(Err(LockError::Closed)))) => break,
-                    Ok((work, Some(guard))) => (work, guard?),
-                };
-            if self.work_on(set, &name, &guard, work).await {
+        while let Some((_work, guard)) = self.acquire(set, &name).await? {
+            let guard = Arc::new(guard);
+            if self.work_on(set, &name, &guard, work).await == WorkEnd::Returned && !guard.should_finish() {
                 // The lock stays held, because another replica would take a free shard.
-                let pause = unless(guard.finish_requested(), cluster.sleep(RESTART_PAUSE));
+                let pause = unless(guard.finish_requested(), set.cluster.sleep(RESTART_PAUSE));
                 unless(self.stop_requested(&name), pause).await;
             }
             self.with_entry(&name, |entry| entry.is_running = false);
@@ -247,18 +242,39 @@ impl Running {
         Ok(())
     }
 
-    /// Does the work of a shard under its lock. Returns whether the work has returned although the shard stays.
+    /// Waits for the lock of a shard. Returns `None` if the shard is given up before, or the node shuts down.
+    async fn acquire(&self, set: &ShardSet, name: &str) -> Result<Option<(Work, LockGuard)>, LockError> {
+        let request = async {
+            let _turn = self.all.requests.acquire().await;
+            let moves = self.with_entry(name, |entry| entry.moves).unwrap_or(0);
+            let mut request = set.configure(set.cluster.lock(set.key(name)));
+            if moves > 0 {
+                request = request.metadata(MOVES, moves.to_string());
+            }
+            set.cluster.retry(|| request.clone().acquire()).await
+        };
+        let begin = async {
+            let (work, guard) = Work::begin(&self.shared, request).await?;
+            Ok((work, guard?))
+        };
+        match unless(self.stop_requested(name), begin).await {
+            Some(Err(LockError::Closed)) => Ok(None),
+            begun => begun.transpose(),
+        }
+    }
+
+    /// Does the work of a shard under its lock.
     async fn work_on<F: Future<Output = ()>>(
         &self,
         set: &ShardSet,
         name: &str,
-        guard: &LockGuard,
-        work: &impl Fn(&str, Lease) -> F,
-    ) -> bool {
+        guard: &Arc<LockGuard>,
+        work: &impl Fn(&str, &Arc<LockGuard>) -> F,
+    ) -> WorkEnd {
         let cluster = &set.cluster;
         let mut report = Report::begin(self, set, name, guard.token());
         let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
-        let given_up = async {
+        let overdue = async {
             self.stop_requested(name).await;
             guard.request_finish();
             let default = if endpoint.has_inbox() {
@@ -270,20 +286,27 @@ impl Running {
             if !limit.is_zero() {
                 let _ = cluster.sleep(limit).await;
             }
+            WorkEnd::Overdue
         };
-        let ended = unless(given_up, guard.run(pin!(work(name, guard.lease())))).await;
-        if endpoint.has_inbox() && !matches!(ended, Some(Some(()))) {
-            log::shard_dropped(cluster.id(), &set.name, name);
+        let run = async {
+            match guard.run(pin!(work(name, guard))).await {
+                Some(()) => WorkEnd::Returned,
+                None => WorkEnd::LockLost,
+            }
+        };
+        let end = first_of(overdue, run).await;
+        if endpoint.has_inbox() && end != WorkEnd::Returned {
+            log::shard_dropped(&self.shared, cluster.id(), &set.name, name);
         }
         report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
             _ if self.shared.works.is_finishing() => "this replica stops",
-            _ if ended == Some(None) => "its lock was lost",
+            _ if end == WorkEnd::LockLost => "its lock was lost",
             Some(StopReason::EvensOut) => "it moves to a replica that has fewer shards",
             Some(StopReason::Removed) => "its name was removed",
             Some(StopReason::NoShare) => "this replica has lost contact with the cluster",
             None => "the work has returned",
         };
-        ended.flatten().is_some() && !guard.should_finish()
+        end
     }
 }
 

@@ -8,17 +8,21 @@ use crate::cluster::mailbox::{Mailbox, Responder};
 use crate::log::MESSAGES;
 use alloc::boxed::Box;
 use alloc::string::String;
+use bytes::Bytes;
 use core::fmt;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
+use event_listener::EventListener;
 use futures_core::Stream;
-use quorate_core::{DeliveryError, Duration, NodeId};
+use quorate_core::{DeliveryError, Duration, Instant, NodeId};
 
 /// Default for the time in which work with an inbox saves its state.
 pub(in crate::cluster) const SAVE_WITHIN: Duration = Duration::from_secs(10);
-/// An inbox yields after this many requests in a row, so that a busy inbox lets other futures run.
-const BATCH: u8 = 32;
+/// A task yields when it has handled requests for this long, so that it lets other futures run.
+pub(in crate::cluster) const TIME_SLICE: Duration = Duration::from_millis(1);
+/// An inbox also yields after this many requests in a row, because they take no time in the simulator.
+const BATCH: u16 = 256;
 
 impl<Q, R> Topic<Q, R> {
     /// Opens the inbox for the requests of this topic to a [shard](crate::Shards::request) or a
@@ -84,34 +88,44 @@ pub struct Inbox<Q, R> {
     /// `None` if no request can reach the work.
     mailbox: Option<Mailbox>,
     lease: Lease,
+    /// Wakes an entity whose lease is at risk.
+    lease_listener: Option<EventListener>,
+    topic: Bytes,
     requests: Format<Q>,
     replies: Format<R>,
-    /// The number of requests since the inbox has last yielded.
-    in_a_row: u8,
+    /// The number of requests since the inbox has last yielded, and when it took the first of them.
+    in_a_row: u16,
+    row_began: Instant,
     /// Waits until the work has to finish. `None` for an entity, which serves until its shard has its turn.
     finish: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
 impl<Q, R> Inbox<Q, R> {
-    pub(in crate::cluster) const fn new(topic: &Topic<Q, R>, mailbox: Option<Mailbox>, lease: Lease) -> Self {
+    pub(in crate::cluster) fn new(topic: &Topic<Q, R>, mailbox: Option<Mailbox>, lease: Lease) -> Self {
         Self {
             mailbox,
             lease,
+            lease_listener: None,
+            topic: topic.name.clone(),
             requests: topic.requests,
             replies: topic.replies,
             in_a_row: 0,
+            row_began: Instant::ZERO,
             finish: None,
         }
     }
 
     /// Returns the lease under which the work runs. Its [token](Lease::token) fences the writes of the work.
-    pub const fn lease(&self) -> &Lease {
-        &self.lease
+    ///
+    /// The lease of an entity ends when its shard is [suspended](crate::Entities#crashes-and-outages). If the shard resumes, this
+    /// method returns a new lease with the same token.
+    pub fn lease(&self) -> Lease {
+        self.lease.latest()
     }
 
     /// Waits for the next request. Returns `None` when the work has to end, or when the lock is no longer held.
     ///
-    /// A request that cannot be read fails with [`MessageError::BadRequest`], and is skipped.
+    /// A request that cannot be read fails with [`MessageError::BadRequest`], and is logged and skipped.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no request.
@@ -127,7 +141,13 @@ impl<Q, R> Inbox<Q, R> {
         if is_finishing {
             self.finish = None;
         }
-        is_finishing || !self.lease.is_held()
+        is_finishing || (!self.lease.is_lock_held() && self.lease.has_ended())
+    }
+
+    /// Returns `Pending` while a resumable lease is at risk. The present steps can then end before the instances sleep.
+    fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let may_go_on = |lease: &Lease| !lease.is_resumable() || !lease.is_at_risk() || lease.has_ended();
+        self.lease.poll_until(&mut self.lease_listener, cx, may_go_on)
     }
 }
 
@@ -135,6 +155,7 @@ impl<Q, R> Stream for Inbox<Q, R> {
     type Item = (Q, Reply<R>);
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let is_held_back = self.poll_lease(cx).is_pending();
         let must_end = self.must_end(cx);
         let Self {
             mailbox: Some(mailbox),
@@ -142,6 +163,8 @@ impl<Q, R> Stream for Inbox<Q, R> {
             requests,
             replies,
             in_a_row,
+            row_began,
+            topic,
             ..
         } = &mut *self
         else {
@@ -150,8 +173,15 @@ impl<Q, R> Stream for Inbox<Q, R> {
         if must_end {
             mailbox.close();
         }
-        while *in_a_row < BATCH {
-            let taken = mailbox.poll_take(cx);
+        let now = mailbox.now();
+        if is_held_back {
+            return mailbox.poll_stopped(cx, now).map(|()| None);
+        }
+        if *in_a_row == 0 {
+            *row_began = now;
+        }
+        while *in_a_row < BATCH && now < *row_began + TIME_SLICE {
+            let taken = mailbox.poll_take(cx, now);
             *in_a_row = if matches!(taken, Poll::Ready(Some(_))) {
                 *in_a_row + 1
             } else {
@@ -169,7 +199,10 @@ impl<Q, R> Stream for Inbox<Q, R> {
                     };
                     return Poll::Ready(Some((request, reply)));
                 }
-                Err(error) => responder.answer(Err(error)),
+                Err(error) => {
+                    mailbox.report_unreadable(topic, responder.sender(), &error);
+                    responder.answer(Err(error));
+                }
             }
         }
         self.in_a_row = 0;
@@ -211,12 +244,12 @@ impl<R> Reply<R> {
         self.responder.sender()
     }
 
-    /// Sends the reply, and does not wait. It sends nothing after the work or its lease has ended.
+    /// Sends the reply, and does not wait. It sends nothing after the work has ended, or while the lock is not held.
     ///
     /// If the value cannot be written, or is larger than `max_message_size`, the caller gets [`MessageError::BadReply`].
     pub fn send(self, value: R) {
         let reply = self.format.write_reply(&value);
-        self.responder.answer(if self.lease.is_held() {
+        self.responder.answer(if self.lease.is_lock_held() {
             reply
         } else {
             Err(DeliveryError::Dropped)

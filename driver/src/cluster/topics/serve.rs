@@ -79,14 +79,19 @@ impl<Q, R> Topic<Q, R> {
                     if handlers.len() >= topic.concurrency {
                         return Poll::Pending;
                     }
-                    let Some((request, responder)) = ready!(mailbox.poll_take(cx)) else {
+                    let Some((request, responder)) = ready!(mailbox.poll_take(cx, mailbox.now())) else {
                         return Poll::Ready(());
                     };
                     let from = responder.sender();
                     let call = || Ok(handler(topic.requests.read_request(request)?, Caller { from }));
                     match catch_panic(call).map_err(DeliveryError::Panicked).flatten() {
                         Ok(future) => handlers.push(Box::pin(respond(future, topic.replies, responder))),
-                        Err(error) => responder.answer(Err(error)),
+                        Err(error) => {
+                            if matches!(error, DeliveryError::BadRequest(_)) {
+                                mailbox.report_unreadable(&topic.name, from, &error);
+                            }
+                            responder.answer(Err(error));
+                        }
                     }
                 }
                 cx.waker().wake_by_ref();

@@ -76,6 +76,9 @@ impl Locks {
             capped_until: None,
             must_stop: false,
             is_renewed: true,
+            is_resumable: request.is_resumable,
+            is_suspended: false,
+            has_release: false,
             term: ledger.newest_term(),
         };
         let others = self.clients.values().flat_map(|client| client.held.values());
@@ -117,8 +120,13 @@ impl Locks {
         let local_lease = self.local_lease(node, id)?;
         let same = until == local_lease.until && local_lease.capped_until == Some(until);
         let later = until > local_lease.until || same;
-        let is_correct =
-            local_lease.until > local && later && until.saturating_since(local) <= local_lease.ttl;
+        let resumes = std::mem::take(&mut local_lease.is_suspended);
+        let is_valid = if resumes {
+            until > local
+        } else {
+            local_lease.until > local
+        };
+        let is_correct = is_valid && later && until.saturating_since(local) <= local_lease.ttl;
         check!(
             RenewalExtendsValidLease,
             is_correct,
@@ -132,6 +140,15 @@ impl Locks {
         let term: Term = judge.newest_term(local_lease.group);
         let before = std::mem::replace(&mut local_lease.term, term);
         let local_lease = local_lease.clone();
+        if resumes {
+            self.tally.count(Situation::LockResumed);
+            judge.check_resumed(&local_lease, self.highest.get(&local_lease.key))?;
+            check!(
+                SuspensionKeepsLock,
+                !local_lease.has_release && !local_lease.must_stop,
+                "{node} resumes a lease after its release or its end: {local_lease:?}"
+            )?;
+        }
         if before < term {
             self.tally.count(Situation::LockRenewedByOther);
         }
@@ -141,6 +158,17 @@ impl Locks {
         judge.check_exclusive(&local_lease, others)?;
         judge.check_groups(&local_lease)?;
         self.resources.write(&judge, &local_lease, &self.tally)
+    }
+
+    pub(super) fn on_suspended(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
+        self.tally.count(Situation::LockSuspended);
+        let local_lease = self.local_lease(node, id)?;
+        let was_suspended = std::mem::replace(&mut local_lease.is_suspended, true);
+        check!(
+            LeaseIsNotLostEarly,
+            local_lease.is_resumable && !was_suspended && !local_lease.is_valid(world),
+            "{node} suspends {local_lease:?}"
+        )
     }
 
     pub(super) fn local_lease(&mut self, node: NodeIndex, id: LockId) -> Result<&mut LocalLease, String> {

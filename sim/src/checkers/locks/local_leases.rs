@@ -36,6 +36,10 @@ pub(super) struct LocalLease {
     pub(super) must_stop: bool,
     /// Whether the application still lets the node renew the lease.
     pub(super) is_renewed: bool,
+    pub(super) is_resumable: bool,
+    pub(super) is_suspended: bool,
+    /// Whether its client has sent a release.
+    pub(super) has_release: bool,
     /// Newest term of the group when the lease was last extended.
     pub(super) term: Term,
 }
@@ -49,6 +53,19 @@ impl LocalLease {
     /// Returns whether the lease has not expired on the clock of its host. The process must still exist.
     pub(super) fn is_valid(&self, world: &World) -> bool {
         world.clock(world.process(self.node).host) < self.until
+    }
+}
+
+/// Returns the lease with the highest token that excludes this lease. `highest` has the highest of all leases of the lock,
+/// and the highest of those with all units.
+fn latest_rival<'a>(
+    local_lease: &LocalLease,
+    highest: Option<&'a (LocalLease, Option<LocalLease>)>,
+) -> Option<&'a LocalLease> {
+    let (newest, exclusive) = highest?;
+    match local_lease.is_exclusive() {
+        true => Some(newest),
+        false => exclusive.as_ref(),
     }
 }
 
@@ -259,15 +276,7 @@ impl<'a> Judge<'a> {
         local_lease: &LocalLease,
         highest: Option<&(LocalLease, Option<LocalLease>)>,
     ) -> Result<(), String> {
-        let Some((newest, exclusive)) = highest else {
-            return Ok(());
-        };
-        let before = if local_lease.is_exclusive() {
-            Some(newest)
-        } else {
-            exclusive.as_ref()
-        };
-        let Some(before) = before else {
+        let Some(before) = latest_rival(local_lease, highest) else {
             return Ok(());
         };
         check!(
@@ -278,6 +287,26 @@ impl<'a> Judge<'a> {
             local_lease.key,
             local_lease.token,
             before.token
+        )
+    }
+
+    /// **Resume** No holder that excludes a suspended lease has had its lock meanwhile.
+    pub(super) fn check_resumed(
+        &self,
+        local_lease: &LocalLease,
+        highest: Option<&(LocalLease, Option<LocalLease>)>,
+    ) -> Result<(), String> {
+        let Some(latest) = latest_rival(local_lease, highest) else {
+            return Ok(());
+        };
+        check!(
+            SuspensionKeepsLock.unless(!self.are_ordered(local_lease, latest)),
+            latest.token <= local_lease.token,
+            "{} resumes its lease of {} with token {}, after another holder with token {}",
+            local_lease.node,
+            local_lease.key,
+            local_lease.token,
+            latest.token
         )
     }
 

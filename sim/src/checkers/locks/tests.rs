@@ -506,6 +506,17 @@ fn token_is_reported_when_lower_than_earlier_one() {
 }
 
 #[test]
+fn resumed_lease_is_reported_when_its_lock_has_had_another_holder() {
+    let (cluster, first, second) = two_leases(request_a());
+    let check = |latest: &LocalLease| {
+        let highest = (latest.clone(), Some(latest.clone()));
+        cluster.with_judge(|judge, _| judge.check_resumed(&first, Some(&highest)))
+    };
+    assert_eq!(check(&first), Ok(()));
+    expect_error(check(&second), "after another holder with token");
+}
+
+#[test]
 fn lease_is_reported_when_leader_deadline_is_earlier() {
     let (cluster, first, second) = two_leases(request_a());
     let check = |local_lease: &LocalLease| {

@@ -53,7 +53,7 @@ impl Scene {
     }
 
     fn grant(&mut self, node: NodeIndex, token: u64) -> Result<(), String> {
-        let (id, request) = (self.id, LockRequest::new("k"));
+        let (id, request) = (self.id, LockRequest::new("k").resumable());
         self.command(
             node,
             &Command::Lock {
@@ -90,6 +90,18 @@ fn promise_counts_longer_when_it_is_renewed() {
     scene.event(A, LockEvent::Renewed { id, until }).unwrap();
     scene.sim.run_for(secs(15));
     expect_error(scene.grant(B, TOKEN + 1), "promised to too many holders");
+}
+
+#[test]
+fn promise_counts_again_when_it_resumes() {
+    let mut scene = Scene::new();
+    scene.sim.run_for(secs(11));
+    scene.grant(B, TOKEN + 1).unwrap();
+    let (id, until) = (scene.id, scene.sim.world().now() + secs(5));
+    expect_error(
+        scene.event(A, LockEvent::Renewed { id, until }),
+        "promised to too many holders",
+    );
 }
 
 #[test]

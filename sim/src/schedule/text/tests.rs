@@ -196,7 +196,7 @@ fn error_has_position_and_allowed_values() {
         (
             "host 3",
             "line 1, column 1: 'host' is neither a time, where a fault begins, nor a setting: must be one of seed, \
-             hosts, observers, cluster_size, voters, witness, max_ttl, fast, small, crypto, seeds, by_name, hints, program, single_faults, chaos, messages, requests, locks, max_size",
+             hosts, observers, cluster_size, voters, witness, max_ttl, fast, small, crypto, seeds, by_name, hints, program, deployments, single_faults, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",

@@ -7,7 +7,8 @@ use crate::program::Env;
 use bytes::Bytes;
 use quorate_core::{Duration, Instant, NodeId};
 use quorate_driver::messages::HandlerError;
-use quorate_driver::{Inbox, MessageError, WorkError};
+use quorate_driver::{Inbox, Lease, MessageError, WorkError};
+use send_wrapper::SendWrapper;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,6 +23,8 @@ const KEYS_LAST: Duration = Duration::from_secs(8);
 #[derive(Debug, Default)]
 struct Counter {
     saved: u64,
+    /// The number of instances that have begun.
+    instances: u64,
     /// The number of instances that have begun, and have not returned `Ok`.
     unfinished: u64,
     confirmed: u64,
@@ -61,6 +64,22 @@ impl Program {
         counter.saved
     }
 
+    /// Checks that an instance may go on. `number` is its place among all instances of its key.
+    fn check_step(&self, env: &Env, key: &str, number: u64, lease: &Lease) -> Result<(), String> {
+        check!(
+            WorkStopsWithLease,
+            lease.is_held(),
+            "{key} goes on after the end of {lease:?}"
+        )?;
+        let mut latest = number;
+        self.update_counter(env, key, |counter| latest = counter.instances);
+        check!(
+            OldInstanceIsNotPolled.unless(self.ledger.has_exceptions()),
+            latest == number,
+            "instance {number} of {key} goes on after the start of instance {latest}"
+        )
+    }
+
     /// Is one instance. During the chaos, some of its steps take long or hang, and it may fail or return early.
     async fn count(
         self: Rc<Self>,
@@ -69,35 +88,35 @@ impl Program {
         key: String,
         mut inbox: Inbox<Bytes, Bytes>,
     ) -> Result<(), HandlerError> {
-        let lease = inbox.lease().clone();
         let one_in = |count: u64| env.true_time() < self.until && env.random().is_multiple_of(count);
-        let step = async || {
-            self.take_time(&env, 3, Duration::from_millis(400)).await;
-            check!(
-                WorkStopsWithLease,
-                lease.is_held(),
-                "{key} goes on after the end of {lease:?}"
-            )
-            .unwrap_or_else(|message| env.fail(message));
-        };
         let _claim = self
             .ledger
-            .claim_name(&env, &format!("entity {key}"), &lease, Share::EXCLUSIVE);
-        let mut count = self.update_counter(&env, &key, |counter| counter.unfinished += 1);
-        step().await;
+            .claim_name(&env, &format!("entity {key}"), &inbox.lease(), Share::EXCLUSIVE);
+        let mut number = 0;
+        let mut count = self.update_counter(&env, &key, |counter| {
+            counter.unfinished += 1;
+            counter.instances += 1;
+            number = counter.instances;
+        });
+        let step = async |inbox: &Inbox<_, _>| {
+            self.take_time(&env, 3, Duration::from_millis(400)).await;
+            let checked = self.check_step(&env, &key, number, &inbox.lease());
+            checked.unwrap_or_else(|message| env.fail(message));
+        };
+        step(&inbox).await;
         while !one_in(32)
             && let Some((payload, reply)) = inbox.next().await
         {
             let handled = self.ledger.on_handled(read_header(&payload).0, None, node);
             handled.unwrap_or_else(|message| env.fail(message));
-            step().await;
+            step(&inbox).await;
             if one_in(64) {
                 return Err("on purpose".into());
             }
             count += 1;
             reply.send(payload);
         }
-        step().await;
+        step(&inbox).await;
         self.update_counter(&env, &key, |counter| {
             counter.saved = count;
             counter.unfinished -= 1;
@@ -110,11 +129,21 @@ impl User {
     pub(super) fn run_entities(&mut self) -> impl Future<Output = Result<(), WorkError>> + use<> {
         let (program, env, node) = (Rc::clone(&self.program), self.env.clone(), self.cluster.id());
         let counters = self.counters.clone().ttl(self.draw_ttl());
-        counters
+        let counters = counters
             .idle_after(self.random.scaled_millis(10, 10_000))
             .save_within(self.random.scaled_millis(300, 2_000))
-            .max_instances(self.random.choose(&[2, 1_000, 1_000]))
-            .run(move |key, inbox| Rc::clone(&program).count(env.clone(), node, key, inbox))
+            .stuck_after(self.random.scaled_millis(1_000, 60_000))
+            .max_instances(self.random.choose(&[2, 1_000, 1_000]));
+        let (is_parallel, spawner) = (self.random.one_in(2), env.clone());
+        let count =
+            SendWrapper::new(move |key, inbox| Rc::clone(&program).count(env.clone(), node, key, inbox));
+        let count = move |key, inbox| SendWrapper::new((*count)(key, inbox));
+        async move {
+            match is_parallel {
+                true => counters.run_parallel(|task| spawner.spawn(task), count).await,
+                false => counters.run(count).await,
+            }
+        }
     }
 
     /// Adds 1 to the counter of a key.
@@ -167,6 +196,7 @@ mod tests {
     fn lost_and_doubled_additions_are_reported() {
         let counter = |saved| Counter {
             saved,
+            instances: 1,
             unfinished: 0,
             confirmed: 5,
             doubtful: 1,

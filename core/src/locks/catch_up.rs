@@ -6,6 +6,7 @@
 use crate::base::{Instant, RaftId, Usage};
 use crate::locks::{LockCall, LockMessage, RunCall, Service, Token};
 use crate::raft::{Envelope, Index};
+use alloc::borrow::Cow;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
@@ -14,18 +15,25 @@ const MAX_CALLS: usize = 1024;
 
 /// The waiting calls of a leader, each with the end of the log at its arrival. For the proof, the network has delayed
 /// these calls.
-#[derive(Debug, Default)]
-pub(super) struct CatchUp(VecDeque<(Index, Envelope<LockMessage>)>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CatchUp(VecDeque<(Index, Envelope<LockMessage>)>);
 
 impl CatchUp {
-    /// **SAFETY (catch up)** Keeps a call whose answer can depend on an entry that this leader has not applied. Returns
-    /// `false` if the call can be handled now.
-    pub(super) fn hold_back(
+    /// **SAFETY (catch up)** Keeps a call whose answer can depend on an entry that this leader has not applied. Returns the
+    /// message, or that part of it, which can be handled now.
+    pub fn admit<'a>(
         &mut self,
         now: Instant,
         locks: &Service,
-        envelope: &Envelope<LockMessage>,
-    ) -> bool {
+        envelope: &'a Envelope<LockMessage>,
+    ) -> Option<Cow<'a, Envelope<LockMessage>>> {
+        match self.hold_back(now, locks, envelope) {
+            true => known_part(locks, envelope).map(Cow::Owned),
+            false => Some(Cow::Borrowed(envelope)),
+        }
+    }
+
+    fn hold_back(&mut self, now: Instant, locks: &Service, envelope: &Envelope<LockMessage>) -> bool {
         let raft = locks.raft();
         let LockMessage::Call(call) = &envelope.message else {
             return false;
@@ -55,7 +63,7 @@ impl CatchUp {
     }
 
     /// Returns the calls that have waited long enough. Drops all calls if this replica no longer leads.
-    pub(super) fn take_due(&mut self, locks: &Service) -> Vec<Envelope<LockMessage>> {
+    pub fn take_due(&mut self, locks: &Service) -> Vec<Envelope<LockMessage>> {
         let raft = locks.raft();
         if raft.leadership().is_none() {
             self.0.clear();
@@ -64,13 +72,13 @@ impl CatchUp {
         self.0.drain(..due).map(|(_, envelope)| envelope).collect()
     }
 
-    pub(super) fn usage(&self, usage: &mut Usage) {
+    pub(crate) fn usage(&self, usage: &mut Usage) {
         usage.row("calls that wait for the log", self.0.len(), MAX_CALLS);
     }
 }
 
 /// Returns the part of a waiting renewal whose tokens the table knows. Those leases must not depend on a new entry.
-pub(super) fn known_part(locks: &Service, envelope: &Envelope<LockMessage>) -> Option<Envelope<LockMessage>> {
+fn known_part(locks: &Service, envelope: &Envelope<LockMessage>) -> Option<Envelope<LockMessage>> {
     let mut part = envelope.clone();
     let LockMessage::Call(LockCall::Renew { tokens, .. }) = &mut part.message else {
         return None;

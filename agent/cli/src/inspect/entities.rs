@@ -1,0 +1,117 @@
+//! `quorate entities`.
+
+use super::View;
+use super::table::Table;
+use crate::client::answers::{Text, describe_duration};
+use crate::client::encode;
+use clap::Args;
+use hyper::Method;
+use serde::Deserialize;
+use std::io::{self, Write};
+
+#[derive(Debug, Args)]
+pub(crate) struct Entities {
+    /// Show only the entities of this topic.
+    topic: Option<String>,
+    /// Show at most this many instances, 1 to 1000.
+    #[arg(long, default_value_t = 20)]
+    limit: u64,
+    #[command(flatten)]
+    view: View,
+}
+
+#[derive(Debug, Deserialize)]
+struct List {
+    instances: Vec<Instance>,
+    unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Instance {
+    topic: Text,
+    key: Text,
+    #[serde(flatten)]
+    replica: Replica,
+    stuck: bool,
+    requests_per_second: f32,
+    waiting: u32,
+    step_ms: Option<u64>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Unanswered {
+    #[serde(flatten)]
+    replica: Replica,
+    error: Text,
+}
+
+#[derive(Debug, Deserialize)]
+struct Replica {
+    node: Text,
+    name: Text,
+}
+
+impl Replica {
+    fn describe(&self) -> String {
+        let name = self.name.to_string();
+        if name.is_empty() {
+            self.node.to_string()
+        } else {
+            name
+        }
+    }
+}
+
+pub(super) async fn run(Entities { topic, limit, view }: &Entities) -> anyhow::Result<()> {
+    let path = format!(
+        "/v1/entities?limit={limit}&topic={}",
+        encode(topic.as_deref().unwrap_or_default())
+    );
+    if view.json {
+        return view.print_json(Method::GET, &path).await;
+    }
+    Ok(print(&view.client.get(&path).await?, &mut io::stdout())?)
+}
+
+fn print(list: &List, out: &mut dyn Write) -> io::Result<()> {
+    let mut table = Table::with_header(&["topic", "key", "replica", "requests/s", "waiting", "step"]);
+    for instance in &list.instances {
+        let step = instance.step_ms.map(describe_duration).unwrap_or_default();
+        table.row(vec![
+            instance.topic.to_string(),
+            instance.key.to_string(),
+            instance.replica.describe(),
+            format!("{:.1}", instance.requests_per_second),
+            instance.waiting.to_string(),
+            if instance.stuck {
+                format!("{step}, stuck")
+            } else {
+                step
+            },
+        ]);
+    }
+    match list.instances.is_empty() {
+        true => writeln!(out, "no instance was found")?,
+        false => table.print(out)?,
+    }
+    for Unanswered { replica, error } in &list.unanswered {
+        writeln!(out, "warning: {} has not answered: {error}", replica.describe())?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::parse;
+
+    #[test]
+    fn text_has_instances_and_replicas_without_answer() {
+        let json = br#"{"instances":[{"topic":"t","key":"k","node":"01","name":"a","stuck":true,"requests_per_second":2.5,"waiting":3,"step_ms":42000}],"unanswered":[{"node":"02","name":"","error":"late"}]}"#;
+        let mut out = Vec::new();
+        print(&parse(json).expect("JSON"), &mut out).expect("writing to a vector succeeds");
+        let text = "topic  key  replica  requests/s  waiting  step\nt      k    a        2.5         3        42 s, stuck\n\
+                    warning: 02 has not answered: late\n";
+        assert_eq!(str::from_utf8(&out), Ok(text));
+    }
+}

@@ -1,0 +1,71 @@
+//! The request about entities.
+
+use crate::body::{self, Body};
+use crate::node::{JSON, Nodes};
+use crate::problem::Problem;
+use http::{Response, StatusCode};
+use quorate_driver::{Cluster, NodeId};
+use serde::Serialize;
+
+/// The number of instances in an answer, unless the request has a `limit`.
+const LIMIT: usize = 20;
+
+#[derive(Debug, Serialize)]
+struct List {
+    instances: Vec<Instance>,
+    unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Serialize)]
+struct Instance {
+    topic: String,
+    key: String,
+    node: NodeId,
+    name: String,
+    stuck: bool,
+    requests_per_second: f32,
+    waiting: u32,
+    step_ms: Option<u128>,
+}
+
+/// A replica whose instances are missing.
+#[derive(Debug, Serialize)]
+struct Unanswered {
+    node: NodeId,
+    name: String,
+    error: String,
+}
+
+/// Returns the stuck and the busiest instances.
+pub(crate) async fn list(
+    cluster: &Cluster,
+    topic: Option<String>,
+    limit: Option<u64>,
+) -> Result<Response<Body>, Problem> {
+    let limit = limit.map_or(LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    // A replica that does not answer may no longer be a member afterwards.
+    let nodes = Nodes::new(cluster).await?;
+    let list = cluster.list_entities(topic.as_deref(), limit).await;
+    let list = list.map_err(|error| Problem::bad_request(error.to_string()))?;
+    let name = |node| nodes.find(node).0.to_owned();
+    let instances = list.rows.into_iter().map(|row| Instance {
+        topic: row.topic,
+        key: row.key,
+        node: row.replica,
+        name: name(row.replica),
+        stuck: row.is_stuck,
+        requests_per_second: row.requests_per_second,
+        waiting: row.waiting,
+        step_ms: row.step.map(|step| step.as_millis()),
+    });
+    let unanswered = list.unanswered.into_iter().map(|(node, error)| Unanswered {
+        node,
+        name: name(node),
+        error: error.to_string(),
+    });
+    let list = List {
+        instances: instances.collect(),
+        unanswered: unanswered.collect(),
+    };
+    Ok(body::json(StatusCode::OK, JSON, &list))
+}

@@ -1,0 +1,138 @@
+//! Code of the application that blocks its thread, beside a node with a thread of its own.
+
+use crate::locks::group;
+use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until_async};
+use core::time::Duration;
+use quorate::messages::HandlerError;
+use quorate::{Cluster, Config, Entities, Inbox};
+use std::sync::{Arc, Barrier};
+use std::time::Instant;
+
+scenarios! {
+    on [tokio]:
+    shards_move_when_a_step_blocks,
+    parallel_shards_go_on_beside_a_step_that_blocks,
+    locks_are_kept_through_a_short_block_and_given_up_after_ten_seconds,
+    node_stops_with_the_runtime_of_its_application,
+}
+
+/// Time within which a blocked step has cost its locks.
+const GIVEN_UP: Duration = Duration::from_secs(60);
+
+fn gates(node: &Cluster) -> Entities<bool, ()> {
+    node.topic("gates")
+        .timeout(GIVEN_UP)
+        .entities()
+        .shards(2)
+        .ttl(node.config().max_ttl)
+}
+
+/// Blocks its thread for each request that is `true`, from the first meeting at the barrier until the second.
+async fn gate(barrier: Arc<Barrier>, mut inbox: Inbox<bool, ()>) -> Result<(), HandlerError> {
+    while let Some((blocks, reply)) = inbox.next().await {
+        if blocks {
+            // Unlike a plain block, this hands the other tasks of the worker to another thread.
+            tokio::task::block_in_place(|| [barrier.wait(), barrier.wait()]);
+        }
+        reply.send(());
+    }
+    Ok(())
+}
+
+/// Makes the instance of a key block.
+fn block(rt: Runtime, node: &Cluster, key: &'static str, barrier: &Barrier) {
+    let gates = gates(node);
+    rt.spawn(async move { _ = gates.request(key, &true).await });
+    barrier.wait();
+}
+
+async fn is_blocked(node: &Cluster) -> bool {
+    let health = node.health().await.expect("the node runs");
+    assert!(!health.blocked || !health.is_serving());
+    health.blocked
+}
+
+async fn wait_until_blocked(rt: Runtime, node: &Cluster) {
+    let began = Instant::now();
+    while !is_blocked(node).await {
+        assert!(began.elapsed() < GIVEN_UP);
+        rt.sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn shards_move_when_a_step_blocks(rt: Runtime) {
+    let (nodes, barrier) = (group(rt).await, Arc::new(Barrier::new(2)));
+    let own = |node| {
+        let barrier = Arc::clone(&barrier);
+        spawn_until_dropped(
+            rt,
+            gates(node).run(move |_, inbox| gate(Arc::clone(&barrier), inbox)),
+        )
+    };
+    let _first = own(&nodes[0]);
+    block(rt, &nodes[2], "a", &barrier);
+    let _second = own(&nodes[1]);
+    let list = nodes[2].list_entities(None, 1).await.expect("a valid limit");
+    assert!(list.rows[0].key == "a" && list.rows[0].step.is_some(), "{list:?}");
+    wait_until_blocked(rt, &nodes[0]).await;
+    let shards = async || nodes[1].stats().await.expect("the node runs").shards_running;
+    wait_until_async(rt, "a move", async || shards().await == 2).await;
+    assert_eq!(gates(&nodes[2]).request("a", &false).await, Ok(()));
+    barrier.wait();
+    wait_until_async(rt, "health", async || !is_blocked(&nodes[0]).await).await;
+    shutdown(rt, nodes).await;
+}
+
+async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
+    let (nodes, barrier) = (group(rt).await, Arc::new(Barrier::new(2)));
+    let hash = nodes[0].shards("hash", 2);
+    assert_eq!(["a", "b", "d"].map(|key| hash.shard_of(key)), [1, 1, 0]);
+    let shared = Arc::clone(&barrier);
+    let run = gates(&nodes[0]).run_parallel(tokio::spawn, move |_, inbox| gate(Arc::clone(&shared), inbox));
+    let owner = tokio::spawn(run);
+    block(rt, &nodes[1], "a", &barrier);
+    let caller = gates(&nodes[1]);
+    assert_eq!(finish(rt, "a reply", caller.request("d", &false)).await, Ok(()));
+    // The shard of the blocked step begins again under a new lock, and its waiting requests follow it.
+    assert_eq!(caller.request("b", &false).await, Ok(()));
+    assert!(is_blocked(&nodes[0]).await);
+    barrier.wait();
+    nodes[0].shutdown_within(TIMEOUT).await;
+    assert_eq!(owner.await.expect("no panic"), Ok(()));
+    shutdown(rt, nodes).await;
+}
+
+/// Returns a runtime with one thread, which runs only during `block_on`.
+fn single_thread() -> tokio::runtime::Runtime {
+    let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    built.expect("a runtime")
+}
+
+fn alone() -> Config {
+    Config::default()
+        .locks(quorate::Locks::alone())
+        .max_ttl(Duration::from_secs(3))
+}
+
+async fn locks_are_kept_through_a_short_block_and_given_up_after_ten_seconds(_: Runtime) {
+    let blocked = tokio::task::spawn_blocking(|| {
+        let runtime = single_thread();
+        let node = runtime.block_on(quorate::start(alone())).expect("valid settings");
+        let guard = runtime.block_on(node.lock("k").acquire()).expect("a free lock");
+        let began = Instant::now();
+        while guard.is_held() && began.elapsed() < GIVEN_UP {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        assert!((Duration::from_secs(10)..GIVEN_UP).contains(&began.elapsed()));
+        assert!(smol::block_on(is_blocked(&node)));
+        drop(runtime.block_on(node.lock("k").acquire()).expect("a free lock"));
+        runtime.block_on(node.shutdown());
+    });
+    blocked.await.expect("no panic");
+}
+
+async fn node_stops_with_the_runtime_of_its_application(rt: Runtime) {
+    let started = tokio::task::spawn_blocking(|| single_thread().block_on(quorate::start(alone())));
+    let node = started.await.expect("no panic").expect("valid settings");
+    assert!(finish(rt, "the end of the node", node.closed()).await.is_err());
+}
