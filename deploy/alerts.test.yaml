@@ -180,7 +180,23 @@ tests:
       - { series: 'quorate_entities_dropped_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0 5x8 }
       - { series: 'quorate_entities_stuck{job="quorate", instance="alpha", topic="rooms"}', values: 0 1 0 1x7 }
       - { series: 'quorate_entity_requests_refused_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
+      - { series: 'quorate_alarm_delay_seconds{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
+      - { series: 'quorate_alarm_queries_failed_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
     alert_rule_test:
+      - { alertname: QuorateAlarmsOverdue, eval_time: 2m }
+      - alertname: QuorateAlarmsOverdue
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, topic: rooms, severity: warning }
+            exp_annotations:
+              summary: "An alarm of rooms is overdue. Its instance does not change its row, or its key has no owner."
+      - { alertname: QuorateAlarmQueryFails, eval_time: 1m }
+      - alertname: QuorateAlarmQueryFails
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
+            exp_annotations:
+              summary: "The query for the alarms of rooms fails on alpha. The log has the error."
       - { alertname: QuorateApplicationBlocked, eval_time: 1m }
       - alertname: QuorateApplicationBlocked
         eval_time: 9m

@@ -102,6 +102,20 @@ groups:
         annotations:
           summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} take no requests. `quorate entities` has their keys."
 
+      - alert: QuorateAlarmsOverdue
+        expr: max by (job, topic) (quorate_alarm_delay_seconds) > 60
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "An alarm of {{ $labels.topic }} is overdue. Its instance does not change its row, or its key has no owner."
+
+      - alert: QuorateAlarmQueryFails
+        expr: rate(quorate_alarm_queries_failed_total[2m]) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "The query for the alarms of {{ $labels.topic }} fails on {{ $labels.instance }}. The log has the error."
+
       - alert: QuorateEntitiesOverloaded
         expr: rate(quorate_entity_requests_refused_total[2m]) > 0
         for: 5m

@@ -58,7 +58,8 @@ pub use quorate_driver::{
     Bytes, Caller, Closed, Cluster, ClusterEvent, Config, ConfigError, Election, Entities, Events, Health,
     Inbox, Job, KeyRing, Leader, Leadership, Lease, LeaseState, LockBuilder, LockError, LockGuard, Locks,
     LostReason, Member, MessageError, NodeId, ReadyError, Reply, Role, Schedule, ScheduleError, SecretKey,
-    Shards, StartError, Topic, WorkError, config, locks, messages, status, witness,
+    Shards, StartError, Subscribers, Subscription, Topic, WorkError, config, locks, messages, status,
+    witness,
 };
 #[cfg(all(feature = "tokio", feature = "testing"))]
 pub use quorate_tokio::start_filtered;
@@ -90,6 +91,9 @@ mod documents {
     #[cfg(feature = "serde")]
     #[doc = include_str!("../docs/guide/entities.md")]
     struct Entities;
+    #[cfg(feature = "serde")]
+    #[doc = include_str!("../docs/guide/live.md")]
+    struct Live;
     #[doc = include_str!("../docs/guide/operations.md")]
     struct Operations;
     #[doc = include_str!("../docs/guide/runtimes.md")]

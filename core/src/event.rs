@@ -76,6 +76,15 @@ pub enum Event {
         /// The reply to a request. It is empty for a message, which the receiver has queued.
         result: Result<Bytes, DeliveryError>,
     },
+    /// The next value of a [subscription](MessageKind::Subscription). The values arrive in order, each once and without a gap,
+    /// until the [`Outcome`](Self::Outcome). The application has to [cancel](crate::Node::cancel) a subscription whose values
+    /// it cannot keep.
+    Value {
+        /// Id of the subscription.
+        id: MessageId,
+        /// The value.
+        value: Bytes,
+    },
     /// The last event of a message.
     Finished {
         /// Id of the message.
@@ -83,7 +92,8 @@ pub enum Event {
         /// An error if a broadcast has not departed. It then has no [`Outcome`](Self::Outcome).
         result: Result<(), DeliveryError>,
     },
-    /// The sender of a delivered request no longer waits. The request still needs its answer, but it need not run.
+    /// The sender of a delivered request no longer waits. The request still needs its answer, but it need not run. If it
+    /// has got a value, its stream has ended, and it needs no answer.
     Cancelled(ReplyTo),
     /// An event about a lock of this node, or about a lock request.
     Lock(LockEvent),

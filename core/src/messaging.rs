@@ -4,8 +4,12 @@
 //! (`windows`), is sent, and ends with an answer or an error (`calls`). The receiver remembers each call until its answer
 //! has arrived (`delivered`). A broadcast is one call for each receiver, so a slow receiver delays no other.
 //!
-//! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has two lanes: an ordered
-//! lane for calls, and an unordered lane for answers. A message is split into fragments. Each fragment has a sequence
+//! **Streams.** A subscription is a request whose answer can follow a *stream* of values (`streams`). Its call ends with the
+//! first value.
+//!
+//! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has three lanes: an ordered
+//! lane for calls, an unordered lane for answers, and an ordered lane for values.
+//! A message is split into fragments. Each fragment has a sequence
 //! number in its lane. The receiver acknowledges it cumulatively and selectively, and the sender retransmits it if it is
 //! lost (after SCTP, RFC 9260). If the sender gives a message up, it sends the number below which the receiver need not
 //! wait (RFC 3758).
@@ -23,6 +27,7 @@ mod outcomes;
 mod peer;
 mod receiver;
 mod sender;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod windows;
@@ -67,9 +72,10 @@ struct Limits {
     /// The send window: messages and bytes in flight to a peer. They also bound the unread messages of a peer.
     window_messages: usize,
     window_bytes: usize,
-    /// The bytes in the window of one topic for one peer.
+    /// The bytes in the window of one topic for one peer, and the bytes of the unacknowledged values of one stream.
     topic_bytes: usize,
     /// The bytes of the unacknowledged answers to all peers. Beyond that, each peer still has room for `window_bytes`.
+    /// The values of all streams have the same limit.
     answer_bytes: usize,
 }
 
@@ -108,6 +114,7 @@ pub(crate) struct Messaging {
     /// The timer of a peer is never later than its next deadline, but can be earlier.
     timers: Timers<NodeId>,
     answer_bytes: usize,
+    value_bytes: usize,
     broadcasts: Broadcasts,
     /// Members that failed and may return, in the order of their failure. Each has the number of the last broadcast
     /// that it did not miss.
@@ -136,6 +143,7 @@ impl Messaging {
             unread: VecDeque::new(),
             timers: Timers::default(),
             answer_bytes: 0,
+            value_bytes: 0,
             broadcasts: Broadcasts::default(),
             absent: VecDeque::new(),
             last_broadcast: 1,
@@ -158,10 +166,12 @@ impl Messaging {
                 has_messages: false,
             })
         });
-        self.answer_bytes -= entry.peer.sender().answer_bytes();
+        self.answer_bytes -= entry.peer.answer_bytes();
+        self.value_bytes -= entry.peer.streams().bytes();
         let result = act(&mut entry.peer, cx, &mut self.common);
         entry.peer.settle(cx, &mut self.common);
-        self.answer_bytes += entry.peer.sender().answer_bytes();
+        self.answer_bytes += entry.peer.answer_bytes();
+        self.value_bytes += entry.peer.streams().bytes();
         if !entry.is_ready && entry.peer.is_ready(&self.common.limits) {
             entry.is_ready = true;
             self.ready.push_back(id);
@@ -181,12 +191,15 @@ impl Messaging {
         to: Target,
         message: NewMessage,
     ) -> Result<MessageId, SendRefusal> {
-        let may_have_key = message.kind == MessageKind::Request && matches!(to, Target::Node(_));
+        let may_have_key = message.kind.is_request() && matches!(to, Target::Node(_));
         let (size, max) = (message.size(), self.common.limits.max_message);
         match (message.topic.len(), message.key.len()) {
             (len @ (0 | 256..), _) => return Err(SendRefusal::Topic { len }),
             (_, len @ 1..) if len > NewMessage::MAX_KEY || !may_have_key => {
                 return Err(SendRefusal::Key { len });
+            }
+            _ if message.kind == MessageKind::Subscription && !may_have_key => {
+                return Err(SendRefusal::SubscriptionForAll);
             }
             _ if size > max => return Err(SendRefusal::TooLarge { size, max }),
             _ => {}
@@ -258,9 +271,7 @@ impl Messaging {
     pub(crate) fn cancel(&mut self, cx: &mut Context<'_>, id: MessageId) {
         self.broadcasts.remove(id);
         if let Some(Receivers::One(to)) = self.common.outcomes.cancel(id) {
-            self.with_peer(cx, to, |peer, cx, common| {
-                peer.with_calls(cx, common, |calls, scope| calls.cancel(scope, id))
-            });
+            self.with_peer(cx, to, |peer, cx, common| peer.cancel(cx, common, id));
         }
     }
 
@@ -288,10 +299,10 @@ impl Messaging {
             ..
         } = self.common.limits;
         let size = answer.as_ref().map_or(0, |reply| reply.len());
-        let has_room = self.answer_bytes + size <= answer_bytes
-            || entry.peer.sender().answer_bytes() + size <= window_bytes;
+        let has_room =
+            self.answer_bytes + size <= answer_bytes || entry.peer.answer_bytes() + size <= window_bytes;
         let is_over_budget = self.answer_bytes > answer_bytes.saturating_add(window_bytes)
-            && entry.peer.sender().answer_bytes() > window_bytes;
+            && entry.peer.answer_bytes() > window_bytes;
         let fault = if size > max_message {
             Some(format!(
                 "it has {size} bytes; the limit is max_message_size = {max_message}"
@@ -309,7 +320,43 @@ impl Messaging {
         if status != 0 && !payload.is_empty() && is_over_budget {
             payload = Bytes::from_static(b"no room for more answers");
         }
-        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, status, payload));
+        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, (status, payload)));
+    }
+
+    /// Sends a value to a subscriber. Returns whether further values can follow.
+    pub(crate) fn send_value(&mut self, cx: &mut Context<'_>, to: ReplyTo, value: Bytes) -> bool {
+        let takes_values = self
+            .peers
+            .get(&to.sender)
+            .is_some_and(|entry| entry.peer.takes_values(to));
+        // A plain request takes the value as its reply. A value that is too large becomes an error there.
+        if !takes_values || value.len() > self.common.limits.max_message {
+            self.answer(cx, to, Ok(value));
+            return false;
+        }
+        let is_open = self.with_peer(cx, to.sender, |peer, cx, common| {
+            peer.send_value(cx, common, to, value)
+        });
+        if self.value_bytes > self.common.limits.answer_bytes {
+            self.abort_largest_streams(cx);
+        }
+        is_open
+    }
+
+    /// Frees an eighth of the room for values, so that the search is rare.
+    fn abort_largest_streams(&mut self, cx: &mut Context<'_>) {
+        let mut streams = Vec::new();
+        for (&peer, entry) in &self.peers {
+            streams.extend(entry.peer.streams().sizes().map(|(id, bytes)| (bytes, peer, id)));
+        }
+        streams.sort_unstable();
+        while self.value_bytes > self.common.limits.answer_bytes / 8 * 7
+            && let Some((_, peer, id)) = streams.pop()
+        {
+            self.with_peer(cx, peer, |peer, cx, _| {
+                peer.abort_stream(cx, id, DeliveryError::TooSlow)
+            });
+        }
     }
 
     /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait earlier.
@@ -340,11 +387,7 @@ impl Messaging {
             refuse_broadcast(cx, id, DeliveryError::Leaving);
         }
         for id in Vec::from_iter(self.peers.keys().copied()) {
-            self.with_peer(cx, id, |peer, cx, common| {
-                peer.with_calls(cx, common, |calls, scope| {
-                    calls.end_all(scope, |_, _| Some(DeliveryError::Leaving))
-                });
-            });
+            self.with_peer(cx, id, Peer::leave);
         }
     }
 
@@ -355,7 +398,8 @@ impl Messaging {
             self.timers.clear(id);
             self.ready.retain(|&listed| listed != id);
             self.unread.retain(|&listed| listed != id);
-            self.answer_bytes -= entry.peer.sender().answer_bytes();
+            self.answer_bytes -= entry.peer.answer_bytes();
+            self.value_bytes -= entry.peer.streams().bytes();
             has_missed = entry.peer.close(cx, &mut self.common);
         }
         if reason != LeaveReason::Left {
@@ -478,6 +522,7 @@ impl Messaging {
         usage.row("channels", self.peers.len(), limits.peers + 1);
         usage.row("absent members", self.absent.len(), limits.peers);
         usage.row("waiting broadcasts", self.broadcasts.len(), MAX_QUEUED);
+        usage.row("bytes of values", self.value_bytes, limits.answer_bytes);
         let mut worst = Peer::new(self.id, true).usage(limits);
         for entry in self.peers.values() {
             for (row, (_, value, _)) in worst.iter_mut().zip(entry.peer.usage(limits)) {

@@ -276,7 +276,7 @@ impl Node {
                 }
                 handled
             }
-            kind::DATA..=kind::LOST | kind::REQUEST..=kind::LEAVE_NOTICE => {
+            kind::DATA..=kind::LOST | kind::REQUEST..=kind::VALUE => {
                 if self.membership.get(peer).is_none() {
                     return self.stats.drop(DropReason::NotAMember);
                 }

@@ -17,6 +17,7 @@ mod subscribers;
 #[cfg(test)]
 mod tests;
 mod topics;
+pub(crate) mod unread;
 mod work;
 
 use crate::error::{Closed, DriverError, ReadyError};
@@ -43,7 +44,7 @@ use quorate_core::{
 pub use shards::{Shards, ShardsInfo};
 use slot::{Reader, Wake, Writer, slot};
 use std::time::SystemTime;
-pub use topics::{Answer, Answers, Caller, HandlerError, Inbox, Reply, Topic};
+pub use topics::{Answer, Answers, Caller, HandlerError, Inbox, Reply, Subscribers, Subscription, Topic};
 
 pub(crate) use command::Handle;
 pub(crate) use health::obstacle_of;

@@ -179,7 +179,7 @@ impl<I: Io> Driver<I> {
                 commands: commands.clone(),
                 result: None,
             },
-            messages: Messages::new(mailboxes),
+            messages: Messages::new(Arc::clone(&shared), mailboxes, node.config()),
             locks: Locks::new(node.id(), Arc::clone(&shared)),
             sleepers: BTreeMap::new(),
             last_sleeper: 0,
@@ -505,7 +505,7 @@ impl<I: Io> Driver<I> {
                 Event::LeaveDone => self.has_left = true,
                 Event::Lock(event) => self.locks.handle(&mut self.node, self.io.now(), event),
                 Event::Cluster(event) => self.view.apply(&self.node, &self.shared, self.io.now(), event),
-                event => self.messages.handle(event),
+                event => self.messages.handle(&mut self.node, self.io.now(), event),
             }
         }
     }

@@ -386,9 +386,12 @@ pub enum MessageError {
     #[error("the handler has panicked: {0}")]
     Panicked(String),
     /// The request was taken, but its [`Reply`](crate::Reply) or its handler was dropped. For example, the work has
-    /// failed or has lost its lock.
+    /// failed or has lost its lock. A subscription ends in this way when its instance moves or is suspended.
     #[error("the request was taken, but its work has ended or has dropped the reply")]
     Dropped,
+    /// The values of a [subscription](crate::Entities::subscribe) have piled up, because the subscriber or the network is too slow.
+    #[error("the subscriber or the network is too slow for the values")]
+    TooSlow,
     /// The handler has finished, but its reply cannot be written or read, is too large, or was lost.
     #[error("the reply cannot be written or read: {0}")]
     BadReply(String),
@@ -407,6 +410,7 @@ impl MessageError {
                 | Self::Failed(_)
                 | Self::Panicked(_)
                 | Self::Dropped
+                | Self::TooSlow
                 | Self::BadReply(_)
                 | Self::Closed
         )
@@ -437,6 +441,7 @@ impl From<DeliveryError> for MessageError {
             DeliveryError::Panicked(text) => Self::Panicked(text),
             DeliveryError::BadReply(text) => Self::BadReply(text),
             DeliveryError::Dropped => Self::Dropped,
+            DeliveryError::TooSlow => Self::TooSlow,
             DeliveryError::Unreachable => Self::Unreachable,
             DeliveryError::TooLarge => {
                 Self::Invalid("the message is larger than the max_message_size of its receiver".into())
@@ -469,6 +474,19 @@ impl ShardError {
     /// Returns whether work may have taken the request. If not, the request can safely be sent again.
     pub const fn may_have_run(&self) -> bool {
         self.cause.may_have_run()
+    }
+
+    /// Returns whether a later attempt can succeed. If not, the key, the request, a value or a setting is at fault, or this node
+    /// has left the cluster. A subscriber should subscribe again after a transient error.
+    pub fn is_transient(&self) -> bool {
+        match &self.cause {
+            MessageError::Invalid(_)
+            | MessageError::BadRequest(_)
+            | MessageError::BadReply(_)
+            | MessageError::Closed => false,
+            MessageError::Lookup(error) => error.retry_after().is_some(),
+            _ => true,
+        }
     }
 }
 

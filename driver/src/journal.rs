@@ -27,6 +27,13 @@ pub enum Command {
         /// The answer.
         answer: Result<Bytes, DeliveryError>,
     },
+    /// See [`Node::send_value`](quorate_core::Node::send_value).
+    Value {
+        /// The subscription or request.
+        to: ReplyTo,
+        /// The value.
+        value: Bytes,
+    },
     /// See [`Node::lock`](quorate_core::Node::lock).
     Lock {
         /// The lock request.
@@ -227,6 +234,12 @@ impl Node {
     pub fn answer(&mut self, now: Instant, to: ReplyTo, answer: Result<Bytes, DeliveryError>) {
         self.node.answer(now, to, answer.clone());
         self.record_command(Command::Answer { to, answer });
+    }
+
+    pub fn send_value(&mut self, now: Instant, to: ReplyTo, value: Bytes) -> bool {
+        let is_open = self.node.send_value(now, to, value.clone());
+        self.record_command(Command::Value { to, value });
+        is_open
     }
 
     pub fn cancel(&mut self, now: Instant, id: MessageId) {

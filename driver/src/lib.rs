@@ -66,7 +66,7 @@ mod testing;
 pub use bytes::Bytes;
 pub use cluster::{
     Caller, Cluster, Election, Entities, Events, Health, Inbox, Job, Leader, Leadership, Lease, LeaseState,
-    LockBuilder, LockGuard, Reply, Shards, Topic,
+    LockBuilder, LockGuard, Reply, Shards, Subscribers, Subscription, Topic,
 };
 pub use error::{Closed, LockError, MessageError, ReadyError, StartError, WorkError};
 pub use quorate_core::{

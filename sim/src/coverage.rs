@@ -405,6 +405,7 @@ impl Coverage {
                 ..
             } => self.count(Situation::Shed),
             Command::Answer { .. }
+            | Command::Value { .. }
             | Command::Lock { .. }
             | Command::Unlock { .. }
             | Command::ReadRun { .. }

@@ -27,6 +27,9 @@ pub enum SendRefusal {
         /// Value of `max_message_size` in bytes.
         max: usize,
     },
+    /// A subscription has more than one receiver.
+    #[error("a subscription needs one node as its receiver")]
+    SubscriptionForAll,
     /// No member has this id.
     #[error("node {0} is not a member")]
     UnknownPeer(NodeId),
@@ -37,7 +40,7 @@ pub enum SendRefusal {
 
 /// Reason why a message was not queued at its receiver, or why a request has no reply.
 ///
-/// The receiver can [answer](crate::Node::answer) with each error from `Full` to `Dropped`. Texts are cut to 1,024 bytes.
+/// The receiver can [answer](crate::Node::answer) with each error from `Full` to `TooSlow`. Texts are cut to 1,024 bytes.
 /// The other errors arise only at the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -60,6 +63,8 @@ pub enum DeliveryError {
     BadReply(String),
     /// The handler has taken the request, and has ended without a reply.
     Dropped,
+    /// The values of a stream have piled up, because the network or the subscriber is too slow.
+    TooSlow,
     /// The receiver is silent or has departed. The message was not sent completely, so it has not run.
     Unreachable,
     /// The message is larger than the `max_message_size` of the receiver. It has not run.
@@ -68,7 +73,8 @@ pub enum DeliveryError {
     NoQuorum,
     /// The message was sent, and no answer has arrived before the deadline.
     Timeout,
-    /// The message was sent, and the receiver has then departed or has lost its state for this node.
+    /// The message was sent, and the receiver has then departed or has lost its state for this node. A stream also ends
+    /// in this way after about 3 s of silence.
     Disconnected,
     /// This node has begun to leave the cluster. The receiver may have the message.
     Leaving,
@@ -83,6 +89,7 @@ impl DeliveryError {
                 | Self::Panicked(_)
                 | Self::BadReply(_)
                 | Self::Dropped
+                | Self::TooSlow
                 | Self::Timeout
                 | Self::Disconnected
                 | Self::Leaving

@@ -281,6 +281,8 @@ stats! {
     /// Messages and requests that this node has refused: because they had waited too long, for lack of room, because they
     /// could not be read, or because their instance failed to start.
     requests_refused: Counter in requests,
+    /// Streams that this node has ended, because their values had piled up here, unacknowledged or unread.
+    subscribers_too_slow: Counter in streams,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
     /// not count.
     round_trips: Histogram in seconds,
@@ -322,6 +324,8 @@ stats! {
     shards_running: Gauge in shards,
     /// Number of shards without a living owner, in the sets of shards in which this node takes part.
     shards_unowned: Gauge in shards,
+    /// Number of streams that the instances on this node send.
+    subscribers: Gauge in streams,
     /// 1 if the application has not run for 10 s, so that this node gives its locks up. Otherwise 0.
     application_blocked: Gauge in boolean,
     ;
@@ -343,6 +347,10 @@ stats! {
     entities_found_stuck: Counter in instances,
     /// Requests for entities that this node has refused. They also count in `requests_refused`.
     entity_requests_refused: Counter in requests,
+    /// Alarms that this node has sent to its instances, including repeats.
+    alarms_sent: Counter in alarms,
+    /// Queries for alarms that have failed, or have not answered in time.
+    alarm_queries_failed: Counter in queries,
     /// Times that requests have waited in the inbox of an instance before it took them.
     entity_request_waits: Histogram in seconds,
     /// Number of instances of entities on this node.
@@ -351,6 +359,8 @@ stats! {
     entities_stuck: Gauge in instances,
     /// Number of requests in the inboxes of instances.
     entity_requests_waiting: Gauge in requests,
+    /// Whole seconds by which the oldest row in the last query for alarms was overdue, whichever replica owns it.
+    alarm_delay: Gauge in seconds,
     /// Number of shards of entities whose leases are suspended, so that their instances sleep.
     shards_suspended: Gauge in shards,
 }

@@ -28,6 +28,16 @@ pub enum MessageKind {
     Message,
     /// A request, which the receiver answers when it has handled it.
     Request,
+    /// A request for one node, which can [send values](crate::Node::send_value) before its answer. The deadline applies only
+    /// until the first value.
+    Subscription,
+}
+
+impl MessageKind {
+    /// Returns whether the sender waits for a handler.
+    pub const fn is_request(self) -> bool {
+        matches!(self, Self::Request | Self::Subscription)
+    }
 }
 
 /// A message or request for [`Node::send`](crate::Node::send).
@@ -49,6 +59,8 @@ pub struct NewMessage {
 impl NewMessage {
     /// The bytes that a waiting message counts in a queue or a window, beside its size. So tiny messages are bounded too.
     pub const OVERHEAD: usize = 256;
+    /// The same for a value of a stream.
+    pub const VALUE_OVERHEAD: usize = 64;
     /// The bytes for the timeout, and for the lengths of the topic and the key.
     pub(crate) const FIELDS: usize = 7;
     pub(crate) const MAX_KEY: usize = 511;

@@ -68,7 +68,7 @@ impl Call {
 
     /// Returns whether the peer has to learn that it misses this message, or may miss it.
     fn is_lost(&self, error: &DeliveryError) -> bool {
-        let is_request = self.kind == MessageKind::Request;
+        let is_request = self.kind.is_request();
         match error {
             DeliveryError::Full | DeliveryError::Unreachable | DeliveryError::TooLarge => {
                 self.is_broadcast || !(self.is_awaited || is_request)
@@ -159,6 +159,7 @@ impl Calls {
         let message = Outgoing {
             head: match call.kind {
                 MessageKind::Request => Head::Request(fields),
+                MessageKind::Subscription => Head::Subscribe(fields),
                 MessageKind::Cast | MessageKind::Message => Head::Data(fields),
             },
             parts: [topic, mem::take(key), mem::take(payload)],
@@ -190,7 +191,7 @@ impl Calls {
         let Some(shedding) = self.windows.shedding(&call.window) else {
             return;
         };
-        let (is_unsent, is_request) = (call.is_unsent(scope.sender), call.kind == MessageKind::Request);
+        let (is_unsent, is_request) = (call.is_unsent(scope.sender), call.kind.is_request());
         let is_silent = scope.sender.silent_since().is_some();
         let mut next_check = (now < call.deadline).then_some(call.deadline);
         if is_unsent && is_request {
@@ -215,26 +216,30 @@ impl Calls {
         self.end(scope, id, Err(error));
     }
 
-    /// Removes a call, and reports its outcome.
-    fn end(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: Answer) {
-        let Some(call) = self.calls.remove(&id) else {
-            return;
-        };
+    fn remove(&mut self, id: MessageId) -> Option<Call> {
+        let call = self.calls.remove(&id)?;
         self.timers.clear(id);
         self.windows.remove(&call.window, call.place, call.cost);
+        self.arrived -= usize::from(matches!(call.stage, Stage::Arrived));
+        Some(call)
+    }
+
+    /// Removes a call, and reports its outcome.
+    fn end(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: Answer) {
+        let Some(call) = self.remove(id) else {
+            return;
+        };
         if let Err(error) = &answer {
             if call.is_lost(error) {
                 scope.sender.report_loss();
             }
-            let is_cancelled_request = call.kind == MessageKind::Request && !call.is_awaited;
+            let is_cancelled_request = call.kind.is_request() && !call.is_awaited;
             let is_refused = !is_cancelled_request && (call.is_unsent(scope.sender) || !call.is_awaited);
             scope.cx.stats.messages_refused += u64::from(is_refused);
         }
-        match call.stage {
-            Stage::Queued { .. } => {}
-            // An error such as `Unreachable` is final, because the rest of the message never leaves.
-            Stage::InLane(ticket) => scope.sender.withdraw(LaneId::Ordered, ticket),
-            Stage::Arrived => self.arrived -= 1,
+        // An error such as `Unreachable` is final, because the rest of the message never leaves.
+        if let Stage::InLane(ticket) = call.stage {
+            scope.sender.withdraw(LaneId::Ordered, ticket);
         }
         scope.outcomes.report(scope.cx, id, scope.peer, answer);
     }
@@ -254,6 +259,17 @@ impl Calls {
         self.end(scope, id, answer);
     }
 
+    /// Removes a subscription without an outcome, because its stream begins. Returns whether a caller waits for that stream.
+    pub(super) fn on_first_value(&mut self, scope: &Scope<'_, '_>, id: MessageId) -> bool {
+        let is_sent_subscription =
+            |call: &Call| call.kind == MessageKind::Subscription && !call.is_unsent(scope.sender);
+        if !self.calls.get(&id).is_some_and(is_sent_subscription) {
+            return false;
+        }
+        self.on_arrival(id);
+        self.remove(id).is_some_and(|call| call.is_awaited)
+    }
+
     fn on_arrival(&mut self, id: MessageId) {
         if let Some(call) = self.calls.get_mut(&id)
             && matches!(call.stage, Stage::InLane(_))
@@ -266,8 +282,10 @@ impl Calls {
 
     pub(super) fn on_report(&mut self, scope: &mut Scope<'_, '_>, report: Report) {
         match report {
-            Report::Acknowledged(Head::Data(call) | Head::Request(call)) => self.on_arrival(call.id),
-            Report::Refused(Head::Data(call) | Head::Request(call)) => {
+            Report::Acknowledged(Head::Data(call) | Head::Request(call) | Head::Subscribe(call)) => {
+                self.on_arrival(call.id)
+            }
+            Report::Refused(Head::Data(call) | Head::Request(call) | Head::Subscribe(call)) => {
                 self.end(scope, call.id, Err(DeliveryError::TooLarge));
             }
             Report::Acknowledged(_) | Report::Refused(_) => {}
@@ -282,7 +300,7 @@ impl Calls {
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
-        let is_request = call.kind == MessageKind::Request;
+        let is_request = call.kind.is_request();
         if !is_request && matches!(call.stage, Stage::Queued { .. }) {
             return self.end(scope, id, Err(DeliveryError::Full));
         }

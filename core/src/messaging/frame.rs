@@ -1,11 +1,11 @@
 //! The bodies of the messaging frames.
 
-use super::numbers::{Epoch, Generation, Sequence};
+use super::numbers::{Epoch, Generation, Sequence, ValueNumber};
 use crate::base::{DeliveryError, Duration, Instant};
 use crate::event::{MessageId, NewMessage};
 use crate::outbox::BadFrame;
 use crate::wire::Tagged as _;
-use crate::wire::kind::{CANCEL_REQUEST, DATA, LEAVE_NOTICE, REQUEST, RESPONSE};
+use crate::wire::kind::{CANCEL_REQUEST, DATA, LEAVE_NOTICE, REQUEST, RESPONSE, SUBSCRIBE, VALUE};
 use crate::wire::{FrameWriter, Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -18,29 +18,31 @@ pub(super) const MAX_RANGES: usize = 128;
 /// Maximum length of the text of an error, in bytes.
 const MAX_TEXT: usize = 1024;
 
-/// One of the two sequences of a channel.
+/// One of the three sequences of a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LaneId {
     /// Messages, requests, cancellations and leave notices, delivered in order.
     Ordered,
     /// Answers, delivered as soon as they are complete.
     Unordered,
+    /// The values of streams, delivered in order.
+    Values,
 }
 
 impl LaneId {
-    pub(super) const ALL: [Self; 2] = [Self::Ordered, Self::Unordered];
+    pub(super) const ALL: [Self; 3] = [Self::Ordered, Self::Unordered, Self::Values];
 
     /// Returns the lane of the fragments with this frame type.
     pub(super) const fn of(kind: u8) -> Self {
-        if kind == RESPONSE {
-            Self::Unordered
-        } else {
-            Self::Ordered
+        match kind {
+            RESPONSE => Self::Unordered,
+            VALUE => Self::Values,
+            _ => Self::Ordered,
         }
     }
 }
 
-wire! { enum LaneId { 0 = Ordered, 1 = Unordered } }
+wire! { enum LaneId { 0 = Ordered, 1 = Unordered, 2 = Values } }
 
 /// The result of a message or request at its receiver.
 pub(super) type Answer = Result<Bytes, DeliveryError>;
@@ -57,6 +59,8 @@ pub(super) fn encode_answer(answer: Answer) -> (u8, Bytes) {
         Err(DeliveryError::Failed(text)) => (6, text),
         Err(DeliveryError::Panicked(text)) => (7, text),
         Err(DeliveryError::BadReply(text)) => (8, text),
+        Err(DeliveryError::TooSlow) => (10, String::new()),
+        Err(DeliveryError::Disconnected) => (11, String::new()),
         // This includes the errors that arise only at a sender.
         Err(_) => (9, String::new()),
     };
@@ -76,6 +80,8 @@ pub(super) fn decode_answer(status: u8, payload: Bytes) -> Answer {
         7 => DeliveryError::Panicked(text()),
         8 => DeliveryError::BadReply(text()),
         9 => DeliveryError::Dropped,
+        10 => DeliveryError::TooSlow,
+        11 => DeliveryError::Disconnected,
         _ => DeliveryError::BadReply("its status is not known to this version".into()),
     })
 }
@@ -121,6 +127,12 @@ wire! { struct CallHead { id, timeout, topic_len, key_len } }
 pub(super) enum Head {
     Data(CallHead),
     Request(CallHead),
+    /// A request whose answer can follow a stream of values.
+    Subscribe(CallHead),
+    Value {
+        id: MessageId,
+        number: ValueNumber,
+    },
     Response {
         id: MessageId,
         status: u8,
@@ -140,6 +152,8 @@ wire! { enum Head {
     RESPONSE = Response { id, status },
     CANCEL_REQUEST = Cancel(id),
     LEAVE_NOTICE = LeaveNotice { confirms },
+    SUBSCRIBE = Subscribe(call),
+    VALUE = Value { id, number },
 } }
 
 impl Head {
@@ -150,17 +164,25 @@ impl Head {
     /// Returns the fields of a message or request.
     pub(super) const fn call(self) -> Option<CallHead> {
         match self {
-            Self::Data(call) | Self::Request(call) => Some(call),
-            Self::Response { .. } | Self::Cancel(_) | Self::LeaveNotice { .. } => None,
+            Self::Data(call) | Self::Request(call) | Self::Subscribe(call) => Some(call),
+            Self::Response { .. } | Self::Value { .. } | Self::Cancel(_) | Self::LeaveNotice { .. } => None,
         }
+    }
+
+    /// Returns the head for a transmission at `now`.
+    pub(super) fn with_timeout(mut self, deadline: Instant, now: Instant) -> Self {
+        if let Self::Data(call) | Self::Request(call) | Self::Subscribe(call) = &mut self {
+            call.timeout = Timeout::until(deadline, now);
+        }
+        self
     }
 
     /// Returns whether a message with this head can have `total` bytes.
     fn allows(self, total: u32) -> bool {
         let (call, max_key) = match self {
             Self::Data(call) => (call, 0),
-            Self::Request(call) => (call, NewMessage::MAX_KEY),
-            Self::Response { .. } => return true,
+            Self::Request(call) | Self::Subscribe(call) => (call, NewMessage::MAX_KEY),
+            Self::Response { .. } | Self::Value { .. } => return true,
             Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
         };
         call.topic_len > 0

@@ -56,6 +56,24 @@ impl AddAssign<usize> for Sequence {
 
 wire! { struct MessageId { 0 } }
 
+/// The number of a value in its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ValueNumber(pub(super) u64);
+
+wire! { struct ValueNumber { 0: number } }
+
+impl ValueNumber {
+    pub(super) const FIRST: Self = Self(0);
+}
+
+impl Add<usize> for ValueNumber {
+    type Output = Self;
+
+    fn add(self, values: usize) -> Self {
+        Self(self.0 + values as u64)
+    }
+}
+
 /// The number of a message in its lane, which is never sent. The waiting message with the lowest ticket starts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {

@@ -1,13 +1,16 @@
 //! All messaging state for one member, or for this node itself.
 
+mod streams;
+
 use super::calls::{Calls, Scope};
 use super::delivered::{Delivered, MAX_DELIVERED};
 use super::frame::{Ack, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Refused, Skip, Stale};
-use super::frame::{Timeout, decode_answer};
-use super::numbers::Generation;
+use super::frame::{decode_answer, encode_answer};
+use super::numbers::{Generation, ValueNumber};
 use super::outcomes::Outcomes;
 use super::receiver::{Arrival, Receiver};
 use super::sender::{Outgoing, Report, Sender};
+use super::streams::{End, MAX_STREAMS, Streams};
 use super::windows::MAX_OPEN;
 use super::{Limits, RECEIVE_WINDOW};
 use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, Stats, earliest};
@@ -15,6 +18,7 @@ use crate::crypto::Rng;
 use crate::event::{ClusterEvent, Message, MessageId, NewMessage, ReplyTo};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FrameWriter, Wire as _, kind};
+use alloc::collections::BTreeMap;
 use bytes::Bytes;
 use core::mem;
 
@@ -48,6 +52,9 @@ pub(super) struct Peer {
     is_self: bool,
     calls: Calls,
     delivered: Delivered,
+    streams: Streams,
+    /// The streams that this node receives, each with the number of its next value.
+    subscriptions: BTreeMap<MessageId, ValueNumber>,
     sender: Sender,
     receiver: Receiver,
     own_notice: Notice,
@@ -63,6 +70,8 @@ impl Peer {
             is_self,
             calls: Calls::default(),
             delivered: Delivered::default(),
+            streams: Streams::default(),
+            subscriptions: BTreeMap::new(),
             sender: Sender::new(),
             receiver: Receiver::default(),
             own_notice: Notice::None,
@@ -75,20 +84,25 @@ impl Peer {
         &self.calls
     }
 
-    pub(super) const fn sender(&self) -> &Sender {
-        &self.sender
+    pub(super) const fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    /// Returns the bytes of the unacknowledged answers.
+    pub(super) const fn answer_bytes(&self) -> usize {
+        self.sender.bytes(LaneId::Unordered)
     }
 
     pub(super) const fn sender_mut(&mut self) -> &mut Sender {
         &mut self.sender
     }
 
-    pub(super) fn with_calls(
+    pub(super) fn with_calls<T>(
         &mut self,
         cx: &mut Context<'_>,
         common: &mut Common,
-        act: impl FnOnce(&mut Calls, &mut Scope<'_, '_>),
-    ) {
+        act: impl FnOnce(&mut Calls, &mut Scope<'_, '_>) -> T,
+    ) -> T {
         let mut scope = Scope {
             cx,
             limits: &common.limits,
@@ -96,7 +110,7 @@ impl Peer {
             peer: self.id,
             sender: &mut self.sender,
         };
-        act(&mut self.calls, &mut scope);
+        act(&mut self.calls, &mut scope)
     }
 
     pub(super) fn submit(
@@ -118,27 +132,80 @@ impl Peer {
         });
     }
 
-    pub(super) fn answer(&mut self, to: ReplyTo, status: u8, payload: Bytes) {
-        self.delivered.answer(&mut self.sender, to, status, payload);
+    /// Cancels a call, or the stream that it has opened.
+    pub(super) fn cancel(&mut self, cx: &mut Context<'_>, common: &mut Common, id: MessageId) {
+        if !self.end_subscription(cx, common, id, DeliveryError::Dropped) {
+            self.with_calls(cx, common, |calls, scope| calls.cancel(scope, id));
+        }
+    }
+
+    /// Fails all calls and subscriptions, because this node leaves.
+    pub(super) fn leave(&mut self, cx: &mut Context<'_>, common: &mut Common) {
+        self.end_subscriptions(cx, common, &DeliveryError::Leaving);
+        self.with_calls(cx, common, |calls, scope| {
+            calls.end_all(scope, |_, _| Some(DeliveryError::Leaving))
+        });
+    }
+
+    pub(super) fn answer(&mut self, to: ReplyTo, answer: End) {
+        if self.streams.bytes_if_open(to).is_none() {
+            self.delivered.answer(&mut self.sender, to, answer);
+        } else if let Some(end) = self.streams.finish(to.id, answer) {
+            self.delivered.end_stream(&mut self.sender, to.id, end);
+        }
+    }
+
+    fn on_arrival(
+        &mut self,
+        cx: &mut Context<'_>,
+        common: &mut Common,
+        Arrival { head, bytes, .. }: Arrival,
+    ) {
+        match head {
+            Head::Value { id, number } => self.on_value(cx, common, (id, number), bytes),
+            Head::Response { id, status } => {
+                let answer = decode_answer(status, bytes);
+                match self.subscriptions.remove(&id) {
+                    Some(_) => common.outcomes.report(cx, id, self.id, answer),
+                    None => self.with_calls(cx, common, |calls, scope| calls.on_answer(scope, id, answer)),
+                }
+            }
+            _ => debug_assert!(false, "{head:?} belongs to the ordered lane"),
+        }
+    }
+
+    fn on_report(&mut self, cx: &mut Context<'_>, common: &mut Common, report: Report) {
+        match report {
+            Report::Acknowledged(Head::Response { id, .. }) | Report::Refused(Head::Response { id, .. }) => {
+                self.delivered.remove(id);
+            }
+            Report::Acknowledged(Head::Value { id, number }) => {
+                if let Some(end) = self.streams.on_acknowledged(id, number) {
+                    self.delivered.end_stream(&mut self.sender, id, end);
+                }
+            }
+            Report::Refused(Head::Value { id, .. }) => {
+                let text = "it is larger than the max_message_size of the subscriber";
+                self.abort_stream(cx, id, DeliveryError::BadReply(text.into()));
+            }
+            Report::EpochLost => {
+                self.disconnect_streams(cx, common);
+                self.with_calls(cx, common, |calls, scope| calls.on_report(scope, report));
+            }
+            report => self.with_calls(cx, common, |calls, scope| calls.on_report(scope, report)),
+        }
     }
 
     /// Passes the results of a step from part to part.
     pub(super) fn settle(&mut self, cx: &mut Context<'_>, common: &mut Common) {
-        while let Some(Arrival { head, bytes, .. }) = self.next_arrival(cx, &common.limits, LaneId::Unordered)
-        {
-            if let Head::Response { id, status } = head {
-                self.with_calls(cx, common, |calls, scope| {
-                    calls.on_answer(scope, id, decode_answer(status, bytes))
-                });
-            }
-        }
-        while let Some(report) = self.sender.next_report() {
-            match report {
-                Report::Acknowledged(Head::Response { id, .. })
-                | Report::Refused(Head::Response { id, .. }) => {
-                    self.delivered.remove(id);
-                }
-                report => self.with_calls(cx, common, |calls, scope| calls.on_report(scope, report)),
+        // The values and answers of a node for itself arrive at once, and so make room for further values.
+        loop {
+            if let Some(arrival) = self.next_arrival(cx, &common.limits, LaneId::Unordered) {
+                self.on_arrival(cx, common, arrival);
+            } else if let Some(report) = self.sender.next_report() {
+                self.on_report(cx, common, report);
+            } else if !self.streams.fill_lane(&common.limits, &mut self.sender) {
+                break;
             }
         }
         self.with_calls(cx, common, Calls::admit);
@@ -181,17 +248,22 @@ impl Peer {
         Ok(())
     }
 
+    /// Returns the next message of the ordered lane, or else the next answer or value.
     fn next_arrival(&mut self, cx: &mut Context<'_>, limits: &Limits, lane: LaneId) -> Option<Arrival> {
         match lane {
             _ if self.is_self => {
                 let Outgoing {
-                    mut head,
+                    head,
                     parts,
                     deadline,
-                } = self.sender.take_whole(lane)?;
-                if let Head::Data(call) | Head::Request(call) = &mut head {
-                    call.timeout = Timeout::until(deadline, cx.now);
-                }
+                } = match lane {
+                    LaneId::Ordered => self.sender.take_whole(lane),
+                    _ => self
+                        .sender
+                        .take_whole(LaneId::Values)
+                        .or_else(|| self.sender.take_whole(lane)),
+                }?;
+                let head = head.with_timeout(deadline, cx.now);
                 let bytes = match parts {
                     [topic, _, payload] if topic.is_empty() => payload,
                     parts => parts.concat().into(),
@@ -203,7 +275,7 @@ impl Peer {
                 })
             }
             LaneId::Ordered => self.receiver.next_message(limits, cx.stats),
-            LaneId::Unordered => self.receiver.next_answer(),
+            LaneId::Unordered | LaneId::Values => self.receiver.next_answer(),
         }
     }
 
@@ -235,13 +307,20 @@ impl Peer {
                 id: call.id,
             };
             let deadline = call.timeout.deadline(received_at);
+            let is_subscription = matches!(head, Head::Subscribe(_));
             if deadline <= cx.now {
                 cx.stats.drop(DropReason::ExpiredRequest);
-            } else if self.delivered.insert(reply_to, deadline) {
+            } else if self.streams.contains(call.id)
+                || !self.delivered.insert(reply_to, is_subscription, deadline)
+            {
+                cx.stats.drop(DropReason::DuplicateMessage);
+            } else if is_subscription && self.streams.len() >= MAX_STREAMS {
+                self.answer(reply_to, encode_answer(Err(DeliveryError::Full)));
+            } else {
                 // The decoder has checked both lengths.
                 let topic = bytes.split_to(call.topic_len.into());
                 let key = bytes.split_to(call.key_len.into());
-                let is_request = matches!(head, Head::Request(_));
+                let is_request = !matches!(head, Head::Data(_));
                 return Some(Message {
                     reply_to,
                     is_request,
@@ -250,8 +329,6 @@ impl Peer {
                     payload: bytes,
                     deadline,
                 });
-            } else {
-                cx.stats.drop(DropReason::DuplicateMessage);
             }
         }
         None
@@ -259,9 +336,10 @@ impl Peer {
 
     fn handle_notice(&mut self, cx: &mut Context<'_>, common: &mut Common, head: Head) {
         match head {
-            Head::Cancel(id) => cx
-                .events
-                .extend(self.delivered.cancel(id).map(crate::Event::Cancelled)),
+            Head::Cancel(id) => {
+                let cancelled = self.streams.remove(id).or_else(|| self.delivered.cancel(id));
+                cx.events.extend(cancelled.map(crate::Event::Cancelled));
+            }
             Head::LeaveNotice { confirms: true } if self.own_notice == Notice::Open => {
                 self.own_notice = Notice::Confirmed
             }
@@ -275,14 +353,17 @@ impl Peer {
         }
     }
 
-    /// Sends the leave notice, unless it was sent before. Returns whether the peer has confirmed it, and has all answers.
+    /// Sends the leave notice, unless it was sent before. Returns whether the peer has confirmed it, and has all answers
+    /// and values.
     pub(super) fn give_notice(&mut self) -> bool {
         if self.own_notice == Notice::None {
             self.own_notice = Notice::Open;
             self.sender
                 .push(Outgoing::new(Head::LeaveNotice { confirms: false }, Bytes::new()));
         }
-        self.own_notice == Notice::Confirmed && self.sender.len(LaneId::Unordered) == 0
+        self.own_notice == Notice::Confirmed
+            && self.sender.len(LaneId::Unordered) == 0
+            && self.streams.bytes() == 0
     }
 
     /// Ends all calls because the peer has departed, and drops its unread messages. Returns whether the peer has missed
@@ -296,6 +377,7 @@ impl Peer {
             })
         };
         self.with_calls(cx, common, |calls, scope| calls.end_all(scope, error_of));
+        self.disconnect_streams(cx, common);
         let unread = self.receiver.unread().filter_map(|arrival| arrival.head.call());
         if unread
             .inspect(|_| cx.stats.drop(DropReason::SenderDeparted))
@@ -327,18 +409,22 @@ impl Peer {
     }
 
     pub(super) fn timer(&self) -> Option<Instant> {
-        let channel = earliest(
-            self.sender.timer(self.calls.awaits_answers()),
-            self.receiver.timer(),
-        );
-        earliest(channel, earliest(self.calls.timer(), self.delivered.timer()))
+        let channel = earliest(self.sender.timer(self.is_waiting()), self.receiver.timer());
+        let own = earliest(self.calls.timer(), self.streams.timer());
+        earliest(channel, earliest(own, self.delivered.timer()))
+    }
+
+    /// Returns whether this node depends on the state of the peer, and so has to probe it.
+    fn is_waiting(&self) -> bool {
+        self.calls.awaits_answers() || self.has_streams()
     }
 
     pub(super) fn handle_timeout(&mut self, cx: &mut Context<'_>, common: &mut Common) {
-        self.sender.handle_timeout(cx.now, self.calls.awaits_answers());
+        self.sender.handle_timeout(cx.now, self.is_waiting());
         self.receiver.handle_timeout(cx.now);
         self.delivered.handle_timeout(cx.now, &mut self.sender);
         self.with_calls(cx, common, Calls::handle_timeout);
+        self.check_streams(cx, common);
     }
 
     /// Returns whether the path to a living peer has to be reported now. The timer of the probes leads here regularly.
@@ -355,7 +441,7 @@ impl Peer {
     }
 
     /// Returns the name, the present value and the limit of each store.
-    pub(super) fn usage(&self, limits: &Limits) -> [(&'static str, usize, usize); 5] {
+    pub(super) fn usage(&self, limits: &Limits) -> [(&'static str, usize, usize); 6] {
         let Limits {
             window_messages,
             window_bytes,
@@ -368,14 +454,20 @@ impl Peer {
             (
                 "worst received pieces",
                 self.receiver.stored_items(),
-                2 * RECEIVE_WINDOW + window_messages,
+                3 * RECEIVE_WINDOW + window_messages,
             ),
             (
                 "worst received bytes",
                 self.receiver.stored_bytes(),
-                3 * window_bytes + max_message,
+                4 * window_bytes + 2 * max_message,
             ),
-            ("worst delivered messages", self.delivered.len(), MAX_DELIVERED),
+            // A subscription counts as delivered before its first value, and again while its answer travels.
+            (
+                "worst delivered messages",
+                self.delivered.len(),
+                2 * MAX_DELIVERED + MAX_STREAMS,
+            ),
+            ("worst streams", self.streams.len(), MAX_STREAMS + MAX_DELIVERED),
         ]
     }
 
@@ -384,6 +476,8 @@ impl Peer {
         self.sender.stored_items()
             + self.receiver.stored_items()
             + self.delivered.len()
+            + self.streams.len()
+            + self.subscriptions.len()
             + self.calls.windows().open()
     }
 

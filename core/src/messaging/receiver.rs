@@ -6,7 +6,7 @@
 //! Memory that one peer can make this node use:
 //! - at most `window_bytes` for its queue and the message being assembled for that queue;
 //! - at most `window_bytes` and 1,024 fragments for the receive window of each lane;
-//! - at most `max_message_size` for an answer being assembled.
+//! - at most `max_message_size` for an answer being assembled, and the same for a value.
 
 use super::frame::{
     Ack, Begin, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Ranges, Refused, Skip, Stale,
@@ -115,13 +115,13 @@ pub(super) struct Receiver {
     /// The sender's generation that `epoch` belongs to.
     generation: Generation,
     epoch: Epoch,
-    lanes: [Lane; 2],
+    lanes: [Lane; 3],
     /// The unread messages of the ordered lane.
     queue: VecDeque<Arrival>,
     queue_bytes: usize,
     opened_due: bool,
     stale_due: Option<Epoch>,
-    /// The messages of the unordered lane, which are read after each frame.
+    /// The answers and values, which are read after each frame.
     answers: VecDeque<Arrival>,
     /// Number of the newest loss that the sender reported, and the number to acknowledge.
     last_loss: Generation,
@@ -156,7 +156,7 @@ impl Receiver {
             // Complete messages stay in the queue.
             self.generation = open.generation;
             self.epoch = Epoch(rng.u64());
-            self.lanes = [Lane::default(), Lane::default()];
+            self.lanes = Default::default();
         }
         self.opened_due = true;
     }
@@ -241,11 +241,11 @@ impl Receiver {
     }
 
     /// Notifies the sender that a message is too large. The sender gives it up, so that the lane can continue. If the
-    /// message is an answer, the request of this node fails.
+    /// message is an answer or a value, the request of this node fails.
     fn refuse(&mut self, now: Instant, limits: &Limits, lane: LaneId, fragment: &Fragment<'_>) {
         self.lanes[lane as usize].refused = Some(fragment.sequence);
         if let Some(Begin {
-            head: Head::Response { id, .. },
+            head: Head::Response { id, .. } | Head::Value { id, .. },
             total,
         }) = fragment.begin
         {
@@ -286,7 +286,7 @@ impl Receiver {
         }
         let has_room =
             self.queue.len() < limits.window_messages && self.queue_bytes + total <= limits.window_bytes;
-        if has_room || begin.head.lane() == LaneId::Unordered {
+        if has_room || begin.head.lane() != LaneId::Ordered {
             Fit::Yes
         } else {
             Fit::Later
@@ -358,7 +358,7 @@ impl Receiver {
             received_at,
         };
         match head.lane() {
-            LaneId::Unordered => self.answers.push_back(arrival),
+            LaneId::Unordered | LaneId::Values => self.answers.push_back(arrival),
             LaneId::Ordered => {
                 self.queue_bytes += arrival.bytes.len();
                 self.queue.push_back(arrival);

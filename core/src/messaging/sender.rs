@@ -1,4 +1,4 @@
-//! The sending side of a channel. It transmits the messages of both lanes until they are acknowledged or withdrawn, and
+//! The sending side of a channel. It transmits the messages of all lanes until they are acknowledged or withdrawn, and
 //! knows neither topics nor deadlines.
 
 mod contact;
@@ -51,8 +51,8 @@ pub(super) enum Report {
 #[derive(Debug)]
 pub(super) struct Sender {
     link: Link,
-    lanes: [Lane; 2],
-    messages: [Messages; 2],
+    lanes: [Lane; 3],
+    messages: [Messages; 3],
     last_ticket: u64,
     contact: Contact,
     loss: Loss,
@@ -66,7 +66,7 @@ impl Sender {
     pub(super) fn new() -> Self {
         Self {
             link: Link::Closed,
-            lanes: [Lane::new(), Lane::new()],
+            lanes: LaneId::ALL.map(|_| Lane::new()),
             messages: Default::default(),
             last_ticket: 0,
             contact: Contact::default(),
@@ -117,9 +117,9 @@ impl Sender {
         self.messages[lane as usize].len()
     }
 
-    /// Returns the bytes of the unacknowledged answers.
-    pub(super) const fn answer_bytes(&self) -> usize {
-        self.messages[LaneId::Unordered as usize].bytes()
+    /// Returns the bytes of the unacknowledged messages in a lane.
+    pub(super) const fn bytes(&self, lane: LaneId) -> usize {
+        self.messages[lane as usize].bytes()
     }
 
     pub(super) fn next_report(&mut self) -> Option<Report> {
@@ -196,7 +196,7 @@ impl Sender {
     /// Ends the epoch, because the peer has lost its state.
     fn close(&mut self) {
         self.link = Link::Closed;
-        self.lanes = [Lane::new(), Lane::new()];
+        self.lanes = LaneId::ALL.map(|_| Lane::new());
         self.messages.iter_mut().for_each(Messages::restart);
         self.contact.probe_early();
         self.reports.push_back(Report::EpochLost);
@@ -291,7 +291,7 @@ impl Sender {
             LaneId::Ordered if self.silent_since().is_some() => false,
             _ if bytes.start > 0 => true,
             LaneId::Ordered => may_start && started < limits.window_messages,
-            LaneId::Unordered => may_start,
+            LaneId::Unordered | LaneId::Values => may_start,
         };
         is_allowed && self.lanes[id as usize].has_room()
     }
@@ -315,8 +315,8 @@ impl Sender {
             write_frame(writer, kind::SKIP, &Skip { lane, epoch, to })?;
             self.contact.on_probe_sent(now, &self.rtt);
         }
-        // Answers go first, because they end work that was already done.
-        for id in [LaneId::Unordered, LaneId::Ordered] {
+        // Answers go first, because they end work that was already done. Values go last, because they can be a flood.
+        for id in [LaneId::Unordered, LaneId::Ordered, LaneId::Values] {
             self.fill_repairs(now, stats, epoch, id, writer)?;
             while self.may_send_new(limits, id) {
                 self.fill_new(now, stats, epoch, id, writer)?;
@@ -398,11 +398,11 @@ impl Sender {
         Ok(())
     }
 
-    /// Returns the next timeout. `awaits_answers` is whether the peer has acknowledged messages that it has not answered.
+    /// Returns the next timeout. `awaits_answers` is whether a call or a stream is open, although no frame may be in flight.
     pub(super) fn timer(&self, awaits_answers: bool) -> Option<Instant> {
-        let [ordered, unordered] = self.lanes.each_ref().map(|lane| lane.timer(&self.rtt));
+        let lanes = self.lanes.iter().filter_map(|lane| lane.timer(&self.rtt)).min();
         let contact = self.contact.timer(self.is_waiting(awaits_answers));
-        earliest(earliest(ordered, unordered), earliest(contact, self.loss.timer()))
+        earliest(lanes, earliest(contact, self.loss.timer()))
     }
 
     fn is_waiting(&self, awaits_answers: bool) -> bool {

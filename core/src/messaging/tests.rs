@@ -6,6 +6,7 @@ mod delivery;
 mod hostile;
 mod pressure;
 mod scenarios;
+mod streams;
 
 use super::frame::{Ack, Fragment, Lost, Open, Opened, Refused, Skip, Stale};
 use super::numbers::{Epoch, Sequence};

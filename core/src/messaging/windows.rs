@@ -13,7 +13,7 @@
 
 use super::Limits;
 use crate::base::Shedding;
-use crate::event::{MessageId, MessageKind, NewMessage};
+use crate::event::{MessageId, NewMessage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ pub(super) struct Cost {
 impl Cost {
     pub(super) fn of(message: &NewMessage) -> Self {
         Self {
-            slots: (message.kind != MessageKind::Request).into(),
+            slots: (!message.kind.is_request()).into(),
             bytes: message.size() + NewMessage::OVERHEAD,
             in_lane: 1,
         }

@@ -68,6 +68,22 @@ impl Node {
         self.release_broadcasts(now);
     }
 
+    /// Sends a value to the sender of a [subscription](crate::MessageKind::Subscription). An [`answer`](Self::answer) ends the
+    /// stream after its values. For any other request, the value is the reply.
+    ///
+    /// Returns `false` if no further value can follow. The request then needs no answer. If the stream ends later for another
+    /// reason than its answer, [`Event::Cancelled`](crate::Event::Cancelled) reports that.
+    ///
+    /// # Limits
+    /// A stream ends with [`DeliveryError::TooSlow`] if a value is not acknowledged after 3 to 4 s, or if its unacknowledged
+    /// values have eight times `window_bytes`. If the values of all streams have 64 times `window_bytes`, the largest streams
+    /// end. A value above `max_message_size` ends its stream with [`DeliveryError::BadReply`]. While a node sends 65,536
+    /// streams to a peer, it refuses further subscriptions of that peer with [`DeliveryError::Full`].
+    #[must_use = "the stream may have ended"]
+    pub fn send_value(&mut self, now: Instant, to: ReplyTo, value: Bytes) -> bool {
+        self.messaging.send_value(context!(self, now), to, value)
+    }
+
     /// Prepares a [`leave`](Self::leave) that fails no request with a key, and loses no cast. Returns until when the node
     /// should stay. Call it again after each input, until the result is not after `now`.
     ///

@@ -42,6 +42,8 @@ kinds! {
     pub(crate) const RESPONSE: u8 = 0x21;
     pub(crate) const CANCEL_REQUEST: u8 = 0x22;
     pub(crate) const LEAVE_NOTICE: u8 = 0x23;
+    pub(crate) const SUBSCRIBE: u8 = 0x24;
+    pub(crate) const VALUE: u8 = 0x25;
 
     // Frames of consensus and locks.
     pub(crate) const BOOTSTRAP_REQUEST: u8 = 0x40;

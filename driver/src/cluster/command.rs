@@ -3,6 +3,7 @@
 use super::locks::Hold;
 use super::shared::Shared;
 use super::slot::Writer;
+use super::unread::Values;
 use crate::error::{Closed, MessageError};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -60,6 +61,20 @@ pub(crate) enum Outcome {
     Refused(MessageError),
     Departed,
     Answer(NodeId, Result<Bytes, MessageError>),
+    /// The first value of a subscription, and its further values. No further outcome follows.
+    Stream(Bytes, Values),
+}
+
+impl Outcome {
+    /// Returns the result of a message for one node: its answer, or its first value and the further values.
+    pub(super) fn into_answer(self) -> Result<(Bytes, Option<Values>), MessageError> {
+        match self {
+            Self::Answer(_, result) => Ok((result?, None)),
+            Self::Stream(first, rest) => Ok((first, Some(rest))),
+            Self::Refused(error) => Err(error),
+            Self::Departed => Ok((Bytes::new(), None)),
+        }
+    }
 }
 
 /// The part that all handles of a node share. When the last handle is dropped, the node leaves the cluster.

@@ -163,8 +163,11 @@ impl Election {
         let request = topic.encode_for_holder(&self.key, "", request);
         let look_up = move || async move { Ok(self.leader().await?.map(|leader| leader.node)) };
         async move {
-            let reply = topic.request_holder(&self.route, request?, look_up).await;
-            reply.map_err(|(error, _)| error)
+            let (reply, _) = topic
+                .request_holder(&self.route, request?, look_up)
+                .await
+                .result?;
+            topic.read_reply(reply)
         }
     }
 

@@ -3,6 +3,7 @@
 //! Keys are hashed to numbered shards. The work of each shard runs one instance for each key that gets requests, so an
 //! entity needs no lock of its own.
 
+mod alarms;
 mod counts;
 mod list;
 mod log;
@@ -10,9 +11,10 @@ mod owner;
 mod shard;
 mod table;
 mod task;
+mod timetable;
 
 use super::topics::SAVE_WITHIN;
-use super::{HandlerError, Inbox, Shards, Topic};
+use super::{HandlerError, Inbox, Shards, Subscription, Topic};
 use crate::error::{MessageError, ShardError, WorkError};
 use alloc::boxed::Box;
 use alloc::format;
@@ -146,7 +148,7 @@ impl<Q, R> Entities<Q, R> {
     }
 
     /// Sets the time after which the inbox of an idle instance ends. Default 2 minutes. An instance is idle while it
-    /// waits for a request, and has no open [`Reply`](crate::Reply).
+    /// waits for a request, and has neither an open [`Reply`](crate::Reply) nor a [subscriber](crate::Subscribers).
     pub const fn idle_after(mut self, time: Duration) -> Self {
         self.limits.idle_after = time;
         self
@@ -280,12 +282,64 @@ impl<Q, R> Entities<Q, R> {
         key: &str,
         request: &Q,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
+        self.shards
+            .request_by_key(key, &self.topic, self.check_key(key).map(|()| request))
+    }
+
+    /// Sends a request to the instance of a key, and returns the stream of its replies. The instance sends them through
+    /// [`Subscribers`](crate::Subscribers). This call ends with the first value, and works like [`request`](Self::request) until then.
+    /// The time limit of the topic applies only to that value.
+    ///
+    /// The values arrive in order, each once and without a gap, until the stream ends with an error. Nothing is stored or
+    /// replayed. So subscribe again, and ask for a new snapshot, or name the last event that you have seen:
+    ///
+    /// ```no_run
+    /// # async fn example(counters: quorate_driver::Entities<i64, i64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// loop {
+    ///     let mut values = counters.subscribe("visits", &0).await?;
+    ///     while let Some(value) = values.next().await {
+    ///         match value {
+    ///             Ok(value) => println!("{value}"),
+    ///             Err(error) if error.is_transient() => break,
+    ///             Err(error) => return Err(error.into()),
+    ///         }
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// If the instance gives a plain reply, the stream has that one value, and ends without an error.
+    ///
+    /// # Errors
+    /// Those of `request`. The stream ends with one of these causes, at most 5 s after its owner has lost the lease or has
+    /// fallen silent. The first three are [transient](ShardError::is_transient):
+    /// - [`MessageError::Dropped`]: the instance has ended or moves, has dropped its subscribers, or has lost its lease.
+    /// - [`MessageError::Disconnected`]: the owner has died, or has not answered for about 3 s.
+    /// - [`MessageError::TooSlow`]: the values have piled up here or at the owner.
+    /// - [`MessageError::BadReply`]: a value is too large, or cannot be written or read.
+    /// - [`MessageError::Closed`]: this node has left the cluster.
+    ///
+    /// # Cancel safety
+    /// The same as for [`Topic::request`]. Dropping the stream cancels the subscription.
+    ///
+    /// # Limits
+    /// A stream with eight times `window_bytes` (8 MiB) of unread values ends after those values. If all streams of this node
+    /// have 64 times `window_bytes`, the largest streams lose their unread values and end. Each value counts 64 bytes more than
+    /// its size. An owner that sends 65,536 streams to this node refuses further subscriptions with [`MessageError::Full`].
+    pub fn subscribe<'a>(
+        &'a self,
+        key: &str,
+        request: &Q,
+    ) -> impl Future<Output = Result<Subscription<R>, ShardError>> + use<'a, Q, R> {
+        self.shards
+            .subscribe_by_key(key, &self.topic, self.check_key(key).map(|()| request))
+    }
+
+    fn check_key(&self, key: &str) -> Result<(), MessageError> {
         let checked = self
             .check_name()
             .and_then(|()| check_length("the key of the entity", key.len(), MAX_KEY));
-        let checked = checked.map_err(MessageError::Invalid);
-        self.shards
-            .request_by_key(key, &self.topic, checked.map(|()| request))
+        checked.map_err(MessageError::Invalid)
     }
 
     fn check_name(&self) -> Result<(), String> {

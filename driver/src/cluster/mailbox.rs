@@ -10,6 +10,7 @@ mod ledger;
 pub(super) mod overview;
 mod queue;
 mod routes;
+mod streams;
 
 use super::work::Work;
 use super::{Lease, Shared, lock};
@@ -21,12 +22,13 @@ use alloc::vec::Vec;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use core::fmt;
 use core::task::{Context, Poll, Waker};
-pub(crate) use ledger::Answer;
-use ledger::{Ledger, QueueId};
+pub(crate) use ledger::Output;
+use ledger::{Answer, Ledger, QueueId};
 use queue::Queue;
-use quorate_core::{Config, DeliveryError, Instant, Message, NodeId, ReplyTo, Stats};
+use quorate_core::{Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats};
 use routes::Routes;
 use std::sync::Mutex;
+pub(super) use streams::GroupId;
 
 /// Returns the key of a request for the holder of a lock. `name` selects one of the holder's mailboxes for the topic, or is
 /// empty. Both have at most 255 bytes.
@@ -131,6 +133,11 @@ impl Mailboxes {
         lease.filter(Lease::is_held)
     }
 
+    /// Refuses a request of this node for the named mailbox with this key, if no reader has taken it.
+    pub(super) fn withdraw(&self, key: &[u8], id: MessageId) {
+        self.update(|routes| routes.withdraw(self.shared.now(), key, id));
+    }
+
     // Methods for the driver.
 
     /// Puts messages into their mailboxes or refuses them. `members` is the number of other members.
@@ -150,7 +157,7 @@ impl Mailboxes {
         });
     }
 
-    /// Removes a request whose caller no longer waits, unless it was taken.
+    /// Removes a request whose caller no longer waits, unless it was taken. Also forgets a stream that has ended.
     pub(crate) fn cancel(&self, request: ReplyTo) {
         self.update(|routes| routes.cancel(self.shared.now(), request));
     }
@@ -160,8 +167,8 @@ impl Mailboxes {
         self.change(|routes| routes.handle_timeout(now));
     }
 
-    /// Moves all answers into the empty list `answers`. Returns when `handle_timeout` is due.
-    pub(crate) fn take_answers(&self, answers: &mut Vec<(ReplyTo, Answer)>) -> Option<Instant> {
+    /// Moves all answers and values into the empty list `answers`. Returns when `handle_timeout` is due.
+    pub(crate) fn take_answers(&self, answers: &mut Vec<(ReplyTo, Output)>) -> Option<Instant> {
         let mut routes = lock(&self.routes);
         routes.ledger().take_answers(answers);
         routes.timer()
@@ -179,7 +186,9 @@ impl Mailboxes {
     }
 
     pub(crate) fn add_to(&self, stats: &mut Stats) {
-        stats.requests_refused = lock(&self.routes).ledger().refused();
+        let mut routes = lock(&self.routes);
+        stats.requests_refused = routes.ledger().refused();
+        stats.subscribers = routes.ledger().streams().len() as u64;
     }
 }
 
@@ -256,9 +265,23 @@ impl Mailbox {
         self.with(Queue::release);
     }
 
-    /// Returns since when the reader waits for a request, and owes no reply.
+    pub(super) fn count_streams(&self, group: GroupId) -> usize {
+        lock(&self.all.routes).ledger().streams().count(self.id, group)
+    }
+
+    /// Sends a value to a group of streams, or ends those streams with an error.
+    pub(super) fn send_to_streams(&self, group: GroupId, value: Answer) {
+        self.all.update(|routes| {
+            let limit = routes.all_bytes();
+            routes.with_queue(self.id, |_, ledger| {
+                ledger.send_to_streams(self.id, group, value, limit)
+            });
+        });
+    }
+
+    /// Returns since when the reader waits for a request, owes no reply, and has no subscriber.
     pub(super) fn idle_since(&self) -> Option<Instant> {
-        self.with(|queue, _| queue.idle_since())?
+        self.with(|queue, ledger| queue.idle_since(ledger))?
     }
 
     /// Returns since when the reader is inside one step.
@@ -297,6 +320,21 @@ impl Responder {
     /// Answers a request. A message has its answer already, so an error is only logged.
     pub(super) fn answer(mut self, answer: Answer) {
         self.finish(answer);
+    }
+
+    /// Returns whether the message was taken by this reader.
+    pub(super) fn is_from(&self, reader: &Mailbox) -> bool {
+        self.mailbox.as_ref().is_some_and(|own| {
+            Arc::ptr_eq(&own.all, &reader.all) && (own.id, own.reader) == (reader.id, reader.reader)
+        })
+    }
+
+    /// Sends a first value, and adds the stream to a group of its mailbox, or to a new group. Returns the mailbox and the group.
+    pub(super) fn open_stream(mut self, group: Option<GroupId>, first: Bytes) -> Option<(Mailbox, GroupId)> {
+        let (mailbox, group) = (self.mailbox.take()?, group.unwrap_or(GroupId(self.request)));
+        let now = mailbox.now();
+        mailbox.with(|queue, ledger| queue.open_stream(ledger, now, self.request, group, first))?;
+        Some((mailbox, group))
     }
 
     fn finish(&mut self, answer: Answer) {

@@ -3,6 +3,7 @@
 //! The lock `NAME/SHARD` decides who works on a shard. Each replica lists those locks, and computes a plan that moves as
 //! few shards as possible. The plan only decides who requests which lock, so an outdated plan does no harm.
 
+mod calls;
 mod log;
 mod membership;
 mod overview;
@@ -15,8 +16,9 @@ mod steps;
 use super::concurrent::first_of;
 use super::topics::Route;
 use super::work::end_of_loop;
-use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Topic, lock};
+use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Subscription, Topic, lock};
 use crate::error::{LockError, MessageError, ShardError, WorkError};
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString as _};
@@ -26,7 +28,7 @@ use alloc::vec::Vec;
 use core::fmt::Display;
 use event_listener::Event;
 pub use overview::ShardsInfo;
-use quorate_core::{Duration, LockFilter, NodeId};
+use quorate_core::{Duration, LockFilter, MessageKind, NodeId};
 use replicas::{PREFIX, ReplicaInfo, SetId};
 use running::Running;
 use std::sync::Mutex;
@@ -200,8 +202,36 @@ impl Shards {
         topic: &'a Topic<Q, R>,
         request: Result<&Q, MessageError>,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
-        self.set
-            .request(self.shard_of(key).to_string(), Some(key), topic, request)
+        let call = self.set.call(
+            self.shard_of(key).to_string(),
+            Some(key),
+            topic,
+            MessageKind::Request,
+            request,
+        );
+        async move { call.await.into_reply(topic) }
+    }
+
+    /// Works like [`request_by_key`](Self::request_by_key), for a subscription.
+    pub(super) fn subscribe_by_key<'a, Q, R>(
+        &'a self,
+        key: &str,
+        topic: &'a Topic<Q, R>,
+        request: Result<&Q, MessageError>,
+    ) -> impl Future<Output = Result<Subscription<R>, ShardError>> + use<'a, Q, R> {
+        let call = self.set.call(
+            self.shard_of(key).to_string(),
+            Some(key),
+            topic,
+            MessageKind::Subscription,
+            request,
+        );
+        async move { call.await.into_subscription(topic) }
+    }
+
+    /// Returns the key of the lock of a shard.
+    pub(super) fn lock_of(&self, shard: usize) -> String {
+        self.set.key(&shard.to_string())
     }
 
     /// Returns a function that recognises the keys of the locks of these shards, and that of the lock of their replicas.
@@ -291,11 +321,9 @@ impl<S> Shards<S> {
         let shared = &set.cluster.handle.shared;
         let running = Running::new(Arc::clone(shared));
         let work = move |name: &str, guard: &Arc<LockGuard>| work(parse(name), guard);
-        first_of(
-            async { Err(set.take_part(&running).await) },
-            running.run(&set, &work),
-        )
-        .await?;
+        // The box keeps the future of the application small, which an executor may move on its stack.
+        let take_part = Box::pin(async { Err(set.take_part(&running).await) });
+        first_of(take_part, running.run(&set, &work)).await?;
         end_of_loop(shared).await
     }
 
@@ -334,7 +362,10 @@ impl<S> Shards<S> {
         topic: &'a Topic<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, S, N, Q, R> {
-        self.set.request(shard.to_string(), None, topic, Ok(request))
+        let call = self
+            .set
+            .call(shard.to_string(), None, topic, MessageKind::Request, Ok(request));
+        async move { call.await.into_reply(topic) }
     }
 }
 
@@ -399,49 +430,6 @@ impl ShardSet {
         }
         let info = self.cluster.lock_info(self.key(shard)).await?;
         Ok(info.holders.first().map(|holder| holder.owner))
-    }
-
-    fn request<'a, Q, R>(
-        &'a self,
-        shard: String,
-        entity: Option<&str>,
-        topic: &'a Topic<Q, R>,
-        request: Result<&Q, MessageError>,
-    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
-        let key = self.key(&shard);
-        let request = request.and_then(|request| {
-            self.check_shard(&shard).map_err(MessageError::Lookup)?;
-            topic.encode_for_holder(&key, entity.unwrap_or_default(), request)
-        });
-        let entity = entity.map(String::from);
-        async move {
-            let reply = match request {
-                Ok(request) => {
-                    topic
-                        .request_holder(&self.route(&shard), request, || self.owner(&shard))
-                        .await
-                }
-                Err(error) => Err((error, None)),
-            };
-            reply.map_err(|(cause, replica)| ShardError {
-                shard: key,
-                topic: String::from_utf8_lossy(topic.name()).into(),
-                key: entity,
-                replica: replica.map(|name| name.to_string()),
-                cause,
-            })
-        }
-    }
-
-    fn route(&self, shard: &str) -> Arc<Route> {
-        let mut routes = lock(&self.known.routes);
-        if let Some(route) = routes.get(shard) {
-            return Arc::clone(route);
-        }
-        if routes.len() >= MAX_COUNT {
-            routes.clear();
-        }
-        Arc::clone(routes.entry(shard.into()).or_default())
     }
 
     fn check(&self, names: &Names) -> Result<(), LockError> {

@@ -166,6 +166,11 @@ impl<T> Reader<T> {
         }
     }
 
+    /// Returns the operation of the node, once the driver has begun it.
+    pub(crate) fn operation(&self) -> Option<OpKey> {
+        lock(&self.0).key
+    }
+
     /// Stops waiting. Returns the operation that the node has to cancel, if there is one.
     pub(crate) fn abandon(&mut self) -> Option<OpKey> {
         let mut state = lock(&self.0);

@@ -4,11 +4,14 @@ mod answers;
 mod inbox;
 mod route;
 mod serve;
+mod subscribers;
+mod subscription;
 
 use super::command::{Command, Outcome};
 use super::locks::lock_key;
 use super::mailbox::holder_key;
-use super::slot::Wake;
+use super::slot::{OpKey, Wake};
+use super::unread::Values;
 use super::{Call, Cluster};
 use crate::error::{Closed, MessageError};
 use alloc::string::{String, ToString as _};
@@ -19,8 +22,10 @@ use core::fmt;
 pub use inbox::{Inbox, Reply};
 pub(super) use inbox::{SAVE_WITHIN, TIME_SLICE};
 use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, NodeId, SendRefusal, Target};
-pub(super) use route::Route;
+pub(super) use route::{Delivery, Route};
 pub use serve::{Caller, HandlerError};
+pub use subscribers::Subscribers;
+pub use subscription::Subscription;
 
 /// Default for [`Topic::concurrency`].
 const CONCURRENCY: usize = 256;
@@ -261,10 +266,7 @@ impl<Q, R> Topic<Q, R> {
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let request = self.encode(MessageKind::Request, Bytes::new(), request);
-        async move {
-            self.replies
-                .read_reply(self.exchange(to, request?, self.deadline()).await?)
-        }
+        async move { self.read_reply(self.exchange(to, request?, self.deadline()).await?.0) }
     }
 
     /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::send`] does. Returns one answer for each node.
@@ -355,6 +357,14 @@ impl<Q, R> Topic<Q, R> {
         }
     }
 
+    pub(super) const fn time_limit(&self) -> Duration {
+        self.timeout
+    }
+
+    pub(super) fn read_reply(&self, reply: Bytes) -> Result<R, MessageError> {
+        self.replies.read_reply(reply)
+    }
+
     fn deadline(&self) -> Instant {
         self.cluster.instant() + self.timeout
     }
@@ -406,17 +416,35 @@ impl<Q, R> Topic<Q, R> {
         Ok((call, first))
     }
 
-    /// Sends a message to one node, and returns the answer. The answer to a cast is its departure.
+    /// Sends a message to one node. Returns the answer, or the first value and the further values. The answer to a cast is its
+    /// departure.
     async fn exchange(
         &self,
         to: NodeId,
         message: NewMessage,
         deadline: Instant,
-    ) -> Result<Bytes, MessageError> {
-        match self.begin_call(Target::Node(to), message, deadline).await?.1 {
-            Outcome::Answer(_, result) => result,
-            Outcome::Refused(error) => Err(error),
-            Outcome::Departed => Ok(Bytes::new()),
+    ) -> Result<(Bytes, Option<Values>), MessageError> {
+        self.begin_call(Target::Node(to), message, deadline)
+            .await?
+            .1
+            .into_answer()
+    }
+
+    /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The time limit applies
+    /// only until the request is taken.
+    pub(super) async fn request_until_dropped(&self, mut request: NewMessage) -> Result<(), MessageError> {
+        let (cluster, key) = (&self.cluster, request.key.clone());
+        request.deadline = Some(Instant::FAR_FUTURE);
+        let command = |slot| Command::Send(Target::Node(cluster.id()), request, slot);
+        let mut call = Call::begin(&cluster.handle, Wake::End, command).await?;
+        loop {
+            // The minimum keeps a time limit of zero from making this a busy loop.
+            if let Some(outcome) = cluster.within(self.timeout.max(TIME_SLICE), call.next()).await {
+                return outcome.unwrap_or(Err(Closed))?.into_answer().map(drop);
+            }
+            if let Some(OpKey::Message(id)) = call.reader.operation() {
+                cluster.mailboxes.withdraw(&key, id);
+            }
         }
     }
 

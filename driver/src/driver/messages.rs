@@ -2,11 +2,16 @@
 
 use super::Node;
 use crate::cluster::command::Outcome;
-use crate::cluster::mailbox::Answer;
-use crate::cluster::{Mailboxes, OpKey, SlotWriter};
+use crate::cluster::mailbox::Output;
+use crate::cluster::unread::Unread;
+use crate::cluster::{Mailboxes, OpKey, Shared, SlotWriter};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use quorate_core::{Event, Instant, Message, MessageId, MessageKind, NewMessage, ReplyTo, RisingMap, Target};
+use bytes::Bytes;
+use quorate_core::{
+    Config, DeliveryError, Event, Instant, Message, MessageId, MessageKind, NewMessage, ReplyTo, RisingMap,
+    Stats, Target,
+};
 
 /// Maximum number of messages that are delivered under one lock of the mailboxes, and of such batches in a pass.
 const BATCH: usize = 128;
@@ -16,18 +21,20 @@ pub(super) struct Messages {
     mailboxes: Arc<Mailboxes>,
     /// The callers that wait, each with the kind of its message.
     callers: RisingMap<MessageId, (MessageKind, SlotWriter<Outcome>)>,
+    unread: Unread,
     /// When the mailboxes have to be checked. Only the driver sets their timers, so this is never too late.
     timer: Option<Instant>,
     /// Buffers that are reused to avoid allocations.
     received: Vec<Message>,
-    answers: Vec<(ReplyTo, Answer)>,
+    answers: Vec<(ReplyTo, Output)>,
 }
 
 impl Messages {
-    pub(super) fn new(mailboxes: Arc<Mailboxes>) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, mailboxes: Arc<Mailboxes>, config: &Config) -> Self {
         Self {
             mailboxes,
             callers: RisingMap::default(),
+            unread: Unread::new(shared, config.tuning.window_bytes.saturating_mul(8)),
             timer: None,
             received: Vec::new(),
             answers: Vec::new(),
@@ -58,24 +65,29 @@ impl Messages {
     }
 
     pub(super) fn cancel(&mut self, node: &mut Node, now: Instant, id: MessageId) {
-        if self.callers.remove(&id).is_some() {
-            node.cancel(now, id);
-        }
+        self.callers.remove(&id);
+        node.cancel(now, id);
     }
 
     /// Handles an event about a message.
-    pub(super) fn handle(&mut self, event: Event) {
+    pub(super) fn handle(&mut self, node: &mut Node, now: Instant, event: Event) {
         match event {
             Event::Departed(id) => match self.callers.get(&id) {
                 Some((MessageKind::Cast, _)) => self.finish(id, Some(Outcome::Departed)),
                 Some((_, slot)) => slot.push(Outcome::Departed),
                 None => {}
             },
-            Event::Outcome { id, from, result } => {
-                if let Some((_, slot)) = self.callers.get(&id) {
-                    slot.push(Outcome::Answer(from, result.map_err(Into::into)));
-                }
-            }
+            Event::Value { id, value } => match self.callers.remove(&id) {
+                Some((_, slot)) => slot.finish(Some(Outcome::Stream(value, self.unread.open(id)))),
+                None => self.add_value(node, now, id, value),
+            },
+            Event::Outcome { id, from, result } => match self.callers.get(&id) {
+                Some((_, slot)) => slot.push(Outcome::Answer(from, result.map_err(Into::into))),
+                // A mailbox ends each stream with an error.
+                None => self
+                    .unread
+                    .end(id, result.err().unwrap_or(DeliveryError::Dropped).into()),
+            },
             Event::Finished { id, result } => {
                 self.finish(id, result.err().map(|error| Outcome::Refused(error.into())))
             }
@@ -84,17 +96,35 @@ impl Messages {
         }
     }
 
+    fn add_value(&mut self, node: &mut Node, now: Instant, id: MessageId, value: Bytes) {
+        for ended in self.unread.push(id, value) {
+            node.cancel(now, ended);
+        }
+    }
+
+    pub(super) fn add_to(&self, stats: &mut Stats) {
+        self.mailboxes.add_to(stats);
+        stats.subscribers_too_slow += self.unread.too_slow();
+    }
+
     fn finish(&mut self, id: MessageId, last: Option<Outcome>) {
         if let Some((_, slot)) = self.callers.remove(&id) {
             slot.finish(last);
         }
     }
 
-    /// Passes the answers of the mailboxes to the node.
+    /// Passes the answers and values of the mailboxes to the node.
     pub(super) fn send_answers(&mut self, node: &mut Node, now: Instant) {
         self.timer = self.mailboxes.take_answers(&mut self.answers);
-        for (to, answer) in self.answers.drain(..) {
-            node.answer(now, to, answer);
+        for (to, output) in self.answers.drain(..) {
+            match output {
+                Output::Answer(answer) => node.answer(now, to, answer),
+                Output::Value(value) => {
+                    if !node.send_value(now, to, value) {
+                        self.mailboxes.cancel(to);
+                    }
+                }
+            }
         }
     }
 
@@ -123,9 +153,9 @@ impl Messages {
         }
     }
 
-    /// Returns the number of callers that wait.
+    /// Returns the number of callers that wait, and of subscriptions.
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
-        self.callers.len()
+        self.callers.len() + self.unread.len()
     }
 }

@@ -37,7 +37,7 @@ impl<I: Io> Driver<I> {
         stats.members_unreachable = status.unreachable.len() as u64;
         stats.application_blocked = self.shared.stalls.is_blocked().into();
         self.locks.add_to(&mut stats);
-        self.messages.mailboxes().add_to(&mut stats);
+        self.messages.add_to(&mut stats);
         for extension in self.shared.extensions() {
             extension.add_to(&mut stats);
         }

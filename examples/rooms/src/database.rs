@@ -5,80 +5,159 @@
 //! nothing.
 
 use quorate::messages::HandlerError;
-use sqlx::postgres::{PgPool, PgPoolOptions, PgQueryResult};
+use serde::{Deserialize, Serialize};
+use sqlx::postgres::{PgPool, PgPoolOptions};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The advisory lock keeps replicas that start together from creating the tables twice.
 const SCHEMA: &str = "
     select pg_advisory_xact_lock(1);
     create table if not exists rooms (
-        name text primary key, token bigint not null, version bigint not null default 0,
-        messages bigint not null default 0, visits bigint not null default 0);
+        name text primary key, token bigint not null, version bigint not null,
+        messages bigint not null, visits bigint not null);
     create table if not exists messages (
-        room text, number bigint, text text not null, posted timestamptz not null default now(),
-        primary key (room, number))";
+        room text, id text, text text not null, due bigint not null, number bigint,
+        primary key (room, id), unique (room, number));
+    create index if not exists alarms on messages (due, room) where number is null";
 
 /// The state of a room in memory.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Room {
     name: String,
-    version: i64,
+    token: i64,
+    /// `None` while the room has no row.
+    version: Option<i64>,
     pub messages: i64,
     pub visits: i64,
 }
 
-#[derive(Debug)]
+impl Room {
+    pub fn exists(&self) -> bool {
+        self.version.is_some()
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Message {
+    /// The client chooses it, and uses it again when it repeats its request.
+    pub id: String,
+    pub text: String,
+    /// When the message appears, in milliseconds since 1970.
+    pub due: i64,
+    /// Its place in the room, from 1. `None` until it appears.
+    pub number: Option<i64>,
+}
+
+pub fn to_millis(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
+}
+
+fn to_messages(rows: Vec<(String, String, i64, Option<i64>)>) -> Vec<Message> {
+    let to_message = |(id, text, due, number)| Message {
+        id,
+        text,
+        due,
+        number,
+    };
+    rows.into_iter().map(to_message).collect()
+}
+
+#[derive(Clone, Debug)]
 pub struct Database(PgPool);
 
 impl Database {
-    pub async fn connect(url: &str) -> Result<Self, sqlx::Error> {
+    pub async fn connect(url: &str) -> sqlx::Result<Self> {
         let pool = PgPoolOptions::new().max_connections(10).connect(url).await?;
         sqlx::raw_sql(SCHEMA).execute(&pool).await?;
         Ok(Self(pool))
     }
 
-    /// Loads or creates a room, and shuts out all earlier instances.
+    /// Loads a room, and shuts out all earlier instances. It writes nothing if the room does not exist.
     pub async fn load(&self, name: String, token: u64) -> Result<Room, HandlerError> {
-        let load = "insert into rooms (name, token) values ($1, $2)
-            on conflict (name) do update set token = $2, version = rooms.version + 1 where rooms.token <= $2
-            returning version, messages, visits";
-        let row = sqlx::query_as(load).bind(&name).bind(i64::try_from(token)?);
-        let (version, messages, visits) = row
-            .fetch_optional(&self.0)
-            .await?
-            .ok_or("the room has a later owner")?;
+        let load = "update rooms set token = greatest(token, $2), version = version + (token <= $2)::int
+            where name = $1 returning token, version, messages, visits";
+        let token = i64::try_from(token)?;
+        let row = sqlx::query_as(load).bind(&name).bind(token);
+        let (highest, version, messages, visits) =
+            row.fetch_optional(&self.0).await?.unwrap_or((token, None, 0, 0));
+        if highest > token {
+            return Err("the room has a later owner".into());
+        }
         Ok(Room {
             name,
+            token,
             version,
             messages,
             visits,
         })
     }
 
-    /// Saves the visits of a room.
-    pub async fn save(&self, room: &Room) -> Result<(), HandlerError> {
-        let save = sqlx::query("update rooms set visits = $3 where name = $1 and version = $2");
-        let save = save.bind(&room.name).bind(room.version).bind(room.visits);
-        check_fence(&save.execute(&self.0).await?)
+    /// Saves a room, and adds or numbers some of its messages, in one transaction.
+    pub async fn save(&self, room: &mut Room, messages: &[Message]) -> Result<(), HandlerError> {
+        // A room without a row has no fence. If another instance has created the row meanwhile, `$2` is null and nothing changes.
+        let save = "with room as (
+                insert into rooms (name, token, version, messages, visits) values ($1, $3, 0, $4, $5)
+                on conflict (name) do update set messages = $4, visits = $5 where rooms.version = $2
+                returning version),
+            saved as (
+                insert into messages (room, id, text, due, number)
+                select $1, new.* from room, unnest($6, $7, $8, $9) as new
+                on conflict (room, id) do update set number = excluded.number)
+            select version from room";
+        let save = sqlx::query_scalar(save)
+            .bind(&room.name)
+            .bind(room.version)
+            .bind(room.token)
+            .bind(room.messages)
+            .bind(room.visits)
+            .bind(Vec::from_iter(messages.iter().map(|message| &*message.id)))
+            .bind(Vec::from_iter(messages.iter().map(|message| &*message.text)))
+            .bind(Vec::from_iter(messages.iter().map(|message| message.due)))
+            .bind(Vec::from_iter(messages.iter().map(|message| message.number)));
+        room.version = Some(
+            save.fetch_optional(&self.0)
+                .await?
+                .ok_or("another instance has the room")?,
+        );
+        Ok(())
     }
 
-    /// Saves a message, which has the number `room.messages`.
-    pub async fn post(&self, room: &Room, text: &str) -> Result<(), HandlerError> {
-        let post =
-            "with room as (update rooms set messages = $3 where name = $1 and version = $2 returning name)
-            insert into messages (room, number, text) select name, $3, $4 from room";
-        let post = sqlx::query(post).bind(&room.name).bind(room.version);
-        check_fence(&post.bind(room.messages).bind(text).execute(&self.0).await?)
+    /// Returns the messages of a room that have these ids, and its first scheduled messages that are due by `now`.
+    pub async fn find(&self, room: &Room, ids: &[&str], now: i64) -> sqlx::Result<Vec<Message>> {
+        let find = "select id, text, due, number from messages where room = $1 and id = any($2)
+            union (select id, text, due, number from messages
+                where room = $1 and number is null and due <= $3 order by due limit 1000)
+            order by due, id";
+        let find = sqlx::query_as(find).bind(&room.name).bind(ids).bind(now);
+        find.fetch_all(&self.0).await.map(to_messages)
     }
 
-    pub async fn delete_old_messages(&self) -> Result<(), sqlx::Error> {
-        let delete = sqlx::query("delete from messages where posted < now() - interval '30 days'");
-        delete.execute(&self.0).await.map(drop)
+    /// Returns the messages of a room whose numbers are above `after`, up to `last`.
+    pub async fn history(&self, room: &str, after: i64, last: i64) -> sqlx::Result<Vec<Message>> {
+        let history = "select id, text, due, number from messages
+            where room = $1 and number > $2 and number <= $3 order by number";
+        let history = sqlx::query_as(history).bind(room).bind(after).bind(last);
+        history.fetch_all(&self.0).await.map(to_messages)
     }
-}
 
-fn check_fence(result: &PgQueryResult) -> Result<(), HandlerError> {
-    match result.rows_affected() {
-        0 => Err("a later instance has loaded the room".into()),
-        _ => Ok(()),
+    /// Returns one page of the times of scheduled messages, each with its room.
+    pub async fn alarms(
+        &self,
+        after: (SystemTime, String),
+        until: SystemTime,
+    ) -> sqlx::Result<Vec<(SystemTime, String)>> {
+        let page = "select distinct due, room from messages
+            where number is null and (due, room) > ($1, $2) and due <= $3 order by due, room limit 1000";
+        let page = sqlx::query_as(page)
+            .bind(to_millis(after.0))
+            .bind(after.1)
+            .bind(to_millis(until));
+        let to_alarm = |(due, room): (i64, String)| (UNIX_EPOCH + Duration::from_millis(due as u64), room);
+        Ok(page.fetch_all(&self.0).await?.into_iter().map(to_alarm).collect())
+    }
+
+    pub async fn delete_messages_before(&self, time: SystemTime) -> sqlx::Result<()> {
+        let delete = sqlx::query("delete from messages where number is not null and due < $1");
+        delete.bind(to_millis(time)).execute(&self.0).await.map(drop)
     }
 }

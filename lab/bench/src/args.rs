@@ -38,6 +38,8 @@ pub(crate) enum Command {
     /// Measure requests to entities, beside a plain topic and beside one `update` for each request in Postgres, if that is
     /// installed. Also measures the memory of idle entities.
     Entities(EntityArgs),
+    /// Measure entities with group commit beside plain Postgres with fsync, and one key with 10,000 subscribers.
+    Live(EntityArgs),
     /// Run one process of a benchmark, which takes orders on standard input.
     #[command(hide = true)]
     Worker(ProcessSettings),
@@ -52,6 +54,9 @@ pub(crate) struct ProcessSettings {
     /// Use this many worker threads per process. With 0, everything runs on one thread (0 to 64).
     #[arg(long, value_name = "N", default_value = "0", value_parser = ranged::<u8>(0, 64))]
     pub(crate) workers: u8,
+    /// Run each node in the runtime of its application, and not on a thread of its own.
+    #[arg(long)]
+    pub(crate) no_own_thread: bool,
 }
 
 // Without `allow_negative_numbers`, the error for `--seconds -1` would not contain the range.
@@ -83,6 +88,19 @@ pub(crate) struct EntityArgs {
     /// Use this many worker threads per process. With 0, everything runs on one thread (0 to 64).
     #[arg(long, value_name = "N", default_value = "0", value_parser = ranged::<u8>(0, 64))]
     pub(crate) workers: u8,
+    /// Run each node in the runtime of its application, and not on a thread of its own.
+    #[arg(long)]
+    pub(crate) no_own_thread: bool,
+}
+
+impl EntityArgs {
+    pub(crate) const fn settings(&self) -> ProcessSettings {
+        ProcessSettings {
+            runtime: Runtime::Tokio,
+            workers: self.workers,
+            no_own_thread: self.no_own_thread,
+        }
+    }
 }
 
 impl Messages {

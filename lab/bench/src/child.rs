@@ -32,11 +32,16 @@ impl Child {
     /// Starts this executable again, as a process that takes orders.
     pub(crate) fn spawn(name: impl Into<String>, settings: ProcessSettings) -> anyhow::Result<Self> {
         let name = name.into();
-        let ProcessSettings { runtime, workers } = settings;
+        let ProcessSettings {
+            runtime,
+            workers,
+            no_own_thread,
+        } = settings;
         let program = std::env::current_exe().context("cannot find this executable to start it again")?;
         let mut process = Command::new(program)
             .args(["worker", "--runtime", runtime.name()])
             .args(["--workers", &workers.to_string()])
+            .args(no_own_thread.then_some("--no-own-thread"))
             // smol reads the number of its threads here. It needs at least one.
             .env("SMOL_THREADS", workers.max(1).to_string())
             .stdin(Stdio::piped())

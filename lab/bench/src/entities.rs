@@ -3,7 +3,7 @@
 use crate::against::Product;
 use crate::against::sandbox::Sandbox;
 use crate::against::servers::{Program, Servers};
-use crate::args::{EntityArgs, ProcessSettings, SLICES, slice_millis};
+use crate::args::{EntityArgs, SLICES, slice_millis};
 use crate::child::Peers;
 use crate::load::{self, ECHO};
 use crate::output::{note, progress, table};
@@ -33,13 +33,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
             None
         }
     };
-    let mut peers = Peers::start(
-        2,
-        ProcessSettings {
-            runtime: Runtime::Tokio,
-            workers: args.workers,
-        },
-    )?;
+    let mut peers = Peers::start(2, args.settings())?;
     let [caller, owner] = &mut peers.peers[..] else {
         unreachable!("two nodes were started");
     };
@@ -64,6 +58,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
                 "Postgres",
                 Order::Updates {
                     to: servers.addr(0),
+                    keys: KEYS,
                     load,
                 },
             )

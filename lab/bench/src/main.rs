@@ -10,6 +10,7 @@ mod baseline;
 mod child;
 mod entities;
 mod latencies;
+mod live;
 mod load;
 mod locks;
 mod messages;
@@ -39,6 +40,7 @@ fn main() -> ExitCode {
         Command::Locks(args) if !args.against.is_empty() => against::run(&args),
         Command::Locks(args) => locks::run(&args),
         Command::Entities(args) => entities::run(&args),
+        Command::Live(args) => live::run(&args),
         Command::Worker(settings) => worker::run(settings),
     };
     match result {

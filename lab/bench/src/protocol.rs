@@ -31,7 +31,15 @@ pub(crate) enum Order {
     /// Send requests to entities. Answered by `Slice`.
     Entities { load: Load },
     /// Update rows in Postgres. Answered by `Slice`.
-    Updates { to: SocketAddr, load: Load },
+    Updates { to: SocketAddr, keys: u32, load: Load },
+    /// Run entities that save in Postgres, and entities with subscribers. Answered by `Done`.
+    OwnLive { postgres: SocketAddr },
+    /// Send requests to this number of the entities that save. Answered by `Slice`.
+    Additions { keys: u32, load: Load },
+    /// Subscribe this many times to one key. Answered by `Done`.
+    Subscribe { count: usize },
+    /// Send values to those subscribers. Answered by `Slice`.
+    Publish { load: Load },
     /// Send messages to all members. Answered by `Broadcasts`.
     Broadcast {
         size: usize,
@@ -58,6 +66,8 @@ impl Order {
             Self::Request { load, .. }
             | Self::Entities { load }
             | Self::Updates { load, .. }
+            | Self::Additions { load, .. }
+            | Self::Publish { load }
             | Self::Ping { load, .. } => Duration::from_millis(load.millis),
             Self::Broadcast { millis, .. }
             | Self::Locks {

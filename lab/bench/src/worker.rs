@@ -1,6 +1,7 @@
 //! A process of a benchmark. It takes orders on standard input, reports on standard output, and ends with its input.
 
 use crate::args::ProcessSettings;
+use crate::live::Live;
 use crate::locks::clients::Clients;
 use crate::output::json_line;
 use crate::protocol::{Counters, Group, Order, Report};
@@ -14,7 +15,13 @@ use std::io;
 use std::sync::Arc;
 
 /// Runs the process until its parent closes its standard input.
-pub(crate) fn run(ProcessSettings { runtime, workers }: ProcessSettings) -> anyhow::Result<()> {
+pub(crate) fn run(
+    ProcessSettings {
+        runtime,
+        workers,
+        no_own_thread,
+    }: ProcessSettings,
+) -> anyhow::Result<()> {
     die_with_parent()?;
     let (sender, orders) = smol::channel::unbounded();
     // Reading standard input blocks, so it needs its own thread. This thread is not joined, because it
@@ -28,7 +35,7 @@ pub(crate) fn run(ProcessSettings { runtime, workers }: ProcessSettings) -> anyh
         // The parent has ended or closed the pipe, so the current work has no purpose.
         std::process::exit(0);
     });
-    runtime.block_on(workers, serve(runtime, orders))
+    runtime.block_on(workers, serve(runtime, !no_own_thread, orders))
 }
 
 /// Makes the system kill this process when its parent ends. A process also notices the end of its standard
@@ -45,10 +52,12 @@ fn die_with_parent() -> anyhow::Result<()> {
 }
 
 /// Executes orders until there are no more, or until a report cannot be delivered.
-async fn serve(runtime: Runtime, orders: Receiver<String>) -> anyhow::Result<()> {
+async fn serve(runtime: Runtime, own_thread: bool, orders: Receiver<String>) -> anyhow::Result<()> {
     let mut worker = Worker {
         runtime,
+        own_thread,
         cluster: None,
+        live: None,
         entities: None,
         loss: Loss::default(),
         messages: Arc::default(),
@@ -68,7 +77,9 @@ async fn serve(runtime: Runtime, orders: Receiver<String>) -> anyhow::Result<()>
 
 struct Worker {
     runtime: Runtime,
+    own_thread: bool,
     cluster: Option<Cluster>,
+    live: Option<Live>,
     entities: Option<Entities<Bytes, Bytes>>,
     loss: Loss,
     /// Number of messages that this application has received, without requests.
@@ -78,6 +89,7 @@ struct Worker {
 
 impl Worker {
     async fn execute(&mut self, line: &str) -> anyhow::Result<Report> {
+        let runtime = self.runtime;
         Ok(match serde_json::from_str(line).context("unknown command")? {
             Order::Start {
                 key,
@@ -91,6 +103,7 @@ impl Worker {
                     .locks(Locks::cluster_size(cluster_size))
                     // The first lock waits for this time.
                     .max_ttl(core::time::Duration::from_secs(3))
+                    .own_thread(self.own_thread)
                     .key(key.parse()?);
                 config.seeds = seeds.iter().map(ToString::to_string).collect();
                 let cluster = self.runtime.start(config, &self.loss).await?;
@@ -99,6 +112,7 @@ impl Worker {
                     .forget();
                 let (id, addr) = (cluster.id().to_string(), cluster.local_addr());
                 self.entities = Some(entities::of(&cluster));
+                self.live = Some(Live::new(&cluster));
                 self.cluster = Some(cluster);
                 Report::Started { id, addr }
             }
@@ -122,9 +136,21 @@ impl Worker {
             Order::Entities { load } => {
                 Report::Slice(entities::requests(self.runtime, self.entities()?, load).await?)
             }
-            Order::Updates { to, load } => {
-                Report::Slice(against::postgres::updates(self.runtime, to, load).await?)
+            Order::Updates { to, keys, load } => {
+                Report::Slice(against::postgres::updates(self.runtime, to, keys, load).await?)
             }
+            Order::OwnLive { postgres } => {
+                self.live()?.own(runtime, postgres).await?;
+                Report::Done
+            }
+            Order::Additions { keys, load } => {
+                Report::Slice(self.live()?.additions(runtime, keys, load).await?)
+            }
+            Order::Subscribe { count } => {
+                self.live()?.subscribe(runtime, count).await?;
+                Report::Done
+            }
+            Order::Publish { load } => Report::Slice(self.live()?.publish(runtime, load).await?),
             Order::Broadcast { size, paced, millis } => Report::Broadcasts(
                 load::broadcasts(self.runtime, self.cluster()?, size, paced, millis).await?,
             ),
@@ -143,6 +169,10 @@ impl Worker {
                     .await?
             }
         })
+    }
+
+    fn live(&mut self) -> anyhow::Result<&mut Live> {
+        self.live.as_mut().context("no node was started")
     }
 
     fn entities(&self) -> anyhow::Result<&Entities<Bytes, Bytes>> {

@@ -43,6 +43,7 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/resume.toml"),
     include_str!("../../mutants/runs.toml"),
     include_str!("../../mutants/driver.toml"),
+    include_str!("../../mutants/live.toml"),
 ];
 
 /// A deliberate bug.

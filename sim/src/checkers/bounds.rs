@@ -121,6 +121,7 @@ impl Bounds {
                 let members = world.processes().filter(|(_, process)| process.ended.is_none());
                 (message.size(), members.count() as u64)
             }
+            Command::Value { value, .. } => (value.len(), 1),
             Command::Answer { answer, .. } => (answer.as_ref().map_or(0, |reply| reply.len()), 1),
             // A call, its reply, and an entry or a round are as much work as a small message to two members.
             Command::Lock { .. } | Command::ListLocks { .. } => (0, 2),

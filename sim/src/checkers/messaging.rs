@@ -191,6 +191,7 @@ impl Messaging {
                 state.sent.insert(*id, sent);
             }
             Command::Answer { to, answer } => self.on_answer(world, node, *to, answer),
+            Command::Value { to, value } => self.on_value(world, node, *to, value),
             Command::Cancel(id) => self.state(node).cancelled.push(*id),
             _ => {}
         }
@@ -205,10 +206,21 @@ impl Messaging {
         }
     }
 
+    /// A plain request takes a value as its reply. The program checks the values of subscriptions.
+    fn on_value(&mut self, world: &World, node: NodeIndex, to: ReplyTo, value: &Bytes) {
+        let sent = world
+            .find(to.sender())
+            .and_then(|sender| self.state(sender).sent.get(&to.id()));
+        if sent.is_some_and(|sent| sent.message.kind == MessageKind::Request) {
+            self.on_answer(world, node, to, &Ok(value.clone()));
+        }
+    }
+
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) -> Result<(), String> {
         match event {
             Event::Departed(id) => return self.on_departed(world, node, *id),
             Event::Outcome { id, from, result } => return self.on_outcome(world, node, *id, *from, result),
+            Event::Value { id, .. } => return self.on_received_value(node, *id),
             Event::Finished { id, result } => return self.on_finished(world, node, *id, result.is_ok()),
             Event::Cluster(ClusterEvent::MessagesLost { from }) => {
                 if let Some(from) = world.find(*from) {
@@ -267,7 +279,7 @@ impl Messaging {
         let content = (message.is_request, &message.topic, &message.key, &message.payload);
         check!(
             MessageArrivesOnceInOrder,
-            content == (*kind == MessageKind::Request, topic, key, payload),
+            content == (kind.is_request(), topic, key, payload),
             "{}",
             violation("with another content")
         )?;

@@ -113,7 +113,7 @@ rules! {
         // program
         WorkersFitCapacity, WorkStopsWithLease, OldInstanceIsNotPolled, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
         ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
-        RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests,
+        RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests, StreamHasNoGap, StreamEndsWithError,
     }
     ordinary {
         // locks
@@ -131,7 +131,7 @@ rules! {
         // program
         RecoveredNodeIsHealthy, WatchIsCurrent, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler,
         ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
-        BurstIsAnswered,
+        BurstIsAnswered, OpenStreamIsCurrent, AlarmIsNotEarly, DueAlarmFires,
         // deployments
         DeploymentDropsNoInstance, DeploymentLeavesNoDoubt,
     }

@@ -23,7 +23,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 thread_local! {
     /// Context of the task that is being polled or dropped on this thread.
@@ -55,6 +55,7 @@ impl Context {
 pub(crate) enum Request {
     Start(Box<StartRequest>),
     Crash(NodeId),
+    PauseBeforeWrite(Host),
 }
 
 /// A node to start.
@@ -254,6 +255,30 @@ impl Env {
         self.0
             .hub
             .report(|reports| *reports.covered.entry(name).or_default() += 1);
+    }
+
+    /// Does a write of a fake store, and returns its result. Usually that happens at once. But during the chaos of
+    /// [`simulate`](crate::simulate), the process is sometimes paused just before the write, for longer than any lease. The write
+    /// then lands after those of the next holder, and only a fence can refuse it.
+    ///
+    /// Random pauses hardly find a missing fence, because they begin between the steps of a task, and quorate stops the work
+    /// before its next step. FoundationDB's `BUGGIFY` has the same purpose (Zhou et al., SIGMOD 2021, section 4).
+    ///
+    /// # Cancel safety
+    /// The write happens even if the future is dropped after its first poll, unless the process ends during the pause.
+    pub async fn may_pause_before<T: Send + 'static>(&self, write: impl FnOnce() -> T + Send + 'static) -> T {
+        let host = match self.host() {
+            Some(host) if self.0.hub.take_pause(self.true_time()) => host,
+            _ => return write(),
+        };
+        self.0.hub.send_request(Request::PauseBeforeWrite(host));
+        let (sender, result) = oneshot::channel();
+        drop(self.spawn(async move { drop(sender.send(write())) }));
+        match result.await {
+            Ok(result) => result,
+            // The process ends, or the write has panicked and has failed the test.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// Waits for this duration on this host's steady clock.

@@ -3,6 +3,7 @@
 use super::env::Request;
 use super::shared::SharedValues;
 use crate::world::NodeIndex;
+use quorate_core::Instant;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,6 +42,8 @@ pub(crate) struct Hub {
     turns: Mutex<VecDeque<Turn>>,
     reports: Mutex<TaskReports>,
     requests: Mutex<VecDeque<Request>>,
+    /// The true time from which the next marked write pauses its process.
+    next_pause: Mutex<Option<Instant>>,
     /// The simulation owns the values, because a value may contain an environment, which owns the hub.
     pub(super) shared: Weak<SharedValues>,
 }
@@ -59,7 +62,17 @@ impl Hub {
             turns: Mutex::default(),
             reports: Mutex::default(),
             requests: Mutex::default(),
+            next_pause: Mutex::default(),
         }
+    }
+
+    pub(crate) fn set_next_pause(&self, at: Option<Instant>) {
+        *lock(&self.next_pause) = at;
+    }
+
+    /// Returns whether a marked write has to pause its process now.
+    pub(super) fn take_pause(&self, now: Instant) -> bool {
+        lock(&self.next_pause).take_if(|at| *at <= now).is_some()
     }
 
     /// Queues a turn.

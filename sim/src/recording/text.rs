@@ -7,7 +7,7 @@ use crate::world::NodeIndex;
 use bytes::Bytes;
 use quorate_core::{
     ClusterEvent, Config, Event, LeaveReason, LockError, LockEvent, LockId, LockRequest, Member, MemberState,
-    Message, MessageKind, NodeId, Role, Target,
+    Message, NodeId, Role, Target,
 };
 use std::fmt::Debug;
 
@@ -224,7 +224,7 @@ pub(super) fn message(message: &Message, name: impl Fn(NodeId) -> String) -> (St
 pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
     match command {
         Command::Send { to, message, result } => {
-            let verb = if message.kind == MessageKind::Request {
+            let verb = if message.kind.is_request() {
                 "request"
             } else {
                 "send"
@@ -253,6 +253,11 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
                 format!("{:?}: {content}", to.id()),
             )
         }
+        Command::Value { to, value } => (
+            Class::Message,
+            format!("value to {}", name(to.sender())),
+            format!("{:?}: {}", to.id(), payload(value)),
+        ),
         Command::Cancel(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
         Command::Lock { request, result } => lock(request, result),
         Command::Unlock {

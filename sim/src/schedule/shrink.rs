@@ -210,6 +210,7 @@ const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| run.seeds = true,
     |run| run.by_name = false,
     |run| run.hints = false,
+    |run| run.deployments = false,
     |run| run.program = false,
     |run| run.single_faults = 0,
     |run| {

@@ -7,6 +7,7 @@ use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault};
 use crate::frame::FrameType;
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
+use crate::random::Random;
 use crate::schedule::MAX_HOSTS;
 use crate::world::{ATTACKER, NodeIndex, START};
 use quorate_core::{Config, Duration, Instant, KeyRing, LockMode, Locks, ResolveId, Role, SecretKey, Tuning};
@@ -146,6 +147,21 @@ impl<A: App> Sim<A> {
         self.begin(Fault::new(at, duration, kind));
     }
 
+    /// Lets a later write of [`Env::may_pause_before`](crate::Env::may_pause_before) pause its process: the first write after a
+    /// random part of the time `within`, counted from the end of the time `after`.
+    pub(crate) fn aim_at_writes(&self, after: Duration, within: Duration) {
+        let mut random = Random::new(self.seed, "aim at writes", self.agenda.fault_count as u64);
+        let at = self.world.now + after + random.millis(0, within.as_millis() as u64);
+        self.hub.set_next_pause(Some(at));
+    }
+
+    pub(super) fn pause_before_write(&mut self, host: Host) {
+        // A new coordinator first waits for the longest lease, and the next holder then needs time for a write.
+        let pause = self.configs[host.0].max_ttl + Duration::from_secs(15);
+        self.inject(FaultKind::Pause { host }, pause);
+        self.aim_at_writes(pause, pause);
+    }
+
     /// Gives a process an address that no process has had.
     pub(super) fn assign_new_addr(&mut self, index: NodeIndex) {
         let mut addr = self.unused_addr();
@@ -190,6 +206,7 @@ impl<A: App> Sim<A> {
     pub fn heal(&mut self) {
         self.network.restore_all();
         self.agenda.aimed.clear();
+        self.hub.set_next_pause(None);
         self.agenda.actions.retain(|_, action| {
             !matches!(
                 action,

@@ -291,6 +291,7 @@ impl<A: App> Sim<A> {
         while let Some(request) = self.hub.take_request() {
             match request {
                 Request::Start(start) => self.start_for(*start),
+                Request::PauseBeforeWrite(host) => self.pause_before_write(host),
                 Request::Crash(id) => {
                     if let Some(index) = self.world.find(id).filter(|&index| self.is_running(index)) {
                         self.crash(index);

@@ -115,6 +115,7 @@ impl Service<'_> {
             stop_timeout,
             ..
         } = self.settings;
+        sim.aim_at_writes(Duration::ZERO, schedule.chaos);
         sim.run_for(schedule.chaos);
         if !sim.violations().is_empty() {
             return;

@@ -5,6 +5,7 @@
 
 mod calm;
 mod counters;
+mod feeds;
 mod ledger;
 mod locks;
 mod messages;
@@ -18,6 +19,7 @@ use crate::world::{NodeIndex, START};
 use bytes::Bytes;
 pub(crate) use calm::SHARD_CHECKS;
 use counters::Counters;
+use feeds::{Feeds, Watches};
 use ledger::Ledger;
 use quorate_core::{Duration, Instant};
 use quorate_driver::{Cluster, Election, Entities, Shards};
@@ -55,6 +57,7 @@ pub(crate) struct Program {
     has_wrong_time: bool,
     ledger: Rc<Ledger>,
     counters: Counters,
+    feeds: Feeds,
     phase: Cell<Phase>,
     /// The last phase that each process has finished.
     finished: RefCell<BTreeMap<NodeIndex, Phase>>,
@@ -75,6 +78,7 @@ impl Program {
             }),
             ledger: Rc::new(Ledger::new(schedule)),
             counters: Counters::default(),
+            feeds: Feeds::default(),
             phase: Cell::new(Phase::Load),
             finished: RefCell::default(),
             errors: RefCell::default(),
@@ -130,6 +134,8 @@ impl Program {
                 .byte_topic(counters::TOPIC)
                 .entities()
                 .shards(self.plan.numbered),
+            feeds: feeds::entities(&cluster),
+            watches: Watches::default(),
             random: Random::new(0, "user", 0),
             program: Rc::clone(&self),
             env: env.clone(),
@@ -170,6 +176,8 @@ struct User {
     election: Election,
     named: Shards<String>,
     counters: Entities<Bytes, Bytes>,
+    feeds: Entities<Bytes, Bytes>,
+    watches: Watches,
     env: Env,
     random: Random,
 }
@@ -183,6 +191,8 @@ impl User {
             election: self.election.clone(),
             named: self.named.clone(),
             counters: self.counters.clone(),
+            feeds: self.feeds.clone(),
+            watches: Rc::clone(&self.watches),
             env: self.env.clone(),
             random: Random::new(self.env.random(), "user", 0),
         }
@@ -209,13 +219,14 @@ impl User {
             };
             let env = self.env.clone();
             let operation = async {
-                match self.random.below(36) {
+                match self.random.below(42) {
                     0..14 => self.use_locks().await,
                     14..17 => self.use_election().await,
                     17..21 => self.use_jobs().await,
                     21..24 => self.use_lists().await,
                     24..30 => self.use_messages(lanes).await,
                     30..34 => self.use_entities().await,
+                    34..40 => self.use_feeds().await,
                     _ => self.use_node().await,
                 }
             };

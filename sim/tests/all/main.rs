@@ -1,12 +1,14 @@
 //! Tests of whole clusters in virtual time. They are one program, because each further program would compile the
 //! generic parts of the simulator again.
 
+mod alarms;
 mod bandwidth;
 mod cancel;
 mod cluster;
 mod consensus;
 mod every;
 mod failover;
+mod fences;
 mod growth;
 mod handover;
 mod hostile;
@@ -31,6 +33,7 @@ mod round_trips;
 mod scale;
 mod services;
 mod stories;
+mod subscriptions;
 mod tokio_code;
 mod witness;
 

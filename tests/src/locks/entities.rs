@@ -19,6 +19,7 @@ scenarios! {
     busy_key_delays_no_other_key,
     dropped_requests_leave_their_queue,
     idle_instance_makes_room_for_new_key,
+    stream_ends_with_the_reason_when_a_value_cannot_be_read,
 }
 
 scenarios! {
@@ -557,5 +558,45 @@ async fn dropped_requests_leave_their_queue(rt: Runtime) {
         assert_eq!(finish(rt, "a reply", zip(request(), give_up)).await.0, Ok(0));
         assert_eq!(request().await, Ok(1), "{name}");
     }
+    shutdown(rt, nodes).await;
+}
+
+async fn stream_ends_with_the_reason_when_a_value_cannot_be_read(rt: Runtime) {
+    let nodes = group(rt).await;
+    let run = counters(&nodes[0]).run(|_, mut inbox| async move {
+        let mut subscribers = quorate::Subscribers::new();
+        while let Some((_, reply)) = inbox.next().await {
+            subscribers.add(reply, &1);
+            [2, 256, 3].iter().for_each(|value| subscribers.send(value));
+        }
+        Ok(())
+    });
+    // An executor moves a future on its stack several times.
+    assert!(size_of_val(&run) < 16 << 10, "{}", size_of_val(&run));
+    let _owner = spawn_until_dropped(rt, run);
+    let older = nodes[1]
+        .topic::<u64, u8>("counters")
+        .timeout(TIMEOUT)
+        .entities()
+        .shards(12);
+    let mut values = older.subscribe("k", &0).await.expect("an owner");
+    assert_eq!(
+        [values.next().await, values.next().await],
+        [Some(Ok(1)), Some(Ok(2))]
+    );
+    let error = values
+        .next()
+        .await
+        .expect("an end")
+        .expect_err("256 does not fit");
+    assert!(
+        matches!(error.cause, MessageError::BadReply(_)) && !error.is_transient(),
+        "{error}"
+    );
+    assert_eq!(values.next().await, None);
+    wait_until_async(rt, "the cancellation", async || {
+        stats(&nodes[0]).await.subscribers == 0
+    })
+    .await;
     shutdown(rt, nodes).await;
 }

@@ -39,11 +39,18 @@ async fn gate(barrier: Arc<Barrier>, mut inbox: Inbox<bool, ()>) -> Result<(), H
     Ok(())
 }
 
+async fn meet(barrier: &Arc<Barrier>) {
+    let barrier = Arc::clone(barrier);
+    tokio::task::spawn_blocking(move || barrier.wait())
+        .await
+        .expect("no panic");
+}
+
 /// Makes the instance of a key block.
-fn block(rt: Runtime, node: &Cluster, key: &'static str, barrier: &Barrier) {
+async fn block(rt: Runtime, node: &Cluster, key: &'static str, barrier: &Arc<Barrier>) {
     let gates = gates(node);
     rt.spawn(async move { _ = gates.request(key, &true).await });
-    barrier.wait();
+    meet(barrier).await;
 }
 
 async fn is_blocked(node: &Cluster) -> bool {
@@ -70,7 +77,7 @@ async fn shards_move_when_a_step_blocks(rt: Runtime) {
         )
     };
     let _first = own(&nodes[0]);
-    block(rt, &nodes[2], "a", &barrier);
+    block(rt, &nodes[2], "a", &barrier).await;
     let _second = own(&nodes[1]);
     let list = nodes[2].list_entities(None, 1).await.expect("a valid limit");
     assert!(list.rows[0].key == "a" && list.rows[0].step.is_some(), "{list:?}");
@@ -78,7 +85,7 @@ async fn shards_move_when_a_step_blocks(rt: Runtime) {
     let shards = async || nodes[1].stats().await.expect("the node runs").shards_running;
     wait_until_async(rt, "a move", async || shards().await == 2).await;
     assert_eq!(gates(&nodes[2]).request("a", &false).await, Ok(()));
-    barrier.wait();
+    meet(&barrier).await;
     wait_until_async(rt, "health", async || !is_blocked(&nodes[0]).await).await;
     shutdown(rt, nodes).await;
 }
@@ -90,13 +97,13 @@ async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
     let shared = Arc::clone(&barrier);
     let run = gates(&nodes[0]).run_parallel(tokio::spawn, move |_, inbox| gate(Arc::clone(&shared), inbox));
     let owner = tokio::spawn(run);
-    block(rt, &nodes[1], "a", &barrier);
+    block(rt, &nodes[1], "a", &barrier).await;
     let caller = gates(&nodes[1]);
     assert_eq!(finish(rt, "a reply", caller.request("d", &false)).await, Ok(()));
     // The shard of the blocked step begins again under a new lock, and its waiting requests follow it.
     assert_eq!(caller.request("b", &false).await, Ok(()));
     assert!(is_blocked(&nodes[0]).await);
-    barrier.wait();
+    meet(&barrier).await;
     nodes[0].shutdown_within(TIMEOUT).await;
     assert_eq!(owner.await.expect("no panic"), Ok(()));
     shutdown(rt, nodes).await;

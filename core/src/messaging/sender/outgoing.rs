@@ -1,7 +1,7 @@
 //! The messages of one lane, from their submission until they are acknowledged.
 
 use crate::base::{Instant, RisingMap, RisingSet};
-use crate::messaging::frame::{Begin, Fragment, Head, MAX_FRAGMENT, NoRoom, Timeout};
+use crate::messaging::frame::{Begin, Fragment, Head, MAX_FRAGMENT, NoRoom};
 use crate::messaging::numbers::{Epoch, Sequence, Ticket};
 use crate::wire::{FrameWriter, Tagged as _};
 use alloc::vec::Vec;
@@ -40,10 +40,7 @@ impl Outgoing {
         bytes: Range<usize>,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
-        let mut head = self.head;
-        if let Head::Data(call) | Head::Request(call) = &mut head {
-            call.timeout = Timeout::until(self.deadline, now);
-        }
+        let head = self.head.with_timeout(self.deadline, now);
         // Messages have at most 16 MiB.
         let total = u32::try_from(self.len()).unwrap_or(u32::MAX);
         let fields = Fragment {
@@ -147,7 +144,7 @@ impl Messages {
     }
 
     /// Lets the messages start again, for a new epoch. Removes the messages and requests that were sent, because the peer
-    /// may have delivered them. Answers and notices do no harm if they arrive twice.
+    /// may have delivered them. Answers and notices do no harm if they arrive twice, and values have numbers.
     pub(super) fn restart(&mut self) {
         for ticket in Vec::from_iter(self.stored.keys().copied()) {
             let is_unsent = self.is_unsent(ticket);

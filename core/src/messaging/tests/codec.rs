@@ -2,6 +2,7 @@ use super::*;
 use crate::messaging::frame::{
     Begin, CallHead, Head, LaneId, MAX_FRAGMENT, Ranges, Timeout, decode_answer, encode_answer,
 };
+use crate::messaging::numbers::ValueNumber;
 use crate::wire::Tagged as _;
 use crate::wire::put_frame;
 use crate::wire::vectors::check;
@@ -27,9 +28,11 @@ quickcheck! {
         let sequence = |number: u64| Sequence(number >> 3);
         let (id, payload) = (MessageId(numbers.2), [&b"tk"[..], &payload].concat());
         let call = CallHead { id, timeout: Timeout(numbers.3 as u32), topic_len: 1, key_len: 0 };
-        let head = match kind % 3 {
+        let head = match kind % 5 {
             0 => Head::Data(call),
             1 => Head::Request(CallHead { key_len: 1, ..call }),
+            2 => Head::Subscribe(call),
+            3 => Head::Value { id, number: ValueNumber(numbers.3 >> 3) },
             _ => Head::Response { id, status: kind },
         };
         let total = payload.len() as u32 + u32::from(!end);
@@ -128,7 +131,7 @@ fn first_fragment_is_malformed_when_its_lengths_do_not_fit() {
 
 #[test]
 fn each_status_round_trips_and_texts_are_bounded() {
-    for status in 0..10 {
+    for status in 0..12 {
         let (written, payload) = encode_answer(decode_answer(status, vec![b'x'; 5000].into()));
         let len = match status {
             0 => 5000,
@@ -137,7 +140,7 @@ fn each_status_round_trips_and_texts_are_bounded() {
         };
         assert_eq!((written, payload.len()), (status, len));
     }
-    assert!(decode_answer(10, Bytes::new()).is_err_and(|error| error.may_have_run()));
+    assert!(decode_answer(12, Bytes::new()).is_err_and(|error| error.may_have_run()));
     assert_eq!(
         encode_answer(Err(DeliveryError::Failed("x".repeat(5000))))
             .1
@@ -247,6 +250,21 @@ fn documented_vectors_match_encoded_frames() {
             (
                 "messaging.leave_notice",
                 fragment(Head::LeaveNotice { confirms: false }, None, b""),
+            ),
+            (
+                "messaging.subscribe",
+                fragment(Head::Subscribe(call(1, 0)), None, b"t"),
+            ),
+            (
+                "messaging.value",
+                fragment(
+                    Head::Value {
+                        id,
+                        number: ValueNumber(2),
+                    },
+                    None,
+                    b"yes",
+                ),
             ),
             ("messaging.ack", ack(LaneId::Unordered, ranges)),
             (

@@ -199,7 +199,7 @@ quickcheck! {
         for (choice, tail) in frames {
             let kinds = [
                 kind::DATA, kind::ACK, kind::OPEN, kind::OPENED, kind::STALE, kind::SKIP, kind::LOST, kind::REQUEST,
-                kind::RESPONSE, kind::CANCEL_REQUEST, kind::LEAVE_NOTICE,
+                kind::RESPONSE, kind::CANCEL_REQUEST, kind::LEAVE_NOTICE, kind::SUBSCRIBE, kind::VALUE,
             ];
             let kind = kinds[usize::from(choice) % kinds.len()];
             // Half of the frames pass the epoch check.

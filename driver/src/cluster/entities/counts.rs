@@ -8,7 +8,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use async_lock::{Semaphore, SemaphoreGuard};
 use core::sync::atomic::{AtomicU64, Ordering};
-use quorate_core::{Stats, TopicStats};
+use event_listener::{Event, EventListener};
+use quorate_core::{Duration, Stats, TopicStats};
 use std::sync::Mutex;
 
 /// The number of shards whose instances save at the same time. All saves share the application's pool of connections.
@@ -65,11 +66,37 @@ pub(super) struct Counts {
     found_stuck: AtomicU64,
     suspended: AtomicU64,
     mailboxes: Arc<NamedCounts>,
+    alarms_sent: AtomicU64,
+    queries_failed: AtomicU64,
+    /// In seconds.
+    alarm_delay: AtomicU64,
+    /// Notified when a shard begins or resumes on this node.
+    new_shard: Event,
 }
 
 impl Counts {
     pub(super) const fn mailboxes(&self) -> &Arc<NamedCounts> {
         &self.mailboxes
+    }
+
+    pub(super) fn on_new_shard(&self) {
+        self.new_shard.notify(usize::MAX);
+    }
+
+    pub(super) fn next_shard(&self) -> EventListener {
+        self.new_shard.listen()
+    }
+
+    pub(super) fn on_alarm_sent(&self) {
+        self.alarms_sent.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn on_query_failed(&self) {
+        self.queries_failed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_alarm_delay(&self, delay: Duration) {
+        self.alarm_delay.store(delay.as_secs(), Ordering::Relaxed);
     }
 
     pub(super) fn on_stuck(&self) {
@@ -102,6 +129,9 @@ impl Counts {
         stats.entities_running = stats.entities_started.saturating_sub(ended.iter().sum());
         stats.entities_found_stuck = self.found_stuck.load(Ordering::Relaxed);
         stats.shards_suspended = self.suspended.load(Ordering::Relaxed);
+        stats.alarms_sent = self.alarms_sent.load(Ordering::Relaxed);
+        stats.alarm_queries_failed = self.queries_failed.load(Ordering::Relaxed);
+        stats.alarm_delay = self.alarm_delay.load(Ordering::Relaxed);
         self.mailboxes.add_to(&mut stats);
         stats
     }

@@ -3,7 +3,7 @@
 use super::table::DropCause;
 use crate::cluster::{Cluster, Lease};
 use crate::log::{ENTITIES, ms, warn_limited};
-use alloc::string::ToString as _;
+use alloc::string::{String, ToString as _};
 use quorate_core::Duration;
 use tracing::Span;
 
@@ -42,4 +42,14 @@ pub(super) fn entities_dropped(cluster: &Cluster, topic: &str, lease: &Lease, co
     };
     let (shared, node, shard) = (&cluster.handle.shared, cluster.id(), lease.key());
     warn_limited!(shared, ENTITIES, topic, "entities were dropped without a save", %node, topic, shard, count, reason);
+}
+
+pub(super) fn query_failed(cluster: &Cluster, topic: &str, error: &str) {
+    warn_limited!(cluster.handle.shared, ENTITIES, topic, "the query for alarms has failed", node = %cluster.id(), topic, error);
+}
+
+pub(super) fn alarm_skipped(cluster: &Cluster, topic: &str, key: &str, error: &str) {
+    // The key can have any length.
+    let key: String = key.chars().take(64).collect();
+    warn_limited!(cluster.handle.shared, ENTITIES, topic, "an alarm is skipped", node = %cluster.id(), topic, key, error);
 }

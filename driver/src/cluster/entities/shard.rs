@@ -209,6 +209,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
     async fn follow_suspensions(&self) -> Infallible {
         let owner = self.owner;
         loop {
+            owner.counts.on_new_shard();
             self.lease.until(Lease::is_suspended).await;
             let _counted = owner.counts.begin_suspension();
             self.mailboxes.return_waiting();

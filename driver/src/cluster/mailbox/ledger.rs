@@ -1,5 +1,6 @@
 //! The accounts and the outputs that all mailboxes of a node share.
 
+use super::streams::{GroupId, Streams};
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::mem;
@@ -8,6 +9,13 @@ use quorate_core::{DeliveryError, Instant, NodeId, ReplyTo, RisingMap, RisingSet
 
 /// The reply to a request, or the reason why it has failed.
 pub(crate) type Answer = Result<Bytes, DeliveryError>;
+
+/// What the node has to send to a caller.
+#[derive(Debug)]
+pub(crate) enum Output {
+    Answer(Answer),
+    Value(Bytes),
+}
 
 /// The topic, the sender and the error of a message that has failed after its sender has got the answer.
 type Failure = (Bytes, NodeId, DeliveryError);
@@ -24,8 +32,9 @@ pub(super) struct Ledger {
     /// The number of messages that wait or are being handled.
     open: usize,
     refused: u64,
-    /// The node limits its unanswered messages, which also bounds this list.
-    answers: Vec<(ReplyTo, Answer)>,
+    streams: Streams,
+    /// The node limits its unanswered messages, and `streams` limits the values.
+    answers: Vec<(ReplyTo, Output)>,
     wakers: Vec<Waker>,
     failures: Vec<Failure>,
 }
@@ -75,7 +84,42 @@ impl Ledger {
             Err(DeliveryError::Full | DeliveryError::BadRequest(_) | DeliveryError::StartFailed(_))
         );
         self.refused += u64::from(is_refusal);
-        self.answers.push((to, answer));
+        self.answers.push((to, Output::Answer(answer)));
+    }
+
+    pub(super) const fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    pub(super) fn open_stream(&mut self, queue: QueueId, group: GroupId, to: ReplyTo, first: Bytes) {
+        self.streams.add(queue, group, to);
+        self.answers.push((to, Output::Value(first)));
+    }
+
+    /// Forgets a stream that the node has ended. Returns its mailbox.
+    pub(super) fn remove_stream(&mut self, to: ReplyTo) -> Option<QueueId> {
+        self.streams.remove(to)
+    }
+
+    /// Sends a value to a group of streams, or ends those streams. `limit` is for the values that the driver has not taken.
+    pub(super) fn send_to_streams(&mut self, queue: QueueId, group: GroupId, value: Answer, limit: usize) {
+        let error = match value {
+            Ok(value)
+                if self
+                    .streams
+                    .send(&mut self.answers, (queue, group), &value, limit) =>
+            {
+                return;
+            }
+            Ok(_) => DeliveryError::TooSlow,
+            Err(error) => error,
+        };
+        self.streams.end(&mut self.answers, (queue, Some(group)), &error);
+    }
+
+    pub(super) fn end_streams(&mut self, queue: QueueId) {
+        self.streams
+            .end(&mut self.answers, (queue, None), &DeliveryError::Dropped);
     }
 
     pub(super) fn report_failure(&mut self, topic: &Bytes, message: ReplyTo, error: DeliveryError) {
@@ -90,8 +134,9 @@ impl Ledger {
         !self.answers.is_empty()
     }
 
-    pub(super) fn take_answers(&mut self, answers: &mut Vec<(ReplyTo, Answer)>) {
+    pub(super) fn take_answers(&mut self, answers: &mut Vec<(ReplyTo, Output)>) {
         debug_assert!(answers.is_empty());
+        self.streams.begin_round();
         mem::swap(&mut self.answers, answers);
     }
 

@@ -7,12 +7,15 @@
 use super::activity::{Activity, NamedCounts, Sample};
 use super::ledger::{Answer, Ledger, QueueId};
 use super::overview::Row;
+use super::streams::GroupId;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use bytes::Bytes;
 use core::mem;
 use core::task::{Poll, Waker};
-use quorate_core::{DeliveryError, Instant, LockKey, Message, NewMessage, ReplyTo, RisingMap, Shedding};
+use quorate_core::{
+    DeliveryError, Instant, LockKey, Message, MessageId, NewMessage, NodeId, ReplyTo, RisingMap, Shedding,
+};
 
 /// The requests that reach a mailbox.
 #[derive(Debug)]
@@ -99,7 +102,7 @@ pub(super) struct Queue {
     /// The number of readers that were released.
     earlier_readers: u64,
     waker: Option<Waker>,
-    /// When the reader began to wait, or gave its last reply.
+    /// When the reader began to wait, gave its last reply, or lost a subscriber.
     active_at: Instant,
     has_taken: bool,
     /// Whether the present reader may take no more messages.
@@ -158,14 +161,29 @@ impl Queue {
         self.has_taken
     }
 
-    /// Returns whether the mailbox has no messages, and is closed or has no reader.
-    pub(super) fn is_unused(&self) -> bool {
-        (self.is_closed || !self.has_reader()) && self.waiting.is_empty() && self.taken.is_empty()
+    /// Returns whether the mailbox has neither messages nor streams, and is closed or has no reader.
+    pub(super) fn is_unused(&self, ledger: &Ledger) -> bool {
+        (self.is_closed || !self.has_reader()) && self.is_empty(ledger)
     }
 
-    pub(super) fn idle_since(&self) -> Option<Instant> {
-        let is_idle = self.reader == Reader::Waiting && self.waiting.is_empty() && self.taken.is_empty();
-        is_idle.then_some(self.active_at)
+    fn is_empty(&self, ledger: &Ledger) -> bool {
+        self.waiting.is_empty() && self.taken.is_empty() && !ledger.streams().has_any(self.id)
+    }
+
+    pub(super) fn idle_since(&self, ledger: &Ledger) -> Option<Instant> {
+        (self.reader == Reader::Waiting && self.is_empty(ledger)).then_some(self.active_at)
+    }
+
+    pub(super) const fn on_stream_ended(&mut self, now: Instant) {
+        self.active_at = now;
+    }
+
+    /// Returns the waiting request that a node has sent with this id.
+    pub(super) fn find(&self, sender: NodeId, id: MessageId) -> Option<ReplyTo> {
+        self.waiting
+            .keys()
+            .copied()
+            .find(|to| to.sender() == sender && to.id() == id)
     }
 
     /// Returns when the present step of the reader began. `None` if it waits for a request, as far as the mailbox can tell.
@@ -414,28 +432,51 @@ impl Queue {
 
     /// Ends a taken message, unless it has ended already.
     pub(super) fn answer(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo, answer: Answer) {
+        self.on_handled(now, to);
+        self.end_taken(ledger, to, answer);
+    }
+
+    /// Turns a taken request into a stream, unless it has ended already.
+    pub(super) fn open_stream(
+        &mut self,
+        ledger: &mut Ledger,
+        now: Instant,
+        to: ReplyTo,
+        group: GroupId,
+        first: Bytes,
+    ) {
+        self.on_handled(now, to);
+        if self.remove_taken(ledger, to).is_some() {
+            ledger.open_stream(self.id, group, to, first);
+        }
+    }
+
+    fn on_handled(&mut self, now: Instant, to: ReplyTo) {
+        self.active_at = now;
         if let Some(&Some((Times { since, deadline }, taken_at))) = self.taken.get(&to) {
             self.shedding.on_step(now, now.min(deadline) - taken_at);
             if deadline <= now {
                 self.shedding.on_failure(now, deadline - since);
             }
         }
-        self.end_taken(ledger, to, answer);
+    }
+
+    /// Removes a taken message, and returns whether it is a request.
+    fn remove_taken(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<bool> {
+        let times = self.taken.remove(&to)?;
+        ledger.on_ended();
         if self.taken.is_empty() {
+            // An idle mailbox keeps no buffer.
             self.taken = RisingMap::default();
-            self.active_at = now;
         }
+        Some(times.is_some())
     }
 
     fn end_taken(&mut self, ledger: &mut Ledger, to: ReplyTo, answer: Answer) {
-        let Some(request) = self.taken.remove(&to) else {
-            return;
-        };
-        ledger.on_ended();
-        match (request, answer, &self.address) {
-            (Some(_), answer, _) => ledger.answer(to, answer),
-            (None, Err(error), Address::Topic(topic)) => ledger.report_failure(&topic.name, to, error),
-            (None, ..) => {}
+        match (self.remove_taken(ledger, to), answer, &self.address) {
+            (Some(true), answer, _) => ledger.answer(to, answer),
+            (Some(false), Err(error), Address::Topic(topic)) => ledger.report_failure(&topic.name, to, error),
+            _ => {}
         }
     }
 
@@ -459,6 +500,7 @@ impl Queue {
         while let Some(to) = self.taken.first_key() {
             self.end_taken(ledger, to, Err(DeliveryError::Dropped));
         }
+        ledger.end_streams(self.id);
         if !matches!(self.address, Address::Named { .. }) {
             self.close(ledger);
         }

@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::cmp::Reverse;
 use core::task::Waker;
-use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, NodeId, ReplyTo};
+use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, MessageId, NodeId, ReplyTo};
 
 /// Time after the start of a node in which a message waits until its topic is served. A node joins its cluster within
 /// milliseconds, so without this wait the first messages would race with the application's calls of `serve`.
@@ -25,6 +25,9 @@ const MAILBOXES: usize = 8;
 /// While this many requests wait for holders, only empty mailboxes admit more. It is below the number of open requests that a
 /// sender allows for one topic.
 const MANY_REQUESTS: u64 = 32_768;
+
+/// Interval at which the leases of the holders are checked, while there are streams.
+const LEASE_CHECK: Duration = Duration::from_millis(250);
 
 /// A lock whose holder on this node can get requests.
 #[derive(Debug)]
@@ -37,6 +40,13 @@ pub(super) struct Holder {
     /// Set by the first inbox. A holder with an inbox has state to save, so a shutdown waits for it.
     work: Option<Work>,
     named: Option<Named>,
+}
+
+impl Holder {
+    fn queues(&self) -> impl Iterator<Item = QueueId> {
+        let named = self.named.iter().flat_map(|named| named.queues.values());
+        self.inboxes.values().chain(&self.replaced).chain(named).copied()
+    }
 }
 
 /// The named mailboxes of a holder.
@@ -77,6 +87,7 @@ pub(super) struct Routes {
     holder_requests: u64,
     holder_bytes: usize,
     start: Option<Start>,
+    leases_checked_at: Instant,
     ledger: Ledger,
 }
 
@@ -98,6 +109,7 @@ impl Routes {
                 until: now + SERVE_WITHIN,
                 room: mailbox_bytes,
             }),
+            leases_checked_at: now,
             ledger: Ledger::default(),
         }
     }
@@ -108,7 +120,11 @@ impl Routes {
 
     #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
-        usize::from(!self.ledger.is_empty()) + self.holders.len() + self.queues.len() - self.topics.len()
+        usize::from(!self.ledger.is_empty())
+            + self.ledger.streams().len()
+            + self.holders.len()
+            + self.queues.len()
+            - self.topics.len()
     }
 
     /// Changes a mailbox. Then removes it if it is unused, or lists it if it needs a reader.
@@ -128,7 +144,7 @@ impl Routes {
         if let Address::Named { counts, .. } = queue.address() {
             counts.update(before, after);
         }
-        let (is_unused, is_stuck) = (queue.is_unused(), queue.take_stuck_news());
+        let (is_unused, is_stuck) = (queue.is_unused(&self.ledger), queue.take_stuck_news());
         match queue.address() {
             Address::Topic(topic) if is_unused => drop(self.topics.remove(topic.name())),
             Address::Named { lock, name, .. } if is_unused || is_stuck || !queue.has_reader() => {
@@ -257,7 +273,7 @@ impl Routes {
             Some(_) => return Err(DeliveryError::NoHolder),
         };
         // The second half of the room is for mailboxes that keep up, so that busy keys cannot lock out the other keys.
-        let (cost, all_bytes) = (cost(message), self.mailbox_bytes.saturating_mul(MAILBOXES));
+        let (cost, all_bytes) = (cost(message), self.all_bytes());
         let is_half_full = self.holder_bytes >= all_bytes / 2 || self.holder_requests >= MANY_REQUESTS;
         let has_room = match waiting {
             0 => self.holder_bytes + cost <= all_bytes,
@@ -295,6 +311,42 @@ impl Routes {
     pub(super) fn cancel(&mut self, now: Instant, request: ReplyTo) {
         if let Some(id) = self.ledger.clear_timer(request) {
             self.with_queue(id, |queue, ledger| queue.cancel(ledger, now, request));
+        } else if let Some(id) = self.ledger.remove_stream(request) {
+            self.with_queue(id, |queue, _| queue.on_stream_ended(now));
+        }
+    }
+
+    /// Cancels a request of this node for a named mailbox, if it waits there.
+    pub(super) fn withdraw(&mut self, now: Instant, key: &[u8], id: MessageId) -> Option<()> {
+        let (lock, name) = split_key(key)?;
+        let queue = self.holders.get(lock)?.named.as_ref()?.queues.get(name)?;
+        let request = self.queues.get(queue)?.find(self.node, id)?;
+        self.cancel(now, request);
+        Some(())
+    }
+
+    /// Returns the limit for the bytes in all mailboxes of holders, which is also that for the values of streams.
+    pub(super) const fn all_bytes(&self) -> usize {
+        self.mailbox_bytes.saturating_mul(MAILBOXES)
+    }
+
+    fn lease_timer(&self) -> Option<Instant> {
+        (self.ledger.streams().len() > 0).then(|| self.leases_checked_at + LEASE_CHECK)
+    }
+
+    /// Ends the streams of the holders whose leases have ended. Their tasks may be blocked, so the driver does that.
+    fn check_leases(&mut self, now: Instant) {
+        self.leases_checked_at = now;
+        let ended = self
+            .holders
+            .values()
+            .filter(|holder| !holder.lease.is_lock_held());
+        let queues = ended
+            .flat_map(Holder::queues)
+            .filter(|&id| self.ledger.streams().has_any(id));
+        for id in Vec::from_iter(queues) {
+            self.ledger.end_streams(id);
+            self.with_queue(id, |queue, _| queue.on_stream_ended(now));
         }
     }
 
@@ -303,6 +355,7 @@ impl Routes {
             .map(|start| start.until)
             .into_iter()
             .chain(self.ledger.timer())
+            .chain(self.lease_timer())
             .min()
     }
 
@@ -312,6 +365,9 @@ impl Routes {
             for id in Vec::from_iter(unserved.copied()) {
                 self.with_queue(id, Queue::close);
             }
+        }
+        if self.lease_timer().is_some_and(|at| at <= now) {
+            self.check_leases(now);
         }
         while let Some((id, message)) = self.ledger.pop_due(now) {
             self.with_queue(id, |queue, ledger| queue.check(ledger, now, message));
@@ -420,8 +476,7 @@ impl Routes {
     pub(super) fn replace_holder(&mut self, key: &str, next: Option<Lease>) -> Option<Holder> {
         let earlier = self.holders.remove(key);
         if let Some(holder) = &earlier {
-            let named = holder.named.iter().flat_map(|named| named.queues.values());
-            for &id in holder.inboxes.values().chain(&holder.replaced).chain(named) {
+            for id in holder.queues() {
                 self.with_queue(id, |queue, ledger| {
                     queue.close(ledger);
                     queue.release(ledger);

@@ -228,7 +228,8 @@ impl<Q, R> fmt::Debug for Inbox<Q, R> {
     }
 }
 
-/// The way to answer one request from an [`Inbox`]. It can be kept, and passed to another task or thread.
+/// The way to answer one request from an [`Inbox`]. It can be kept, and passed to another task or thread. The reply to a
+/// subscription goes to [`Subscribers::add`](crate::Subscribers::add).
 ///
 /// If it is dropped, or if the work ends before it is sent, the caller gets [`MessageError::Dropped`].
 #[must_use = "the request fails if its reply is dropped"]
@@ -239,6 +240,10 @@ pub struct Reply<R> {
 }
 
 impl<R> Reply<R> {
+    pub(super) fn into_parts(self) -> (Responder, Lease, Format<R>) {
+        (self.responder, self.lease, self.format)
+    }
+
     /// Returns the node that has sent the request, which can be this node.
     pub const fn sender(&self) -> NodeId {
         self.responder.sender()

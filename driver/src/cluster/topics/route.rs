@@ -1,11 +1,13 @@
 //! Finds the holder of a lock, and sends a request to it.
 
 use super::Topic;
+use crate::cluster::unread::Values;
 use crate::cluster::{Cluster, lock};
 use crate::error::{LockError, MessageError};
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
 use alloc::sync::Arc;
+use bytes::Bytes;
 use quorate_core::{Duration, NewMessage, NodeId};
 use std::sync::Mutex;
 
@@ -91,8 +93,22 @@ fn name_of(cluster: &Cluster, id: NodeId) -> Arc<str> {
     name.unwrap_or_else(|| id.to_string()).into()
 }
 
-/// The error of a request for the holder of a lock, and the name of the replica that got its last attempt.
-pub(in crate::cluster) type RouteError = (MessageError, Option<Arc<str>>);
+/// The end of a request for the holder of a lock.
+pub(in crate::cluster) struct Delivery {
+    /// The reply, or the first value and the further values.
+    pub(in crate::cluster) result: Result<(Bytes, Option<Values>), MessageError>,
+    /// The name of the replica that got the last attempt.
+    pub(in crate::cluster) replica: Option<Arc<str>>,
+}
+
+impl From<MessageError> for Delivery {
+    fn from(error: MessageError) -> Self {
+        Self {
+            result: Err(error),
+            replica: None,
+        }
+    }
+}
 
 impl<Q, R> Topic<Q, R> {
     /// Sends a request to the holder of a lock. The request is repeated only after an answer which says that no work has
@@ -102,7 +118,7 @@ impl<Q, R> Topic<Q, R> {
         route: &Route,
         request: NewMessage,
         look_up: impl Fn() -> F,
-    ) -> Result<R, RouteError>
+    ) -> Delivery
     where
         F: Future<Output = Result<Option<NodeId>, LockError>>,
     {
@@ -115,35 +131,33 @@ impl<Q, R> Topic<Q, R> {
             let found = match route.known(cluster, tried) {
                 Some(found) => found,
                 // The box keeps this large future out of the future of each request.
-                None => Box::pin(cluster.within(left(), route.find(cluster, &look_up)))
-                    .await
-                    .ok_or((MessageError::Lookup(LockError::Timeout), None))?,
+                None => match Box::pin(cluster.within(left(), route.find(cluster, &look_up))).await {
+                    Some(found) => found,
+                    None => return MessageError::Lookup(LockError::Timeout).into(),
+                },
             };
             tried = Some(found.number);
-            let failure = match found.holder {
-                Ok((id, name)) => match self.exchange(id, request.clone(), deadline).await {
-                    Ok(reply) => {
-                        return self
-                            .replies
-                            .read_reply(reply)
-                            .map_err(|error| (error, Some(name)));
-                    }
-                    Err(error) => (error, Some(name)),
+            let attempt = match found.holder {
+                Ok((id, name)) => Delivery {
+                    result: self.exchange(id, request.clone(), deadline).await,
+                    replica: Some(name),
                 },
-                Err(error) => (error, None),
+                Err(error) => error.into(),
             };
-            if matches!(failure.0, MessageError::Timeout | MessageError::Disconnected) {
+            if matches!(
+                attempt.result,
+                Err(MessageError::Timeout | MessageError::Disconnected)
+            ) {
                 route.forget(found.number);
             }
             pause = (pause * 2).clamp(PAUSES.0, PAUSES.1);
             // The last attempt needs some time too, because after a timeout the request may have run.
-            if !is_handover(&failure.0) || left() <= pause * 2 {
-                return Err(failure);
+            if !attempt.result.as_ref().is_err_and(is_handover) || left() <= pause * 2 {
+                return attempt;
             }
-            cluster
-                .sleep(pause)
-                .await
-                .map_err(|closed| (closed.into(), None))?;
+            if cluster.sleep(pause).await.is_err() {
+                return MessageError::Closed.into();
+            }
         }
     }
 }

@@ -11,12 +11,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use saphyr::{LoadableYamlNode, Yaml};
 use sqlx::{Connection, PgConnection};
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Lines, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::{scope, sleep};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, process};
 
 const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes.yaml");
@@ -173,11 +173,15 @@ impl Drop for Replica {
 
 /// Sends a request with the body `hi`, and returns the open connection.
 fn send(http: &str, request: &str) -> TcpStream {
+    send_with(http, request, "")
+}
+
+fn send_with(http: &str, request: &str, headers: &str) -> TcpStream {
     let mut stream = TcpStream::connect(http).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     write!(
         stream,
-        "{request} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi"
+        "{request} HTTP/1.1\r\nHost: {http}\r\n{headers}Connection: close\r\nContent-Length: 2\r\n\r\nhi"
     )
     .unwrap();
     stream
@@ -203,6 +207,45 @@ fn until_ok(http: &str, request: &str) -> String {
     }
 }
 
+/// Reads the events of a room, and connects again when they end, as a browser does.
+struct Watcher {
+    http: String,
+    request: String,
+    lines: Lines<BufReader<TcpStream>>,
+    last_seen: usize,
+}
+
+impl Watcher {
+    fn new(http: &str, room: &str) -> Self {
+        let request = format!("GET /rooms/{room}/messages");
+        let lines = BufReader::new(send(http, &request)).lines();
+        Self {
+            http: http.into(),
+            request,
+            lines,
+            last_seen: 0,
+        }
+    }
+
+    /// Returns the number of the next message.
+    fn next(&mut self) -> Option<usize> {
+        let began = Instant::now();
+        while began.elapsed() < LIMIT {
+            let Some(line) = self.lines.next() else {
+                let header = format!("Last-Event-ID: {}\r\n", self.last_seen);
+                self.lines = BufReader::new(send_with(&self.http, &self.request, &header)).lines();
+                continue;
+            };
+            match line.unwrap().split_once(": ") {
+                Some(("id", id)) => self.last_seen = id.parse().unwrap(),
+                Some(("data", "hi")) => return Some(self.last_seen),
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
 /// Returns the number of visits after a visit of a room.
 fn visit(http: &str, room: usize) -> usize {
     let response = read(send(http, &format!("POST /rooms/{room}/visits")));
@@ -225,25 +268,29 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
         until_ok(&replica.http, &format!("GET {}", deployment.ready));
     }
     // A new cluster has to wait before it grants locks.
-    until_ok(&first.http, "POST /rooms/lobby/messages");
+    until_ok(&first.http, "PUT /rooms/news/messages/old");
 
-    let mut stream = BufReader::new(send(&first.http, "GET /updates"))
-        .lines()
-        .map(Result::unwrap);
-    assert_eq!(stream.next().unwrap(), "HTTP/1.1 200 OK");
-    until_ok(&others[0].http, "POST /rooms/news/messages");
-    assert!(stream.any(|line| line == r#""news" 1 "hi""#));
+    let mut watcher = Watcher::new(&first.http, "news");
+    assert_eq!(watcher.next(), Some(1));
+    let soon = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() + 500;
+    for request in ["new", "old", "new", &format!("scheduled?at={soon}")] {
+        until_ok(&others[0].http, &format!("PUT /rooms/news/messages/{request}"));
+    }
+    assert_eq!([watcher.next(), watcher.next()], [Some(2), Some(3)]);
+    assert!(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() >= soon);
+    let mut unused = Watcher::new(&first.http, "unused");
+    assert!(unused.lines.any(|line| line.unwrap() == "id: 0"));
 
     let mut rounds = 0;
     let mut visit_all = || {
         rounds += 1;
         (0..ROOMS).for_each(|room| assert_eq!(visit(&others[0].http, room), rounds));
     };
-    // The replica owns the room `lobby` or `news` at most, so a further instance has unsaved visits.
+    // The replica owns the rooms `news` and `unused` at most, so a further instance has unsaved visits.
     let is_owner = |metrics: String| {
         let count = metrics
             .lines()
-            .find_map(|line| line.strip_prefix("quorate_entities_running "));
+            .find_map(|line| line.strip_prefix("quorate_entities_running{topic=\"rooms\"} "));
         count.unwrap().parse::<usize>().unwrap() > 2
     };
     let began = Instant::now();
@@ -258,7 +305,10 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
         }
     });
     visit_all();
-    assert!(stream.any(|line| line == "0"), "the stream ends properly");
+    assert!(
+        watcher.lines.any(|line| line.unwrap() == "0"),
+        "the stream ends properly"
+    );
 
     scope(|scope| {
         for replica in &mut others {
@@ -266,10 +316,12 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
         }
     });
     let mut connection = PgConnection::connect(&database).await.unwrap();
-    let saved = sqlx::query_scalar::<_, i64>("select sum(visits)::bigint from rooms");
+    let saved = sqlx::query_as::<_, (i64, i64, i64)>(
+        "select sum(visits)::bigint, sum(messages)::bigint, count(*) from rooms",
+    );
     assert_eq!(
         saved.fetch_one(&mut connection).await.unwrap(),
-        (rounds * ROOMS) as i64
+        ((rounds * ROOMS) as i64, 3, ROOMS as i64 + 1)
     );
 }
 

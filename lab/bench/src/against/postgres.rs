@@ -61,23 +61,42 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     })
 }
 
-/// Measures one `update .. returning` for each request, with a connection for each open request.
-pub(crate) async fn updates(runtime: Runtime, addr: SocketAddr, load: Load) -> anyhow::Result<Slice> {
+/// Creates the table of counters. Returns connections, each with this statement.
+pub(crate) async fn counter_clients(
+    addr: SocketAddr,
+    count: usize,
+    statement: &str,
+) -> anyhow::Result<Vec<(Statement, Client)>> {
     let rows = format!(
-        "CREATE TABLE IF NOT EXISTS counters (key int PRIMARY KEY, value bigint);
-         INSERT INTO counters SELECT generate_series(1, {KEYS}), 0 ON CONFLICT DO NOTHING"
+        "CREATE TABLE IF NOT EXISTS counters (key int PRIMARY KEY, version bigint, value bigint);
+         INSERT INTO counters SELECT generate_series(1, {KEYS}), 0, 0 ON CONFLICT DO NOTHING"
     );
     connect(addr).await?.batch_execute(&rows).await?;
     let mut clients = Vec::new();
-    for _ in 0..load.in_flight {
+    for _ in 0..count {
         let client = connect(addr).await?;
-        let update = "UPDATE counters SET value = value + 1 WHERE key = $1 RETURNING value";
-        clients.push((client.prepare(update).await?, client));
+        clients.push((client.prepare(statement).await?, client));
     }
-    crate::load::repeat(runtime, load, clients, |(update, client)| {
+    Ok(clients)
+}
+
+/// Measures one `update .. returning` for each request, with a connection for each open request.
+pub(crate) async fn updates(
+    runtime: Runtime,
+    addr: SocketAddr,
+    keys: u32,
+    load: Load,
+) -> anyhow::Result<Slice> {
+    let update = "UPDATE counters SET value = value + 1 WHERE key = $1 RETURNING value";
+    let clients = counter_clients(addr, load.in_flight, update).await?;
+    let clients = clients
+        .into_iter()
+        .map(|client| (client, keys.cast_signed()))
+        .collect();
+    crate::load::repeat(runtime, load, clients, |((update, client), keys)| {
         Box::pin(async {
             client
-                .query_one(update, &[&fastrand::i32(1..=KEYS as i32)])
+                .query_one(update, &[&fastrand::i32(1..=*keys)])
                 .await
                 .is_ok()
         })

@@ -1,12 +1,13 @@
 //! A folder and a process group for servers. Both end with this process, even after `SIGKILL`.
 
 use anyhow::Context as _;
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 const TMPFS: &str = "/dev/shm";
 /// Minimum free space for each node. Containers often have a tmpfs of 64 MiB, which one log of etcd fills.
@@ -31,7 +32,28 @@ pub(crate) struct Sandbox {
 impl Sandbox {
     pub(crate) fn create(nodes: u8) -> anyhow::Result<Self> {
         let free = rustix::fs::statvfs(TMPFS).map_or(0, |fs| fs.f_bavail.saturating_mul(fs.f_frsize));
-        let in_memory = free >= BYTES_PER_NODE * u64::from(nodes);
+        Self::new(free >= BYTES_PER_NODE * u64::from(nodes))
+    }
+
+    /// Creates a sandbox in the folder for temporary files, for a server whose fsync is measured.
+    pub(crate) fn on_disk() -> anyhow::Result<Self> {
+        Self::new(false)
+    }
+
+    /// Returns the median time to overwrite a page and to wait for the disk, as a database does for its log.
+    pub(crate) fn time_of_fsync(&self) -> io::Result<Duration> {
+        let (file, mut times) = (File::create(self.folder.join("fsync"))?, Vec::new());
+        for round in 0..101 {
+            let began = Instant::now();
+            file.write_all_at(&[round; 8192], 0)?;
+            file.sync_data()?;
+            times.push(began.elapsed());
+        }
+        times.sort_unstable();
+        Ok(times[times.len() / 2])
+    }
+
+    fn new(in_memory: bool) -> anyhow::Result<Self> {
         let parent = if in_memory {
             PathBuf::from(TMPFS)
         } else {

@@ -23,7 +23,7 @@ impl Sent {
     fn is_lost(&self, error: &DeliveryError) -> bool {
         match error {
             DeliveryError::Full | DeliveryError::Unreachable | DeliveryError::TooLarge => self.has_departed,
-            DeliveryError::Timeout | DeliveryError::Disconnected => self.message.kind != MessageKind::Request,
+            DeliveryError::Timeout | DeliveryError::Disconnected => !self.message.kind.is_request(),
             _ => false,
         }
     }
@@ -59,6 +59,15 @@ impl Messaging {
         Ok(())
     }
 
+    /// A stream has no deadline.
+    pub(super) fn on_received_value(&mut self, node: NodeIndex, id: MessageId) -> Result<(), String> {
+        let state = slot(&mut self.states, node.0);
+        let sent = find(&mut state.sent, node, id)?;
+        state.deadlines.remove(&(sent.deadline, id));
+        sent.deadline = Instant::FAR_FUTURE;
+        Ok(())
+    }
+
     pub(super) fn on_outcome(
         &mut self,
         world: &World,
@@ -87,6 +96,7 @@ impl Messaging {
             (Some(Fate::Answered(answer)), _) if answer == result => true,
             (Some(Fate::Answered(Ok(_))), Err(DeliveryError::BadReply(_))) => true,
             (_, Err(DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving)) => true,
+            (Some(_), Err(DeliveryError::TooSlow)) => sent.message.kind == MessageKind::Subscription,
             (
                 fate,
                 Err(

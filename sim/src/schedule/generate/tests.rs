@@ -127,6 +127,9 @@ fn long_run_has_many_faults() {
 fn excluded_kind_changes_no_other_faults() {
     for seed in 0..50 {
         let all = Schedule::draw(seed, &Draw::default());
+        if all.deployments {
+            continue;
+        }
         for name in FaultKind::NAMES {
             let kinds: Vec<_> = Kinds::ALL.names().filter(|other| other != name).collect();
             let options = Draw {
@@ -181,7 +184,10 @@ fn single_allowed_kind_occurs_often() {
 
 #[test]
 fn number_of_faults_follows_its_distribution() {
-    let mut counts: Vec<_> = drawn_schedules().map(|schedule| schedule.faults.len()).collect();
+    let mut counts: Vec<_> = drawn_schedules()
+        .filter(|schedule| !schedule.deployments)
+        .map(|schedule| schedule.faults.len())
+        .collect();
     counts.sort_unstable();
     let at = |permille: usize| counts[permille * counts.len() / 1000];
     let percentiles = [at(0), at(50), at(100), at(500), at(900), at(940), at(999)];

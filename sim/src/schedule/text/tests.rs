@@ -132,7 +132,7 @@ fn schedule_is_parsed_from_text() {
     assert_eq!(
         schedule.to_string(),
         "seed 0x2a\nhosts 3\nobservers 0\ncluster_size 0\nvoters false\nwitness false\nmax_ttl 30s\n\
-         fast false\nsmall false\ncrypto real\nseeds true\nby_name true\nhints false\nprogram false\nsingle_faults 0\nchaos 120s\n\
+         fast false\nsmall false\ncrypto real\nseeds true\nby_name true\nhints false\nprogram false\ndeployments false\nsingle_faults 0\nchaos 120s\n\
          messages 60\nrequests 0\nlocks 0\nmax_size 0\n\
          1.5s +3s loss from=* to=0,1 permille=300\n\
          10s crash host=2\n\

@@ -64,7 +64,8 @@ impl User {
         self.check_shards().await?;
         self.check_burst().await?;
         self.check_schedule().await?;
-        self.check_rest().await
+        self.check_rest().await?;
+        Ok(self.check_feeds().await?)
     }
 
     /// Full queues only make requests wait.
@@ -157,7 +158,7 @@ impl User {
     }
 
     /// Returns whether something becomes true within a time.
-    async fn becomes_true(&self, time: Duration, is_true: impl AsyncFn() -> bool) -> bool {
+    pub(super) async fn becomes_true(&self, time: Duration, is_true: impl AsyncFn() -> bool) -> bool {
         let end = self.env.now() + time;
         while !is_true().await {
             if self.env.now() > end {
@@ -256,11 +257,12 @@ impl User {
             stats.shards_running,
             stats.shards_unowned,
             stats.entities_running,
+            stats.subscribers,
             stats.lock_waits.count().abs_diff(stats.lock_holds.count()),
         ];
         self.report(check!(
             GaugesReturnToZero,
-            gauges == [0; 7],
+            gauges == [0; 8],
             "an idle node has the gauges {gauges:?}"
         ));
     }

@@ -125,7 +125,10 @@ impl User {
                 changing.set_names(all)?;
                 std::future::pending().await
             };
-            let loops = first_of(named.run(user.shard_work()), user.run_entities());
+            let loops = first_of(
+                named.run(user.shard_work()),
+                first_of(user.run_entities(), user.run_feeds()),
+            );
             first_of(loops, change_names)
         };
         self.keep_running(start).await;
@@ -172,11 +175,14 @@ impl User {
 }
 
 /// Runs two futures until one of them is done.
-pub(super) async fn first_of<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
-    let (mut first, mut second) = (std::pin::pin!(first), std::pin::pin!(second));
-    std::future::poll_fn(|cx| match first.as_mut().poll(cx) {
+pub(super) fn first_of<T>(
+    first: impl Future<Output = T>,
+    second: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    // The boxes keep nested calls small.
+    let (mut first, mut second) = (Box::pin(first), Box::pin(second));
+    std::future::poll_fn(move |cx| match first.as_mut().poll(cx) {
         std::task::Poll::Pending => second.as_mut().poll(cx),
         done => done,
     })
-    .await
 }

@@ -1,0 +1,86 @@
+//! The receiving end of a subscription.
+
+use super::{Format, Topic};
+use crate::cluster::Cluster;
+use crate::cluster::unread::Values;
+use crate::error::{MessageError, ShardError};
+use alloc::boxed::Box;
+use bytes::Bytes;
+use core::fmt;
+use core::future::poll_fn;
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use futures_core::Stream;
+
+/// The stream of values that [`Entities::subscribe`](crate::Entities::subscribe) returns.
+///
+/// The values arrive in order, each once and without a gap. The last item is an error, unless the instance has given a plain
+/// reply. Dropping the stream cancels the subscription. It is a [handle](crate::Cluster) that keeps the node running.
+#[must_use = "a subscription is cancelled when it is dropped"]
+pub struct Subscription<R> {
+    first: Option<Bytes>,
+    /// `None` after the end, and for a plain reply.
+    rest: Option<Values>,
+    format: Format<R>,
+    /// The error with which the stream ends, except for its cause.
+    error: Box<ShardError>,
+    _cluster: Cluster,
+}
+
+impl<R> Subscription<R> {
+    pub(in crate::cluster) fn new<Q>(
+        topic: &Topic<Q, R>,
+        first: Bytes,
+        rest: Option<Values>,
+        error: ShardError,
+    ) -> Self {
+        Self {
+            first: Some(first),
+            rest,
+            format: topic.replies,
+            error: Box::new(error),
+            _cluster: topic.cluster.clone(),
+        }
+    }
+
+    /// Waits for the next value. Returns `None` after an error, and after a plain reply.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future loses no value.
+    pub async fn next(&mut self) -> Option<Result<R, ShardError>> {
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+
+    fn poll_bytes(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Bytes, MessageError>>> {
+        match (self.first.take(), &self.rest) {
+            (None, Some(rest)) => rest.poll_next(cx.waker()).map(Some),
+            (first, _) => Poll::Ready(first.map(Ok)),
+        }
+    }
+}
+
+impl<R> Stream for Subscription<R> {
+    type Item = Result<R, ShardError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let item = ready!(self.poll_bytes(cx)).map(|value| self.format.read_reply(value?));
+        if !matches!(item, Some(Ok(_))) {
+            self.rest = None;
+        }
+        Poll::Ready(item.map(|value| {
+            value.map_err(|cause| ShardError {
+                cause,
+                ..(*self.error).clone()
+            })
+        }))
+    }
+}
+
+impl<R> fmt::Debug for Subscription<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription")
+            .field("topic", &self.error.topic)
+            .field("key", &self.error.key)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,252 @@
+//! Alarms of entities, with default settings.
+
+use crate::replicas::{Replicas, run, settings};
+use crate::{ms, secs};
+use bytes::Bytes;
+use quorate_sim::quorate::{Entities, WorkError};
+use quorate_sim::{Cluster, Duration, Env};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::rc::Rc;
+use std::time::SystemTime;
+
+type Row = (SystemTime, String);
+
+/// A table of alarms. The first word of a key decides what its instance does with an alarm.
+#[derive(Default)]
+struct Table {
+    rows: RefCell<BTreeSet<Row>>,
+    /// For each key, the time of its row, and the delay of each of its alarms.
+    woken: RefCell<BTreeMap<String, (SystemTime, Vec<Duration>)>>,
+    hangs: Cell<bool>,
+    /// The number of instances that save, and its maximum.
+    saving: Cell<usize>,
+    most_saving: Cell<usize>,
+}
+
+fn clocks(node: &Cluster) -> Entities<Bytes, Bytes> {
+    node.byte_topic("clocks")
+        .entities()
+        .shards(12)
+        .idle_after(secs(1))
+}
+
+impl Table {
+    fn set(&self, key: impl Into<String> + Clone, time: SystemTime) {
+        self.rows.borrow_mut().insert((time, key.clone().into()));
+        self.woken.borrow_mut().insert(key.into(), (time, Vec::new()));
+    }
+
+    fn delays(&self, key: &str) -> Vec<u64> {
+        self.woken.borrow()[key].1.iter().map(Duration::as_secs).collect()
+    }
+
+    async fn page(self: Rc<Self>, after: Row, until: SystemTime) -> Result<Vec<Row>, String> {
+        Env::current()
+            .sleep(if self.hangs.get() { secs(3600) } else { ms(2) })
+            .await;
+        let rows = self.rows.borrow();
+        let later = rows.range((Bound::Excluded(after), Bound::Unbounded));
+        Ok(later
+            .take_while(|row| row.0 <= until)
+            .take(100)
+            .cloned()
+            .collect())
+    }
+
+    /// Runs the entities and their alarms on a replica.
+    fn serve(self: &Rc<Self>, node: &Cluster) {
+        let (env, table) = (Env::current(), Rc::clone(self));
+        env.spawn(clocks(node).alarms(&"wake".into(), move |after, until| {
+            Rc::clone(&table).page(after, until)
+        }));
+        let (table, own) = (Rc::clone(self), node.clone());
+        env.spawn(clocks(node).run(move |key, mut inbox| {
+            let (table, node) = (Rc::clone(&table), own.clone());
+            async move {
+                let mut kept = Vec::new();
+                while let Some((request, reply)) = inbox.next().await {
+                    if request != "wake" {
+                        kept.clear();
+                        reply.send(request);
+                        continue;
+                    }
+                    let time = table.on_alarm(&key, node.system_time());
+                    match key.split(' ').next() {
+                        Some("ignores") => {}
+                        Some("keeps") => kept.push(reply),
+                        _ => table.delete((time, key.clone())).await,
+                    }
+                }
+                Ok(())
+            }
+        }));
+    }
+
+    fn on_alarm(&self, key: &str, now: SystemTime) -> SystemTime {
+        let mut woken = self.woken.borrow_mut();
+        let (time, delays) = woken.get_mut(key).expect("a key of the table");
+        delays.push(now.duration_since(*time).expect("no alarm is early"));
+        *time
+    }
+
+    async fn delete(&self, row: Row) {
+        self.saving.update(|count| count + 1);
+        self.most_saving.update(|most| most.max(self.saving.get()));
+        Env::current().sleep(ms(5)).await;
+        self.saving.update(|count| count - 1);
+        self.rows.borrow_mut().remove(&row);
+    }
+}
+
+async fn start(count: usize) -> (Replicas, Rc<Table>) {
+    let (replicas, table) = (Replicas::start(count, settings()).await, Rc::<Table>::default());
+    (0..count).for_each(|number| table.serve(&replicas[number]));
+    // The shards even out.
+    replicas.env.sleep(secs(45)).await;
+    (replicas, table)
+}
+
+#[test]
+fn only_alarms_of_a_crashed_owner_are_late() {
+    run(async {
+        let (replicas, table) = start(3).await;
+        let (now, shards) = (
+            replicas[0].system_time(),
+            replicas[0].shards("entities:clocks", 12),
+        );
+        (0..600).for_each(|number| table.set(number.to_string(), now + secs(2) + ms(25 * number)));
+        let tokens = replicas[0]
+            .list_locks(quorate_sim::quorate::locks::LockFilter::new().key("entities:clocks/*"))
+            .next()
+            .await;
+        let of_victim = tokens
+            .unwrap()
+            .unwrap()
+            .into_iter()
+            .filter(|row| row.owner == replicas[2].id());
+        let of_victim = Vec::from_iter(of_victim.map(|row| row.key.to_string()));
+        assert_eq!(of_victim.len(), 4);
+        replicas.env.sleep(secs(6)).await;
+        replicas.env.crash(replicas[2].id());
+        replicas.env.sleep(secs(15)).await;
+        assert!(table.rows.borrow().is_empty());
+        for (key, (_, delays)) in &*table.woken.borrow() {
+            let has_moved = of_victim.contains(&format!("entities:clocks/{}", shards.shard_of(key)));
+            assert!(
+                delays[0] < if has_moved { ms(4500) } else { ms(5) },
+                "{key}: {delays:?}"
+            );
+            assert!(delays.len() == 1 || has_moved, "{key}: {delays:?}");
+        }
+    });
+}
+
+#[test]
+fn alarm_is_repeated_until_its_row_changes_but_not_while_its_reply_is_open() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        let due = replicas[0].system_time() + secs(2);
+        table.set("ignores", due);
+        table.set("keeps", due);
+        replicas.env.sleep(secs(122)).await;
+        let delays = table.delays("ignores");
+        let pauses = Vec::from_iter(delays.windows(2).map(|pair| pair[1] - pair[0]));
+        let grows = pauses
+            .iter()
+            .zip([1, 2, 4, 8, 16, 30, 30])
+            .all(|(&pause, least)| (least..=least + 1).contains(&pause));
+        assert!(grows && pauses.len() == 7, "{delays:?}");
+        assert_eq!(table.delays("keeps"), [0]);
+        assert!((119..=120).contains(&replicas.stats(0).await.topics["clocks"].alarm_delay));
+
+        table.rows.borrow_mut().remove(&(due, "ignores".into()));
+        clocks(&replicas[0])
+            .request("keeps", &Bytes::new())
+            .await
+            .unwrap();
+        replicas.env.sleep(secs(60)).await;
+        assert_eq!(
+            (table.delays("ignores"), table.delays("keeps").len()),
+            (delays, 2)
+        );
+    });
+}
+
+#[test]
+fn overdue_alarms_are_worked_off_beside_requests_and_keys_that_fail() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        let long_ago = replicas[0].system_time() - secs(3600);
+        (0..300).for_each(|number| table.set(format!("ignores {number}"), long_ago));
+        (0..50).for_each(|number| table.set(format!("keeps {number}"), long_ago + secs(2)));
+        table.set("", long_ago);
+        table.set("x".repeat(256), long_ago);
+        (0..3000).for_each(|number| table.set(number.to_string(), long_ago + secs(1)));
+        table.set("last", long_ago + secs(3));
+        for _ in 0..100 {
+            let request = clocks(&replicas[0]).request("other", &Bytes::new()).await;
+            assert_eq!(request, Ok(Bytes::new()));
+            replicas.env.sleep(ms(100)).await;
+        }
+        assert_eq!((table.rows.borrow().len(), table.most_saving.get()), (352, 32));
+    });
+}
+
+#[test]
+fn alarms_go_on_when_a_query_hangs() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        let now = replicas[0].system_time();
+        table.set("known", now + secs(3));
+        table.set("unknown", now + secs(8));
+        replicas.env.sleep(ms(1500)).await;
+        table.hangs.set(true);
+        replicas.env.sleep(secs(5)).await;
+        table.hangs.set(false);
+        replicas.env.sleep(secs(8)).await;
+        assert_eq!(
+            (table.delays("known"), table.delays("unknown").len()),
+            (vec![0], 1)
+        );
+        assert_eq!(replicas.stats(0).await.alarm_queries_failed, 1);
+    });
+}
+
+#[test]
+fn query_that_ignores_its_cursor_counts_as_failed() {
+    run(async {
+        let replicas = Replicas::start(1, settings()).await;
+        let row = (replicas[0].system_time(), String::from("k"));
+        let alarms = clocks(&replicas[0]).alarms(&Bytes::new(), move |_, _| {
+            std::future::ready(Ok::<_, String>(vec![row.clone()]))
+        });
+        let alarms = replicas.env.spawn(alarms);
+        replicas.env.sleep(ms(2500)).await;
+        assert_eq!(replicas.stats(0).await.alarm_queries_failed, 3);
+        let too_large =
+            clocks(&replicas[0]).alarms(&vec![0; 1 << 20].into(), async |_, _| Ok::<_, String>(Vec::new()));
+        assert!(matches!(too_large.await, Err(WorkError::Invalid(_))));
+        replicas[0].shutdown().await;
+        assert_eq!(alarms.await, Ok(()));
+    });
+}
+
+#[test]
+fn instance_is_stuck_when_only_an_alarm_waits_for_it() {
+    run(async {
+        let (replicas, table) = (Replicas::start(1, settings()).await, Rc::<Table>::default());
+        table.set("k", replicas[0].system_time());
+        let clocks = clocks(&replicas[0]);
+        replicas
+            .env
+            .spawn(clocks.alarms(&Bytes::new(), move |after, until| {
+                Rc::clone(&table).page(after, until)
+            }));
+        replicas.env.spawn(clocks.run(|_, _| std::future::pending()));
+        replicas.env.sleep(secs(100)).await;
+        let stats = replicas.stats(0).await;
+        assert_eq!((stats.entities_dropped, stats.entities_started), (1, 2));
+    });
+}
