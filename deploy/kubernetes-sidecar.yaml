@@ -52,7 +52,7 @@ spec:
         app: worker
     spec:
       serviceAccountName: worker
-      # The application stops first. It has 30 s, and the agent then needs up to 50 s for its locks and its seat.
+      # The application stops first. It has 30 s, and the agent then needs up to 50 s for its locks and its handover.
       terminationGracePeriodSeconds: 80
       securityContext:
         runAsNonRoot: true

@@ -1,4 +1,4 @@
-//! The replicas of one service take locks, elect a leader and exchange messages, without a server.
+//! The replicas of one service take locks, elect a leader, exchange messages and give each key one owner, without a server.
 //!
 //! ```no_run
 //! use quorate::{Config, Locks, SecretKey};
@@ -20,6 +20,20 @@
 //!
 //! All replicas run this program, and need one open UDP port between them (5000). They find each other through the
 //! *witness*: here one row in Postgres, which needs the feature `postgres`. [`Locks`] lists the other settings.
+//!
+//! # Four things to know
+//!
+//! **Each lock is a lease.** It ends after 15 s unless its holder renews it, which the guard does in the background. So the lock of a
+//! crashed process becomes free by itself.
+//!
+//! **A holder can lose its lock**, if it is paused or cut off for longer than its lease. [`LockBuilder::run`] then drops the work. A paused
+//! process can still send one late write, so give the rising [token](LockGuard::token) to your store, and let it refuse lower tokens.
+//!
+//! **An entity is state that lives in the memory of one replica.** A request from any replica finds the owner of its key, and needs no lock
+//! and no read. [`Entities`] move without a loss in a deployment, push to [subscribers](Entities::subscribe), and wake at [alarms](Entities::alarms).
+//!
+//! **The very first lock takes 30 s.** quorate stores no locks, so a new cluster first waits until each earlier lease must have ended. That
+//! also happens after a crash of half of the replicas at once, but not in a deployment. [`Locks::alone`] and [`start_test_nodes`] do not wait.
 //!
 //! # Where to look
 //!
@@ -94,6 +108,8 @@ mod documents {
     #[cfg(feature = "serde")]
     #[doc = include_str!("../docs/guide/live.md")]
     struct Live;
+    #[doc = include_str!("../docs/guide/jobs.md")]
+    struct Jobs;
     #[doc = include_str!("../docs/guide/operations.md")]
     struct Operations;
     #[doc = include_str!("../docs/guide/runtimes.md")]

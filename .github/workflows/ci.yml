@@ -31,7 +31,7 @@ jobs:
           - .ci/run lint
           - .ci/run tests
           - .ci/run lab simulation
-          - .ci/run runtimes command_tests chaos
+          - .ci/run runtimes command_tests tutorial chaos
           - .ci/release minimum-rust
     steps:
       - uses: actions/checkout@v5

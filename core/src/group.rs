@@ -158,7 +158,7 @@ fn election_timeout(rng: &mut Rng, base: Duration) -> Duration {
 impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
         let (rules, limits) = (Rules::new(config), LockLimits::new(config));
-        let is_eligible = config.role == Role::Voter && config.locks.mode() != LockMode::Off;
+        let is_eligible = config.role == Role::Eligible && config.locks.mode() != LockMode::Off;
         let raft = Replica::new(rules, me, is_eligible);
         Self {
             locks: Service::new(raft, limits, now, wall),
@@ -234,6 +234,9 @@ impl Participant {
     /// Handles the departure of a member.
     pub(crate) fn member_left(&mut self, cx: &mut Context<'_>, id: NodeId, reason: LeaveReason) {
         self.peers.member_left(id, reason);
+        if reason == LeaveReason::Left {
+            self.witness.on_goodbye(id);
+        }
         self.departed_owners
             .insert(cx.now, &self.locks, id, reason == LeaveReason::Left);
         if reason.is_final() && view!(self, cx).is_node_seated(id) {
@@ -594,15 +597,15 @@ impl Participant {
     }
 
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        let max_seats = usize::from(crate::base::MAX_CLUSTER_SIZE);
+        let max_voters = usize::from(crate::base::MAX_CLUSTER_SIZE);
         self.peers.usage(config, usage);
         self.sightings.usage(usage);
         self.routes.usage(usage);
         self.repair.usage(usage);
         self.catch_up.usage(usage);
-        usage.row("ended processes", self.monitor.departed_count(), max_seats);
+        usage.row("ended processes", self.monitor.departed_count(), max_voters);
         let followers = self.phase.leader().map_or(0, Leader::follower_count);
-        usage.row("followers", followers, max_seats * 2 + leader::MAX_LEARNERS);
+        usage.row("followers", followers, max_voters * 2 + leader::MAX_LEARNERS);
         status::log_usage(&self.locks, usage);
     }
 }

@@ -322,7 +322,7 @@ impl Membership {
     }
 
     /// Returns the number of live voters, including suspects and, if it is a voter, this node.
-    pub(crate) fn voters_present(&self) -> usize {
+    pub(crate) fn eligible_present(&self) -> usize {
         self.table.voters().len()
     }
 

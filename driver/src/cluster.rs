@@ -53,7 +53,7 @@ pub(crate) use mailbox::Mailboxes;
 pub(crate) use shared::{Extension, Shared, View};
 pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
 
-/// Pause before the work of a leader or of a shard begins again, after it has returned by itself.
+/// Pause before the work of a leader or of a shard starts again, after it has returned by itself.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// A handle to a node of a cluster.
@@ -243,7 +243,7 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// With `cluster_size` or `voters`, there is no time limit. Nor is there one with a witness: a voter is ready when it
+    /// With `cluster_size` or `voters`, there is no timeout. Nor is there one with a witness: a voter is ready when it
     /// has checked its right to write and has heard the coordinator of the record, if that coordinator lives, or when a
     /// coordinator reports that the witness fails for all. Otherwise the call takes as long as the slowest seed, a few
     /// seconds at most. If no seed answers, the node is then ready, and alone.
@@ -260,7 +260,7 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// There is no time limit.
+    /// There is no timeout.
     pub async fn wait_for_quorum(&self) -> Result<(), Closed> {
         let check = |view: &View| match &view.stopped {
             Some(_) => Some(Err(Closed)),
@@ -292,7 +292,7 @@ impl Cluster {
         self.handle.shared.wait(|view| view.stopped.clone()).await
     }
 
-    /// Waits until the node begins to leave: after [`Cluster::shutdown`], [`Cluster::shutdown_within`] or a failure.
+    /// Waits until the node starts to leave: after [`Cluster::shutdown`], [`Cluster::shutdown_within`] or a failure.
     /// Servers use this to end streams
     /// that would otherwise delay the end of the process.
     ///
@@ -378,7 +378,7 @@ impl Cluster {
     /// Then it waits up to 1 s until each member has confirmed that it has no open request for a shard, a leader or an
     /// entity of this node, and up to `message_timeout` until its [casts](Topic::cast) have arrived.
     ///
-    /// **Loops begin no new work, and all single calls work as before until the node leaves.** So work that finishes can
+    /// **Loops start no new work, and all single calls work as before until the node leaves.** So work that finishes can
     /// still send messages and call `run` or `once`, from any task. The [loops](crate::WorkError#loops) return `Ok`. Work
     /// that itself waits for this call cannot finish, so the node waits for the whole `limit`.
     ///

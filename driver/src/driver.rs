@@ -113,9 +113,9 @@ pub struct Driver<I: Io> {
     expected: Option<Instant>,
     retry_receive_at: Option<Instant>,
     receive_failures: u32,
-    /// When the node begins to leave at the latest. Set when a shutdown begins.
+    /// When the node starts to leave at the latest. Set when a shutdown starts.
     leave_at: Option<Instant>,
-    /// When to stop even if the node has not left yet. Set when it begins to leave.
+    /// When to stop even if the node has not left yet. Set when it starts to leave.
     leave_deadline: Option<Instant>,
     has_left: bool,
     #[cfg(feature = "simulation")]

@@ -121,7 +121,7 @@ pub enum LockError {
     /// The lock exists with this capacity. All users of a key have to give the same capacity.
     #[error("{}", Refusal::OtherCapacity(*.0))]
     OtherCapacity(u32),
-    /// Replicas that began earlier use this name with another number of shards.
+    /// Replicas that started earlier use this name with another number of shards.
     #[error(
         "this replica has {own} numbered shards, but earlier replicas have {others}: use their number, or stop them first"
     )]
@@ -219,23 +219,23 @@ impl From<Closed> for LockError {
     }
 }
 
-/// Work under a lock has not begun, or was not completed. `E` is the error of the work of a [job](crate::Job::once).
+/// Work under a lock has not started, or was not completed. `E` is the error of the work of a [job](crate::Job::once).
 ///
 /// # Loops
 /// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run),
 /// [`Entities::run`](crate::Entities::run) and [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They return `Ok(())`
-/// when the node shuts down and their work has ended. They return this error only if no further attempt could help, for example
+/// when the node shuts down and their work has ended. They return this error only if no other attempt could help, for example
 /// [`Aborted`](Self::Aborted).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkError<E = Infallible> {
-    /// The lock was not acquired. The work has not begun.
+    /// The lock was not acquired. The work has not started.
     #[error(transparent)]
     NotAcquired(#[from] LockError),
-    /// A setting of the job or topic is out of range, or the topic is served already. The work has not begun.
+    /// A setting of the job or topic is out of range, or the topic is served already. The work has not started.
     #[error("{0}")]
     Invalid(String),
-    /// The run is planned for more than 5 s after the time of the cluster. The work has not begun.
+    /// The run is planned for more than 5 s after the time of the cluster. The work has not started.
     #[error("{}", Refusal::RunTooEarly { due: (*due).into(), now: (*now).into() })]
     TooEarly {
         /// When the run is planned.
@@ -243,7 +243,7 @@ pub enum WorkError<E = Infallible> {
         /// The time of the cluster: the median of the voters' wall clocks.
         now: SystemTime,
     },
-    /// The run would begin later than [`max_delay`](crate::Job::max_delay) allows. The work has not begun.
+    /// The run would start later than [`max_delay`](crate::Job::max_delay) allows. The work has not started.
     #[error("{}", Refusal::RunTooLate { due: (*due).into(), now: (*now).into(), max_delay: *max_delay })]
     TooLate {
         /// When the run is planned.
@@ -254,7 +254,7 @@ pub enum WorkError<E = Infallible> {
         max_delay: Duration,
     },
     /// The record of the job names a run in the future. Either the voters' clocks are behind now, or they were ahead
-    /// when that run began. No run begins until that time, unless the record is [removed](crate::Job::remove_run).
+    /// when that run started. No run starts until that time, unless the record is [removed](crate::Job::remove_run).
     #[error("{}", Refusal::RunInFuture { finished: (*finished).into(), now: (*now).into() })]
     InFuture {
         /// When the recorded run was planned.
@@ -262,7 +262,7 @@ pub enum WorkError<E = Infallible> {
         /// The time of the cluster.
         now: SystemTime,
     },
-    /// The run may have finished, but records of its age were dropped for lack of room. The work has not begun.
+    /// The run may have finished, but records of its age were dropped for lack of room. The work has not started.
     #[error("{}", Refusal::RunForgotten { due: (*due).into(), forgotten: (*forgotten).into() })]
     Forgotten {
         /// When the run is planned.
@@ -271,7 +271,7 @@ pub enum WorkError<E = Infallible> {
         forgotten: SystemTime,
     },
     /// The run has failed in an earlier attempt, whose caller has declared that it is not repeated. The command and the
-    /// client for Python do that by default. The work has not begun.
+    /// client for Python do that by default. The work has not started.
     #[error("the run for {} has failed in an earlier attempt, and is not repeated", WallTime::from(*due))]
     FailedBefore {
         /// When the failed run was planned. It is this run, or a later one.
@@ -283,7 +283,7 @@ pub enum WorkError<E = Infallible> {
     Replaced,
     /// The work of a job has exceeded its [`timeout`](crate::Job::timeout), and was dropped. Another replica can do the
     /// run.
-    #[error("the work was stopped after its time limit of {0:?}")]
+    #[error("the work was stopped after its timeout of {0:?}")]
     TimedOut(Duration),
     /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
     /// complete, or finished too late.
@@ -302,7 +302,7 @@ pub enum WorkError<E = Infallible> {
 
 impl<E> WorkError<E> {
     /// Returns the minimum time after which a retry makes sense. `None` if the same call would fail again, or if the
-    /// work has begun: only the application knows whether it may run twice.
+    /// work has started: only the application knows whether it may run twice.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::NotAcquired(error) => error.retry_after(),
@@ -311,7 +311,7 @@ impl<E> WorkError<E> {
         }
     }
 
-    /// Converts the reason why a run may not begin.
+    /// Converts the reason why a run may not start.
     pub(crate) fn of_run(refusal: Refusal) -> Self {
         let time = |time: WallTime| system_time(time).unwrap_or(SystemTime::UNIX_EPOCH);
         match refusal {
@@ -348,8 +348,8 @@ pub enum MessageError {
     /// No member has this id.
     #[error("node {0} is not a member")]
     UnknownMember(NodeId),
-    /// A message for all nodes found no quorum within its time limit. Nothing was sent, not even to this node.
-    #[error("no quorum was present within the time limit")]
+    /// A message for all nodes found no quorum within its timeout. Nothing was sent, not even to this node.
+    #[error("no quorum was present within the timeout")]
     NoQuorum,
     /// The message has [waited too long](crate::Topic#overload) in a queue, because its receiver handles messages too
     /// slowly. Or the receiver has no room in its inbox, or for another instance of an entity.
@@ -361,7 +361,7 @@ pub enum MessageError {
     /// The receiver does not serve the topic, has no inbox for it, or shuts down.
     #[error("the receiver does not serve the topic")]
     NotServed,
-    /// The election had no leader, or the shard had no owner, until the time limit.
+    /// The election had no leader, or the shard had no owner, until the timeout.
     #[error("no replica holds the election or shard")]
     NoHolder,
     /// The leader of the election, or the owner of the shard, could not be looked up.
@@ -373,8 +373,8 @@ pub enum MessageError {
     /// The instance of the entity has ended with this text before it took any request.
     #[error("the entity has failed to start: {0}")]
     StartFailed(String),
-    /// The message was sent, but no answer has arrived within the time limit.
-    #[error("no answer within the time limit")]
+    /// The message was sent, but no answer has arrived within the timeout.
+    #[error("no answer within the timeout")]
     Timeout,
     /// The receiver has left or failed before it answered, or has lost track of the message.
     #[error("the receiver has disconnected before it answered")]
@@ -401,7 +401,7 @@ pub enum MessageError {
 }
 
 impl MessageError {
-    /// Returns whether a handler may have begun to work on the message. If not, the message can safely be sent again.
+    /// Returns whether a handler may have started to work on the message. If not, the message can safely be sent again.
     pub const fn may_have_run(&self) -> bool {
         matches!(
             self,
@@ -506,10 +506,8 @@ impl core::fmt::Display for ShardError {
         }
         f.write_str(" has failed: ")?;
         match &self.cause {
-            MessageError::NoHolder => write!(f, "no replica ran the {subject} within the time limit"),
-            MessageError::NotServed => {
-                f.write_str("its work had no inbox for the topic within the time limit")
-            }
+            MessageError::NoHolder => write!(f, "no replica ran the {subject} within the timeout"),
+            MessageError::NotServed => f.write_str("its work had no inbox for the topic within the timeout"),
             MessageError::Lookup(error) if error.retry_after().is_some() => {
                 write!(
                     f,

@@ -92,7 +92,7 @@ pub enum Command {
     ListLocks {
         /// The selected holders and waiters.
         filter: LockFilter,
-        /// Where the page begins.
+        /// Where the page starts.
         after: Option<LockCursor>,
         /// The result of the call.
         result: Result<LockId, LockError>,

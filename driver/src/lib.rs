@@ -23,7 +23,7 @@
 //! # Cancellation
 //!
 //! Futures do nothing before they are first polled. Dropping a future early cancels its operation: a message that still
-//! waits for room is not sent, and a request leaves its queue unless a handler has taken it. Some methods document further effects.
+//! waits for room is not sent, and a request leaves its queue unless a handler has taken it. Some methods document more effects.
 //!
 //! # Logs
 //!

@@ -105,8 +105,8 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::Promoted { term, reason } => {
             log!(warn, term, %reason, "this node was the standby, and has replaced the coordinator");
         }
-        ClusterEvent::SeatChanged { voter, has_seat } => {
-            log!(info, %voter, has_seat, "the voters have changed");
+        ClusterEvent::VoterChanged { voter, is_voter } => {
+            log!(info, %voter, is_voter, "the voters have changed");
         }
         ClusterEvent::GroupAbandoned { group, reason } => match reason {
             AbandonReason::QuorumLost | AbandonReason::Conflict => {
@@ -180,7 +180,7 @@ pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, 
 /// Logs for how long a new group grants no locks, and why.
 pub(crate) fn grace_began(node: NodeId, left: Duration) {
     let left_ms = ms(left);
-    info!(target: CLUSTER, %node, left_ms, "locks wait, because holders from before the start of this group may still be at work");
+    info!(target: CLUSTER, %node, left_ms, "locks wait, because holders from before the start of this group may still be at work. A restart can start this wait again");
 }
 
 /// Logs that calls wait for an answer of the group.

@@ -33,8 +33,8 @@ fn config_is_read_from_a_file() {
 fn errors_of_a_file_name_the_allowed_form() {
     for (file, part) in [
         (r#"{"max_ttl": 15}"#, "expected a duration such as"),
-        (r#"{"max_seats": 300}"#, "expected a whole number up to 255"),
-        (r#"{"max_seats": -1}"#, "expected a whole number up to 255"),
+        (r#"{"max_voters": 300}"#, "expected a whole number up to 255"),
+        (r#"{"max_voters": -1}"#, "expected a whole number up to 255"),
         (r#"{"clustersize": 3}"#, "unknown field `clustersize`"),
         (r#"{"security": "insecure"}"#, "unknown field `security`"),
     ] {
@@ -53,7 +53,7 @@ fn status_and_stats_have_stable_names() {
     let id = node.id().to_string();
     let status = to_value(node.status(now)).unwrap();
     assert_eq!(status["id"], json!(id));
-    assert_eq!(status["role"], "voter");
+    assert_eq!(status["role"], "eligible");
     assert_eq!(status["settings"]["max_ttl"], "30s");
     assert_eq!(status["consensus"]["role"], "none");
     assert_eq!(status["consensus"]["raft_id"], json!(format!("{id}.0")));

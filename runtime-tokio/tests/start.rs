@@ -59,9 +59,9 @@ async fn error_names_address_when_port_is_taken() {
 
 #[tokio::test]
 async fn error_names_all_invalid_settings() {
-    let error = start(Config::default().bind("nowhere").max_seats(0)).await;
+    let error = start(Config::default().bind("nowhere").max_voters(0)).await;
     let text = error.unwrap_err().to_string();
-    for field in ["security", "bind", "max_seats"] {
+    for field in ["security", "bind", "max_voters"] {
         assert!(text.contains(field), "{text}");
     }
 }

@@ -123,7 +123,7 @@ pub(crate) fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
 /// Returns the living voters if they must have a group: they are enough for a bootstrap, and not too many.
 pub(crate) fn voters(world: &World) -> Option<Vec<(NodeIndex, &Process)>> {
     let is_live =
-        |process: &Process| process.is_live() && process.member && process.config.role == Role::Voter;
+        |process: &Process| process.is_live() && process.member && process.config.role == Role::Eligible;
     let voters: Vec<_> = world
         .processes()
         .filter(|(_, process)| is_live(process))
@@ -177,7 +177,7 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         // The seat of a departed voter is kept for the next voter.
         seated_count == voters.len()
     } else {
-        let limit = voters.len().min(config.max_seats.into());
+        let limit = voters.len().min(config.max_voters.into());
         let keeps_two = limit == 2 && config.locks.mode() == LockMode::Witness;
         let target = limit - usize::from(limit.is_multiple_of(2) && !keeps_two);
         seated_count == target && seats.len() == target

@@ -118,7 +118,7 @@ impl Simulation {
         self
     }
 
-    /// Runs the `hosts`, `chaos` and `faults` of this schedule with each seed, in place of random faults. Its other fields
+    /// Runs the `hosts`, `chaos` and `faults` of this schedule with each seed, instead of random faults. Its other fields
     /// have no effect. Its faults may be beyond quorate's guarantees.
     ///
     /// The variable `SIM_SCHEDULE` names a file with a schedule that replaces this one and the seeds. That schedule runs

@@ -83,7 +83,7 @@ pub(crate) async fn wait_for_locks(rt: Runtime, nodes: &[Cluster]) {
     for node in nodes {
         finish(rt, "readiness", node.ready()).await.expect("ready");
         wait_until_async(rt, "the node's group grants locks", async || {
-            let seats = node.status().await.expect("the node runs").consensus.seats;
+            let seats = node.status().await.expect("the node runs").consensus.voters;
             (nodes.len() > 3 || seats.len() == 3) && node.health().await.expect("the node runs").can_lock()
         })
         .await;

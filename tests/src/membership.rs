@@ -178,10 +178,10 @@ async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
 async fn error_names_all_invalid_settings(rt: Runtime) {
     let invalid = Config::default()
         .bind("somewhere")
-        .max_seats(0)
+        .max_voters(0)
         .max_message_size(0_usize);
     let text = rt.start(invalid).await.expect_err("wrong").to_string();
-    for part in ["security", "bind", "somewhere", "max_seats", "max_message_size"] {
+    for part in ["security", "bind", "somewhere", "max_voters", "max_message_size"] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }

@@ -4,6 +4,9 @@
 //! A caller that gives up ends neither its request nor the attempt to connect. Closing the connection would not stop the
 //! work of the server, and a slow server may never complete a new connection within one call. So the pool has at most
 //! two connections: one may still wait for an old answer, and the other takes the next call.
+//!
+//! A connection that stays open is replaced regularly. Otherwise a coordinator would go on writing to an old server, while new
+//! replicas reach the server to which the name now leads.
 
 #[cfg(test)]
 mod tests;
@@ -16,13 +19,15 @@ use std::thread;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{self, AbortHandle, JoinError, JoinSet};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time without a call after which a connection is closed. Most replicas call only at their start, and a database allows
 /// few connections. A standby reads at least every 2 s, and so keeps its connection.
 const MAX_IDLE: Duration = Duration::from_secs(3);
 /// The same for a connection that has written, which is that of a coordinator. It writes at least every 30 s.
 const MAX_IDLE_OF_WRITER: Duration = Duration::from_secs(60);
+/// Interval at which an open connection is replaced. It is closed only when the new connection has answered.
+const REPLACE_AFTER: Duration = Duration::from_secs(5);
 /// Time without an answer after which a connection may be closed to make room. The limits in the server are shorter.
 pub(crate) const STALLED: Duration = Duration::from_secs(9);
 
@@ -100,6 +105,7 @@ impl Pool {
             idle: None,
             busy: Vec::new(),
             connecting: None,
+            replace_at: Instant::now(),
             tasks: JoinSet::new(),
         };
         (Self { calls, server }, worker.run(queue))
@@ -140,11 +146,14 @@ impl Witness for Pool {
 struct Open<C> {
     connection: C,
     max_idle: Duration,
+    /// Whether it was opened to replace another connection, and has not had a call.
+    is_replacement: bool,
 }
 
 /// The end of an attempt to connect, or of a request.
 enum Done<C> {
     Connected(Result<C, Error>),
+    Replaced(Result<C, Error>),
     Answered(Open<C>, Result<Reply, Error>),
 }
 
@@ -160,6 +169,7 @@ struct Worker<C: Connector> {
     /// The tasks of the requests without an answer, and when each was sent. The oldest is first.
     busy: Vec<(AbortHandle, Instant)>,
     connecting: Option<task::Id>,
+    replace_at: Instant,
     tasks: JoinSet<Done<C::Connection>>,
 }
 
@@ -198,7 +208,7 @@ impl<C: Connector> Worker<C> {
         self.idle
             .take_if(|(open, until)| *until <= now || !open.connection.is_usable());
         if self.unsent.is_none() {
-            return self.idle.as_ref().map(|&(_, until)| until);
+            return self.replace_if_due(now);
         }
         if let Some(((open, _), request)) = self
             .idle
@@ -225,21 +235,44 @@ impl<C: Connector> Worker<C> {
         None
     }
 
+    /// Opens a connection to replace the idle connection. Returns when that connection needs attention again.
+    fn replace_if_due(&mut self, now: Instant) -> Option<Instant> {
+        let &(_, until) = self.idle.as_ref()?;
+        if self.connecting.is_some() || !self.busy.is_empty() {
+            return Some(until);
+        }
+        if now < self.replace_at {
+            return Some(until.min(self.replace_at));
+        }
+        let connector = Arc::clone(&self.connector);
+        let replace = async move {
+            let connection = connector.connect().await?;
+            let answer = timeout(STALLED, connection.read()).await;
+            answer.map_err(|_| Error::new("a new connection does not answer"))??;
+            Ok(connection)
+        };
+        self.connecting = Some(self.tasks.spawn(async { Done::Replaced(replace.await) }).id());
+        Some(until)
+    }
+
     fn on_done(&mut self, done: Result<(task::Id, Done<C::Connection>), JoinError>) {
         let id = done.as_ref().map_or_else(JoinError::id, |&(id, _)| id);
         self.busy.retain(|(task, _)| task.id() != id);
         let was_connecting = self.connecting.take_if(|task| *task == id).is_some();
         let is_awaited = self.awaited == Some(id) || (was_connecting && self.unsent.is_some());
+        if was_connecting {
+            self.replace_at = Instant::now() + REPLACE_AFTER;
+        }
         let result = match done.map(|(_, done)| done) {
-            Ok(Done::Connected(Ok(connection))) => {
-                self.server.send_replace(connection.server());
-                let max_idle = MAX_IDLE;
-                return self.keep(Open { connection, max_idle });
-            }
-            Ok(Done::Connected(Err(error))) => Err(error),
-            Ok(Done::Answered(open, result)) => {
-                // A connection that has just answered in time is better than any other.
-                self.idle.take_if(|_| is_awaited);
+            Ok(Done::Connected(Ok(connection))) => return self.on_connected(connection, false),
+            Ok(Done::Replaced(Ok(connection))) => return self.on_connected(connection, true),
+            Ok(Done::Connected(Err(error)) | Done::Replaced(Err(error))) => Err(error),
+            Ok(Done::Answered(mut open, result)) => {
+                // A connection that has just answered in time is better than any other, except for its replacement.
+                let other = self.idle.take_if(|(idle, _)| is_awaited || idle.is_replacement);
+                if let Some((other, _)) = other.filter(|(other, _)| other.is_replacement) {
+                    open.connection = other.connection;
+                }
                 self.keep(open);
                 result
             }
@@ -247,6 +280,19 @@ impl<C: Connector> Worker<C> {
         };
         if is_awaited {
             self.end_call(result);
+        }
+    }
+
+    fn on_connected(&mut self, connection: C::Connection, is_replacement: bool) {
+        self.server.send_replace(connection.server());
+        match &mut self.idle {
+            // The new connection is closed when the old one would have been.
+            Some((idle, _)) if is_replacement => idle.connection = connection,
+            _ => self.keep(Open {
+                connection,
+                max_idle: MAX_IDLE,
+                is_replacement,
+            }),
         }
     }
 
@@ -279,6 +325,7 @@ async fn send<C: Connection>(mut open: Open<C>, request: Request) -> Done<C> {
             swap.await.map(|has_swapped| reply.has_swapped = has_swapped)
         }
     };
+    open.is_replacement = false;
     if reply.has_swapped {
         open.max_idle = MAX_IDLE_OF_WRITER;
     }

@@ -85,7 +85,7 @@ impl Row {
         );
         let result = self.run(&insert).await;
         if !lacks_table(&result) {
-            return result.map_err(|error| self.describe_write(error));
+            return result.map_err(|error| self.describe_call(error));
         }
         // If several replicas create the table at once, some get an error although the table then exists.
         let created = self.create_table().await;
@@ -93,7 +93,7 @@ impl Row {
         if lacks_table(&result) {
             created?;
         }
-        result.map_err(describe)
+        result.map_err(|error| self.describe_call(error))
     }
 }
 
@@ -105,7 +105,7 @@ impl Witness for Row {
             .await
         {
             result if lacks_table(&result) => Ok(None),
-            result => Ok(result.map_err(describe)?.value),
+            result => Ok(result.map_err(|error| self.describe_call(error))?.value),
         }
     }
 
@@ -118,7 +118,7 @@ impl Witness for Row {
                     format!("update {table} set record = {new} where name = {row} and record = {old}");
                 match self.run(&format!("{DURABLY}; {update}")).await {
                     result if lacks_table(&result) => Ok(Outcome::default()),
-                    result => result.map_err(|error| self.describe_write(error)),
+                    result => result.map_err(|error| self.describe_call(error)),
                 }
             }
         };
@@ -143,7 +143,7 @@ impl Witness for Row {
         );
         let result = self.run(&writes).await;
         if !lacks_table(&result) {
-            return match result.map_err(|error| self.describe_write(error))?.rows {
+            return match result.map_err(|error| self.describe_call(error))?.rows {
                 0 => Err(Error::new(format_args!(
                     "a crash would empty the table: alter table {table} set logged"
                 ))),

@@ -126,15 +126,15 @@ async fn status(view: &View) -> anyhow::Result<()> {
     Ok(table.print(&mut io::stdout())?)
 }
 
-/// Returns whether a standby covers a crash of the coordinator. `None` if more than two seats make it unnecessary.
+/// Returns whether a standby covers a crash of the coordinator. `None` if more than two voters make it unnecessary.
 fn standby(status: &Status, members: &[Member]) -> Option<String> {
-    let mut others = members.iter().filter(|member| member.seat && !member.leader);
+    let mut others = members.iter().filter(|member| member.voter && !member.leader);
     match (others.next(), others.next(), status.health.has_standby) {
         (Some(standby), None, true) => Some(standby.to_string()),
         (_, _, true) => Some("is named".to_owned()),
         (_, Some(_), false) => None,
-        // A node of a large cluster may not know the seats.
-        (None, _, false) if status.status.voters_present > 2 && status.status.consensus.group.is_none() => {
+        // A node of a large cluster may not know the voters.
+        (None, _, false) if status.status.eligible_present > 2 && status.status.consensus.group.is_none() => {
             None
         }
         (_, None, false) => Some("none: a crash of the coordinator ends all locks".to_owned()),
@@ -144,7 +144,7 @@ fn standby(status: &Status, members: &[Member]) -> Option<String> {
 /// Returns the number of voters, and of those that are needed.
 fn voters(status: &Status) -> String {
     let node = &status.status;
-    match (node.voters_present, node.settings.cluster_size) {
+    match (node.eligible_present, node.settings.cluster_size) {
         (present, 0) => present.to_string(),
         (present, size) => format!("{present} of {size}, a quorum needs {}", node.quorum_size),
     }
@@ -167,9 +167,9 @@ async fn members(view: &View) -> anyhow::Result<()> {
     let mut table = Table::with_header(&["node", "name", "address", "role", "state", "version", "group"]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
-        let group = match (member.leader, member.seat) {
+        let group = match (member.leader, member.voter) {
             (true, _) => "coordinator",
-            (_, true) => "seat",
+            (_, true) => "voter",
             _ => "-",
         };
         table.row(vec![

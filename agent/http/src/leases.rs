@@ -81,7 +81,7 @@ impl Offer {
 pub(crate) struct Terms {
     pub(crate) clock: ClientClock,
     pub(crate) on_close: OnClose,
-    /// Whether the connection stays open for further requests when the lock has ended.
+    /// Whether the connection stays open for more requests when the lock has ended.
     pub(crate) is_reused: bool,
     /// Time from the grant to the first deadline, if the client will confirm the grant.
     pub(crate) confirm_within: Option<Duration>,
@@ -100,7 +100,7 @@ pub(crate) struct Report {
 pub(crate) enum OnClose {
     /// The client has promised that its work has ended by then.
     Release,
-    /// The client may work until its deadline. A time limit of its HTTP library or a forwarder can close the connection.
+    /// The client may work until its deadline. A timeout of its HTTP library or a forwarder can close the connection.
     StopRenewing,
 }
 
@@ -178,7 +178,7 @@ impl Leases {
         })
     }
 
-    /// Returns a further response that holds a lock, and confirms the grant. The body is empty, and ends with the lease.
+    /// Returns another response that holds a lock, and confirms the grant. The body is empty, and ends with the lease.
     pub(crate) fn share(
         self: &Arc<Self>,
         token: u64,

@@ -17,7 +17,7 @@
 //! |---|---|
 //! | `POST /v1/locks/{key}` | takes a lock, and renews it as long as the connection is open |
 //! | `GET /v1/leases/{token}`, `PUT /v1/leases/{token}?secret=` | the state of such a lock; the same, and it confirms the grant |
-//! | `DELETE /v1/leases/{token}?secret=`, `POST /v1/leases/{token}?secret=` | its release; a further connection that holds it |
+//! | `DELETE /v1/leases/{token}?secret=`, `POST /v1/leases/{token}?secret=` | its release; another connection that holds it |
 //! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
 //! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |

@@ -48,8 +48,8 @@ struct Row {
     state: MemberState,
     /// The release of quorate; empty if it is not known.
     version: String,
-    /// Whether the member has a seat in the group, as this node knows it.
-    seat: bool,
+    /// Whether the member is a voter, as this node knows it.
+    voter: bool,
     leader: bool,
     /// Whether this is the node that answers.
     this: bool,
@@ -67,7 +67,7 @@ impl Nodes {
             role: status.role,
             state: MemberState::Alive,
             version: env!("CARGO_PKG_VERSION").into(),
-            seat: false,
+            voter: false,
             leader: false,
             this: true,
         };
@@ -101,9 +101,9 @@ impl Nodes {
         let mut rows: Vec<_> = core::iter::once(self.this.clone()).chain(others).collect();
         let group = &self.status.consensus;
         for row in &mut rows {
-            let mut seats = group.seats.iter().chain(&group.announced_seats);
+            let mut voters = group.voters.iter().chain(&group.announced_voters);
             row.leader = group.coordinator.or(group.announced_coordinator) == Some(row.id);
-            row.seat = row.leader || seats.any(|seat| seat.node == row.id);
+            row.voter = row.leader || voters.any(|voter| voter.node == row.id);
         }
         rows.sort_by_key(|row| row.id);
         rows

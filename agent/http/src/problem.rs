@@ -53,7 +53,7 @@ const fn whole_seconds(time: Duration) -> u64 {
 /// Says for how long a new group grants no locks, and why.
 pub(crate) fn describe_grace(left: Duration) -> String {
     format!(
-        "the cluster grants no locks for another {} s, because holders from before its start may still be at work",
+        "the cluster grants no locks for another {} s, because holders from before its start may still be at work. A restart can start this wait again, so let a start wait for longer than max_ttl",
         whole_seconds(left)
     )
 }

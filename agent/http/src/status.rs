@@ -112,9 +112,9 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
     Some(match (problem, health.grace_left) {
         (ConsensusProblem::Grace, Some(left)) => describe_grace(left),
         // The number in this problem leaves out each voter that still belongs to its old group.
-        (ConsensusProblem::TooFewVoters { .. }, _) if status.voters_present < status.quorum_size => {
+        (ConsensusProblem::TooFewVoters { .. }, _) if status.eligible_present < status.quorum_size => {
             let too_few = ConsensusProblem::NoQuorum {
-                answering: status.voters_present,
+                answering: status.eligible_present,
                 needed: status.quorum_size,
             };
             too_few.to_string()
@@ -194,7 +194,7 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
 
 fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -> Vec<String> {
     let mut warnings = Vec::new();
-    let (present, size) = (status.voters_present, status.settings.cluster_size);
+    let (present, size) = (status.eligible_present, status.settings.cluster_size);
     let absent = absent_voters(cluster);
     if !absent.is_empty() {
         warnings.push(format!(

@@ -551,7 +551,7 @@ class ClientTest(AgentTest):
     def test_each_error_has_its_class(self) -> None:
         key = self.folder / "key"
         key.write_text("11" * 32)
-        options = ["--voter", "--cluster-size", "3", "--bind", "127.0.0.1:0", "--key-file", str(key)]
+        options = ["--eligible", "--cluster-size", "3", "--bind", "127.0.0.1:0", "--key-file", str(key)]
         lonely = Agent(self.start("lonely", *options).socket)
         assert self.tcp.address
         for agent, options_of_lock, error, kind in (

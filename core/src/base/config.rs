@@ -28,14 +28,14 @@ pub use tuning::Tuning;
 pub use validate::{ConfigError, ConfigFault};
 pub use witness::WitnessUrl;
 
-/// Whether a node takes part in elections and quorums.
+/// Whether a node may become a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum Role {
-    /// Can have a seat, votes, and counts for the quorum.
+    /// May become a *voter*: one of the replicas that store each grant and elect the coordinator.
     #[default]
-    Voter,
-    /// Never has a seat, and never counts for the quorum. It can send to all members, and take locks.
+    Eligible,
+    /// Never votes, and never counts for the quorum. It can send to all members, and take locks.
     ///
     /// An observer without a setting for locks may join any cluster, for its members and messages.
     Observer,
@@ -44,7 +44,7 @@ pub enum Role {
 impl Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Voter => "voter",
+            Self::Eligible => "eligible",
             Self::Observer => "observer",
         })
     }
@@ -185,17 +185,17 @@ config! {
     name: String = String::new(),
     /// Data of the application that all members receive, at most 512 bytes. Default empty.
     metadata: Vec<u8> = Vec::new(),
-    /// Whether this node votes and counts for quorums. Default [`Role::Voter`].
-    role: Role = Role::Voter,
+    /// Whether this node may become a voter. Default [`Role::Eligible`].
+    role: Role = Role::Eligible,
     /// Whether the node runs on a thread of its own, so that a busy application cannot delay its heartbeats and renewals.
     /// Otherwise it is a task of the application's runtime, which saves some microseconds in each call. Only the runtime
     /// uses this setting. Default `true`.
     own_thread: bool = true,
 
-    /// Maximum number of replicas that vote about locks, with a witness or best effort, 1 to 13. The group keeps
-    /// an odd number of seats, and goes on at once if less than half of them fail. With a witness it also keeps two seats,
+    /// Maximum number of replicas that vote about locks, with a witness or best effort, 1 to 13. The cluster keeps
+    /// an odd number of voters, and goes on at once if less than half of them fail. With a witness it also keeps two voters,
     /// and goes on if either of them fails. The value of the coordinator counts. Default 5.
-    max_seats: u8 = 5,
+    max_voters: u8 = 5,
     /// Maximum length of a lease, 1 s to 5 min. A new group may have to wait as long before it grants locks, because
     /// leases of an earlier group may still be valid. With `voters` or `cluster_size`, all nodes need the same value.
     /// Otherwise the coordinator shortens leases to its own value. Default 30 s.

@@ -294,13 +294,13 @@ stats! {
     members: Gauge in members,
     /// Number of living members that have not acknowledged the messages of this node for 5 s.
     members_unreachable: Gauge in members,
-    /// Number of voters that are members, this node included if it is one.
-    voters_present: Gauge in members,
+    /// Number of members that may become voters, including this node if it is eligible.
+    eligible_present: Gauge in members,
     /// 1 if a quorum of voters is present, or with a witness if a coordinator can grant locks. Otherwise 0.
     has_quorum: Gauge in boolean,
     /// 1 if this node can probably get locks now, as `Health::can_lock` reports it. Otherwise 0.
     can_lock: Gauge in boolean,
-    /// 1 if the group has two seats and the witness names a standby, so that either seat may crash. Otherwise 0.
+    /// 1 if the cluster has two voters and the witness names a standby, so that either voter may crash. Otherwise 0.
     has_standby: Gauge in boolean,
     /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks. Otherwise 0.
     lacks_standby: Gauge in boolean,
@@ -318,7 +318,7 @@ stats! {
     locks_held: Gauge in locks,
     /// Number of open lock requests of this node.
     lock_requests_open: Gauge in requests,
-    /// Number of runs on this node that are overdue, or that wait in place of an overdue run.
+    /// Number of runs on this node that are overdue, or that wait instead of an overdue run.
     runs_late: Gauge in runs,
     /// Number of shards that this node runs.
     shards_running: Gauge in shards,

@@ -302,8 +302,8 @@ pub struct Status {
     pub members_alive: usize,
     /// Number of other members that do not answer at present.
     pub members_suspect: usize,
-    /// Number of voters that are members, suspects included. This node counts if it is a voter.
-    pub voters_present: usize,
+    /// Number of [eligible](Role::Eligible) members, suspects included. This node counts if it is eligible.
+    pub eligible_present: usize,
     /// Number of voters in a quorum; 0 without `cluster_size` and `voters`.
     pub quorum_size: usize,
     /// See [`Node::has_quorum`](crate::Node::has_quorum).
@@ -339,15 +339,15 @@ pub struct Status {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ConsensusRole {
-    /// Belongs to no group: an observer, or a voter that looks for a group.
+    /// Belongs to no group: an observer, or an eligible node that looks for a group.
     None,
     /// Belongs to no group, and collects votes to bootstrap one.
     BootstrapCandidate,
-    /// Follows the coordinator without a seat.
+    /// Follows the coordinator without a vote.
     Learner,
-    /// Has a seat and follows the coordinator.
+    /// Is a voter and follows the coordinator.
     Follower,
-    /// Has a seat and stands for election.
+    /// Is a voter and stands for election.
     Candidate,
     /// Coordinates the group.
     Coordinator,
@@ -373,8 +373,8 @@ impl fmt::Display for ConsensusRole {
 pub struct Replication {
     /// Id of the peer in Raft.
     pub raft_id: RaftId,
-    /// Whether the peer has a seat.
-    pub seated: bool,
+    /// Whether the peer is a voter.
+    pub is_voter: bool,
     /// Index of the last entry that the peer is known to have.
     pub matched: u64,
     /// Time since the last answer of the peer.
@@ -403,18 +403,18 @@ pub struct ConsensusStatus {
     pub commit: u64,
     /// Index of the last entry that is applied.
     pub applied: u64,
-    /// Voters that have a seat.
-    pub seats: Vec<RaftId>,
+    /// The voters. The core calls their places *seats*.
+    pub voters: Vec<RaftId>,
     /// The coordinator that other nodes have lately announced. `None` if this node belongs to a group, because it then
     /// has [`coordinator`](Self::coordinator).
     pub announced_coordinator: Option<NodeId>,
-    /// The seats in the group of `announced_coordinator`. Empty if no node of that group has lately announced them to
+    /// The voters in the group of `announced_coordinator`. Empty if no node of that group has lately announced them to
     /// this node, which is usual in a cluster of more than 24 members.
-    pub announced_seats: Vec<RaftId>,
-    /// Whether the record of the witness names a standby that can use the witness. A group with two seats survives
+    pub announced_voters: Vec<RaftId>,
+    /// Whether the record of the witness names a standby that can use the witness. A group with two voters survives
     /// the crash of its coordinator only then.
     pub has_standby: bool,
-    /// Whether the cluster has a witness and exactly two voters, `max_seats` allows a standby, and the coordinator has
+    /// Whether the cluster has a witness and exactly two voters, `max_voters` allows a standby, and the coordinator has
     /// named none.
     pub lacks_standby: bool,
     /// Whether the coordinator has more jobs than fit into the record of the witness.
@@ -430,7 +430,7 @@ pub struct ConsensusStatus {
     pub mandate_left: Option<Duration>,
     /// Replication to each peer. Empty unless this node is the coordinator.
     pub peers: Vec<Replication>,
-    /// Whether the group counts as lost: it had no coordinator with a quorum for `max_ttl`, or too few of its seats are
+    /// Whether the group counts as lost: it had no coordinator with a quorum for `max_ttl`, or too few of its voters are
     /// left for a quorum. This node is then ready to bootstrap another group.
     pub group_lost: bool,
     /// Numbers of locks, according to the entries that are applied here.
@@ -444,7 +444,7 @@ pub struct ConsensusStatus {
 
 /// Numbers of locks in the table of the group, and of this node.
 ///
-/// Nodes with a seat, and a few others, have a copy of the table. On all other nodes, only the numbers of this node are set.
+/// The voters, and a few other nodes, have a copy of the table. On all other nodes, only the numbers of this node are set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -486,18 +486,20 @@ pub enum ConsensusProblem {
     /// A bootstrap or an election is in progress.
     #[error("an election is under way")]
     InProgress,
-    /// Too few seats of the group answer. The health of a node also reports this if too few voters are members.
+    /// Too few voters answer. The health of a node also reports this if too few eligible nodes are members.
     #[error(
         "too few voters answer for a quorum ({answering}, and {needed} are needed): start the others, or repair the network between them"
     )]
     NoQuorum {
-        /// Number of seats that answered lately, this node included.
+        /// Number of voters that answered lately, this node included.
         answering: usize,
-        /// Number of seats in a quorum.
+        /// Number of voters in a quorum.
         needed: usize,
     },
     /// The group waits until all leases of another group have ended.
-    #[error("leases of an earlier group may still be valid: locks are granted when all of them have ended")]
+    #[error(
+        "earlier leases may still be valid: locks are granted when all of them have ended. A restart can start this wait again"
+    )]
     Grace,
     /// The witness is very slow, does not answer, refuses a call, or has a record that is of no use.
     #[error("the witness fails ({error}): {}", effect_on_locks(*.locks_lost_in))]

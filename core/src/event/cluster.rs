@@ -108,14 +108,14 @@ pub enum ClusterEvent {
         /// Why it has replaced the coordinator.
         reason: CoordinatorLostReason,
     },
-    /// A voter got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
-    /// it: `status` returns all seats.
-    SeatChanged {
-        /// The voter.
+    /// A node has become a voter, or is no longer a voter. Not reported for the voters that the cluster has when this node
+    /// joins it: `status` returns all voters.
+    VoterChanged {
+        /// The node.
         #[doc(hidden)]
         voter: RaftId,
-        /// Whether it has a seat now.
-        has_seat: bool,
+        /// Whether it is a voter now.
+        is_voter: bool,
     },
     /// This node left its group and deleted the state of that group. Next, it joins another group or bootstraps one.
     ///
@@ -158,7 +158,7 @@ pub enum ClusterEvent {
     WitnessFailed(ConsensusProblem),
     /// The witness works again.
     WitnessRecovered,
-    /// The cluster has more jobs than fit into the record of the witness. A stop of all replicas forgets the jobs with
+    /// The cluster has more jobs than fit into the record of the witness. A full shutdown forgets the jobs with
     /// the oldest runs. Only the coordinator reports this.
     WitnessFull,
     /// The record of another process is a copy of the record of this node, see [`ConsensusProblem::WitnessCopied`].
@@ -225,7 +225,7 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         took: Duration,
     },
-    /// An attempt of this node at a run has failed: the work returned an error or exceeded its time limit. A schedule
+    /// An attempt of this node at a run has failed: the work returned an error or exceeded its timeout. A schedule
     /// also reports that the record of the job forbids the run.
     #[cfg(feature = "std")]
     RunFailed {
@@ -349,11 +349,11 @@ impl fmt::Display for ClusterEvent {
                     "this node was the standby, and coordinates the group in term {term}: {reason}"
                 )
             }
-            Self::SeatChanged {
+            Self::VoterChanged {
                 voter,
-                has_seat: true,
-            } => write!(f, "{voter} has got a seat of the group"),
-            Self::SeatChanged { voter, .. } => write!(f, "{voter} has lost its seat of the group"),
+                is_voter: true,
+            } => write!(f, "{voter} has become a voter"),
+            Self::VoterChanged { voter, .. } => write!(f, "{voter} is no longer a voter"),
             Self::GroupAbandoned { group, reason } => {
                 write!(f, "this node abandoned the group {group}: {reason}")
             }
@@ -421,7 +421,7 @@ impl fmt::Display for ClusterEvent {
             #[cfg(feature = "std")]
             Self::RunOverdue { key, due } => write!(
                 f,
-                "the run of {key:?} for {} has not ended, and a later run is due: check whether the job hangs, and give it a time limit",
+                "the run of {key:?} for {} has not ended, and a later run is due: check whether the job hangs, and give it a timeout",
                 WallTime::from(*due)
             ),
             #[cfg(feature = "std")]

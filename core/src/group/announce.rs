@@ -89,13 +89,13 @@ impl Announcer {
         self.announce_at = view.now + interval;
         let mut to = Vec::new();
         if core::mem::take(&mut self.has_news) {
-            to.extend(self.recipients(view, peers.connected(Role::Voter)));
+            to.extend(self.recipients(view, peers.connected(Role::Eligible)));
             to.extend(self.recipients(view, peers.connected(Role::Observer)));
         } else if view.takes_part() {
             let bound = view.bound_of_first_voters();
             let has_log = |id| peers.last_announcement(id).is_some_and(|last| last.log.is_some());
             let takes_part = |&id: &NodeId| bound.is_none_or(|bound| id < bound) || has_log(id);
-            to.extend(self.recipients(view, peers.connected(Role::Voter).filter(takes_part)));
+            to.extend(self.recipients(view, peers.connected(Role::Eligible).filter(takes_part)));
             to.retain(|&id| peers.announced_at(id).is_some_and(|at| view.now - at >= interval));
             if let Some(bound) = bound {
                 // A later voter with a log has no sessions with the first voters. Any frame opens a session.

@@ -278,8 +278,8 @@ mod tests {
         let at = |secs: u64| Instant::from_millis(secs * 1000);
         let mut leader = Tested::new(1, 0);
         for name in [2, 3] {
-            leader.state.peers.session_opened(node(name), Role::Voter);
-            leader.state.member_joined(node(name), Role::Voter);
+            leader.state.peers.session_opened(node(name), Role::Eligible);
+            leader.state.member_joined(node(name), Role::Eligible);
         }
         (1..=90).for_each(|secs| leader.run_timers(at(secs)));
         assert!(leader.raft().leadership().is_some());

@@ -46,7 +46,7 @@ impl Peers {
     pub(super) fn session_opened(&mut self, id: NodeId, role: Role) {
         let peer = self.peers.get_or_insert_with(id, Peer::default);
         peer.has_session = true;
-        peer.is_voter = role == Role::Voter;
+        peer.is_voter = role == Role::Eligible;
     }
 
     /// Handles the end of the last session with a node. Returns whether the node was a peer.
@@ -63,7 +63,7 @@ impl Peers {
 
     pub(super) fn member_joined(&mut self, id: NodeId, role: Role) {
         self.members.insert(id);
-        if role == Role::Voter {
+        if role == Role::Eligible {
             self.voters.insert(id);
         }
         debug_assert!(self.voters.len() <= self.members.len());
@@ -162,7 +162,7 @@ impl Peers {
 
     /// Returns the peers with this role that have a session, in order of their ids.
     pub(super) fn connected(&self, role: Role) -> impl Iterator<Item = NodeId> {
-        let is_match = move |peer: &Peer| peer.has_session && peer.is_voter == (role == Role::Voter);
+        let is_match = move |peer: &Peer| peer.has_session && peer.is_voter == (role == Role::Eligible);
         self.peers
             .iter()
             .filter(move |(_, peer)| is_match(peer))
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn newest_announcement_outlasts_session_until_it_expires() {
         let (config, mut peers) = (Config::default(), Peers::default());
-        peers.session_opened(node(2), Role::Voter);
+        peers.session_opened(node(2), Role::Eligible);
         let mut record = |generation| {
             let mut announcement = announcement(2);
             announcement.raft_id.generation = generation;
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn skewed_clock_is_reported_once_while_it_lasts() {
         let mut peers = Peers::default();
-        peers.session_opened(node(2), Role::Voter);
+        peers.session_opened(node(2), Role::Eligible);
         let (right, wrong) = (announcement(2).wall, WallTime::default());
         let events = [right, wrong, wrong, right, wrong].map(|wall| {
             with_context(&Config::default(), NOW, |cx| {

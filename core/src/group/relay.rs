@@ -79,7 +79,7 @@ pub(super) fn choose(peers: &Peers, rng: &mut Rng, group: GroupId, leader: NodeI
     };
     let relays = || {
         peers
-            .connected(Role::Voter)
+            .connected(Role::Eligible)
             .filter(|&id| id != leader && is_in_group(id))
     };
     let count = relays().count();

@@ -41,10 +41,10 @@ impl Reports {
             let emptied = old.iter().filter(|&replica| !new.contains(replica));
             let filled = new.iter().filter(|&replica| !old.contains(replica));
             cx.events.extend(emptied.chain(filled).map(|replica| {
-                let has_seat = new.contains(replica);
-                Event::Cluster(ClusterEvent::SeatChanged {
+                let is_voter = new.contains(replica);
+                Event::Cluster(ClusterEvent::VoterChanged {
                     voter: replica,
-                    has_seat,
+                    is_voter,
                 })
             }));
         }

@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn handover_ends_when_all_members_have_answered() {
         let (mut leader, mut handover) = (Tested::leader(1), Handover::default());
-        leader.state.member_joined(node(2), Role::Voter);
+        leader.state.member_joined(node(2), Role::Eligible);
         leader.state.member_joined(node(3), Role::Observer);
         let view = view!(leader.state, NOW, &leader.config);
         assert!(!handover.on_handed_over(view, node(2)) && handover.begin(view));
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn handover_ends_when_no_new_batch_has_arrived_for_long() {
         let (mut leader, mut handover) = (Tested::leader(1), Handover::default());
-        leader.state.member_joined(node(2), Role::Voter);
+        leader.state.member_joined(node(2), Role::Eligible);
         let at = |seconds| NOW + Duration::from_secs(seconds);
         let view = view!(leader.state, NOW, &leader.config);
         assert!(handover.begin(view) && handover.on_handed_over(view, node(1)));

@@ -25,7 +25,7 @@ pub(super) fn status(
     let peers = raft.leadership().into_iter().flat_map(Leadership::peers);
     let peers = peers.map(|(raft_id, progress)| Replication {
         raft_id,
-        seated: view.is_seated(raft_id),
+        is_voter: view.is_seated(raft_id),
         matched: progress.matched(),
         silent_for: phase
             .leader()
@@ -59,7 +59,7 @@ pub(super) fn status(
     );
     let sighting = own_sighting(view, phase);
     let could_have_standby =
-        view.mode() == LockMode::Witness && view.cluster.voters == 2 && view.config.max_seats > 1;
+        view.mode() == LockMode::Witness && view.cluster.voters == 2 && view.config.max_voters > 1;
     ConsensusStatus {
         raft_id: raft.id(),
         role: role(raft, phase),
@@ -75,9 +75,9 @@ pub(super) fn status(
         open: raft.has_opened(),
         grace_left: if is_grace_useless { None } else { grace_left(view) },
         mandate_left: view.locks.mandate_left(view.now),
-        seats: view.seats().collect(),
+        voters: view.seats().collect(),
         announced_coordinator: announced.map(|sighting| sighting.leader.node),
-        announced_seats: announced.map_or_else(Vec::new, |sighting| announced_seats(view, sighting.group)),
+        announced_voters: announced.map_or_else(Vec::new, |sighting| announced_voters(view, sighting.group)),
         peers: peers.collect(),
         group_lost: lost::is_lost(view),
         locks: LockCounts {
@@ -110,7 +110,7 @@ fn own_sighting(view: &View<'_>, phase: &Phase) -> Option<Sighting> {
 }
 
 /// Returns the seats in the newest log of a group that a voter has lately announced.
-fn announced_seats(view: &View<'_>, group: GroupId) -> Vec<RaftId> {
+fn announced_voters(view: &View<'_>, group: GroupId) -> Vec<RaftId> {
     let logs = view.voters().filter_map(|voter| voter.log_of(group));
     let newest = logs.max_by_key(|log| (log.last.term, log.last.index));
     newest.into_iter().flat_map(|log| log.seats.iter()).collect()

@@ -169,7 +169,7 @@ impl Tested {
     pub(super) fn hear(&mut self, now: Instant, announcement: Announcement) {
         self.state
             .peers
-            .session_opened(announcement.raft_id.node, Role::Voter);
+            .session_opened(announcement.raft_id.node, Role::Eligible);
         self.at(now, |state, cx| state.handle_announcement(cx, announcement));
     }
 }

@@ -21,7 +21,7 @@ mod wait;
 use super::leader::Leader;
 use super::leaving::Leaving;
 use super::view::View;
-use crate::base::{Config, Duration, Instant, LockMode, RecordVersion};
+use crate::base::{Config, Duration, Instant, LockMode, NodeId, RecordVersion};
 use crate::event::{WitnessCall, WitnessCallId};
 use crate::locks::Purpose;
 use call::OpenCall;
@@ -76,6 +76,10 @@ impl WitnessCalls {
 
     pub(super) const fn has_other_record(&self) -> bool {
         self.same_record.differs()
+    }
+
+    pub(super) fn on_goodbye(&mut self, member: NodeId) {
+        self.same_record.on_goodbye(member);
     }
 
     pub(super) const fn version(&self) -> RecordVersion {

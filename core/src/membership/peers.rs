@@ -333,7 +333,7 @@ mod tests {
     fn peer_is_no_longer_awaited_when_no_join_is_acknowledged() {
         let mut bench = Bench::with_members(0);
         let mut peers = Peers::default();
-        peers.insert(id(1), addr(1), Role::Voter, false);
+        peers.insert(id(1), addr(1), Role::Eligible, false);
         bench.call(|cx| peers.start_join(cx, id(1), Purpose::Introduce));
         for _ in 0..TRIES {
             assert_eq!(peers.awaited(), 1);

@@ -152,7 +152,10 @@ impl MemberTable {
             addr: config.advertise.map(canonical),
             live: IdMap::default(),
             by_addr: BTreeMap::new(),
-            voters: (config.role == Role::Voter).then_some(me).into_iter().collect(),
+            voters: (config.role == Role::Eligible)
+                .then_some(me)
+                .into_iter()
+                .collect(),
             tombstones: Tombstones::new(config.tuning.tombstone_timeout),
             hash: 0,
         }
@@ -282,7 +285,7 @@ impl MemberTable {
         debug_assert!(id != self.me && !self.contains(id));
         self.by_addr.insert(member.addr, id);
         self.hash ^= member_hash(id, member.incarnation);
-        if member.role == Role::Voter {
+        if member.role == Role::Eligible {
             self.voters.insert(id);
         }
         self.tombstones.remove(id);
@@ -294,7 +297,7 @@ impl MemberTable {
         self.unlist(entry.member.addr, id);
         self.hash ^= member_hash(id, entry.member.incarnation);
         let was_voter = self.voters.remove(&id);
-        debug_assert_eq!(was_voter, entry.member.role == Role::Voter);
+        debug_assert_eq!(was_voter, entry.member.role == Role::Eligible);
         debug_assert!(self.len() > 0 || (self.hash == 0 && self.by_addr.is_empty()));
         Some(entry)
     }

@@ -29,7 +29,7 @@ impl Arbitrary for Record {
             addr: SocketAddr::from(([10, 0, 0, 1], port)),
             incarnation: Incarnation(u32::arbitrary(g) % 4),
             state: *g.choose(&states).unwrap(),
-            role: *g.choose(&[Role::Voter, Role::Observer]).unwrap(),
+            role: *g.choose(&[Role::Eligible, Role::Observer]).unwrap(),
             version: 1,
             replaced: bool::arbitrary(g),
             details: DetailsVersion(u32::arbitrary(g)),
@@ -102,7 +102,7 @@ fn nodes_join_with_name_and_metadata() {
         assert_eq!(member.name, std::format!("node {other}"));
         assert_eq!(&member.metadata[..], b"metadata");
         assert_eq!(member.addr, net.addr(other));
-        assert_eq!(net.membership(node).voters_present(), 2);
+        assert_eq!(net.membership(node).eligible_present(), 2);
         assert_eq!(net.membership(node).pending_exchanges(), 0);
         assert_eq!(net.membership(node).own_addr(), Some(net.addr(node)));
         assert!(matches!(
@@ -117,7 +117,7 @@ fn peer_is_no_member_before_its_join() {
     let mut net = Net::new(1, 90);
     let peer = net.unused_id(0);
     let addr = SocketAddr::from(([10, 9, 9, 9], 5000));
-    net.with(0, |m, cx| m.peer_up(cx, peer, addr, Role::Voter, None, None));
+    net.with(0, |m, cx| m.peer_up(cx, peer, addr, Role::Eligible, None, None));
     assert_eq!(net.membership(0).member_count(), 0);
 }
 
@@ -320,7 +320,7 @@ fn process_replaces_member_at_same_address() {
                 ..
             }))
         ));
-        assert_eq!(net.membership(n).voters_present(), 3);
+        assert_eq!(net.membership(n).eligible_present(), 3);
     }
     net.check();
 }
@@ -447,7 +447,7 @@ fn observers_are_probed_but_not_counted() {
     }
     net.form();
     for n in 0..6 {
-        assert_eq!(net.membership(n).voters_present(), 4);
+        assert_eq!(net.membership(n).eligible_present(), 4);
         assert_eq!(
             net.membership(n).detector.partners().len(),
             if n < 4 { 3 } else { 0 }

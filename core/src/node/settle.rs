@@ -47,7 +47,7 @@ impl Node {
         self.release_broadcasts(now);
         let cluster = ClusterView {
             ready: self.discovery.is_ready(),
-            voters: self.membership.voters_present(),
+            voters: self.membership.eligible_present(),
             quarantined: self.sessions.quarantined_voter(),
             is_cut_off: self.alone && self.discovery.has_silent_seed(),
         };
@@ -245,7 +245,7 @@ impl Node {
 
     /// Returns whether enough voters are present for a message to all members.
     pub(super) fn may_broadcast(&self) -> bool {
-        self.membership.voters_present() >= self.quorum_size()
+        self.membership.eligible_present() >= self.quorum_size()
     }
 
     pub(super) fn count_quorum(&self, now: Instant) -> bool {
@@ -259,7 +259,7 @@ impl Node {
         let has_quorum = self.count_quorum(now);
         if has_quorum != self.has_quorum {
             self.has_quorum = has_quorum;
-            let present = self.membership.voters_present();
+            let present = self.membership.eligible_present();
             self.events.push_back(Event::Cluster(ClusterEvent::QuorumChanged {
                 has_quorum,
                 present,

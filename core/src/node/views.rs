@@ -155,7 +155,7 @@ impl Node {
             leaving: self.state != State::Running,
             members_alive: alive,
             members_suspect: self.membership.member_count() - alive,
-            voters_present: self.membership.voters_present(),
+            eligible_present: self.membership.eligible_present(),
             quorum_size: self.quorum_size(),
             has_quorum: self.has_quorum,
             sessions: self.sessions.open_count(),

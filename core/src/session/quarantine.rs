@@ -55,7 +55,10 @@ impl Quarantine {
     }
 
     pub(super) fn first_voter(&self) -> Option<NodeId> {
-        let voter = self.entries.iter().find(|(_, entry)| entry.role == Role::Voter);
+        let voter = self
+            .entries
+            .iter()
+            .find(|(_, entry)| entry.role == Role::Eligible);
         voter.map(|(&id, _)| id)
     }
 

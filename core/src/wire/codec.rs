@@ -251,7 +251,7 @@ impl Wire for WallTime {
 }
 
 wire! { struct RaftId { node, generation } }
-wire! { enum Role { 0 = Voter, 1 = Observer } }
+wire! { enum Role { 0 = Eligible, 1 = Observer } }
 
 /// A `bool`, and the value after 1.
 impl<T: Wire> Wire for Option<T> {

@@ -61,12 +61,12 @@ pub(crate) enum Outcome {
     Refused(MessageError),
     Departed,
     Answer(NodeId, Result<Bytes, MessageError>),
-    /// The first value of a subscription, and its further values. No further outcome follows.
+    /// The first value of a subscription, and its later values. No further outcome follows.
     Stream(Bytes, Values),
 }
 
 impl Outcome {
-    /// Returns the result of a message for one node: its answer, or its first value and the further values.
+    /// Returns the result of a message for one node: its answer, or its first value and the later values.
     pub(super) fn into_answer(self) -> Result<(Bytes, Option<Values>), MessageError> {
         match self {
             Self::Answer(_, result) => Ok((result?, None)),

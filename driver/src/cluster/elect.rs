@@ -85,7 +85,7 @@ impl Election {
     /// Dropping the future ends the campaign. If this process was already elected, it steps down.
     ///
     /// # Limits
-    /// There is no time limit.
+    /// There is no timeout.
     pub async fn campaign(self) -> Result<Leadership, LockError> {
         let Self {
             cluster, lock, value, ..
@@ -145,7 +145,7 @@ impl Election {
     /// Sends a request to the leader, which may be this node, and returns the reply from its [inbox](Topic::inbox) for
     /// `topic`.
     ///
-    /// While there is no leader, or its inbox is not open, the request waits within the [time limit](Topic::timeout) of
+    /// While there is no leader, or its inbox is not open, the request waits within the [timeout](Topic::timeout) of
     /// the topic. It runs at most once.
     ///
     /// The election and its clones remember the leader, so only their first request needs a round trip more.

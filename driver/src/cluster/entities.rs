@@ -26,7 +26,7 @@ use owner::Owner;
 use quorate_core::Duration;
 use table::Limits;
 
-/// Default for [`Entities::shards`]. It is the same in all versions, because a change needs a stop of all replicas.
+/// Default for [`Entities::shards`]. It is the same in all versions, because a change needs a full shutdown.
 const SHARDS: usize = 128;
 /// Default for [`Entities::ttl`]. The keys of a dead replica then move within the 5 s that their callers wait.
 const TTL: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ const MAX_NAME: usize = 191;
 
 impl<Q, R> Topic<Q, R> {
     /// Returns the entities that get the requests of this topic, whose name has at most 191 bytes. Each request has the
-    /// [time limit](Topic::timeout) of this topic.
+    /// [timeout](Topic::timeout) of this topic.
     pub fn entities(self) -> Entities<Q, R> {
         Entities {
             shards: shards_of(&self, SHARDS),
@@ -57,7 +57,7 @@ impl<Q, R> Topic<Q, R> {
 ///
 /// An *entity* is the state of one key. Its *instance* is one call of an async function on one replica. That function
 /// loads the state, takes requests from its [`Inbox`], and saves. A request from any replica finds the instance, or
-/// begins one.
+/// starts one.
 ///
 /// Keep this value and clone it, because the clones remember which replica owns which keys. It is a
 /// [handle](crate::Cluster) that keeps the node running.
@@ -90,7 +90,7 @@ impl<Q, R> Topic<Q, R> {
 /// ```
 ///
 /// # Promises
-/// - **A key has at most one instance** in the cluster, under the conditions for locks. The next instance begins only
+/// - **A key has at most one instance** in the cluster, under the conditions for locks. The next instance starts only
 ///   after the function of the last one has returned, was dropped, or will never be polled again.
 /// - **The inbox ends** when the instance has been [idle](Self::idle_after), when it has to
 ///   [make room](Self::max_instances), when its shard moves, and at [`shutdown_within`](crate::Cluster::shutdown_within).
@@ -169,7 +169,7 @@ impl<Q, R> Entities<Q, R> {
     }
 
     /// Sets the time after which a stuck instance is dropped, with its unsaved state. Default 60 s. The next request then
-    /// begins a new instance.
+    /// starts a new instance.
     ///
     /// An instance is *stuck* when a request has waited for it in vain, until it asks its inbox for a request again. That is
     /// logged once, and counted. Work that no request waits for is never stuck. An instance that sleeps inside a step during
@@ -181,7 +181,7 @@ impl<Q, R> Entities<Q, R> {
 
     /// Sets the maximum number of instances on this replica. Default 100,000; 0 counts as 1.
     ///
-    /// At the limit, a new key ends the instance that has been idle longest, and begins when that instance has saved. If
+    /// At the limit, a new key ends the instance that has been idle longest, and starts when that instance has saved. If
     /// none of the 512 instances that were used longest ago is idle, the request fails with [`MessageError::Full`].
     pub fn max_instances(mut self, count: usize) -> Self {
         self.limits.max_instances = count.max(1);
@@ -260,14 +260,14 @@ impl<Q, R> Entities<Q, R> {
     /// Sends a request to the instance of a key, and returns its reply. The key has 1 to 255 bytes. This node does not
     /// have to [run](Self::run) entities itself.
     ///
-    /// While the key moves or has no owner, the request waits, within the time limit of the topic. It runs at most once.
+    /// While the key moves or has no owner, the request waits, within the timeout of the topic. It runs at most once.
     ///
     /// # Errors
     /// [`ShardError::may_have_run`] shows whether it is safe to send the request again. These causes have not run:
     /// - [`MessageError::Invalid`] for a key or a size that is out of range, and [`MessageError::BadRequest`] for a value
     ///   that cannot be written or read.
     /// - [`MessageError::Lookup`], for example if the replicas have another number of shards.
-    /// - [`MessageError::NoHolder`] if no replica has owned the key within the time limit.
+    /// - [`MessageError::NoHolder`] if no replica has owned the key within the timeout.
     /// - [`MessageError::Unreachable`] if the owner has stopped answering this node, so that the request was never sent.
     /// - [`MessageError::StartFailed`] and [`MessageError::Full`].
     ///
@@ -288,7 +288,7 @@ impl<Q, R> Entities<Q, R> {
 
     /// Sends a request to the instance of a key, and returns the stream of its replies. The instance sends them through
     /// [`Subscribers`](crate::Subscribers). This call ends with the first value, and works like [`request`](Self::request) until then.
-    /// The time limit of the topic applies only to that value.
+    /// The timeout of the topic applies only to that value.
     ///
     /// The values arrive in order, each once and without a gap, until the stream ends with an error. Nothing is stored or
     /// replayed. So subscribe again, and ask for a new snapshot, or name the last event that you have seen:
@@ -325,7 +325,7 @@ impl<Q, R> Entities<Q, R> {
     /// # Limits
     /// A stream with eight times `window_bytes` (8 MiB) of unread values ends after those values. If all streams of this node
     /// have 64 times `window_bytes`, the largest streams lose their unread values and end. Each value counts 64 bytes more than
-    /// its size. An owner that sends 65,536 streams to this node refuses further subscriptions with [`MessageError::Full`].
+    /// its size. An owner that sends 65,536 streams to this node refuses more subscriptions with [`MessageError::Full`].
     pub fn subscribe<'a>(
         &'a self,
         key: &str,

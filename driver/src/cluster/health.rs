@@ -97,7 +97,7 @@ pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
     // A node that receives the coordinator's messages, but whose own messages are lost, detects the problem at the members
     // first.
     let too_few = ConsensusProblem::NoQuorum {
-        answering: status.voters_present,
+        answering: status.eligible_present,
         needed: status.quorum_size,
     };
     let problem = status
@@ -105,7 +105,7 @@ pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
         .problem
         .clone()
         .filter(ConsensusProblem::blocks_locks);
-    problem.or((status.voters_present < status.quorum_size).then_some(too_few))
+    problem.or((status.eligible_present < status.quorum_size).then_some(too_few))
 }
 
 impl Cluster {
@@ -116,7 +116,7 @@ impl Cluster {
     ///
     /// For a readiness probe, return [`Health::is_serving`]. For a liveness probe, check that this call returns, and
     /// that [`Health::blocked`] is false.
-    /// Do not restart a process because it has no quorum: that takes another seat from its group.
+    /// Do not restart a process because it has no quorum: that takes another voter from the cluster.
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.

@@ -63,13 +63,13 @@ pub struct Job<S = ()> {
     schedule: S,
 }
 
-/// The run that [`Job::begin_run`] begins.
+/// The run that [`Job::begin_run`] starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RunPlan {
     /// The run that is planned for this time. It is skipped if a run for this time or a later time has finished.
     At(SystemTime),
-    /// A run that is planned for the moment at which it begins, by the time of the cluster. It is skipped if a finished
+    /// A run that is planned for the moment at which it starts, by the time of the cluster. It is skipped if a finished
     /// run was planned for at most this long before the request, or for a later time.
     UnlessWithin(Duration),
     /// The run for this time, whose work has ended under an earlier lock without a record. It is skipped as [`At`](Self::At)
@@ -86,7 +86,7 @@ impl RunPlan {
         }
     }
 
-    /// Returns the `due` of the run if the run may begin, and `None` if it has succeeded. The request was made the time
+    /// Returns the `due` of the run if the run may start, and `None` if it has succeeded. The request was made the time
     /// `waited` ago.
     fn check<E>(
         self,
@@ -116,7 +116,7 @@ impl RunPlan {
 }
 
 impl<S> Job<S> {
-    /// Sets how long after its planned time a run may still begin, by the time of the cluster. With a schedule, it is at
+    /// Sets how long after its planned time a run may still start, by the time of the cluster. With a schedule, it is at
     /// least 1 ms, and 1 hour by default. So a first deployment at noon does not do last night's run. A single run has no
     /// limit by default.
     ///
@@ -127,7 +127,7 @@ impl<S> Job<S> {
         self
     }
 
-    /// Sets the time limit of the work in [`run`](Job::run) and [`once`](Job::once). Work that takes longer is dropped,
+    /// Sets the timeout of the work in [`run`](Job::run) and [`once`](Job::once). Work that takes longer is dropped,
     /// and the attempt counts as failed. There is no limit by default.
     pub const fn timeout(mut self, limit: Duration) -> Self {
         self.timeout = Some(limit);
@@ -315,7 +315,7 @@ impl Job {
     ///
     /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
     /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
-    /// ended or are cut off. A witness keeps the records of about 50 jobs through a stop of all
+    /// ended or are cut off. A witness keeps the records of about 50 jobs through a full shutdown
     /// replicas, except for the last seconds before a crash. A job for which that matters also stores `due` in its database, in the transaction of its
     /// result.
     ///
@@ -369,18 +369,18 @@ impl Job {
         self.work(guard, work, describe).await.map(Some)
     }
 
-    /// Begins a run whose work is not a future of this process. Returns the guard of the job's lock, and the time for
+    /// Starts a run whose work is not a future of this process. Returns the guard of the job's lock, and the time for
     /// which the run is planned; `None` if the run is skipped, because it has succeeded.
     ///
     /// Call [`LockGuard::finish_run`] after the work. If the guard is dropped instead, or its lock is lost, the run is
-    /// interrupted. [`LockGuard::release`] records nothing, for work that has not begun. [`Job::once`] describes the
+    /// interrupted. [`LockGuard::release`] records nothing, for work that has not started. [`Job::once`] describes the
     /// guarantees.
     ///
     /// A run that is more than 5 s ahead of the time of the cluster waits without the lock. That time counts towards
     /// [`wait`](Job::wait).
     ///
     /// # Errors
-    /// The errors of [`Job::once`] after which the work has not begun.
+    /// The errors of [`Job::once`] after which the work has not started.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future cancels the request, or releases the lock.
@@ -406,7 +406,7 @@ impl Job {
         ))
     }
 
-    /// Takes the lock when the run may begin, and returns the `due` of the run. `None` if the run has succeeded.
+    /// Takes the lock when the run may start, and returns the `due` of the run. `None` if the run has succeeded.
     async fn acquire_when_due(&self, plan: RunPlan) -> Result<Option<(LockGuard, WallTime)>, WorkError> {
         let (cluster, began) = (&self.cluster, self.cluster.instant());
         loop {

@@ -33,7 +33,7 @@ pub(crate) use lease::Hold;
 /// the order of the requests. A grant is a lease: if the holder dies, the lock is free when the lease ends. Each
 /// grant of a key has a higher token than the one before.
 ///
-/// With [best effort](crate::Locks::best_effort), all this holds only while the network is not split and most seats stay alive.
+/// With [best effort](crate::Locks::best_effort), all this holds only while the network is not split and most voters stay alive.
 /// The guide `quorate::guide::locks` explains how to use locks safely.
 ///
 /// | to hold | use |
@@ -207,7 +207,7 @@ impl LockBuilder {
     /// Dropping the future cancels the request. If the lock was already granted, it is released.
     ///
     /// # Limits
-    /// Without [`LockBuilder::wait`] there is no time limit, even without a quorum. A node can have at most 1,024
+    /// Without [`LockBuilder::wait`] there is no timeout, even without a quorum. A node can have at most 1,024
     /// open lock requests, and 512 for one lock.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         if self.has_units && !self.divisible {

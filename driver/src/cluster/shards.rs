@@ -291,7 +291,7 @@ impl<S> Shards<S> {
     /// when the node shuts down and all work has ended, as all [loops](WorkError#loops) do.
     ///
     /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
-    /// begins only after it has ended or was dropped. If it returns although the shard stays here, it begins again after
+    /// starts only after it has ended or was dropped. If it returns although the shard stays here, it starts again after
     /// 1 s, with a new token. All work runs in the task of this future. A task that the work spawns is not stopped, so
     /// that task has to check the lease. The work takes [requests](Self::request) from an [inbox](Topic::inbox).
     ///
@@ -299,7 +299,7 @@ impl<S> Shards<S> {
     /// [`WorkError::NotAcquired`] with
     /// - [`LockError::OtherShardCount`] if earlier replicas use another number of shards. To change the number, stop all
     ///   of them first;
-    /// - another error that no further attempt can correct, such as an invalid ttl, name or number of shards.
+    /// - another error that no other attempt can correct, such as an invalid ttl, name or number of shards.
     ///
     /// # Panics
     /// If `work` panics. The other replicas then take all shards of this replica.
@@ -348,7 +348,7 @@ impl<S> Shards<S> {
     /// Sends a request to the work of a shard, which may run on this node, and returns the reply from its
     /// [inbox](Topic::inbox) for `topic`.
     ///
-    /// While the shard moves or its inbox is not open, the request waits, within the time limit of the topic. It runs at
+    /// While the shard moves or its inbox is not open, the request waits, within the timeout of the topic. It runs at
     /// most once. This value and its clones remember the owners, so most requests need no query.
     ///
     /// # Errors

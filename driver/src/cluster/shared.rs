@@ -56,7 +56,7 @@ pub(crate) struct Shared {
     view: RwLock<View>,
     /// Notified after each change of the view.
     changed: Event,
-    /// Notified when a shutdown begins, and when the driver stops.
+    /// Notified when a shutdown starts, and when the driver stops.
     began_leaving: Event,
     /// Notified when a list or revocation ends, because the node then accepts another one.
     pub(crate) query_ended: Event,
@@ -66,7 +66,7 @@ pub(crate) struct Shared {
     clock: Arc<dyn SteadyClock>,
     /// The wall clock minus the driver's clock at the last pass, in microseconds. The arithmetic wraps.
     wall_offset: AtomicU64,
-    /// Operations of dropped futures and guards, which the driver has to cancel. Each began as a command, so the
+    /// Operations of dropped futures and guards, which the driver has to cancel. Each started as a command, so the
     /// limits for commands also bound this list.
     abandoned: Mutex<Vec<OpKey>>,
     subscribers: Mutex<Vec<Weak<Subscriber>>>,
@@ -163,7 +163,7 @@ impl Shared {
         self.doorbell.ring();
     }
 
-    /// Waits until a shutdown has begun, or the driver has stopped. Cancel safe.
+    /// Waits until a shutdown has started, or the driver has stopped. Cancel safe.
     pub(crate) async fn leaving(&self) {
         let listener = self.began_leaving.listen();
         if !self.works.is_finishing() {

@@ -166,7 +166,7 @@ impl<T> Reader<T> {
         }
     }
 
-    /// Returns the operation of the node, once the driver has begun it.
+    /// Returns the operation of the node, once the driver has started it.
     pub(crate) fn operation(&self) -> Option<OpKey> {
         lock(&self.0).key
     }

@@ -50,7 +50,7 @@ impl fmt::Debug for Monitor {
 }
 
 impl Monitor {
-    /// Begins a step, unless one is in progress.
+    /// Starts a step, unless one is in progress.
     pub(crate) fn begin_step(&self, key: Option<Arc<str>>) {
         lock(&self.step).get_or_insert(Step { key, checks: 0 });
     }

@@ -133,10 +133,10 @@ impl Cluster {
 ///
 /// # Order, and slow receivers
 /// The messages and requests of one sender for one topic reach each handler in the order in which they were sent, at
-/// most once. If the queue of a topic is full, its senders wait for room until their [time limit](Topic::timeout). Other
+/// most once. If the queue of a topic is full, its senders wait for room until their [timeout](Topic::timeout). Other
 /// topics, and messages for other nodes, do not wait. A message for all nodes goes to each node when that node has
 /// room. This node keeps up to 10,000 messages of the topic, with eight times `window_bytes` (8 MiB), for each receiver.
-/// Only then does a call for all nodes wait.
+/// Only then does a broadcast wait.
 ///
 /// # Overload
 /// A request may wait in a queue for four fifths of the time that it had left on entering. Then it fails with
@@ -151,7 +151,7 @@ impl Cluster {
 ///
 /// # All nodes
 /// "All" means the members at that moment **and this node**, unless [`without_self`](Topic::without_self) is set. With
-/// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes overtake a call for all nodes
+/// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes overtake a broadcast
 /// while it waits.
 ///
 /// A process that was paused or disconnected is not a member for a while. When it is a member again, it gets
@@ -210,7 +210,7 @@ impl<Q, R> Topic<Q, R> {
         self
     }
 
-    /// Leaves this node out of the calls for all nodes.
+    /// Leaves this node out of the broadcasts.
     pub const fn without_self(mut self) -> Self {
         self.all = Target::Others;
         self
@@ -234,7 +234,7 @@ impl<Q, R> Topic<Q, R> {
     }
 
     /// Sends a message to a node, and waits only until the topic has room for it here. So one task can have many
-    /// messages in flight. The message then has no time limit. If its receiver fails or does not serve the topic, only
+    /// messages in flight. The message then has no timeout. If its receiver fails or does not serve the topic, only
     /// [`Stats::messages_refused`](crate::status::Stats) counts it.
     ///
     /// # Errors
@@ -259,7 +259,7 @@ impl<Q, R> Topic<Q, R> {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request, as a best effort: it leaves its queue here or at the receiver. A handler that
-    /// has begun continues.
+    /// has started continues.
     pub fn request<'a>(
         &'a self,
         to: NodeId,
@@ -303,7 +303,7 @@ impl<Q, R> Topic<Q, R> {
     }
 
     /// Sends a request to [all nodes](Topic#all-nodes), as [`Topic::request`] does. Returns one answer for each node, in
-    /// the order of arrival. It returns before the time limit if each node has answered, left or failed.
+    /// the order of arrival. It returns before the timeout if each node has answered, left or failed.
     ///
     /// # Errors
     /// Those of [`Topic::broadcast`].
@@ -416,7 +416,7 @@ impl<Q, R> Topic<Q, R> {
         Ok((call, first))
     }
 
-    /// Sends a message to one node. Returns the answer, or the first value and the further values. The answer to a cast is its
+    /// Sends a message to one node. Returns the answer, or the first value and the later values. The answer to a cast is its
     /// departure.
     async fn exchange(
         &self,
@@ -430,7 +430,7 @@ impl<Q, R> Topic<Q, R> {
             .into_answer()
     }
 
-    /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The time limit applies
+    /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The timeout applies
     /// only until the request is taken.
     pub(super) async fn request_until_dropped(&self, mut request: NewMessage) -> Result<(), MessageError> {
         let (cluster, key) = (&self.cluster, request.key.clone());

@@ -22,7 +22,7 @@ struct State {
 }
 
 impl Works {
-    /// Begins the phase in which work finishes. Of several limits, the earliest counts.
+    /// Starts the phase in which work finishes. Of several limits, the earliest counts.
     pub(crate) fn finish_by(&self, limit: Instant) {
         let mut state = lock(&self.0);
         state.finish_by = Some(state.finish_by.map_or(limit, |earlier| earlier.min(limit)));
@@ -67,7 +67,7 @@ pub(crate) async fn end_of_loop(shared: &Shared) -> Result<(), WorkError> {
 pub(crate) struct Work(Arc<Shared>);
 
 impl Work {
-    /// Waits for `prepare`, usually the request for a lock, and then counts new work of a loop. Fails when a shutdown begins.
+    /// Waits for `prepare`, usually the request for a lock, and then counts new work of a loop. Fails when a shutdown starts.
     pub(crate) fn begin<T>(
         shared: &Arc<Shared>,
         prepare: impl Future<Output = T>,
@@ -85,7 +85,7 @@ impl Work {
         }
     }
 
-    /// Counts the work of a single call. Unlike the work of a loop, it may begin during a shutdown.
+    /// Counts the work of a single call. Unlike the work of a loop, it may start during a shutdown.
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         lock(&shared.works.0).running += 1;
         Self(Arc::clone(shared))

@@ -15,7 +15,7 @@ impl<I: Io> Driver<I> {
         let mut stats = self.node.stats().clone();
         let status = self.node.status(now);
         stats.members = (status.members_alive + status.members_suspect) as u64;
-        stats.voters_present = status.voters_present as u64;
+        stats.eligible_present = status.eligible_present as u64;
         stats.has_quorum = status.has_quorum.into();
         let wants_locks = status.settings.locks != LockMode::Off && !status.leaving;
         stats.can_lock = (wants_locks && obstacle_of(&status).is_none()).into();

@@ -74,7 +74,7 @@ impl ProblemLog {
             self.warn_at = None;
         } else if *self.warn_at.get_or_insert(now + PATIENCE) <= now {
             self.warn_at = Some(now + REPEAT);
-            let (present, quorum) = (status.voters_present, status.quorum_size);
+            let (present, quorum) = (status.eligible_present, status.quorum_size);
             log::calls_wait(status.id, calls, problem.as_ref(), present, quorum);
         }
     }

@@ -7,9 +7,9 @@ use core::net::SocketAddr;
 use core::task::{Context, Poll};
 use quorate_core::{Duration, Instant, Node, ResolveId};
 
-/// Maximum number of names resolved at the same time. Further names wait in the node.
+/// Maximum number of names resolved at the same time. More names wait in the node.
 const MAX_LOOKUPS: usize = 8;
-/// Time limit of one resolution. A resolver that hangs must not block the others permanently.
+/// Timeout of one resolution. A resolver that hangs must not block the others permanently.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses used for one name.
 const MAX_ADDRESSES: usize = 256;

@@ -29,7 +29,7 @@ impl WitnessCaller {
         }
     }
 
-    /// Begins the call that the node requests, and passes an answer to the node. Returns whether there was an answer.
+    /// Starts the call that the node requests, and passes an answer to the node. Returns whether there was an answer.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Instant, node: &mut Node) -> bool {
         if let Some((id, call)) = node.poll_witness() {
             self.open = Some((id, Box::pin(answer(self.witness.clone(), call))));

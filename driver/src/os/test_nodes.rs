@@ -26,7 +26,7 @@ pub async fn start_test_nodes(
     let config = config
         .key(key)
         .locks(Locks::witness("memory:"))
-        .role(Role::Voter)
+        .role(Role::Eligible)
         .bind("127.0.0.1:0")
         .advertise(None);
     let config = config.tune(|tuning| {

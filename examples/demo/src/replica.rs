@@ -86,9 +86,9 @@ async fn role(cluster: &Cluster) -> Result<&'static str> {
     let consensus = cluster.status().await?.consensus;
     let is_alive = |node| node == cluster.id() || cluster.member(node).is_some();
     let voters: Vec<_> = consensus
-        .seats
+        .voters
         .iter()
-        .map(|seat| seat.node)
+        .map(|voter| voter.node)
         .filter(|&node| is_alive(node))
         .collect();
     let is_complete = consensus.open && voters.len() == 3 && voters.contains(&cluster.id());

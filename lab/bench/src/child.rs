@@ -248,8 +248,8 @@ impl Peers {
 
     fn agreed_leader(&self, views: &[Group]) -> Option<usize> {
         let (first, others) = views.split_first()?;
-        let has_seat = |peer: &Peer| first.seats.contains(&peer.id);
-        let complete = first.open && first.seats.len() == self.peers.len() && self.peers.iter().all(has_seat);
+        let is_voter = |peer: &Peer| first.seats.contains(&peer.id);
+        let complete = first.open && first.seats.len() == self.peers.len() && self.peers.iter().all(is_voter);
         if !complete || others.iter().any(|view| view != first) {
             return None;
         }

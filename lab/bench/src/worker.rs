@@ -201,7 +201,7 @@ async fn group(cluster: &Cluster) -> anyhow::Result<Group> {
     let group = cluster.status().await?.consensus;
     Ok(Group {
         leader: group.coordinator.map(|id| id.to_string()),
-        seats: group.seats.iter().map(|seat| seat.node.to_string()).collect(),
+        seats: group.voters.iter().map(|seat| seat.node.to_string()).collect(),
         open: group.open,
     })
 }

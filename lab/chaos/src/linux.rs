@@ -60,7 +60,7 @@ struct Args {
     two_voters: bool,
     /// With --postgres: at most this many replicas vote (2 to 13). With 3, followers take their locks from the log.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(2..=13), requires = "postgres")]
-    max_seats: u8,
+    max_voters: u8,
     /// With --postgres: no replica has seeds, so all find each other through the witness.
     #[arg(long, requires = "postgres")]
     no_seeds: bool,

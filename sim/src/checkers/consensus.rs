@@ -73,7 +73,7 @@ impl ObservedReplica {
 
     /// Returns whether the process sees too many voters, or a voter with other settings.
     fn has_objection(&self, config: &Config) -> bool {
-        let voters = self.listed_voters + usize::from(config.role == Role::Voter);
+        let voters = self.listed_voters + usize::from(config.role == Role::Eligible);
         (1..voters).contains(&config.locks.fixed_voters()) || !self.quarantined.is_empty()
     }
 }
@@ -207,7 +207,7 @@ impl Consensus {
                 |(_, other): (NodeIndex, &Process)| other.member && other.config.max_ttl > config.max_ttl;
             self.broken |= self.was_deleted && world.processes().any(is_longer);
         }
-        let votes = |process: &Process| process.member && process.config.role == Role::Voter;
+        let votes = |process: &Process| process.member && process.config.role == Role::Eligible;
         let alive = world
             .processes()
             .map(|(_, process)| process)
@@ -317,7 +317,7 @@ impl Consensus {
         };
         check!(
             ObserversHaveNoLog,
-            process.config.role == Role::Voter,
+            process.config.role == Role::Eligible,
             "an observer belongs to the group {}",
             view.group
         )?;
@@ -468,8 +468,10 @@ impl Consensus {
             return Ok(());
         };
         match event {
-            ClusterEvent::MemberJoined(member) if member.role == Role::Voter => observed.listed_voters += 1,
-            ClusterEvent::MemberLeft { member, .. } if member.role == Role::Voter => {
+            ClusterEvent::MemberJoined(member) if member.role == Role::Eligible => {
+                observed.listed_voters += 1
+            }
+            ClusterEvent::MemberLeft { member, .. } if member.role == Role::Eligible => {
                 observed.listed_voters = observed.listed_voters.saturating_sub(1);
             }
             ClusterEvent::Quarantined { id, .. } => {

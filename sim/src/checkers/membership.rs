@@ -151,7 +151,7 @@ impl Reported {
         let roles = self.members.values().map(|member| member.role);
         roles
             .chain([config.role])
-            .filter(|&role| role == Role::Voter)
+            .filter(|&role| role == Role::Eligible)
             .count()
     }
 
@@ -159,7 +159,7 @@ impl Reported {
     fn has_quorum(&self, config: &Config) -> bool {
         self.has_quorum.unwrap_or_else(|| {
             config.locks.witness_url().is_none()
-                && usize::from(config.role == Role::Voter) >= config.locks.quorum_size()
+                && usize::from(config.role == Role::Eligible) >= config.locks.quorum_size()
         })
     }
 

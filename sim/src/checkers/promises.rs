@@ -76,7 +76,7 @@ impl Observer for Promises {
 }
 
 fn is_voter(process: &Process) -> bool {
-    process.member && process.config.role == Role::Voter
+    process.member && process.config.role == Role::Eligible
 }
 
 impl Promises {

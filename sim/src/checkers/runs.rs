@@ -432,7 +432,7 @@ impl Runs {
             world
                 .processes()
                 .map(|(_, process)| process)
-                .filter(|process| process.config.role == Role::Voter)
+                .filter(|process| process.config.role == Role::Eligible)
         };
         let quorum = voters()
             .map(|process| process.config.locks.quorum_size())

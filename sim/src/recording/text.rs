@@ -36,7 +36,7 @@ pub(super) fn label(host: Host, before: usize) -> String {
 
 pub(super) fn started(node: NodeIndex, process: &Process, config: &Config) -> String {
     let role = match config.role {
-        Role::Voter => "voter",
+        Role::Eligible => "eligible",
         Role::Observer => "observer",
     };
     let stranger = if process.member {
@@ -67,7 +67,7 @@ fn member(member: &Member) -> String {
         MemberState::Suspect => "suspect",
     };
     let role = match member.role {
-        Role::Voter => "voter",
+        Role::Eligible => "eligible",
         Role::Observer => "observer",
     };
     format!(
@@ -174,8 +174,8 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
             let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
             (Class::Quorum, leader, format!("term {term}{reason}"))
         }
-        ClusterEvent::SeatChanged { voter, has_seat } => {
-            let verb = if *has_seat { "gets" } else { "loses" };
+        ClusterEvent::VoterChanged { voter, is_voter } => {
+            let verb = if *is_voter { "gets" } else { "loses" };
             let label = format!("{} {verb} a seat", name(voter.node));
             (Class::Quorum, label, voter.to_string())
         }

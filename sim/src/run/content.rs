@@ -30,7 +30,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     let process = world.process(index);
     let (leader, group) = current_group(sim).ok()?;
     let leading = sim.node_of(world.find(leader)?).locks();
-    let has_log = process.config.role == Role::Voter && node.replica().group().is_some();
+    let has_log = process.config.role == Role::Eligible && node.replica().group().is_some();
     let others = sim
         .apps()
         .filter(|&(other, _)| other != index && world.process(other).is_live());
@@ -73,8 +73,8 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         let is_running = world
             .find(peer.raft_id.node)
             .is_some_and(|other| sim.is_running(other));
-        peer.seated == seats.contains(peer.raft_id)
-            && (peer.seated || is_running)
+        peer.is_voter == seats.contains(peer.raft_id)
+            && (peer.is_voter || is_running)
             && (!is_running || peer.silent_for < process.config.tuning.heartbeat_timeout)
     };
     let has_witness = process.config.locks.witness_url().is_some();
@@ -85,7 +85,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
             "leader",
             own.coordinator == truth.leader && own.group == has_log.then_some(group),
         ),
-        ("seats", !has_log || own.seats.iter().copied().eq(seats.iter())),
+        ("seats", !has_log || own.voters.iter().copied().eq(seats.iter())),
         ("gate", own.open == has_log && own.grace_left.is_none()),
         (
             "problem",

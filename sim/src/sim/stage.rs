@@ -234,7 +234,7 @@ impl<A: App> Stage<A> {
 
     /// Returns all running voters, in the order of their starts.
     pub fn voters(&self) -> Vec<NodeIndex> {
-        let votes = |&node: &NodeIndex| self.world().process(node).config.role == Role::Voter;
+        let votes = |&node: &NodeIndex| self.world().process(node).config.role == Role::Eligible;
         self.apps().map(|(node, _)| node).filter(votes).collect()
     }
 

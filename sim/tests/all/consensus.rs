@@ -376,7 +376,7 @@ fn seat_changes_are_reported() {
     let changes = |node| {
         let events = cluster.events(node).iter();
         let changes = events.filter_map(|(_, event)| match *event {
-            Event::Cluster(ClusterEvent::SeatChanged { voter, has_seat }) => Some((voter, has_seat)),
+            Event::Cluster(ClusterEvent::VoterChanged { voter, is_voter }) => Some((voter, is_voter)),
             _ => None,
         });
         changes.collect::<Vec<_>>()

@@ -32,7 +32,7 @@ struct Cluster {
 
 fn member(number: usize) -> Config {
     let role = if number < VOTERS {
-        Role::Voter
+        Role::Eligible
     } else {
         Role::Observer
     };

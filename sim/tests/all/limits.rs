@@ -37,7 +37,7 @@ impl Group {
             users: Vec::new(),
         };
         for _ in 0..3 {
-            group.voters.push(group.join(Role::Voter).await);
+            group.voters.push(group.join(Role::Eligible).await);
         }
         for _ in 0..users {
             group.users.push(group.join(Role::Observer).await);
@@ -65,7 +65,7 @@ impl Group {
             self.env.crash(coordinator);
             self.voters.retain(|voter| voter.id() != coordinator);
             self.env.sleep(TTL).await;
-            self.voters.push(self.join(Role::Voter).await);
+            self.voters.push(self.join(Role::Eligible).await);
             self.env.sleep(2 * TTL).await;
         }
     }

@@ -217,7 +217,7 @@ fn scenario(log: &Log) {
     log.only(&node, Level::INFO, CLUSTER, "this node starts");
     let joined = log.find(&node, "a process became a member");
     assert_eq!(joined.len(), 2);
-    assert_eq!(joined[0].fields["role"], "voter");
+    assert_eq!(joined[0].fields["role"], "eligible");
     log.only(&node, Level::INFO, CLUSTER, "a quorum of voters is present");
     assert!(!log.find(&node, "the group has a new coordinator").is_empty());
 

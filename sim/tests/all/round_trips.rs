@@ -94,10 +94,10 @@ fn each_call_takes_its_documented_round_trips() {
         (5, &[leader, other, other, other, other]),
         (3, &[leader, paired, paired, other, other]),
     ];
-    for (max_seats, expected) in cases {
-        let (mut sim, nodes) = start(expected.len(), config().max_seats(max_seats));
+    for (max_voters, expected) in cases {
+        let (mut sim, nodes) = start(expected.len(), config().max_voters(max_voters));
         let counted = Vec::from_iter(nodes.iter().map(|&node| round_trips(&mut sim, node)));
-        assert_eq!(counted, expected, "with max_seats = {max_seats}");
+        assert_eq!(counted, expected, "with max_voters = {max_voters}");
     }
 }
 

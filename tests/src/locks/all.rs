@@ -45,7 +45,7 @@ async fn lock_all_holds_no_lock_when_it_fails(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The first lock is revoked while the request waits for the second lock.
+/// The second of three locks is revoked while the request waits for the third lock.
 async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
     let nodes = group(rt).await;
     let held = acquire(rt, &nodes[0], "k").await;
@@ -65,10 +65,16 @@ async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
         drop(held);
         token
     };
-    let request = nodes[1].lock_all(["a", "k"]).ttl(LONG).acquire();
+    let request = nodes[1].lock_all(["0", "a", "k"]).ttl(LONG).acquire();
     let (guards, revoked) = finish(rt, "both locks", zip(request, revoke)).await;
-    for guard in guards.expect("granted") {
-        assert!(guard.is_held() && guard.token() > revoked, "{guard:?}");
-    }
+    let guards = guards.expect("granted");
+    assert!(
+        guards.iter().map(|guard| guard.key()).eq(["0", "a", "k"]),
+        "{guards:?}"
+    );
+    assert!(
+        guards.iter().all(|guard| guard.is_held()) && guards[1].token() > revoked,
+        "{guards:?}"
+    );
     shutdown(rt, nodes).await;
 }

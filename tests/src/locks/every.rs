@@ -29,6 +29,7 @@ scenarios! {
 scenarios! {
     on [simulated]:
     schedule_reports_each_failed_overdue_and_missed_run,
+    next_run_is_on_time_when_the_backoff_is_longer_than_the_period,
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -325,5 +326,25 @@ async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
     expected.extend([("missed", 4, 2), ("finished", 5, 1)]);
     assert_eq!(seen, expected);
     assert_eq!(counts(node).await, [3, 5, 3]);
+    shutdown(rt, nodes).await;
+}
+
+async fn next_run_is_on_time_when_the_backoff_is_longer_than_the_period(rt: Runtime) {
+    let nodes = group(rt).await;
+    let (node, period, attempts) = (&nodes[0], Duration::from_secs(1), RefCell::new(Vec::new()));
+    let job = node
+        .job("job")
+        .every(period)
+        .backoff(MINUTE, MINUTE)
+        .run(|due, _| {
+            attempts.borrow_mut().push(due);
+            async { Err("no disk") }
+        });
+    while_running(job, rt.sleep(5 * period)).await;
+    let attempts = attempts.take();
+    assert!(
+        attempts.len() >= 5 && attempts.windows(2).all(|pair| pair[0] + period == pair[1]),
+        "{attempts:?}"
+    );
     shutdown(rt, nodes).await;
 }

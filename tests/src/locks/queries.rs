@@ -236,7 +236,7 @@ async fn status_counts_locks_and_requests(rt: Runtime) {
     wait_for_counts(rt, &nodes[1], "k", (1, 1)).await;
     let local_counts = async |i: usize| {
         let group = nodes[i].status().await.expect("the node runs").consensus;
-        assert!(group.open && group.seats.len() == 3, "{group:?}");
+        assert!(group.open && group.voters.len() == 3, "{group:?}");
         // `None` while the node reports a problem, such as an unknown leader.
         group.problem.is_none().then_some(group.locks)
     };

@@ -55,7 +55,7 @@ async fn health(rt: Runtime, node: &Cluster) -> Health {
 async fn wait_for_seats(rt: Runtime, node: &Cluster, count: usize) {
     wait_until_async(rt, &format!("the group has {count} seats"), async || {
         let status = node.status().await.expect("the node runs");
-        status.consensus.seats.len() == count
+        status.consensus.voters.len() == count
     })
     .await;
 }

@@ -108,6 +108,29 @@ async fn only_writer_keeps_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connection_in_use_is_replaced_when_the_new_connection_has_answered() {
+    // Slow connections and answers overlap with the calls.
+    for (connecting, answering, most_age) in [(0, 0, 6), (2, 1, 12)] {
+        let (server, pool) = Server::start();
+        server.script().connecting = connecting;
+        server.script().answering = answering;
+        let mut last = (String::new(), Instant::now());
+        for _ in 0..30 {
+            let number = read(&pool).await;
+            assert!(number.parse::<usize>().is_ok(), "{number}");
+            if number != last.0 {
+                last = (number, Instant::now());
+            }
+            assert!(last.1.elapsed() <= Duration::from_secs(most_age));
+            sleep(Duration::from_secs(2)).await;
+        }
+        assert_eq!(server.script().most_open, 2);
+        sleep(MAX_IDLE * 3).await;
+        assert!(server.script().open.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn attempt_to_connect_outlasts_calls() {
     let (server, pool) = Server::start();
     server.script().connecting = 25;

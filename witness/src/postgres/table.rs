@@ -57,14 +57,15 @@ impl Row {
         )))
     }
 
-    /// Returns the statement that lets this user write.
+    /// Returns all statements that let this user read and write.
     fn grant(&self) -> String {
+        let (schema, table) = (escape_identifier(&self.url.schema), self.table());
         let user = escape_identifier(self.url.login.get_user().unwrap_or_default());
-        format!("grant insert, update on {} to {user}", self.table())
+        format!("grant usage on schema {schema} to {user}; grant select, insert, update on {table} to {user}")
     }
 
-    /// Describes the error of a write. The user of another service may have created the table.
-    pub(super) fn describe_write(&self, error: tokio_postgres::Error) -> Error {
+    /// Describes the error of a call. The user of another service may have created the table, or a restore may have dropped its rights.
+    pub(super) fn describe_call(&self, error: tokio_postgres::Error) -> Error {
         if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
             return Error::new(format_args!("{}. Run: {}", describe(error), self.grant()));
         }

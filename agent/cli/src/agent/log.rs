@@ -9,7 +9,7 @@ use tracing::Level;
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::prelude::*;
 
-/// Maximum number of lines that wait to be written. Further ones are lost.
+/// Maximum number of lines that wait to be written. More ones are lost.
 const QUEUE: usize = 1024;
 /// Maximum time that the end of the process waits for the last lines.
 const FLUSH: Duration = Duration::from_secs(1);

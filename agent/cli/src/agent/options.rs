@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(crate) struct Options {
     /// Run alone on this machine, without any configuration, also none from variables. Its locks hold on this machine only.
     #[arg(long, conflicts_with_all = [
-        "seed", "witness", "voters", "max_seats", "voter", "cluster_size", "bind", "advertise", "key_file"
+        "seed", "witness", "voters", "max_voters", "eligible", "cluster_size", "bind", "advertise", "key_file"
     ])]
     pub(crate) dev: bool,
     /// Time that running jobs get to finish after SIGTERM. Default: 5s.

@@ -33,7 +33,7 @@ pub(crate) struct Settings {
     witness: Option<WitnessUrl>,
     /// Maximum number of agents that vote about locks with --witness, 1 to 13. Default: 5.
     #[arg(long, value_name = "N")]
-    max_seats: Option<u8>,
+    max_voters: Option<u8>,
     /// Names of the agents that vote about locks, separated by commas. All other agents take locks too.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     voters: Vec<String>,
@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     cluster_size: Option<u8>,
     /// Be one of the voters of --cluster-size. Without it, the agent is an observer of such a cluster.
     #[arg(long)]
-    voter: bool,
+    eligible: bool,
     /// UDP address, or port, of this node.
     #[arg(long, value_name = "ADDR")]
     bind: Option<String>,
@@ -93,8 +93,8 @@ impl Settings {
         if !self.seed.is_empty() {
             config.seeds.clone_from(&self.seed);
         }
-        if let Some(seats) = self.max_seats {
-            config = config.max_seats(seats);
+        if let Some(count) = self.max_voters {
+            config = config.max_voters(count);
         }
         let names = self.voters.iter().map(|name| name.trim());
         let flags = [
@@ -105,8 +105,8 @@ impl Settings {
         let sources = file.locks.into_iter().chain([config.locks]);
         config.locks = choose_locks(sources.chain(flags.into_iter().flatten()))?;
         let has_role = file.has_role || std::env::var_os("QUORATE_ROLE").is_some();
-        if self.voter {
-            config.role = Role::Voter;
+        if self.eligible {
+            config.role = Role::Eligible;
         } else if !has_role {
             config.role = default_role(config.locks.mode());
         }
@@ -150,7 +150,7 @@ const fn default_role(mode: LockMode) -> Role {
     match mode {
         // A voter too many would break the promise of `cluster_size`. Without a setting, an observer fits any cluster.
         LockMode::ClusterSize | LockMode::Off => Role::Observer,
-        _ => Role::Voter,
+        _ => Role::Eligible,
     }
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
             "there is no key: make one with `quorate keygen -o FILE`, and use it with --key-file".to_owned()
         }
         "seeds" => format!("{fault} (--seed)"),
-        "witness" | "max_seats" | "voters" | "cluster_size" | "bind" | "advertise" | "name" => {
+        "witness" | "max_voters" | "voters" | "cluster_size" | "bind" | "advertise" | "name" => {
             format!("{fault} (--{})", fault.field.replace('_', "-"))
         }
         // The other settings have the same names in the file, and the faults of variables name the variable.
@@ -216,8 +216,8 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     // These flags have no field of the same name in `Config`.
     let key_file = take(settings, "key_file")?;
     let seeds: Vec<String> = take(settings, "seed")?.unwrap_or_default();
-    let is_voter = take(settings, "voter")?.unwrap_or(false);
-    let has_role = is_voter || settings.contains_key("role");
+    let is_eligible = take(settings, "eligible")?.unwrap_or(false);
+    let has_role = is_eligible || settings.contains_key("role");
     let locks = [
         take::<String>(settings, "witness")?.map(Locks::witness),
         take::<Vec<String>>(settings, "voters")?.map(Locks::voters),
@@ -231,8 +231,8 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
         .chain([std::mem::take(&mut config.locks)])
         .collect();
     config.seeds.extend(seeds);
-    if is_voter {
-        config.role = Role::Voter;
+    if is_eligible {
+        config.role = Role::Eligible;
     }
     Ok(ConfigFile {
         options: Options::deserialize(Deserializer::from(options))?,
@@ -273,12 +273,16 @@ mod tests {
         for (flags, mode, role) in [
             ("", LockMode::Off, Role::Observer),
             ("--cluster-size 3", LockMode::ClusterSize, Role::Observer),
-            ("--cluster-size 3 --voter", LockMode::ClusterSize, Role::Voter),
-            ("--voters a,b", LockMode::Voters, Role::Voter),
+            (
+                "--cluster-size 3 --eligible",
+                LockMode::ClusterSize,
+                Role::Eligible,
+            ),
+            ("--voters a,b", LockMode::Voters, Role::Eligible),
             (
                 "--witness postgres://me:secret@db/shop",
                 LockMode::Witness,
-                Role::Voter,
+                Role::Eligible,
             ),
         ] {
             let config = load(flags);
@@ -288,7 +292,7 @@ mod tests {
             load("--voters a,b --voters c").locks,
             Locks::voters(["a", "b", "c"])
         );
-        assert_eq!(load("--max-seats 7").max_seats, 7);
+        assert_eq!(load("--max-voters 7").max_voters, 7);
     }
 
     #[test]
@@ -296,10 +300,10 @@ mod tests {
         let path = std::env::temp_dir().join(format!("quorate-role-{}.toml", std::process::id()));
         for (text, role) in [
             ("cluster_size = 3", Role::Observer),
-            ("cluster_size = 3\nrole = 'voter'", Role::Voter),
-            ("cluster_size = 3\nvoter = true", Role::Voter),
+            ("cluster_size = 3\nrole = 'eligible'", Role::Eligible),
+            ("cluster_size = 3\neligible = true", Role::Eligible),
             ("cluster_size = 3\nvoter = false", Role::Observer),
-            ("voters = ['a', 'b']", Role::Voter),
+            ("voters = ['a', 'b']", Role::Eligible),
             ("witness = 'file:/a'\nrole = 'observer'", Role::Observer),
         ] {
             fs::write(&path, text).expect("a file");
@@ -350,10 +354,10 @@ mod tests {
         let text = "
             seed = ['a.example']
             witness = 'file:/a'
-            max_seats = 3
+            max_voters = 3
             voters = ['a']
             cluster_size = 3
-            voter = true
+            eligible = true
             bind = 5000
             advertise = '10.0.0.1:5000'
             key_file = '/key'

@@ -86,7 +86,7 @@ impl Problem {
 pub(crate) struct Node {
     pub(crate) cluster_name: Text,
     pub(crate) settings: Settings,
-    pub(crate) voters_present: usize,
+    pub(crate) eligible_present: usize,
     pub(crate) quorum_size: usize,
     pub(crate) key_usage: Vec<KeyUsage>,
     pub(crate) unknown_keys: Vec<(SocketAddr, String)>,
@@ -128,7 +128,7 @@ pub(crate) struct Member {
     pub(crate) state: String,
     #[serde(default)]
     pub(crate) version: Text,
-    pub(crate) seat: bool,
+    pub(crate) voter: bool,
     pub(crate) leader: bool,
     /// Whether this is the node of the agent.
     pub(crate) this: bool,

@@ -52,7 +52,7 @@ struct Grant {
     warning: Option<Text>,
 }
 
-/// Takes the lock of a job, and waits at most for `wait`. `fields` returns an object with further fields of
+/// Takes the lock of a job, and waits at most for `wait`. `fields` returns an object with more fields of
 /// each request.
 ///
 /// # Errors

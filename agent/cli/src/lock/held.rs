@@ -48,7 +48,7 @@ pub(crate) struct Held<'a> {
 }
 
 impl Held<'_> {
-    /// Runs the command with these further variables, and returns when none of its processes is left. `not_started`
+    /// Runs the command with these more variables, and returns when none of its processes is left. `not_started`
     /// has the parameters of the release if the command cannot be started.
     ///
     /// # Errors
@@ -98,7 +98,7 @@ impl Held<'_> {
         Command::spawn(self.job, &[&lock, env].concat(), connection, processes)
     }
 
-    /// Sends the release, and waits for the answer without a limit. `query` is empty, or has further parameters after
+    /// Sends the release, and waits for the answer without a limit. `query` is empty, or has more parameters after
     /// a `&`.
     pub(super) async fn delete(&self, query: &str) -> anyhow::Result<Bytes> {
         let path = format!("{}{query}", self.lease_path);

@@ -77,7 +77,7 @@ fn public_address_without_token_serves_only_status_of_probes() {
     let mut command = quorate();
     command.env("QUORATE_INSECURE", "true");
     let args = [
-        "--voter",
+        "--eligible",
         "--cluster-size=3",
         "--bind=127.0.0.1:0",
         "--http=0.0.0.0:0",

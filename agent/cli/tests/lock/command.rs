@@ -23,7 +23,7 @@ fn each_exit_code_has_its_cause() {
     std::fs::write(&key, "11".repeat(32)).expect("a key file");
     let key = key.to_str().expect("UTF-8");
     let options = [
-        "--voter",
+        "--eligible",
         "--cluster-size",
         "3",
         "--bind",

@@ -56,7 +56,7 @@ impl Cluster {
         let start = |i: usize, seeds: &[&str]| {
             let bind = format!("{}:0", hosts[i]);
             let mut args = vec![
-                "--voter",
+                "--eligible",
                 "--cluster-size",
                 "3",
                 "--key-file",

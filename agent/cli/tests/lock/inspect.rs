@@ -114,7 +114,7 @@ fn state_of_node_is_shown() {
     let members = output(&agent, &["members"]);
     assert!(
         members.starts_with("node ")
-            && members.contains(&format!("  voter  alive  {VERSION:7}  coordinator\n")),
+            && members.contains(&format!("  eligible  alive  {VERSION:7}  coordinator\n")),
         "{members}"
     );
     let members = json(&output(&agent, &["members", "--json"]));
@@ -191,7 +191,7 @@ fn voter(folder: &Folder, name: &str, seed: Option<&str>) -> Agent {
     // The address is a flag, and so comes before the one in the file.
     let config = folder.path(&format!("{name}.toml"));
     let settings = format!(
-        "role = 'voter'\ncluster_size = 3\nmax_ttl = '5s'\nname = '{name}'\nbind = '192.0.2.1:1'\nkey_file = '{}'\n",
+        "role = 'eligible'\ncluster_size = 3\nmax_ttl = '5s'\nname = '{name}'\nbind = '192.0.2.1:1'\nkey_file = '{}'\n",
         key.display()
     );
     fs::write(&config, settings).expect("a file");
@@ -280,7 +280,7 @@ fn doctor_names_faults() {
         "{text}"
     );
 
-    let args = [&settings[..4], &["--voter", "--cluster-size", "1"]].concat();
+    let args = [&settings[..4], &["--eligible", "--cluster-size", "1"]].concat();
     let agent = Agent::start(folder.path("agent.sock"), &args);
     agent.wait_until_ready();
     let addr = agent.addr_after("node at ");
@@ -334,7 +334,7 @@ fn unknown_key_is_reported() {
         let key = key.to_str().expect("UTF-8");
         let args = [
             &[
-                "--voter",
+                "--eligible",
                 "--cluster-size",
                 "1",
                 "--bind",

@@ -314,7 +314,7 @@ fn run_is_recorded_when_waiters_reach_new_group_first() {
         let mut command = quorate();
         command.env("QUORATE_INSECURE", "true");
         command.env("QUORATE_MAX_TTL", "10s");
-        let args = ["--voter", "--cluster-size", "1", "--bind", "127.0.0.1:0"];
+        let args = ["--eligible", "--cluster-size", "1", "--bind", "127.0.0.1:0"];
         Agent::start_with(command, folder.path("agent.sock"), &args)
     };
     let agent = start();
@@ -350,7 +350,7 @@ impl Hosts {
 
     fn start_agent(&self, host: usize, seed: Option<usize>) -> Agent {
         let seed = seed.map(|seed| self.agents[seed].addr_after("node at "));
-        let mut args = vec!["--voter", "--cluster-size", "3", "--bind", "127.0.0.1:0"];
+        let mut args = vec!["--eligible", "--cluster-size", "3", "--bind", "127.0.0.1:0"];
         args.extend(seed.iter().flat_map(|seed| ["--seed", seed]));
         let mut command = quorate();
         command.env("QUORATE_INSECURE", "true");

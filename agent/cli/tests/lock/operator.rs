@@ -40,9 +40,9 @@ fn observer_follows_failure_and_recovery_of_voter() {
     );
     let check = || ask(&observer, &["check"]).0;
     wait_until("locks work", || check() == Some(0));
-    wait_until("the observer shows the coordinator and its seat", || {
+    wait_until("the observer shows the coordinator as a voter", || {
         let status: Value = serde_json::from_str(&ask(&observer, &["status", "--json"]).1).expect("JSON");
-        status["status"]["consensus"]["announced_seats"][0].is_string()
+        status["status"]["consensus"]["announced_voters"][0].is_string()
             && ask(&observer, &["members"]).1.contains("  coordinator\n")
     });
     let events = observer.request("GET", "/v1/events?recent", "");
@@ -124,7 +124,7 @@ fn doctor_accepts_host_name_and_number_of_group() {
 #[test]
 fn observer_takes_locks_only_when_it_has_setting_for_locks() {
     let folder = Folder::new();
-    let voter = start(&folder, "a", &["--voter", "--cluster-size=1"]);
+    let voter = start(&folder, "a", &["--eligible", "--cluster-size=1"]);
     let seed = format!("--seed={}", voter.addr_after("node at "));
     let observer = start(&folder, "b", &[&seed]);
     wait_until("the reason is shown", || {

@@ -46,7 +46,7 @@ fn next_holder_waits_for_deadline(args: &[&str]) {
 
 #[test]
 fn next_holder_waits_when_voter_was_killed() {
-    next_holder_waits_for_deadline(&["--voter", "--cluster-size", "1", "--bind", "127.0.0.1:0"]);
+    next_holder_waits_for_deadline(&["--eligible", "--cluster-size", "1", "--bind", "127.0.0.1:0"]);
 }
 
 #[test]

@@ -113,6 +113,23 @@ async fn only_url_chooses_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn first_error_has_all_grants_when_a_restore_has_dropped_the_rights() {
+    let server = Server::start(&[]);
+    let (admin, url) = (server.url("admin"), server.url("app"));
+    sql(
+        &admin,
+        "create schema quorate; create table quorate.quorate_witness (name text primary key, record text not null)",
+    );
+    let error = reported_error(&url).await;
+    let (_, grants) = error.split_once("Run: ").unwrap_or_else(|| panic!("{error}"));
+    sql(&admin, grants);
+    timeout(PATIENCE, start(&url, "first").await.ready())
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_are_reported_before_first_write() {
     let server = Server::start(&[]);
     let (admin, url) = (server.url("admin"), server.url("reader"));
@@ -125,7 +142,10 @@ async fn missing_rights_are_reported_before_first_write() {
             reported_error(&url).await.contains("permission denied"),
             "{right}"
         );
-        assert!(doctor(&url, &[]).contains("Run: grant insert, update"), "{right}");
+        assert!(
+            doctor(&url, &[]).contains("Run: grant usage on schema"),
+            "{right}"
+        );
         sql(
             &admin,
             &format!("grant {right} on quorate.quorate_witness to reader"),

@@ -45,7 +45,7 @@ impl Config {
     /// | setting | form |
     /// |---|---|
     /// | `seeds`, `voters` | separated by commas: `a.example:5000,b.example` |
-    /// | `role` | `voter` or `observer` |
+    /// | `role` | `eligible` or `observer` |
     /// | durations | a whole number of `ms`, `s`, `m` or `h`: `500ms`, `15s` |
     /// | optional values | `none` for `None` |
     ///

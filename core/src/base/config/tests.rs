@@ -26,7 +26,7 @@ fn presets_and_defaults_are_valid() {
 fn validate_reports_all_faults_with_range() {
     let config = Config::new("host:0")
         .locks(Locks::cluster_size(16))
-        .max_seats(14)
+        .max_voters(14)
         .tune(|tuning| tuning.heartbeat_interval(Duration::ZERO))
         .metadata(alloc::vec![0; 513])
         .tune(|tuning| tuning.window_bytes(5_usize))
@@ -39,7 +39,7 @@ fn validate_reports_all_faults_with_range() {
         "bind",
         "metadata",
         "cluster_size",
-        "max_seats",
+        "max_voters",
         "heartbeat_interval",
         "window_bytes",
     ];
@@ -213,7 +213,7 @@ quickcheck! {
         let config = Config::new("a").tune(|tuning| tuning
             .heartbeat_interval(Duration::from_nanos(a)))
             .locks(Locks::cluster_size(b))
-            .max_seats(b)
+            .max_voters(b)
             .max_message_size(c)
             .drift_permille(d);
         let _ = config.validate();

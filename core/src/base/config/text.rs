@@ -58,7 +58,7 @@ text! {
     u32, "a whole number up to 4294967295", |text| text.parse().ok();
     usize, "a whole number", |text| text.parse().ok();
     WitnessUrl, "a URL such as kubernetes:orders", |text| Some(text.into());
-    Role, "voter or observer", role;
+    Role, "eligible or observer", role;
     Duration, "a duration such as 500ms, 15s, 2m or 1h", duration;
     Option<Duration>, "none, or a duration such as 500ms, 15s, 2m or 1h", |text| optional(text, duration);
     Option<SocketAddr>, "none, or ip:port", |text| optional(text, |text| text.parse().ok());
@@ -66,7 +66,7 @@ text! {
 
 fn role(text: &str) -> Option<Role> {
     match text {
-        "voter" => Some(Role::Voter),
+        "eligible" => Some(Role::Eligible),
         "observer" => Some(Role::Observer),
         _ => None,
     }

@@ -67,7 +67,7 @@ tuning! {
         /// While all followers answer each heartbeat, the interval is up to three times as long. At least half of
         /// `election_timeout`, and at least 250 ms, then remain to repeat a lost one.
         consensus_heartbeat: Duration = ms(75),
-        /// Silence of the coordinator after which a voter with a seat starts an election. The actual timeout is random,
+        /// Silence of the coordinator after which a voter starts an election. The actual timeout is random,
         /// between one and two times this value. At least four times `consensus_heartbeat`, at most 1 min.
         /// Default 500 ms.
         election_timeout: Duration = ms(500),
@@ -81,7 +81,7 @@ tuning! {
         /// Maximum number of message bytes in flight to one peer. Also the maximum number of received bytes of one peer
         /// that wait for the application. At least `max_message_size`, at most 64 MiB. Default 1 MiB.
         window_bytes: usize = 1 << 20,
-        /// Maximum number of other members, 2 to 65,536. Further processes are refused. Default 4,096.
+        /// Maximum number of other members, 2 to 65,536. More processes are refused. Default 4,096.
         max_members: usize = 4096,
     }
 
@@ -116,7 +116,7 @@ tuning! {
         /// session is closed. The minimum leaves room for up to 23 direct partners, which exchange heartbeats all the
         /// time. Default 1,024.
         max_sessions: usize = 1024,
-        /// Maximum number of incomplete handshakes that peers have started, 8 to 4,096. Further ones are dropped.
+        /// Maximum number of incomplete handshakes that peers have started, 8 to 4,096. More ones are dropped.
         /// Default 256.
         max_half_open: usize = 256,
         /// Maximum number of incomplete handshakes that this node has started, 1 to 1,024. Default 32.
@@ -131,14 +131,14 @@ tuning! {
         /// Maximum number of departed processes that are remembered, 16 to 65,536. Beyond it, the oldest is forgotten
         /// before `tombstone_timeout`. Default 4,096.
         max_tombstones: usize = 4096,
-        /// Maximum number of bytes of protocol frames that wait for one peer, 4 KiB to 16 MiB. Further frames are dropped
+        /// Maximum number of bytes of protocol frames that wait for one peer, 4 KiB to 16 MiB. More frames are dropped
         /// and counted. Default 1 MiB, which has room for the largest calls of all open lock requests of a node.
         outbox_bytes: usize = 1 << 20,
         /// Number of entries above which a voter replaces its log by a snapshot, 64 to 65,536. Up to half as many entries
         /// stay for voters that lag. Default 4,096, so more entries stay than a group decides in a round trip.
         ///
         /// The log may always have as many entries as the table has locks. A value below 1,024 also limits the entries that
-        /// wait for a quorum: the coordinator drops further calls, and their clients repeat them.
+        /// wait for a quorum: the coordinator drops more calls, and their clients repeat them.
         log_entries: usize = 4096,
     }
 }

@@ -155,16 +155,16 @@ impl Config {
                 let allowed = "0 entries with the setting alone, whose locks hold in one process only";
                 faults.add("seeds", self.seeds.len(), allowed);
             }
-            if self.role != Role::Voter {
+            if self.role != Role::Eligible {
                 faults.add(
                     "role",
                     format_args!("{}", self.role),
-                    "voter with the setting alone",
+                    "eligible with the setting alone",
                 );
             }
         }
         // A group has one or two more seats while it replaces some.
-        faults.range("max_seats", self.max_seats, 1, MAX_CLUSTER_SIZE - 2);
+        faults.range("max_voters", self.max_voters, 1, MAX_CLUSTER_SIZE - 2);
         faults.range("max_ttl", self.max_ttl, *MAX_TTL.start(), *MAX_TTL.end());
         let drift = self.drift_permille;
         faults.range(

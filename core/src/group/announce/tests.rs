@@ -141,7 +141,7 @@ fn many_observers_take_turns_for_news() {
 fn later_voter_answers_only_leader_once_in_each_interval() {
     let mut voter = Tested::new(200, 0);
     for name in 1..=SMALL_CLUSTER as u8 {
-        voter.state.peers.member_joined(node(name), Role::Voter);
+        voter.state.peers.member_joined(node(name), Role::Eligible);
     }
     let interval = voter.config.tuning.heartbeat_interval;
     let (leader, follower) = (1, 2);

@@ -34,7 +34,7 @@ pub(super) struct Learners {
 /// The settings that bound the number of seats.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SeatLimit {
-    pub(super) max_seats: usize,
+    pub(super) max_voters: usize,
     pub(super) has_witness: bool,
 }
 
@@ -42,7 +42,7 @@ impl SeatLimit {
     /// Returns the number of seats for this number of replicas. It is odd, because an even number would survive no more
     /// failures than one seat less, and more seats could fail. But with a witness, either of two seats can go on alone.
     pub(super) fn target(self, replicas: usize) -> usize {
-        match replicas.min(self.max_seats) {
+        match replicas.min(self.max_voters) {
             2 if self.has_witness => 2,
             even if even.is_multiple_of(2) => even.saturating_sub(1),
             odd => odd,
@@ -121,7 +121,7 @@ mod tests {
             next: (spare > 0).then_some(replica(9)),
         };
         let limit = SeatLimit {
-            max_seats: 5,
+            max_voters: 5,
             has_witness,
         };
         plan(&seats, learners, limit, |_| can_spare)

@@ -9,7 +9,7 @@ use crate::raft::{Leadership, Progress, Round};
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
 
-/// Number of learners beyond `max_seats`, which can replace failed seats at once. Each costs as much as a seat.
+/// Number of learners beyond `max_voters`, which can replace failed seats at once. Each costs as much as a seat.
 const SPARE_LEARNERS: usize = 2;
 
 impl Leader {
@@ -50,7 +50,7 @@ impl Leader {
         let mut limit = MAX_LEARNERS;
         if !view.has_fixed_seats() {
             let staying = view.seats().filter(|&seat| !is_leaving(view, seat)).count();
-            limit = usize::from(view.config.max_seats).saturating_sub(staying) + SPARE_LEARNERS;
+            limit = usize::from(view.config.max_voters).saturating_sub(staying) + SPARE_LEARNERS;
             self.lacks_learners = desired.len() < limit;
             // Learners that answer keep their place, and silent learners make room for other voters.
             desired.sort_by_key(|&voter| match self.learners.contains_key(&voter) {
@@ -127,7 +127,7 @@ impl Leader {
         };
         let spare = self.learners.keys().filter(is_spare).count();
         let limit = SeatLimit {
-            max_seats: view.config.max_seats.into(),
+            max_voters: view.config.max_voters.into(),
             has_witness: view.mode() == LockMode::Witness,
         };
         let seeks_standby = limit.has_witness

@@ -14,6 +14,7 @@ use crate::group::{Participant, Phase};
 use crate::locks::{Actions, Purpose, Signature, WitnessRecord};
 use crate::outbox::Context;
 use alloc::format;
+use alloc::vec::Vec;
 
 /// Returns the group of the newest leader that this node hears of, and whether that leader renews its mandate.
 fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
@@ -89,6 +90,14 @@ impl Participant {
         }
         let in_record = self.locks.witness().record().and_then(|record| record.group);
         self.witness.same_record.hear(cx.now, leader, in_record);
+        if let Some(group) = self.witness.same_record.awaited_group() {
+            let view = view!(self, cx);
+            let of_group = view
+                .voters()
+                .filter(|it| it.group() == Some(group) && !it.leaving);
+            let replicas = Vec::from_iter(of_group.map(|it| it.raft_id.node));
+            self.witness.same_record.add_replicas(replicas);
+        }
         // With two records, two groups can have a mandate. The older group yields.
         if self.witness.has_other_record()
             && leader.is_some_and(|(group, _)| Some(group) != self.locks.raft().group())
@@ -180,6 +189,11 @@ impl Participant {
             self.abandon(cx, AbandonReason::Superseded);
         }
         self.follow_versions(cx);
+        // Other nodes may already count their wait for this record, for example after a move of the database.
+        let witness = self.locks.witness();
+        if witness.is_empty() || witness.record().is_some_and(|record| record.group.is_none()) {
+            self.locks.end_mandate();
+        }
         let record = self.locks.witness().record();
         let has_changed = record.map(identify) != before;
         self.witness

@@ -2,7 +2,11 @@
 //!
 //! The proof assumes one record. This check only limits the damage if that assumption is broken.
 
-use crate::base::{Duration, GroupId, Instant};
+use crate::base::{Duration, GroupId, Instant, NodeId};
+use alloc::collections::BTreeSet;
+
+/// Maximum number of replicas that are remembered. A group has fewer replicas with a log.
+const MAX_REPLICAS: usize = 64;
 
 /// The group of a leader that this node has heard of, but has not read in its record.
 #[derive(Clone, Copy, Debug)]
@@ -23,12 +27,15 @@ pub(super) struct SameRecord {
     /// The last group of a leader that the record has named.
     confirmed: Option<GroupId>,
     awaited: Option<Awaited>,
+    /// The replicas of the awaited group that have not said goodbye.
+    replicas: BTreeSet<NodeId>,
     differs: bool,
 }
 
 impl SameRecord {
     /// Returns whether the record has not named the group of a leader for `max_ttl`, while that leader renewed its
-    /// mandate. Stale reads can cause that too, so it ends when the record names the group.
+    /// mandate. Stale reads can cause that too, so it ends when the record names the group. It also ends when all replicas of
+    /// that group have said goodbye.
     pub(super) const fn differs(&self) -> bool {
         self.differs
     }
@@ -36,6 +43,30 @@ impl SameRecord {
     /// Returns since when this node has to find a group in its record.
     pub(super) fn awaited_since(&self) -> Option<Instant> {
         self.awaited.map(|awaited| awaited.since)
+    }
+
+    pub(super) fn awaited_group(&self) -> Option<GroupId> {
+        self.awaited.map(|awaited| awaited.group)
+    }
+
+    /// Records members that have the log of the awaited group.
+    pub(super) fn add_replicas(&mut self, replicas: impl IntoIterator<Item = NodeId>) {
+        for replica in replicas {
+            if self.replicas.len() < MAX_REPLICAS {
+                self.replicas.insert(replica);
+            }
+        }
+    }
+
+    /// Records the goodbye of a member. Silence is no evidence, because replicas that are cut off go on with their record.
+    pub(super) fn on_goodbye(&mut self, member: NodeId) {
+        if self.replicas.remove(&member) && self.replicas.is_empty() {
+            self.differs = false;
+            // The last sighting of the leader outlasts its goodbye.
+            self.awaited
+                .iter_mut()
+                .for_each(|awaited| awaited.missing_since = None);
+        }
     }
 
     /// Returns whether this node may take its record over. With one record, the wait for `max_ttl` costs nothing,
@@ -87,6 +118,7 @@ impl SameRecord {
     const fn confirm(&mut self, group: GroupId) {
         self.confirmed = Some(group);
         self.awaited = None;
+        self.replicas.clear();
         self.differs = false;
     }
 }

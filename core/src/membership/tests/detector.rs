@@ -16,7 +16,7 @@ fn crash_is_detected_in_time() {
             .is_some_and(|m| m.state == MemberState::Suspect)
     }));
     assert!(
-        (0..4).all(|n| net.membership(n).voters_present() == 5),
+        (0..4).all(|n| net.membership(n).eligible_present() == 5),
         "suspects count"
     );
     net.run(ms(1400));

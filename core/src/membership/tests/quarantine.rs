@@ -47,13 +47,13 @@ fn quarantine_removes_member_known_by_gossip() {
     net.form();
     let (process, other) = (net.unused_id(0), net.id(1));
     deliver(&mut net, process, State::Alive);
-    assert_eq!(net.membership(0).voters_present(), 3);
+    assert_eq!(net.membership(0).eligible_present(), 3);
     net.with(0, |m, cx| m.on_quarantine(cx, process));
     assert_eq!(
         events_about(&net, process),
         [None, Some(LeaveReason::Quarantined)]
     );
-    assert_eq!(net.membership(0).voters_present(), 2);
+    assert_eq!(net.membership(0).eligible_present(), 2);
     // It is no direct partner and has no tombstone, so that it can join again with the same incarnation.
     assert_eq!(net.membership(0).detector.partners(), [other]);
     let tombstone = net.with(0, |m, cx| m.table.tombstones().get(cx.now, process));

@@ -50,7 +50,7 @@ impl LoneNode {
     }
 
     fn open_session(&mut self, peer: NodeId, n: u8) {
-        self.with(|m, cx| m.peer_up(cx, peer, addr(n), Role::Voter, None, None));
+        self.with(|m, cx| m.peer_up(cx, peer, addr(n), Role::Eligible, None, None));
     }
 
     fn receive(&mut self, from: NodeId, kind: u8, body: &[u8]) {
@@ -157,7 +157,7 @@ fn membership_frames_match_vectors() {
 
     let suspect = Record {
         accuser: B,
-        role: Role::Voter,
+        role: Role::Eligible,
         ..record(A, 1, State::Suspect)
     };
     a.receive(B, kind::GOSSIP, &gossip(&suspect));

@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 /// How far a pass looks ahead. So one slow or failed pass delays no alarm.
 const HORIZON: Duration = Duration::from_secs(3);
-/// Time limit of the query for one page.
+/// Timeout of the query for one page.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of open alarms. Their instances share the application's connections with ordinary requests.
 const OPEN: usize = 32;
@@ -37,7 +37,7 @@ impl<Q, R> Entities<Q, R> {
     /// [runs](Self::run) the entities. Returns `Ok` when the node has shut down, as all [loops](WorkError#loops) do.
     ///
     /// The time of an alarm belongs into the row of its entity, and is written by the same fenced save as the state. So it
-    /// survives a stop of all replicas. `query(after, until)` returns one page of pairs of a time and a key, sorted by both:
+    /// survives a full shutdown. `query(after, until)` returns one page of pairs of a time and a key, sorted by both:
     /// those after the pair `after`, with a time up to `until`. The first page of a pass comes after `(UNIX_EPOCH, "")`.
     ///
     /// ```sql
@@ -52,12 +52,12 @@ impl<Q, R> Entities<Q, R> {
     /// # Promises
     /// - **Never early** by the [clock](Cluster::system_time) of the owner. If that clock is ahead, the alarm is early.
     /// - **At least once, until the row changes.** A row that returns with the same time and key is woken again, after a pause
-    ///   that grows from 1 s to 30 s. That pause begins when the instance has sent or dropped the [`Reply`](crate::Reply) of the
+    ///   that grows from 1 s to 30 s. That pause starts when the instance has sent or dropped the [`Reply`](crate::Reply) of the
     ///   alarm. An alarm can be stale, so the instance has to check its own state.
     /// - **No key hides another.** First attempts go before repeats, the oldest row first.
     ///
     /// # Limits
-    /// A replica has 32 open alarms. One that is open for longer than the [time limit](crate::Topic::timeout) of the topic no
+    /// A replica has 32 open alarms. One that is open for longer than the [timeout](crate::Topic::timeout) of the topic no
     /// longer counts. A query that fails or takes more than 10 s is logged and repeated. A key that is out of range is logged and
     /// skipped. [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the oldest overdue row.
     ///

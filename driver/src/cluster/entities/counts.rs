@@ -70,7 +70,7 @@ pub(super) struct Counts {
     queries_failed: AtomicU64,
     /// In seconds.
     alarm_delay: AtomicU64,
-    /// Notified when a shard begins or resumes on this node.
+    /// Notified when a shard starts or resumes on this node.
     new_shard: Event,
 }
 

@@ -31,7 +31,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How the future of an instance has ended.
 enum Exit<'a> {
-    /// Its shard had to move before it had begun.
+    /// Its shard had to move before it had started.
     Skipped,
     /// Its function has returned, or has failed with this text.
     Returned(Counted<'a>, Result<(), String>),

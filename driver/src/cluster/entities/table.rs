@@ -216,7 +216,7 @@ impl Table {
         }
     }
 
-    /// Returns whether an instance of a shard is inside a step that began no later than `began_by`.
+    /// Returns whether an instance of a shard is inside a step that started no later than `began_by`.
     pub(super) fn has_busy(&self, shard: ShardId, began_by: Instant) -> bool {
         self.shards[&shard]
             .instances
@@ -326,7 +326,7 @@ impl Table {
         (time, self.last_number)
     }
 
-    /// Returns since when an instance is idle. That time begins again after a suspension.
+    /// Returns since when an instance is idle. That time starts again after a suspension.
     fn idle_since(&self, (shard, key): &Id) -> Option<Instant> {
         let shard = &self.shards[shard];
         Some(
@@ -360,7 +360,7 @@ impl Table {
         oldest.filter(|(since, _)| *since + time <= now).map(|(_, id)| id)
     }
 
-    /// Ends the inbox of an instance, and begins its time to save.
+    /// Ends the inbox of an instance, and starts its time to save.
     fn stop(&mut self, now: Instant, id: Id, end: End) {
         let place = self.place_at(now + self.limits.save_within);
         let limit = self.shards[&id.0].lease.awake_time() + self.limits.save_within;

@@ -33,7 +33,7 @@ impl Task {
         }
     }
 
-    /// Runs the outermost future of the task. Each poll begins a time slice.
+    /// Runs the outermost future of the task. Each poll starts a time slice.
     pub(super) async fn run<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|cx| {

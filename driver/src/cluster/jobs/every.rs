@@ -1,7 +1,7 @@
 //! The loop that does the runs of a schedule.
 //!
 //! Each turn of the loop takes the lock of the job, and reads the record of the job and the time of the cluster. These
-//! two decide which run is due. The clocks of this node decide only when the next turn begins.
+//! two decide which run is due. The clocks of this node decide only when the next turn starts.
 
 use super::Job;
 use super::turn::{Facts, Progress, SHORTEST};
@@ -37,14 +37,14 @@ impl Job<Schedule> {
     /// `work` gets the time for which the run is planned, and the lease of the job's lock. A run has the guarantees of
     /// [`Job::once`]: runs never overlap, and a finished run is not repeated, **except in the cases listed there**.
     ///
-    /// - Only the latest run that is due can begin, and at most [`max_delay`](Job::max_delay) late. Earlier runs are not
+    /// - Only the latest run that is due can start, and at most [`max_delay`](Job::max_delay) late. Earlier runs are not
     ///   made up for.
     /// - If the work returns an error, exceeds its [`timeout`](Job::timeout) or loses its lock, another replica tries at
     ///   once, and this replica after its [`backoff`](Job::backoff).
     ///   Attempts end when the run is too late, or the next run is due.
     /// - A run that has not finished by then is *missed*. A replica reports that when it next gets the lock. Runs from
     ///   before this call count only if the cluster remembers an earlier run of the job.
-    /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt begins. Work that stops
+    /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt starts. Work that stops
     ///   early has to return an error, because `Ok` records the run as finished.
     ///
     /// The events [`RunFinished`](crate::ClusterEvent::RunFinished), [`RunFailed`](crate::ClusterEvent::RunFailed),
@@ -99,7 +99,7 @@ impl Job<Schedule> {
         }
     }
 
-    /// Returns how long after its planned time a run may still begin.
+    /// Returns how long after its planned time a run may still start.
     fn limit(&self) -> Duration {
         self.max_delay.unwrap_or(DEFAULT_MAX_DELAY)
     }
@@ -180,7 +180,7 @@ impl Pause {
         self.length = self.length.min(length);
     }
 
-    /// Waits until the pause ends, or a shutdown begins.
+    /// Waits until the pause ends, or a shutdown starts.
     async fn wait(self, cluster: &Cluster) {
         let shared = &cluster.handle.shared;
         loop {

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 /// The last attempt at a run of a job, from [`Cluster::list_jobs`].
 ///
-/// After a stop of all replicas, a witness supplies the last finished run without its host and its duration.
+/// After a full shutdown, a witness supplies the last finished run without its host and its duration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastRun {

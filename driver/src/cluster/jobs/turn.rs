@@ -1,4 +1,4 @@
-//! Decides what one turn of a schedule reports and attempts, and when the next turn begins. It reads no clock.
+//! Decides what one turn of a schedule reports and attempts, and when the next turn starts. It reads no clock.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +25,7 @@ const MAX_MISSED: u32 = 1000;
 pub(super) struct Facts<'a> {
     pub(super) key: &'a str,
     pub(super) schedule: &'a Schedule,
-    /// How long after its planned time a run may still begin.
+    /// How long after its planned time a run may still start.
     pub(super) max_delay: Duration,
     /// The first and the longest backoff.
     pub(super) backoff: (Duration, Duration),

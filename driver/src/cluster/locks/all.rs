@@ -76,7 +76,7 @@ impl LockAllBuilder {
     /// Waits for all locks, and returns their guards in the order of the keys. Without keys, it returns no guards.
     ///
     /// All locks are held when the call returns: if a lock is lost during the wait for a later lock, the call releases
-    /// the other locks and begins again. Afterwards each guard has its own token and lease, and can be lost alone.
+    /// the other locks and starts again. Afterwards each guard has its own token and lease, and can be lost alone.
     ///
     /// # Errors
     /// After an error, the locks are released as if their guards were dropped.

@@ -118,7 +118,7 @@ pub struct LockRow {
     /// Maximum remaining time of the current lease; `None` for a waiter.
     pub left: Option<Duration>,
     /// How long the lock has been held, or the request has waited. The age continues after a change of coordinator. It
-    /// is too low if the new coordinator has joined the cluster, or was cut off, after this time began.
+    /// is too low if the new coordinator has joined the cluster, or was cut off, after this time started.
     pub age: Duration,
     /// Whether the lock is revoked and its holder has not stopped yet.
     pub revoked: bool,
@@ -190,7 +190,7 @@ pub struct LockPages {
     cluster: Cluster,
     filter: LockFilter,
     owner: Option<String>,
-    /// Where the next page begins: `Some(None)` before the first page, `None` after the last one.
+    /// Where the next page starts: `Some(None)` before the first page, `None` after the last one.
     next: Option<Option<LockCursor>>,
     query: Query<Result<LockPage, LockError>>,
 }

@@ -1,4 +1,4 @@
-//! The runs that wait or work on this node. Each run that has begun reports its end, however that end comes.
+//! The runs that wait or work on this node. Each run that has started reports its end, however that end comes.
 
 use crate::cluster::slot::lock;
 use crate::cluster::{Cluster, Extension, Lease, Shared};
@@ -44,7 +44,7 @@ struct Entry {
     /// A run for any of these times counts as the same run. The run is planned for the last of them.
     times: RangeInclusive<WallTime>,
     has_begun: bool,
-    /// Whether the run is overdue, or waits in place of an overdue run.
+    /// Whether the run is overdue, or waits instead of an overdue run.
     is_late: bool,
 }
 
@@ -138,7 +138,7 @@ pub(crate) struct OpenRun {
     id: RunId,
     host: Option<LockKey>,
     due: WallTime,
-    /// When the work began. `None` while the run waits, and if the work was done under an earlier lock.
+    /// When the work started. `None` while the run waits, and if the work was done under an earlier lock.
     began: Option<Instant>,
     /// Number of this node's attempt at the run, from 1.
     attempt: u32,
@@ -197,7 +197,7 @@ impl OpenRun {
         pending().await
     }
 
-    /// Records that the work begins under this lease. The run counts as interrupted unless it gets another outcome.
+    /// Records that the work starts under this lease. The run counts as interrupted unless it gets another outcome.
     pub(in crate::cluster) fn begin(
         mut self,
         lease: &Lease,
@@ -226,7 +226,7 @@ impl OpenRun {
         self.error = error;
     }
 
-    /// Ends the run without a report, because its work has not begun.
+    /// Ends the run without a report, because its work has not started.
     pub(crate) fn discard(mut self) {
         self.must_report = false;
     }

@@ -64,7 +64,7 @@ impl Cluster {
 ///
 /// # Limits
 /// Without a quorum, no change is reported. Changes in quick succession are reported as one. A report can be equal to
-/// the one before. The coordinator keeps 4,096 watches of all nodes together. Further watches read their lock once a second.
+/// the one before. The coordinator keeps 4,096 watches of all nodes together. More watches read their lock once a second.
 #[derive(Debug)]
 pub struct LockWatch {
     /// `None` after the end of the stream.

@@ -36,7 +36,7 @@ pub(super) enum Address {
 #[derive(Debug)]
 pub(super) struct Topic {
     name: Bytes,
-    /// The number and the bytes of further messages that can be confirmed.
+    /// The number and the bytes of additional messages that can be confirmed.
     room: (usize, usize),
     /// All messages up to this message are confirmed.
     confirmed: Option<ReplyTo>,
@@ -102,12 +102,12 @@ pub(super) struct Queue {
     /// The number of readers that were released.
     earlier_readers: u64,
     waker: Option<Waker>,
-    /// When the reader began to wait, gave its last reply, or lost a subscriber.
+    /// When the reader started to wait, gave its last reply, or lost a subscriber.
     active_at: Instant,
     has_taken: bool,
     /// Whether the present reader may take no more messages.
     is_stopped: bool,
-    /// Whether further messages are refused.
+    /// Whether more messages are refused.
     is_closed: bool,
 }
 
@@ -186,7 +186,7 @@ impl Queue {
             .find(|to| to.sender() == sender && to.id() == id)
     }
 
-    /// Returns when the present step of the reader began. `None` if it waits for a request, as far as the mailbox can tell.
+    /// Returns when the present step of the reader started. `None` if it waits for a request, as far as the mailbox can tell.
     pub(super) fn busy_since(&self) -> Option<Instant> {
         let is_busy = matches!(self.reader, Reader::Starting | Reader::Busy) || self.stuck_since().is_some();
         is_busy.then_some(self.activity.asked_at())
@@ -267,7 +267,7 @@ impl Queue {
         matches!(&self.address, Address::Topic(topic) if Some(message) <= topic.confirmed)
     }
 
-    /// Confirms further messages as far as there is room for them.
+    /// Confirms more messages as far as there is room for them.
     fn confirm_messages(&mut self, ledger: &mut Ledger) {
         let (true, Address::Topic(topic)) = (self.has_reader(), &mut self.address) else {
             return;
@@ -421,7 +421,7 @@ impl Queue {
         true
     }
 
-    /// Records that the reader asks for a message. Returns `false` if it has to stop, so that its last step begins.
+    /// Records that the reader asks for a message. Returns `false` if it has to stop, so that its last step starts.
     const fn on_asked(&mut self, now: Instant) -> bool {
         self.activity.on_asked(now);
         if self.is_stopped {

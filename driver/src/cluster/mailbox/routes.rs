@@ -67,7 +67,7 @@ struct Named {
 #[derive(Clone, Copy, Debug)]
 struct Start {
     until: Instant,
-    /// The bytes of further messages that may wait for topics that are not served.
+    /// The bytes of additional messages that may wait for topics that are not served.
     room: usize,
 }
 
@@ -456,7 +456,7 @@ impl Routes {
         })?
     }
 
-    /// Changes each named mailbox of a holder. With `closes`, no further mailboxes are created.
+    /// Changes each named mailbox of a holder. With `closes`, no more mailboxes are created.
     pub(super) fn for_each_named(
         &mut self,
         lease: &Lease,

@@ -1,4 +1,4 @@
-//! The requests that have got a value, and wait for further values. A *group* is the streams of one mailbox that get the
+//! The requests that have got a value, and wait for more values. A *group* is the streams of one mailbox that get the
 //! same values.
 
 use super::ledger::{Output, QueueId};
@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use quorate_core::{DeliveryError, NewMessage, ReplyTo};
 
-/// Identifies a group by the request with which it began.
+/// Identifies a group by the request with which it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cluster) struct GroupId(pub(super) ReplyTo);
 

@@ -23,7 +23,7 @@ struct Published {
 
 /// Why a replica no longer follows the plan.
 enum End {
-    /// It has lost the lock of the replicas, and begins again as a new replica.
+    /// It has lost the lock of the replicas, and starts again as a new replica.
     LockLost,
     Shutdown,
     Failed(LockError),

@@ -23,7 +23,7 @@ pub struct ShardsInfo {
     pub unowned: usize,
     /// Those shards. A shard with a name is missing if no process holds its lock or waits for it.
     pub unowned_names: Vec<String>,
-    /// How often the present shards have moved from one replica to another. A stop of all replicas resets it.
+    /// How often the present shards have moved from one replica to another. A full shutdown resets it.
     pub moves: u64,
 }
 

@@ -60,7 +60,7 @@ impl Extension for AllShards {
 pub(super) enum StopReason {
     EvensOut,
     Removed,
-    /// The replica has lost the lock of the replicas, or the plan gives a shard that has not begun to another replica.
+    /// The replica has lost the lock of the replicas, or the plan gives a shard that has not started to another replica.
     NoShare,
 }
 
@@ -137,7 +137,7 @@ impl Running {
         self.with_entry(name, |entry| entry.stop(reason));
     }
 
-    /// Gives up a shard whose work has not begun. A list can be older than the grant of a lock.
+    /// Gives up a shard whose work has not started. A list can be older than the grant of a lock.
     pub(super) fn cancel_request(&self, name: &str) {
         if let Some(entry) = lock(&self.state)
             .entries

@@ -12,7 +12,7 @@ use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use quorate_core::NodeId;
 
-/// The answer of one node to a call for all nodes.
+/// The answer of one node to a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer<R> {

@@ -80,7 +80,7 @@ impl<Q, R> Topic<Q, R> {
 /// The requests in one inbox have up to eight times `window_bytes` (8 MiB), and those in all inboxes of a node 64 times
 /// `window_bytes`. While half of that room is taken, or 32,768 requests wait, only empty inboxes take more.
 /// Each request counts 256 bytes more than
-/// its size. Further requests fail at once with [`MessageError::Full`].
+/// its size. More requests fail at once with [`MessageError::Full`].
 ///
 /// A request leaves the inbox when it has [waited too long](Topic#overload), and when its caller drops the future.
 #[must_use = "requests wait until they are taken from the inbox"]

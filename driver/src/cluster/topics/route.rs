@@ -95,7 +95,7 @@ fn name_of(cluster: &Cluster, id: NodeId) -> Arc<str> {
 
 /// The end of a request for the holder of a lock.
 pub(in crate::cluster) struct Delivery {
-    /// The reply, or the first value and the further values.
+    /// The reply, or the first value and the later values.
     pub(in crate::cluster) result: Result<(Bytes, Option<Values>), MessageError>,
     /// The name of the replica that got the last attempt.
     pub(in crate::cluster) replica: Option<Arc<str>>,

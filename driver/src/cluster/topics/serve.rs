@@ -52,7 +52,7 @@ impl<Q, R> Topic<Q, R> {
     ///
     /// # Limits
     /// The queue of the topic has room for `message_queue_size` (256) messages, with eight times `window_bytes` (8 MiB)
-    /// in total. Further senders wait. Requests are bounded by the [windows](Topic#limits) of their senders. Up to 64 times
+    /// in total. More senders wait. Requests are bounded by the [windows](Topic#limits) of their senders. Up to 64 times
     /// `window_bytes` of replies wait for the network. Beyond that, callers get [`MessageError::BadReply`].
     pub fn serve<H, F>(&self, mut handler: H) -> impl Future<Output = Result<(), WorkError>> + use<H, F, Q, R>
     where

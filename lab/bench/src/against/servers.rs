@@ -210,7 +210,7 @@ impl<'a> Servers<'a> {
         let server = &self.servers[index];
         command
             .env_clear()
-            .args(["agent", "--voter", "--socket"])
+            .args(["agent", "--eligible", "--socket"])
             .arg(server.socket());
         command.args([
             format!("--bind={}", server.peer),

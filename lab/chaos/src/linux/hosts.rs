@@ -101,7 +101,7 @@ impl<'a> Hosts<'a> {
         let socket = format!("/run/agent-{process}.sock");
         let mut command = self.command(host, ip)?;
         let is_observer = self.args.two_voters && host >= 2;
-        command.env("QUORATE_ROLE", if is_observer { "observer" } else { "voter" });
+        command.env("QUORATE_ROLE", if is_observer { "observer" } else { "eligible" });
         if has_agent(host) {
             let agent = AGENTS[self.starts[host] % 2];
             self.starts[host] += 1;
@@ -161,7 +161,7 @@ impl<'a> Hosts<'a> {
             .env("QUORATE_BIND", format!("{ip}:{}", network::PORT))
             .env("QUORATE_SEEDS", format!("{}:{}", dns::NAME, network::PORT))
             .env("QUORATE_KEY_FILE", KEY_FILE)
-            .env("QUORATE_MAX_SEATS", self.args.max_seats.to_string())
+            .env("QUORATE_MAX_VOTERS", self.args.max_voters.to_string())
             .env("QUORATE_MAX_TTL", format!("{}s", self.max_ttl))
             // With the default, a wrong answer would outlast several faults.
             .env("QUORATE_REFRESH_INTERVAL", "2s")

@@ -101,7 +101,7 @@ impl Consensus {
             )?;
             check!(
                 ObserversHaveNoSeat,
-                world.process(other).config.role == Role::Voter,
+                world.process(other).config.role == Role::Eligible,
                 "the group {} names {seat}, which is an observer",
                 view.group
             )?;

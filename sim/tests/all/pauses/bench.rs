@@ -72,7 +72,7 @@ impl Setup {
         let voters = self.voters as u8;
         let builder = Sim::builder().schedule(schedule).checkers(false);
         builder.config(move |_, config| match self.has_witness {
-            true => config.locks(Locks::witness(RELEASED_WITNESS)).max_seats(7),
+            true => config.locks(Locks::witness(RELEASED_WITNESS)).max_voters(7),
             false => config.locks(Locks::cluster_size(voters)),
         })
     }

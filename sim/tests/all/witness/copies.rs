@@ -1,7 +1,7 @@
 //! Ordinary work on the database of the witness, and other services with the same key. No replica has seeds.
 
 use super::seedless::{start, start_serving};
-use super::{MAX_TTL, SEEDS, TAKEOVER_BOUND, hold, problem, seats, time_until_locks, witness_away};
+use super::{MAX_TTL, SEEDS, TAKEOVER_BOUND, hold, problem, replica, seats, time_until_locks, witness_away};
 use crate::{ms, secs};
 use quorate_core::{ConsensusProblem, LockRequest};
 use quorate_sim::{
@@ -220,5 +220,68 @@ fn takeover_begins_its_wait_again_only_twice_when_witness_fails_every_five_secon
         }
         let waited = sim.now() - began;
         assert!((secs(40)..secs(46)).contains(&waited), "seed {seed}: {waited:?}");
+    }
+}
+
+/// The copy names the standby too, so it would confirm a promotion.
+#[test]
+fn standby_does_not_promote_itself_when_its_record_is_behind() {
+    for seed in SEEDS {
+        let (mut sim, _) = start_serving(seed, 2);
+        let [leader, standby] = seats(&sim).try_into().unwrap();
+        hold(&mut sim, leader);
+        let host = sim.host(standby).0;
+        fail_witness(&mut sim, host, WitnessFault::Copy, FOR_EVER);
+        // The standby hears of one more write, and reads again.
+        let record = sim.record().map(str::to_owned);
+        assert!(sim.run_until(secs(4), |sim| sim.record() != record.as_deref()));
+        assert!(
+            sim.run_until(secs(3), |sim| sim
+                .node_of(leader)
+                .status(sim.now())
+                .consensus
+                .lacks_standby),
+            "seed {seed}"
+        );
+        sim.partition(&[leader], &[standby]);
+        sim.run_for(secs(20));
+        assert_eq!(sim.node_of(standby).stats().promotions, 0, "seed {seed}");
+    }
+}
+
+/// Only the table of the witness is left behind in a move. The coordinator then connects to the new server.
+#[test]
+fn leader_renews_no_lease_when_its_record_has_no_group() {
+    for seed in SEEDS {
+        let (mut sim, nodes) = start_serving(seed, 1);
+        let kept = hold(&mut sim, nodes[0]);
+        sim.inject(FaultKind::DeleteRecord, ms(1));
+        // The next write fails within 3 s, and the lease has 15 s.
+        sim.run_for(secs(19));
+        assert!(!sim.is_held(kept), "seed {seed}");
+    }
+}
+
+/// The new replica has seeds, and an empty database.
+#[test]
+fn replica_with_another_record_takes_over_after_goodbyes_and_never_after_silence() {
+    for says_goodbye in [true, false] {
+        let mut sim = Stage::new(1);
+        fail_witness(&mut sim, 2, WitnessFault::Copy, FOR_EVER);
+        let old = sim.join_all(2, replica());
+        sim.run_for(TAKEOVER_BOUND);
+        let new = sim.join(replica());
+        sim.run_for(MAX_TTL * 2);
+        assert!(problem(&sim, new).is_some_and(|it| it.to_string().contains("different records")));
+        sim.leave(old[0]);
+        sim.run_for(secs(5));
+        match says_goodbye {
+            true => sim.leave(old[1]),
+            false => sim.partition(&[old[1]], &[new]),
+        }
+        let has_taken_over = sim.run_until(MAX_TTL * 3, |sim| {
+            sim.node_of(new).stats().groups_bootstrapped > 0
+        });
+        assert_eq!(has_taken_over, says_goodbye);
     }
 }

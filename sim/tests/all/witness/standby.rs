@@ -288,7 +288,7 @@ fn bad_link_costs_few_pauses_and_no_lock() {
         let is_emptied = |(_, event): &&(_, Event)| {
             matches!(
                 event,
-                Event::Cluster(ClusterEvent::SeatChanged { has_seat: false, .. })
+                Event::Cluster(ClusterEvent::VoterChanged { is_voter: false, .. })
             )
         };
         let pauses = sim.events(nodes[0]).iter().filter(is_emptied).count();
@@ -429,7 +429,7 @@ fn three_replicas_keep_locks_in_rollout_when_witness_is_away() {
 #[test]
 fn only_leader_has_a_seat_when_max_seats_is_1() {
     let mut sim = Stage::new(1);
-    sim.join_all(2, replica().max_seats(1));
+    sim.join_all(2, replica().max_voters(1));
     sim.run_for(MAX_TTL * 2);
     assert_eq!((seats(&sim).len(), standby(&sim)), (1, None));
 }

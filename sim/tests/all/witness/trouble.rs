@@ -286,13 +286,13 @@ fn all_replicas_report_outage_when_only_writes_fail() {
 #[test]
 fn calls_of_300_replicas_stay_bounded_when_witness_fails() {
     for (has_seeds, role, per_second) in [
-        (true, Role::Voter, 15),
-        (false, Role::Voter, 30),
+        (true, Role::Eligible, 15),
+        (false, Role::Eligible, 30),
         (false, Role::Observer, 30),
     ] {
         let mut sim = Stage::new(1);
         // Observers alone find no other member, even if the witness works.
-        if role == Role::Voter {
+        if role == Role::Eligible {
             sim.inject(witness_away(WitnessFault::Error), secs(1000));
         }
         for _ in 0..300 {

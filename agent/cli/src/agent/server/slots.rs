@@ -2,7 +2,7 @@
 //!
 //! If all slots are taken, a new connection evicts the oldest one. So idle clients cannot keep others out. Connections
 //! of locks and streams are *protected* from that. They get three quarters of the slots at most, and the second
-//! connections of held locks a further eighth. So releases and probes always find a slot.
+//! connections of held locks another eighth. So releases and probes always find a slot.
 
 use core::fmt;
 use std::collections::BTreeMap;
@@ -137,7 +137,7 @@ impl Slot {
         self.protect_up_to(self.slots.capacity * 3 / 4)
     }
 
-    /// Protects a further connection for a held lock. Its limit is higher, because the waiters for that lock may have
+    /// Protects another connection for a held lock. Its limit is higher, because the waiters for that lock may have
     /// taken all other slots.
     pub(super) fn protect_second(self: &Arc<Self>) -> Result<Protection, NoSlot> {
         self.protect_up_to(self.slots.capacity * 7 / 8)

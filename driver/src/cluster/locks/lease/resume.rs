@@ -17,7 +17,7 @@ impl Lease {
         self.1 == self.0.period.load(Ordering::Acquire)
     }
 
-    /// Begins the next period if the lease has run out. The clock is read under the mutex, as in each check that fails.
+    /// Starts the next period if the lease has run out. The clock is read under the mutex, as in each check that fails.
     pub(super) fn resume_if_suspended(&self, state: &mut State) {
         if self.0.is_resumable && self.is_suspended() {
             state.resumed_at = self.0.shared.now();
