@@ -4,6 +4,7 @@
 //! would appear twice in a log.
 
 use crate::schedule::system_time;
+use alloc::boxed::Box;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
 use core::convert::Infallible;
@@ -459,13 +460,13 @@ impl From<DeliveryError> for MessageError {
 #[non_exhaustive]
 pub struct ShardError {
     /// The name of the set and the number or name of the shard, as in `tenants/acme` or `entities:rooms/7`.
-    pub shard: String,
+    pub shard: Box<str>,
     /// The topic of the request.
-    pub topic: String,
+    pub topic: Box<str>,
     /// The key of the entity. `None` in a request for a shard.
-    pub key: Option<String>,
+    pub key: Option<Box<str>>,
     /// The `name` of the replica that got the last attempt, or its id. `None` if no owner was found.
-    pub replica: Option<String>,
+    pub replica: Option<Box<str>>,
     /// The cause of the failure.
     pub cause: MessageError,
 }

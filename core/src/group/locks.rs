@@ -9,8 +9,8 @@ use super::{Participant, Phase, plausible, relay, runs};
 use crate::base::{DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::{
-    Actions, Client, Key, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, RunCall,
-    RunRecord,
+    Actions, Client, Key, LockCall, LockError, LockEvent, LockId, LockMessage, LockReply, LostReason,
+    RunCall, RunRecord,
 };
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
@@ -18,6 +18,10 @@ use crate::wire::{Tagged, kind};
 use alloc::vec::Vec;
 
 impl Participant {
+    pub(crate) fn is_lock_at_risk(&self, id: LockId) -> bool {
+        self.client.is_at_risk(id)
+    }
+
     /// Passes a command to this node's client. The next `handle_timeout` sends its calls, together with others.
     pub(crate) fn with_client<T>(
         &mut self,

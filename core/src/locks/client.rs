@@ -208,6 +208,11 @@ impl Client {
         self.leases.iter()
     }
 
+    /// Returns whether a held lock is at risk.
+    pub fn is_at_risk(&self, id: LockId) -> bool {
+        self.leases.is_at_risk(id)
+    }
+
     /// Returns whether a lease that this client has reported may still be in use.
     pub fn is_holder(&self) -> bool {
         self.held().next().is_some()

@@ -337,6 +337,14 @@ impl Peer {
     fn handle_notice(&mut self, cx: &mut Context<'_>, common: &mut Common, head: Head) {
         match head {
             Head::Cancel(id) => {
+                if self.streams.is_unsent(id) {
+                    // The subscriber needs an answer to free the room of its call.
+                    self.delivered.end_stream(
+                        &mut self.sender,
+                        id,
+                        encode_answer(Err(DeliveryError::Dropped)),
+                    );
+                }
                 let cancelled = self.streams.remove(id).or_else(|| self.delivered.cancel(id));
                 cx.events.extend(cancelled.map(crate::Event::Cancelled));
             }

@@ -70,6 +70,13 @@ impl Streams {
         self.streams.contains_key(&id)
     }
 
+    /// Returns whether a stream exists, and its first value has not entered the lane.
+    pub(super) fn is_unsent(&self, id: MessageId) -> bool {
+        self.streams
+            .get(&id)
+            .is_some_and(|stream| stream.first == ValueNumber::FIRST && stream.in_lane == 0)
+    }
+
     /// Returns the bytes of a stream, if it can take further values.
     pub(super) fn bytes_if_open(&self, to: ReplyTo) -> Option<usize> {
         let stream = self.streams.get(&to.id)?;

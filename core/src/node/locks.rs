@@ -132,6 +132,12 @@ impl Node {
         Ok(until)
     }
 
+    /// Returns whether a held lock is [at risk](LockEvent::AtRisk). That outlasts a renewal which hardly extends the lease, as each
+    /// renewal does shortly before an outage of the witness ends all leases.
+    pub fn is_lock_at_risk(&self, id: LockId) -> bool {
+        self.participant.is_lock_at_risk(id)
+    }
+
     /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
     /// [`LockEvent::Lost`] follows.
     ///

@@ -295,8 +295,15 @@ impl<Q, R> Entities<Q, R> {
     ///
     /// ```no_run
     /// # async fn example(counters: quorate_driver::Entities<i64, i64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn pause() {}
     /// loop {
-    ///     let mut values = counters.subscribe("visits", &0).await?;
+    ///     let mut values = match counters.subscribe("visits", &0).await {
+    ///         Err(error) if error.is_transient() => {
+    ///             pause().await;
+    ///             continue;
+    ///         }
+    ///         values => values?,
+    ///     };
     ///     while let Some(value) = values.next().await {
     ///         match value {
     ///             Ok(value) => println!("{value}"),

@@ -130,7 +130,7 @@ impl Mailboxes {
     /// Returns the lease of the endpoint with this key, if its lock is held now.
     pub(super) fn lease(&self, key: &str) -> Option<Lease> {
         let lease = lock(&self.routes).lease(key);
-        lease.filter(Lease::is_held)
+        lease.map(|lease| lease.latest()).filter(Lease::is_held)
     }
 
     /// Refuses a request of this node for the named mailbox with this key, if no reader has taken it.
@@ -227,7 +227,7 @@ impl Mailbox {
 
     /// Waits without taking a message. Returns `Ready` after [`stop`](Self::stop).
     pub(super) fn poll_stopped(&self, cx: &Context<'_>, now: Instant) -> Poll<()> {
-        match self.with(|queue, _| queue.wait(now, cx.waker())) {
+        match self.with(|queue, _| queue.hold_back(now, cx.waker())) {
             Some(true) => Poll::Pending,
             Some(false) | None => Poll::Ready(()),
         }

@@ -10,6 +10,7 @@ use alloc::string::String;
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use core::fmt;
+use core::task::Waker;
 use quorate_core::{Duration, NodeId};
 use std::sync::Mutex;
 use tracing::{info, warn};
@@ -19,6 +20,8 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The numbers of checks after which a step is logged, and after which its locks are no longer renewed.
 const REPORT_AFTER: u32 = 5;
 const GIVE_UP_AFTER: u32 = 41;
+/// A task that has not run for this many checks is woken, and that starts a step.
+const PROBE_AFTER: u32 = 4;
 
 /// Returns whether a task works under the lock with this key and token.
 type Covers = Box<dyn Fn(&str, u64) -> bool + Send + Sync>;
@@ -39,6 +42,8 @@ pub(crate) struct Monitor {
     topic: Option<String>,
     covers: Covers,
     step: Mutex<Option<Step>>,
+    /// The waker of the task, and the number of checks since that task has last run.
+    task: Mutex<(Option<Waker>, u32)>,
 }
 
 impl fmt::Debug for Monitor {
@@ -53,6 +58,26 @@ impl Monitor {
     /// Starts a step, unless one is in progress.
     pub(crate) fn begin_step(&self, key: Option<Arc<str>>) {
         lock(&self.step).get_or_insert(Step { key, checks: 0 });
+    }
+
+    /// Records that the task runs. Other code can block it too: a future beside it in a `join!`, or a task before it on its thread.
+    pub(crate) fn on_polled(&self, waker: &Waker) {
+        let (_, checks) = core::mem::replace(&mut *lock(&self.task), (Some(waker.clone()), 0));
+        if checks >= PROBE_AFTER {
+            self.end_step();
+        }
+    }
+
+    fn probe_task(&self) {
+        let mut task = lock(&self.task);
+        task.1 = task.1.saturating_add(1);
+        if task.1 == PROBE_AFTER
+            && let Some(waker) = task.0.take()
+        {
+            self.begin_step(None);
+            drop(task);
+            waker.wake();
+        }
     }
 
     pub(crate) fn end_step(&self) {
@@ -86,6 +111,9 @@ impl Monitor {
         };
         let (node, key) = (self.node, key.as_deref());
         match (checks, self.topic.as_deref()) {
+            (REPORT_AFTER, Some(topic)) if key.is_none() => {
+                warn_limited!(shared, ENTITIES, topic, "other code has kept a task of entities from running for more than 1 s", %node, topic);
+            }
             (REPORT_AFTER, Some(topic)) => {
                 warn_limited!(shared, ENTITIES, topic, "an entity has blocked its thread for more than 1 s", %node, topic, key);
             }
@@ -93,7 +121,7 @@ impl Monitor {
                 warn_limited!(shared, CLUSTER, "", "the runtime of the application has not run for more than 1 s", %node);
             }
             (GIVE_UP_AFTER, Some(topic)) => {
-                warn!(target: ENTITIES, %node, topic, key, "an entity has blocked its thread for 10 s, so the shards of its task are given up");
+                warn!(target: ENTITIES, %node, topic, key, "a task of entities has been blocked for 10 s, so its shards are given up");
             }
             (GIVE_UP_AFTER, None) => {
                 warn!(target: CLUSTER, %node, "the runtime of the application has not run for 10 s, so all locks are given up");
@@ -120,6 +148,7 @@ impl StallDetector {
             topic,
             covers: Box::new(covers),
             step: Mutex::new(None),
+            task: Mutex::default(),
         });
         lock(&self.0).push(Arc::downgrade(&monitor));
         monitor
@@ -136,6 +165,7 @@ impl StallDetector {
         let mut monitors = self.monitors();
         monitors.retain(|monitor| {
             monitor.check(shared);
+            monitor.probe_task();
             monitor.is_blocked()
         });
         monitors

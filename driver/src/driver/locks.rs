@@ -302,7 +302,7 @@ impl Locks {
                     let waited = now.saturating_since(since);
                     self.waits.record(waited);
                     log::lock_granted(self.node_id, &span, &lease, waited);
-                    let stop_at = lease.extend(now, until);
+                    let stop_at = lease.extend(now, until, false);
                     debug_assert!(stop_at <= until, "work must stop before its lease ends");
                     self.alarms.insert((stop_at, id));
                     let hold = Hold::new(lease.clone());
@@ -323,7 +323,7 @@ impl Locks {
             },
             LockEvent::Renewed { id, until } => {
                 if let Some(Entry::Held { lease, stop_at, .. }) = self.entries.get_mut(&id) {
-                    let stop = lease.extend(now, until);
+                    let stop = lease.extend(now, until, node.is_lock_at_risk(id));
                     Self::move_alarm(&mut self.alarms, id, stop_at, stop);
                 }
             }

@@ -3,6 +3,7 @@
 use crate::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
 use bytes::Bytes;
+use quorate_sim::quorate::locks::LockFilter;
 use quorate_sim::quorate::{Entities, WorkError};
 use quorate_sim::{Cluster, Duration, Env};
 use std::cell::{Cell, RefCell};
@@ -117,16 +118,17 @@ fn only_alarms_of_a_crashed_owner_are_late() {
             replicas[0].shards("entities:clocks", 12),
         );
         (0..600).for_each(|number| table.set(number.to_string(), now + secs(2) + ms(25 * number)));
-        let tokens = replicas[0]
-            .list_locks(quorate_sim::quorate::locks::LockFilter::new().key("entities:clocks/*"))
-            .next()
-            .await;
-        let of_victim = tokens
-            .unwrap()
-            .unwrap()
-            .into_iter()
-            .filter(|row| row.owner == replicas[2].id());
-        let of_victim = Vec::from_iter(of_victim.map(|row| row.key.to_string()));
+        let (mut pages, mut of_victim) = (
+            replicas[0].list_locks(LockFilter::new().key("entities:clocks/*")),
+            Vec::new(),
+        );
+        while let Some(page) = pages.next().await {
+            let rows = page
+                .unwrap()
+                .into_iter()
+                .filter(|row| row.owner == replicas[2].id());
+            of_victim.extend(rows.map(|row| row.key.to_string()));
+        }
         assert_eq!(of_victim.len(), 4);
         replicas.env.sleep(secs(6)).await;
         replicas.env.crash(replicas[2].id());
@@ -248,5 +250,21 @@ fn instance_is_stuck_when_only_an_alarm_waits_for_it() {
         replicas.env.sleep(secs(100)).await;
         let stats = replicas.stats(0).await;
         assert_eq!((stats.entities_dropped, stats.entities_started), (1, 2));
+    });
+}
+
+#[test]
+fn alarms_fire_after_their_shards_have_resumed() {
+    run(async {
+        let (replicas, table) = start(3).await;
+        (0..3).for_each(|from| (0..3).for_each(|to| replicas.cut(from, to)));
+        (0..40).for_each(|number| table.set(number.to_string(), replicas[0].system_time() + secs(5)));
+        replicas.env.sleep(secs(8)).await;
+        let stats = replicas.stats(1).await;
+        assert_eq!((table.rows.borrow().len(), stats.shards_suspended), (40, 4));
+        replicas.heal();
+        replicas.env.sleep(secs(10)).await;
+        let stats = replicas.stats(1).await;
+        assert_eq!((table.rows.borrow().len(), stats.locks_lost), (0, 0));
     });
 }

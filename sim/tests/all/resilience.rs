@@ -454,3 +454,49 @@ fn suspension_ends_each_lease_and_drops_only_instances_inside_a_step() {
         assert!(first.check().is_err() && first.remaining().is_zero() && first.should_finish());
     });
 }
+
+#[test]
+fn inbox_is_held_back_before_an_outage_of_the_witness_suspends_it() {
+    let mut service = Service::new(1, 3);
+    service.sim.inject(
+        FaultKind::Witness {
+            hosts: HostSet::ALL,
+            how: WitnessFault::Error,
+        },
+        secs(45),
+    );
+    let count = |service: &Service| service.history.borrow().confirmed.values().sum::<u64>();
+    let (mut last, mut changed_at) = (0, service.sim.now());
+    while service.sim.node_of(NodeIndex(0)).stats().locks_suspended == 0 {
+        service.sim.run_for(ms(10));
+        if std::mem::replace(&mut last, count(&service)) != last {
+            changed_at = service.sim.now();
+        }
+    }
+    assert!(
+        service.sim.now() - changed_at > ms(400),
+        "{:?}",
+        service.sim.now() - changed_at
+    );
+}
+
+#[test]
+fn only_replica_keeps_its_instances_through_a_long_pause() {
+    let mut service = Service::new(1, 1);
+    service.sim.inject(FaultKind::Pause { host: Host(0) }, secs(20));
+    service.sim.run_for(secs(25));
+    service.expect_recovery(None, "one replica");
+}
+
+#[test]
+fn shards_move_when_their_task_is_no_longer_polled() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let mut forgotten = Box::pin(sleepers(&replicas[0]).run(sleep_and_count));
+        replicas.env.timeout(secs(2), &mut forgotten).await;
+        replicas.env.spawn(sleepers(&replicas[1]).run(sleep_and_count));
+        replicas.env.sleep(secs(20)).await;
+        assert_eq!(ask(&replicas[1], "k", 0).await, Ok(1));
+        assert!(replicas[0].health().await.unwrap().blocked);
+    });
+}

@@ -333,7 +333,7 @@ async fn report(due: SystemTime, _token: u64) -> std::io::Result<()> {
 
 #[test]
 fn job_of_lock_guide_passes() {
-    let (_, example) = include_str!("../../../src/locks.md")
+    let (_, example) = include_str!("../../../docs/guide/jobs.md")
         .split_once("\nasync fn scheduler")
         .unwrap();
     let (example, _) = example.split_once("\n}\n").unwrap();

@@ -115,7 +115,7 @@ impl SameRecord {
         }
     }
 
-    const fn confirm(&mut self, group: GroupId) {
+    fn confirm(&mut self, group: GroupId) {
         self.confirmed = Some(group);
         self.awaited = None;
         self.replicas.clear();

@@ -152,6 +152,13 @@ impl LocalLeases {
         self.drift_permille = drift_permille;
     }
 
+    pub(super) fn is_at_risk(&self, id: LockId) -> bool {
+        self.tokens
+            .get(&id)
+            .and_then(|token| self.held.get(token))
+            .is_some_and(|held| held.at_risk)
+    }
+
     pub(super) fn set_served(&mut self, now: Instant, is_served: bool) {
         self.served_since = is_served.then(|| self.served_since.unwrap_or(now));
     }
@@ -437,6 +444,10 @@ impl LocalLeases {
             let (id, until) = (held.id, held.until);
             // If its renewals arrive and their replies come too late, a suspended lease would block the lock forever.
             let patience = 2 * Duration::from_millis(held.ttl.into());
+            if held.may_resume() && !held.is_suspended() && until + patience <= now {
+                // This process was paused, so it has sent no renewal that a leader could have answered.
+                self.served_since = self.served_since.map(|_| now);
+            }
             let is_hopeless = self
                 .served_since
                 .is_some_and(|since| since.max(until) + patience <= now);

@@ -54,10 +54,11 @@ impl<Q, R> Entities<Q, R> {
     /// - **At least once, until the row changes.** A row that returns with the same time and key is woken again, after a pause
     ///   that grows from 1 s to 30 s. That pause starts when the instance has sent or dropped the [`Reply`](crate::Reply) of the
     ///   alarm. An alarm can be stale, so the instance has to check its own state.
-    /// - **No key hides another.** First attempts go before repeats, the oldest row first.
+    /// - **No key hides another.** First attempts go before repeats, the oldest row first. Each 32 keys that hang delay the later
+    ///   keys by one timeout.
     ///
     /// # Limits
-    /// A replica has 32 open alarms. One that is open for longer than the [timeout](crate::Topic::timeout) of the topic no
+    /// A replica has 32 open alarms, and one for each key. An alarm that is open for longer than the [timeout](crate::Topic::timeout) of the topic no
     /// longer counts. A query that fails or takes more than 10 s is logged and repeated. A key that is out of range is logged and
     /// skipped. [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the oldest overdue row.
     ///

@@ -410,7 +410,7 @@ mod tests {
                 true,
                 Arc::clone(&shared),
             );
-            lease.extend(at(0), lease_ends_at);
+            lease.extend(at(0), lease_ends_at, false);
             let mailboxes = Arc::new(Mailboxes::new(
                 shared,
                 NodeId::from_bytes([1; 16]),
@@ -485,7 +485,7 @@ mod tests {
         full.begin_to_wait("b", at(0));
         full.table.stop(at(0), (SHARD, "a".into()), End::Moved);
         full.handle_timeout(at(500));
-        full.lease.extend(at(500), at(1000));
+        full.lease.extend(at(500), at(1000), false);
         assert_eq!(full.handle_timeout(at(505)), at(506));
         assert_eq!(full.instance("a").drop_cause(), None);
         full.handle_timeout(at(506));

@@ -40,6 +40,7 @@ impl Task {
             self.slice_ends_at
                 .store((self.shared.now() + TIME_SLICE).as_nanos(), Ordering::Relaxed);
             self.steps.store(0, Ordering::Relaxed);
+            self.monitor.on_polled(cx.waker());
             future.as_mut().poll(cx)
         })
         .await

@@ -36,6 +36,8 @@ pub(super) struct Timetable {
     first_attempts: BTreeSet<Row>,
     /// In the order in which their pauses have ended, so that old rows cannot starve newer rows.
     repeats: VecDeque<Row>,
+    /// The keys with an open alarm, each with the latest row that has become due since then.
+    open_keys: BTreeMap<String, Option<Row>>,
     pass: u64,
     pass_began: Instant,
 }
@@ -72,10 +74,37 @@ impl Timetable {
         });
         self.first_attempts.retain(|row| self.alarms.contains_key(row));
         self.repeats.retain(|row| self.alarms.contains_key(row));
+        for next in self.open_keys.values_mut() {
+            next.take_if(|row| !self.alarms.contains_key(row));
+        }
     }
 
     /// Opens the next alarm that is due. Otherwise returns the time until the next alarm, if there is one.
+    ///
+    /// A key has one open alarm, so a key that hangs cannot take all slots. One more alarm then covers all rows that have become
+    /// due meanwhile. If they stay, a later pass returns them.
     pub(super) fn pop(&mut self, now: SystemTime) -> Result<Row, Option<Duration>> {
+        loop {
+            let row = self.pop_due(now)?;
+            let Some(next) = self.open_keys.get_mut(&row.1) else {
+                self.open_keys.insert(row.1.clone(), None);
+                if let Some(alarm) = self.alarms.get_mut(&row) {
+                    debug_assert_eq!(alarm.state, State::Waiting);
+                    alarm.state = State::Open;
+                }
+                return Ok(row);
+            };
+            if let Some(earlier) = next.replace(row) {
+                self.alarms.remove(&earlier);
+            }
+        }
+    }
+
+    fn close(&mut self, key: &str) {
+        self.first_attempts.extend(self.open_keys.remove(key).flatten());
+    }
+
+    fn pop_due(&mut self, now: SystemTime) -> Result<Row, Option<Duration>> {
         // A repeat can lie in the future too, after the clock has jumped back.
         let wait = |(time, _): &Row| time.duration_since(now).unwrap_or_default();
         let waits = [self.first_attempts.first(), self.repeats.front()].map(|row| row.map(wait));
@@ -84,16 +113,12 @@ impl Timetable {
             [_, Some(Duration::ZERO)] => self.repeats.pop_front(),
             _ => None,
         };
-        let row = row.ok_or_else(|| waits.into_iter().flatten().min())?;
-        if let Some(alarm) = self.alarms.get_mut(&row) {
-            debug_assert_eq!(alarm.state, State::Waiting);
-            alarm.state = State::Open;
-        }
-        Ok(row)
+        row.ok_or_else(|| waits.into_iter().flatten().min())
     }
 
     /// Records that the instance no longer has an open alarm, or has never got it.
     pub(super) fn on_ended(&mut self, now: Instant, row: &Row) {
+        self.close(&row.1);
         if let Some(alarm) = self.alarms.get_mut(row) {
             alarm.pause = (alarm.pause * 2).clamp(PAUSES.0, PAUSES.1);
             alarm.state = State::PausedUntil(now + alarm.pause);
@@ -102,6 +127,7 @@ impl Timetable {
 
     /// Forgets an open alarm.
     pub(super) fn remove(&mut self, row: &Row) {
+        self.close(&row.1);
         let alarm = self.alarms.remove(row);
         debug_assert!(alarm.is_some_and(|alarm| alarm.state == State::Open));
     }
@@ -117,7 +143,7 @@ mod tests {
     }
 
     fn row(secs: u64) -> Row {
-        (wall(secs), "key".into())
+        (wall(secs), alloc::format!("key {}", secs % 10))
     }
 
     fn pass(timetable: &mut Timetable, secs: u64, rows: &[u64]) {
@@ -137,6 +163,19 @@ mod tests {
             }
         }
         assert_eq!(sent, [2, 3, 5, 9, 17, 33, 63, 93]);
+    }
+
+    #[test]
+    fn key_has_one_open_alarm_when_it_has_many_rows() {
+        let mut timetable = Timetable::default();
+        pass(&mut timetable, 99, &[1, 11, 21, 32]);
+        let next = [(); 3].map(|()| timetable.pop(wall(99)));
+        assert_eq!(next, [Ok(row(1)), Ok(row(32)), Err(None)]);
+        timetable.on_ended(Instant::from_millis(99_000), &row(1));
+        assert_eq!(
+            [timetable.pop(wall(99)), timetable.pop(wall(99))],
+            [Ok(row(21)), Err(None)]
+        );
     }
 
     #[test]

@@ -474,9 +474,9 @@ impl Lease {
     }
 
     /// Extends the lease after a renewal. `until` is its end in the node. Returns when work has to stop.
-    pub(crate) fn extend(&self, now: Instant, until: Instant) -> Instant {
+    pub(crate) fn extend(&self, now: Instant, until: Instant, is_at_risk: bool) -> Instant {
         let mut state = lock(&self.0.state);
-        state.at_risk = false;
+        state.at_risk = is_at_risk;
         self.resume_if_suspended(&mut state);
         let stop_at = self.set_end(&state, now, until);
         drop(state);

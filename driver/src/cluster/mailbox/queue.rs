@@ -105,6 +105,8 @@ pub(super) struct Queue {
     /// When the reader started to wait, gave its last reply, or lost a subscriber.
     active_at: Instant,
     has_taken: bool,
+    /// Whether the reader has asked for a message, and may not take one because its lease is at risk.
+    is_held_back: bool,
     /// Whether the present reader may take no more messages.
     is_stopped: bool,
     /// Whether more messages are refused.
@@ -127,6 +129,7 @@ impl Queue {
             waker: None,
             active_at: Instant::ZERO,
             has_taken: false,
+            is_held_back: false,
             is_stopped: false,
             is_closed: false,
         }
@@ -143,6 +146,11 @@ impl Queue {
 
     pub(super) fn has_reader(&self) -> bool {
         self.reader != Reader::None
+    }
+
+    /// Returns whether only the reader is to blame if a request waits.
+    fn can_take(&self) -> bool {
+        self.has_reader() && !self.is_held_back
     }
 
     pub(super) const fn is_read_by(&self, reader: u64) -> bool {
@@ -310,13 +318,13 @@ impl Queue {
         if is_request && self.has_taken {
             self.shedding.on_failure(now, deadline - since);
         }
-        self.has_stuck_news |= self.has_reader() && self.activity.on_waited_in_vain(now, since, false);
+        self.has_stuck_news |= self.can_take() && self.activity.on_waited_in_vain(now, since, false);
         self.refuse(ledger, to, DeliveryError::Full);
     }
 
     /// Removes a request whose caller no longer waits.
     pub(super) fn cancel(&mut self, ledger: &mut Ledger, now: Instant, request: ReplyTo) {
-        if let (Some(waiting), true) = (self.waiting.get(&request), self.has_reader()) {
+        if let (Some(waiting), true) = (self.waiting.get(&request), self.can_take()) {
             self.has_stuck_news |= self.activity.on_waited_in_vain(now, waiting.times.since, true);
         }
         // The sender needs an answer to free the room of the request. No caller reads it.
@@ -410,7 +418,12 @@ impl Queue {
     }
 
     /// Records that the reader waits for a message, although it may not take one now. Returns `false` if it has to stop.
-    pub(super) fn wait(&mut self, now: Instant, waker: &Waker) -> bool {
+    pub(super) fn hold_back(&mut self, now: Instant, waker: &Waker) -> bool {
+        self.is_held_back = self.wait(now, waker);
+        self.is_held_back
+    }
+
+    fn wait(&mut self, now: Instant, waker: &Waker) -> bool {
         if !self.on_asked(now) {
             return false;
         }
@@ -424,6 +437,7 @@ impl Queue {
     /// Records that the reader asks for a message. Returns `false` if it has to stop, so that its last step starts.
     const fn on_asked(&mut self, now: Instant) -> bool {
         self.activity.on_asked(now);
+        self.is_held_back = false;
         if self.is_stopped {
             self.reader = Reader::Busy;
         }
@@ -509,6 +523,7 @@ impl Queue {
         self.activity.on_released();
         self.earlier_readers += 1;
         self.has_taken = false;
+        self.is_held_back = false;
         self.is_stopped = false;
     }
 }

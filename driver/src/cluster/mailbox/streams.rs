@@ -14,8 +14,9 @@ pub(in crate::cluster) struct GroupId(pub(super) ReplyTo);
 #[derive(Debug, Default)]
 struct Group {
     streams: BTreeSet<ReplyTo>,
-    /// The round in which it has last sent a value.
+    /// The round in which it has last sent a value, and its bytes in that round.
     round: u64,
+    bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +70,7 @@ impl Streams {
     }
 
     /// Sends a value to a group. Returns `false` instead if the driver is more than `limit` bytes behind, and the group has
-    /// a part in that.
+    /// a large part in that.
     pub(super) fn send(
         &mut self,
         outputs: &mut Vec<(ReplyTo, Output)>,
@@ -80,12 +81,16 @@ impl Streams {
         let Some(group) = self.groups.get_mut(&queue).and_then(|groups| groups.get_mut(&id)) else {
             return true;
         };
-        if self.bytes > limit && group.round == self.round {
+        if core::mem::replace(&mut group.round, self.round) != self.round {
+            group.bytes = 0;
+        }
+        if self.bytes > limit && group.bytes > limit / 64 {
             return false;
         }
-        group.round = self.round;
         // The streams share the bytes of the value.
-        self.bytes += value.len() + group.streams.len() * NewMessage::VALUE_OVERHEAD;
+        let cost = value.len() + group.streams.len() * NewMessage::VALUE_OVERHEAD;
+        group.bytes += cost;
+        self.bytes += cost;
         outputs.extend(group.streams.iter().map(|&to| (to, Output::Value(value.clone()))));
         true
     }

@@ -4,7 +4,8 @@ use super::{MAX_COUNT, ShardSet};
 use crate::cluster::topics::{Delivery, Route};
 use crate::cluster::{Subscription, Topic, lock};
 use crate::error::{MessageError, ShardError};
-use alloc::string::{String, ToString as _};
+use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::sync::Arc;
 use quorate_core::{MessageKind, NewMessage};
 
@@ -12,7 +13,7 @@ use quorate_core::{MessageKind, NewMessage};
 pub(super) struct ShardCall {
     delivery: Delivery,
     lock: String,
-    entity: Option<String>,
+    entity: Option<Box<str>>,
 }
 
 impl ShardSet {
@@ -30,7 +31,7 @@ impl ShardSet {
             let request = topic.encode_for_holder(&lock, entity.unwrap_or_default(), request)?;
             Ok(NewMessage { kind, ..request })
         });
-        let entity = entity.map(String::from);
+        let entity = entity.map(Box::from);
         async move {
             let delivery = match request {
                 Ok(request) => {
@@ -79,10 +80,10 @@ impl ShardCall {
 
     fn error<Q, R>(&self, topic: &Topic<Q, R>, cause: MessageError) -> ShardError {
         ShardError {
-            shard: self.lock.clone(),
+            shard: self.lock.as_str().into(),
             topic: String::from_utf8_lossy(topic.name()).into(),
             key: self.entity.clone(),
-            replica: self.delivery.replica.as_ref().map(|name| name.to_string()),
+            replica: self.delivery.replica.as_deref().map(Box::from),
             cause,
         }
     }

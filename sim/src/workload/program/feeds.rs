@@ -113,9 +113,10 @@ impl Program {
 
     fn on_alarm(&self, key: &str, now: SystemTime) -> Result<(), String> {
         let mut alarms = self.feeds.alarms.borrow_mut();
-        let Some((time, _)) = alarms.extract_if(.., |(_, other)| other == key).next() else {
+        let Some((time, _)) = alarms.iter().find(|(_, other)| other == key).cloned() else {
             return Ok(());
         };
+        alarms.remove(&(time, key.into()));
         // The wall clock of a node has a resolution of 1 µs, and is read again in each pass.
         let latest = now + Duration::from_millis(1);
         check!(

@@ -273,10 +273,10 @@ fn replica_with_another_record_takes_over_after_goodbyes_and_never_after_silence
         let new = sim.join(replica());
         sim.run_for(MAX_TTL * 2);
         assert!(problem(&sim, new).is_some_and(|it| it.to_string().contains("different records")));
-        sim.leave(old[0]);
+        sim.with(old[0], |cx| cx.leave());
         sim.run_for(secs(5));
         match says_goodbye {
-            true => sim.leave(old[1]),
+            true => sim.with(old[1], |cx| cx.leave()),
             false => sim.partition(&[old[1]], &[new]),
         }
         let has_taken_over = sim.run_until(MAX_TTL * 3, |sim| {
