@@ -205,10 +205,6 @@ fn guard_is_lost_when_runtime_shuts_down() {
     });
     assert!(guard.is_held());
     runtime.shutdown_timeout(Duration::from_secs(5));
-    // The thread of the node stops a moment later.
-    let other = tokio::runtime::Runtime::new().unwrap();
-    let lost = other.block_on(async { tokio::time::timeout(Duration::from_secs(30), guard.lost()).await });
-    assert_eq!(lost, Ok(LostReason::Leaving));
     assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
     drop(guard);
 }

@@ -6,6 +6,11 @@ use crate::cluster::unless;
 use crate::io::Io;
 use alloc::sync::Arc;
 use async_channel::Sender;
+use quorate_core::Duration;
+use std::sync::mpsc;
+
+/// Maximum time for which the shutdown of a runtime waits for the thread of its node.
+const STOP_WITHIN: Duration = Duration::from_secs(1);
 
 /// Measures how long the runtime of the application takes to poll a task.
 pub(super) struct Pulse {
@@ -18,6 +23,20 @@ impl Pulse {
         self.monitor.begin_step(None);
         // If the channel is full, the last probe still waits.
         let _ = self.probes.try_send(());
+    }
+}
+
+/// Stops the node when it is dropped, and waits for that. So no guard counts as held after its runtime has shut down.
+struct Tie {
+    alive: Sender<()>,
+    /// It disconnects when the driver has been dropped.
+    stopped: mpsc::Receiver<()>,
+}
+
+impl Drop for Tie {
+    fn drop(&mut self) {
+        self.alive.close();
+        let _ = self.stopped.recv_timeout(STOP_WITHIN);
     }
 }
 
@@ -34,12 +53,18 @@ impl<I: Io> Driver<I> {
             monitor: Arc::clone(&monitor),
             probes,
         });
+        let (running, stopped) = mpsc::sync_channel(0);
+        let tie = Tie { alive, stopped };
         let task = async move {
-            let _alive = alive;
+            let _tie = tie;
             while received.recv().await.is_ok() {
                 monitor.end_step();
             }
         };
-        (async move { _ = unless(ended.recv(), self.run()).await }, task)
+        let driver = async move {
+            let _running = running;
+            unless(ended.recv(), self.run()).await;
+        };
+        (driver, task)
     }
 }

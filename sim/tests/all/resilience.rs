@@ -210,6 +210,38 @@ fn outage_of_the_witness_only_pauses_entities() {
     }
 }
 
+/// A takeover that hangs in the witness would land when the outage ends.
+#[test]
+fn no_takeover_is_sent_while_writes_hang_for_a_minute() {
+    let mut service = Service::new(1, 3);
+    service.sim.inject(
+        FaultKind::Witness {
+            hosts: HostSet::ALL,
+            how: WitnessFault::SilentWrites,
+        },
+        secs(60),
+    );
+    let takes_over =
+        |sim: &Sim<Idle>| (0..3).any(|node| sim.node_of(NodeIndex(node)).locks().witness().is_taking_over());
+    assert!(!service.sim.run_until(secs(60), takes_over));
+}
+
+#[test]
+fn failed_takeover_does_not_end_the_group_when_writes_work_again() {
+    for seed in 0..2 {
+        let mut service = Service::new(seed, 3);
+        service.sim.inject(
+            FaultKind::Witness {
+                hosts: HostSet::ALL,
+                how: WitnessFault::ReadOnly,
+            },
+            secs(115),
+        );
+        service.sim.run_for(secs(130));
+        service.expect_recovery(None, "writes are refused");
+    }
+}
+
 #[test]
 fn outage_of_the_network_only_pauses_entities() {
     for seed in 0..3 {
@@ -372,7 +404,8 @@ fn stuck_instance_is_listed_counted_and_dropped() {
 
 #[test]
 fn slow_instance_fails_no_request_for_its_neighbours_at_a_handover() {
-    for (millis, dropped) in [(FOREVER, 1), (8000, 0)] {
+    // With a limit of 20 s, the shard has to hurry just when its wait for the instance ends.
+    for (millis, dropped, limit) in [(FOREVER, 1, 25), (FOREVER, 1, 20), (8000, 0, 25)] {
         run(async {
             let replicas = Replicas::start(2, settings()).await;
             replicas.env.spawn(sleepers(&replicas[1]).run(sleep_and_count));
@@ -394,7 +427,7 @@ fn slow_instance_fails_no_request_for_its_neighbours_at_a_handover() {
                     replicas.env.sleep(Duration::from_micros(500)).await;
                 }
             };
-            zip(replicas[1].shutdown_within(secs(25)), watch).await;
+            zip(replicas[1].shutdown_within(secs(limit)), watch).await;
             assert_eq!(last.get(), dropped);
             assert!(replicas.env.now() - began < secs(11));
             let is_fast = |timed: &crate::replicas::Timed<Result<_, _>>| {

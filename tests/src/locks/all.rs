@@ -76,5 +76,6 @@ async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
         guards.iter().all(|guard| guard.is_held()) && guards[1].token() > revoked,
         "{guards:?}"
     );
+    drop(guards);
     shutdown(rt, nodes).await;
 }

@@ -255,7 +255,7 @@ async fn hanging_run_is_reported_and_fails_at_its_time_limit(rt: Runtime) {
             }
         };
         assert!(
-            matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("time limit")),
+            matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("timeout")),
             "{event:?}"
         );
         let stats = finish(rt, "stats", node.stats()).await.expect("a node");

@@ -16,7 +16,7 @@ scenarios! {
     staying_replica_keeps_lock_when_service_is_scaled,
     health_reports_witness_when_it_hangs,
     replica_takes_locks_when_it_is_not_in_voters,
-    replica_takes_nothing_over_when_it_has_another_record,
+    replica_with_another_record_takes_over_only_after_the_goodbye,
     replicas_find_each_other_without_seeds,
 }
 
@@ -192,7 +192,7 @@ async fn has_other_record(rt: Runtime, node: &Cluster) -> bool {
 }
 
 /// The same URL leads to two files, as on two machines.
-async fn replica_takes_nothing_over_when_it_has_another_record(rt: Runtime) {
+async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runtime) {
     let directories = [Directory::new(), Directory::new()];
     let config = || {
         local_config()
@@ -214,20 +214,18 @@ async fn replica_takes_nothing_over_when_it_has_another_record(rt: Runtime) {
     let seen = health(rt, &nodes[1]).await;
     assert!(!seen.ready && seen.can_lock(), "{seen:?}");
 
-    // When the coordinator has heard of that, it has no successor, so it releases its record.
-    rt.sleep(MAX_TTL / 2).await;
-    shutdown(rt, vec![nodes.remove(0)]).await;
+    let record = |number: usize| fs::read_to_string(directories[number].0.join("record")).expect("a record");
     rt.sleep(MAX_TTL).await;
-    let status = nodes[0].status().await.expect("the node runs");
-    assert_eq!(status.consensus.mandate_left, None);
-    assert!(has_other_record(rt, &nodes[0]).await && !health(rt, &nodes[0]).await.can_lock());
-    let records = directories
-        .each_ref()
-        .map(|it| fs::read_to_string(it.0.join("record")).expect("a record"));
-    assert!(
-        records[0].contains("hold_ms=0 ") && records[1].contains("group=none"),
-        "{records:?}"
-    );
+    assert!(record(1).contains("group=none"), "{}", record(1));
+
+    // The coordinator has heard of that, so it has no successor, and releases its record.
+    shutdown(rt, vec![nodes.remove(0)]).await;
+    assert!(record(0).contains("hold_ms=0 "), "{}", record(0));
+    wait_until_async(rt, "a takeover", async || {
+        health(rt, &nodes[0]).await.can_lock() && !record(1).contains("group=none")
+    })
+    .await;
+    assert!(!has_other_record(rt, &nodes[0]).await);
     shutdown(rt, nodes).await;
 }
 

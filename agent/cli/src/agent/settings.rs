@@ -302,7 +302,7 @@ mod tests {
             ("cluster_size = 3", Role::Observer),
             ("cluster_size = 3\nrole = 'eligible'", Role::Eligible),
             ("cluster_size = 3\neligible = true", Role::Eligible),
-            ("cluster_size = 3\nvoter = false", Role::Observer),
+            ("cluster_size = 3\neligible = false", Role::Observer),
             ("voters = ['a', 'b']", Role::Eligible),
             ("witness = 'file:/a'\nrole = 'observer'", Role::Observer),
         ] {

@@ -267,7 +267,7 @@ fn setting_for_locks_is_refused_when_its_value_is_invalid() {
         ),
         (
             valid().locks(Locks::alone()).role(Role::Observer),
-            "role = observer: must be voter",
+            "role = observer: must be eligible",
         ),
         (
             valid().locks(Locks::voters(["a", "b", "a"])),

@@ -27,6 +27,13 @@ fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
     newest.map(|it| (it.group, it.mandate_left.is_none())).or(itself)
 }
 
+/// Returns whether this node follows a leader with a quorum but without a mandate, and the record names their group.
+fn follows_writer(view: &View<'_>) -> bool {
+    let in_record = view.locks.witness().record().and_then(|record| record.group);
+    let follows = view.raft.leadership().is_none() && !view.is_leaderless();
+    in_record.is_some() && in_record == view.raft.group() && follows && !view.is_served()
+}
+
 impl Participant {
     /// Gives up a call without an answer, and begins the call that is due.
     pub(in crate::group) fn witness_due(&mut self, cx: &mut Context<'_>) {
@@ -38,6 +45,9 @@ impl Participant {
         if self.is_closing() {
             // Without a mandate the leader grants and renews nothing, so the table becomes empty.
             self.locks.end_mandate();
+        }
+        if follows_writer(view!(self, cx)) && wait_ends_at(view!(self, cx)).is_some_and(|at| at <= cx.now) {
+            self.witness.wait.postpone(cx.now);
         }
         self.founding.plan_takeover(view!(self, cx));
         if let Some((at, step)) = next_call(view!(self, cx), self.phase.leader(), self.leaving.as_ref())

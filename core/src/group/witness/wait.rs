@@ -9,11 +9,15 @@ use crate::locks::Service;
 /// seconds would prevent each takeover.
 const MAX_BLIND_RESTARTS: u8 = 2;
 
+/// Maximum number of restarts for a leader that lives and cannot write. It may be unable to hand over.
+const MAX_POSTPONEMENTS: u8 = 2;
+
 /// The restarts of the wait for the record that this node has. A new value begins with each record.
 #[derive(Debug, Default)]
 pub(super) struct TakeoverWait {
     restarted_at: Option<Instant>,
     blind_restarts: u8,
+    postponements: u8,
     has_read_failed: bool,
 }
 
@@ -32,6 +36,15 @@ impl TakeoverWait {
     /// Begins the wait again, for example because another node knows of a later write.
     pub(super) const fn restart(&mut self, now: Instant) {
         self.restarted_at = Some(now);
+    }
+
+    /// Begins the wait again, because the leader of the record lives. A takeover that hangs in the witness would otherwise land
+    /// at the end of an outage, and end a group that could go on.
+    pub(super) const fn postpone(&mut self, now: Instant) {
+        if self.postponements < MAX_POSTPONEMENTS {
+            self.postponements += 1;
+            self.restarted_at = Some(now);
+        }
     }
 
     pub(super) fn on_read_failed(&mut self) {

@@ -238,6 +238,13 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
         let hurry = async {
             let reason = self.hurry().await;
             tracing::debug!(target: crate::log::ENTITIES, shard = self.lease.key(), ?reason, "a shard does not wait for its turn");
+            if matches!(reason, Hurry::ShutdownNearsLimit) {
+                // Such an instance has had its time, and would keep the whole shard closed.
+                let began_by = self.owner.cluster().instant() - self.owner.limits.save_within;
+                self.owner
+                    .table()
+                    .drop_busy(self.id, began_by, DropCause::Overdue);
+            }
             None
         };
         first_of(hurry, async { Some(self.take_turn().await) }).await
