@@ -27,7 +27,7 @@
 //! crashed process becomes free by itself.
 //!
 //! **A holder can lose its lock**, if it is paused or cut off for longer than its lease. [`LockBuilder::run`] then drops the work. A paused
-//! process can still send one late write, so give the rising [token](LockGuard::token) to your store, and let it refuse lower tokens.
+//! process can still send one late write, so give the rising [token](Lease::token) to your store, and let it refuse lower tokens.
 //!
 //! **An entity is state that lives in the memory of one replica.** A request from any replica finds the owner of its key, and needs no lock
 //! and no read. [`Entities`] move without a loss in a deployment, push to [subscribers](Entities::subscribe), and wake at [alarms](Entities::alarms).
