@@ -180,7 +180,7 @@ tests:
       - { series: 'quorate_entities_dropped_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0 5x8 }
       - { series: 'quorate_entities_stuck{job="quorate", instance="alpha", topic="rooms"}', values: 0 1 0 1x7 }
       - { series: 'quorate_entity_requests_refused_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
-      - { series: 'quorate_alarm_delay_seconds{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
+      - { series: 'quorate_alarm_delay{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
       - { series: 'quorate_alarm_queries_failed_total{job="quorate", instance="alpha", topic="rooms"}', values: 0 0+60x9 }
     alert_rule_test:
       - { alertname: QuorateAlarmsOverdue, eval_time: 2m }

@@ -103,7 +103,7 @@ groups:
           summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} take no requests. `quorate entities` has their keys."
 
       - alert: QuorateAlarmsOverdue
-        expr: max by (job, topic) (quorate_alarm_delay_seconds) > 60
+        expr: max by (job, topic) (quorate_alarm_delay) > 60
         for: 2m
         labels: { severity: warning }
         annotations:
