@@ -5,8 +5,9 @@ use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until_
 use core::time::Duration;
 use quorate::messages::HandlerError;
 use quorate::{Cluster, Config, Entities, Inbox};
-use std::sync::{Arc, Barrier};
+use std::sync::Arc;
 use std::time::Instant;
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 scenarios! {
     on [tokio]:
@@ -24,33 +25,37 @@ fn gates(node: &Cluster) -> Entities<bool, ()> {
         .timeout(GIVEN_UP)
         .entities()
         .shards(2)
-        .ttl(node.config().max_ttl)
+        // A shard moves only when its last lease has run out.
+        .ttl(TIMEOUT / 3)
 }
 
-/// Blocks its thread for each request that is `true`, from the first meeting at the barrier until the second.
-async fn gate(barrier: Arc<Barrier>, mut inbox: Inbox<bool, ()>) -> Result<(), HandlerError> {
-    while let Some((blocks, reply)) = inbox.next().await {
-        if blocks {
-            // Unlike a plain block, this hands the other tasks of the worker to another thread.
-            tokio::task::block_in_place(|| [barrier.wait(), barrier.wait()]);
+#[derive(Default)]
+struct Gate {
+    door: Arc<Mutex<()>>,
+    reached: Notify,
+}
+
+impl Gate {
+    /// Blocks its thread for each request that is `true`, until the door is free.
+    async fn serve(self: Arc<Self>, mut inbox: Inbox<bool, ()>) -> Result<(), HandlerError> {
+        while let Some((blocks, reply)) = inbox.next().await {
+            if blocks {
+                self.reached.notify_one();
+                // Unlike a plain block, this hands the other tasks of the worker to another thread.
+                tokio::task::block_in_place(|| drop(self.door.blocking_lock()));
+            }
+            reply.send(());
         }
-        reply.send(());
+        Ok(())
     }
-    Ok(())
-}
 
-async fn meet(barrier: &Arc<Barrier>) {
-    let barrier = Arc::clone(barrier);
-    tokio::task::spawn_blocking(move || barrier.wait())
-        .await
-        .expect("no panic");
-}
-
-/// Makes the instance of a key block.
-async fn block(rt: Runtime, node: &Cluster, key: &'static str, barrier: &Arc<Barrier>) {
-    let gates = gates(node);
-    rt.spawn(async move { _ = gates.request(key, &true).await });
-    meet(barrier).await;
+    /// Makes the instance of the key `a` block until the result is dropped. So a test that panics can still stop its runtime.
+    async fn block(&self, rt: Runtime, caller: &Cluster) -> OwnedMutexGuard<()> {
+        let (door, gates) = (Arc::clone(&self.door).lock_owned().await, gates(caller));
+        rt.spawn(async move { _ = gates.request("a", &true).await });
+        finish(rt, "the step", self.reached.notified()).await;
+        door
+    }
 }
 
 async fn is_blocked(node: &Cluster) -> bool {
@@ -68,16 +73,16 @@ async fn wait_until_blocked(rt: Runtime, node: &Cluster) {
 }
 
 async fn shards_move_when_a_step_blocks(rt: Runtime) {
-    let (nodes, barrier) = (group(rt).await, Arc::new(Barrier::new(2)));
+    let (nodes, gate) = (group(rt).await, Arc::<Gate>::default());
     let own = |node| {
-        let barrier = Arc::clone(&barrier);
+        let gate = Arc::clone(&gate);
         spawn_until_dropped(
             rt,
-            gates(node).run(move |_, inbox| gate(Arc::clone(&barrier), inbox)),
+            gates(node).run(move |_, inbox| Arc::clone(&gate).serve(inbox)),
         )
     };
     let _first = own(&nodes[0]);
-    block(rt, &nodes[2], "a", &barrier).await;
+    let door = gate.block(rt, &nodes[2]).await;
     let _second = own(&nodes[1]);
     let list = nodes[2].list_entities(None, 1).await.expect("a valid limit");
     assert!(list.rows[0].key == "a" && list.rows[0].step.is_some(), "{list:?}");
@@ -85,25 +90,25 @@ async fn shards_move_when_a_step_blocks(rt: Runtime) {
     let shards = async || nodes[1].stats().await.expect("the node runs").shards_running;
     wait_until_async(rt, "a move", async || shards().await == 2).await;
     assert_eq!(gates(&nodes[2]).request("a", &false).await, Ok(()));
-    meet(&barrier).await;
+    drop(door);
     wait_until_async(rt, "health", async || !is_blocked(&nodes[0]).await).await;
     shutdown(rt, nodes).await;
 }
 
 async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
-    let (nodes, barrier) = (group(rt).await, Arc::new(Barrier::new(2)));
+    let (nodes, gate) = (group(rt).await, Arc::<Gate>::default());
     let hash = nodes[0].shards("hash", 2);
     assert_eq!(["a", "b", "d"].map(|key| hash.shard_of(key)), [1, 1, 0]);
-    let shared = Arc::clone(&barrier);
-    let run = gates(&nodes[0]).run_parallel(tokio::spawn, move |_, inbox| gate(Arc::clone(&shared), inbox));
+    let shared = Arc::clone(&gate);
+    let run = gates(&nodes[0]).run_parallel(tokio::spawn, move |_, inbox| Arc::clone(&shared).serve(inbox));
     let owner = tokio::spawn(run);
-    block(rt, &nodes[1], "a", &barrier).await;
+    let door = gate.block(rt, &nodes[1]).await;
     let caller = gates(&nodes[1]);
     assert_eq!(finish(rt, "a reply", caller.request("d", &false)).await, Ok(()));
     // The shard of the blocked step begins again under a new lock, and its waiting requests follow it.
     assert_eq!(caller.request("b", &false).await, Ok(()));
     assert!(is_blocked(&nodes[0]).await);
-    meet(&barrier).await;
+    drop(door);
     nodes[0].shutdown_within(TIMEOUT).await;
     assert_eq!(owner.await.expect("no panic"), Ok(()));
     shutdown(rt, nodes).await;

@@ -13,6 +13,18 @@ const RESUME: Config = Config {
     ..LOCKS
 };
 
+/// A lease and the mandate of its leader have run out.
+const LAPSED: Config = Config {
+    script: &[Write(0, TakeOver), Lock(1, 0), Settle, Tick, Tick],
+    resumable: true,
+    upkeep: true,
+    writes: 1,
+    locks: 1,
+    rounds: 3,
+    log: 4,
+    ..WITNESS
+};
+
 pub(super) const ALL: &[Config] = &[
     Config {
         name: "resume-rival",
@@ -48,21 +60,24 @@ pub(super) const ALL: &[Config] = &[
         ..RESUME
     },
     Config {
+        name: "resume-mandate",
+        about: "the mandate has ended, and the leader renews it and the suspended lease while another owner waits",
+        writers: &[0],
+        purposes: &[Renew],
+        owners: &[0],
+        ticks: 3,
+        ..LAPSED
+    },
+    Config {
         name: "resume-takeover",
-        about: "the mandate has ended: the leader renews it and the suspended lease, or another process takes over",
+        about: "the mandate has ended, and another process takes over and requests the lock of the suspended lease",
         spares: 3,
-        script: &[Write(0, TakeOver), Lock(1, 0), Settle, Tick, Tick],
-        resumable: true,
-        upkeep: true,
-        writes: 2,
-        writers: &[0, 2],
-        purposes: &[Renew, TakeOver],
-        locks: 1,
+        writers: &[2],
+        purposes: &[TakeOver],
         owners: &[2],
-        rounds: 3,
+        rounds: 2,
         ticks: 4,
-        log: 4,
-        steps: 14,
-        ..WITNESS
+        steps: 18,
+        ..LAPSED
     },
 ];
