@@ -1,6 +1,6 @@
 //! A witness in a Kubernetes Lease. `docs/guide/witnesses.md` describes it for users.
 
-use crate::pool::{Connection, Connector, Pool, with_causes};
+use crate::pool::{Connection, Connector, Pool, Reason, with_causes};
 use crate::{AnyWitness, Error, Witness};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Api, PostParams};
@@ -53,7 +53,10 @@ struct Kubernetes {
 impl Connector for Kubernetes {
     type Connection = LeaseClient;
 
-    async fn connect(&self) -> Result<LeaseClient, Error> {
+    /// A new client can run a program for its credentials, which often takes a second.
+    const REPLACE_AFTER: Duration = Duration::from_secs(300);
+
+    async fn connect(&self, _: Reason) -> Result<LeaseClient, Error> {
         let kubernetes = self.clone();
         match timeout(MAX_SILENCE, spawn_blocking(|| LeaseClient::new(kubernetes))).await {
             Ok(created) => created.map_err(Error::new)?,

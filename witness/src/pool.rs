@@ -2,11 +2,11 @@
 //! witness works on any executor.
 //!
 //! A caller that gives up ends neither its request nor the attempt to connect. Closing the connection would not stop the
-//! work of the server, and a slow server may never complete a new connection within one call. So the pool has at most
-//! two connections: one may still wait for an old answer, and the other takes the next call.
+//! work of the server, and a slow server may never complete a new connection within one call. So the pool has two
+//! connections: one may still wait for an old answer, and the other takes the next call.
 //!
-//! A connection that stays open is replaced regularly. Otherwise a coordinator would go on writing to an old server, while new
-//! replicas reach the server to which the name now leads.
+//! A connection that stays open is replaced regularly, which can briefly need a third. Otherwise a coordinator would go on
+//! writing to an old server, while new replicas reach the server to which the name now leads.
 
 #[cfg(test)]
 mod tests;
@@ -26,8 +26,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 const MAX_IDLE: Duration = Duration::from_secs(3);
 /// The same for a connection that has written, which is that of a coordinator. It writes at least every 30 s.
 const MAX_IDLE_OF_WRITER: Duration = Duration::from_secs(60);
-/// Interval at which an open connection is replaced. It is closed only when the new connection has answered.
-const REPLACE_AFTER: Duration = Duration::from_secs(5);
 /// Time without an answer after which a connection may be closed to make room. The limits in the server are shorter.
 pub(crate) const STALLED: Duration = Duration::from_secs(9);
 
@@ -38,8 +36,20 @@ const MAX_BLOCKED: usize = 8;
 pub(crate) trait Connector: Send + Sync + 'static {
     type Connection: Connection;
 
+    /// Interval at which an open connection is replaced. It is closed only when the new connection has answered.
+    const REPLACE_AFTER: Duration = Duration::from_secs(5);
+
     /// Opens a connection. The attempt must end by itself.
-    fn connect(&self) -> impl Future<Output = Result<Self::Connection, Error>> + Send;
+    fn connect(&self, reason: Reason) -> impl Future<Output = Result<Self::Connection, Error>> + Send;
+}
+
+/// Why a connection is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// A call waits, and no other connection can take it.
+    Call,
+    /// It replaces a connection that works.
+    Replacement,
 }
 
 /// A connection, which is closed when it is dropped. It gets one call at a time.
@@ -221,24 +231,24 @@ impl<C: Connector> Worker<C> {
             return None;
         }
         // The newer connection makes room. The older one may wait for a commit, and its session would stay in the server.
-        if let [_, (newer, sent_at)] = &self.busy[..] {
+        if let [_, (newer, sent_at), ..] = &self.busy[..] {
             if now < *sent_at + STALLED {
                 return Some(*sent_at + STALLED);
             }
             newer.abort();
         } else if self.connecting.is_none() {
             let connector = Arc::clone(&self.connector);
-            let connect = async move { Done::Connected(connector.connect().await) };
+            let connect = async move { Done::Connected(connector.connect(Reason::Call).await) };
             self.connecting = Some(self.tasks.spawn(connect).id());
         }
-        debug_assert!(self.busy.len() + usize::from(self.connecting.is_some()) <= 2);
+        debug_assert!(self.busy.len() + usize::from(self.connecting.is_some()) <= 3);
         None
     }
 
     /// Opens a connection to replace the idle connection. Returns when that connection needs attention again.
     fn replace_if_due(&mut self, now: Instant) -> Option<Instant> {
         let &(_, until) = self.idle.as_ref()?;
-        if self.connecting.is_some() || !self.busy.is_empty() {
+        if self.connecting.is_some() || self.busy.len() > 1 {
             return Some(until);
         }
         if now < self.replace_at {
@@ -246,7 +256,7 @@ impl<C: Connector> Worker<C> {
         }
         let connector = Arc::clone(&self.connector);
         let replace = async move {
-            let connection = connector.connect().await?;
+            let connection = connector.connect(Reason::Replacement).await?;
             let answer = timeout(STALLED, connection.read()).await;
             answer.map_err(|_| Error::new("a new connection does not answer"))??;
             Ok(connection)
@@ -261,7 +271,7 @@ impl<C: Connector> Worker<C> {
         let was_connecting = self.connecting.take_if(|task| *task == id).is_some();
         let is_awaited = self.awaited == Some(id) || (was_connecting && self.unsent.is_some());
         if was_connecting {
-            self.replace_at = Instant::now() + REPLACE_AFTER;
+            self.replace_at = Instant::now() + C::REPLACE_AFTER;
         }
         let result = match done.map(|(_, done)| done) {
             Ok(Done::Connected(Ok(connection))) => return self.on_connected(connection, false),
@@ -297,7 +307,9 @@ impl<C: Connector> Worker<C> {
     }
 
     fn keep(&mut self, open: Open<C::Connection>) {
-        let until = Instant::now() + open.max_idle;
+        // A replacement has to outlast the request of the connection that it replaces.
+        let waits = open.is_replacement && !self.busy.is_empty();
+        let until = Instant::now() + open.max_idle + if waits { STALLED } else { Duration::ZERO };
         self.idle.get_or_insert((open, until));
     }
 

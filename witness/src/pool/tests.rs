@@ -13,6 +13,8 @@ struct Script {
     /// Seconds that an attempt to connect takes, and that a request takes.
     connecting: u64,
     answering: u64,
+    /// Seconds that a request takes on the first connection, if that differs.
+    slow_first: Option<u64>,
     refuses: bool,
     attempts: usize,
     /// The numbers of the open connections.
@@ -41,7 +43,7 @@ struct Session(Server, usize);
 impl Connector for Server {
     type Connection = Session;
 
-    async fn connect(&self) -> Result<Session, Error> {
+    async fn connect(&self, _: Reason) -> Result<Session, Error> {
         let (session, seconds) = {
             let mut script = self.script();
             script.attempts += 1;
@@ -66,7 +68,8 @@ impl Drop for Session {
 
 impl Witness for Session {
     async fn read(&self) -> Result<Option<String>, Error> {
-        let seconds = self.0.script().answering;
+        let slow = self.0.script().slow_first.filter(|_| self.1 == 1);
+        let seconds = slow.unwrap_or(self.0.script().answering);
         sleep(Duration::from_secs(seconds)).await;
         Ok(Some(self.1.to_string()))
     }
@@ -128,6 +131,31 @@ async fn connection_in_use_is_replaced_when_the_new_connection_has_answered() {
         sleep(MAX_IDLE * 3).await;
         assert!(server.script().open.is_empty());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_connection_is_replaced_by_a_fast_one() {
+    let (server, pool) = Server::start();
+    server.script().slow_first = Some(4);
+    let answers = [
+        read(&pool).await,
+        read(&pool).await,
+        read(&pool).await,
+        read(&pool).await,
+    ];
+    assert_eq!(answers, ["1", "1", "1", "2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_is_replaced_beside_a_request_that_hangs() {
+    let (server, pool) = Server::start();
+    server.script().slow_first = Some(NEVER);
+    assert_eq!(read(&pool).await, "given up");
+    for expected in ["2", "2", "2", "3", "3"] {
+        assert_eq!(read(&pool).await, expected);
+        sleep(Duration::from_secs(2)).await;
+    }
+    assert_eq!(server.script().most_open, 3);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 use super::url::{Host, SslMode, Url};
 use super::{Row, describe, passfile, tls};
 use crate::Error;
-use crate::pool::Connector;
+use crate::pool::{Connector, Reason};
 use postgres_protocol::escape::escape_literal;
 use socket2::SockRef;
 use std::future::poll_fn;
@@ -67,7 +67,12 @@ pub(super) struct Postgres {
 impl Connector for Postgres {
     type Connection = Row;
 
-    async fn connect(&self) -> Result<Row, Error> {
+    async fn connect(&self, reason: Reason) -> Result<Row, Error> {
+        // The session that is replaced works, although it may have a request without an answer.
+        let earlier = match reason {
+            Reason::Call => lock(&self.unanswered.0).clone(),
+            Reason::Replacement => None,
+        };
         let (first, last_addr) = *lock(&self.primary);
         let hosts = self.url.hosts.iter().enumerate().cycle();
         let mut errors = Vec::new();
@@ -78,7 +83,7 @@ impl Connector for Postgres {
             });
             addrs.sort_by_key(|&addr| addr != last_addr);
             for addr in addrs {
-                match self.connect_within_limits(host, addr).await {
+                match self.connect_within_limits(host, addr, earlier.as_deref()).await {
                     Ok(session) => {
                         *lock(&self.primary) = (position, addr);
                         let url = Arc::clone(&self.url);
@@ -111,7 +116,12 @@ impl Postgres {
         }
     }
 
-    async fn connect_within_limits(&self, host: &Host, addr: Option<SocketAddr>) -> Result<Session, Error> {
+    async fn connect_within_limits(
+        &self,
+        host: &Host,
+        addr: Option<SocketAddr>,
+        earlier: Option<&str>,
+    ) -> Result<Session, Error> {
         // Both are read again for each attempt, so that they can be rotated.
         let (url, for_host) = (Arc::clone(&self.url), host.clone());
         let read_files = move || {
@@ -126,6 +136,7 @@ impl Postgres {
             postgres: self,
             host,
             addr,
+            earlier,
             password,
             tls,
             progress: Arc::default(),
@@ -147,6 +158,8 @@ struct Attempt<'a> {
     postgres: &'a Postgres,
     host: &'a Host,
     addr: Option<SocketAddr>,
+    /// The session that the network has cut, as a condition on `pg_stat_activity`.
+    earlier: Option<&'a str>,
     password: Option<String>,
     tls: MakeRustlsConnect,
     /// Notified whenever the server sends something.
@@ -174,7 +187,7 @@ impl Attempt<'_> {
             }
             (session, _) => session.map_err(describe)?,
         };
-        session.prepare().await?;
+        session.prepare(self.earlier).await?;
         Ok(session)
     }
 
@@ -260,8 +273,7 @@ pub(super) struct Session {
 
 impl Session {
     /// Checks that the server is a primary, and asks it to end the earlier session that the network has cut.
-    async fn prepare(&mut self) -> Result<(), Error> {
-        let earlier = lock(&self.unanswered.0).clone();
+    async fn prepare(&mut self, earlier: Option<&str>) -> Result<(), Error> {
         let end_earlier = async {
             // A session that is not idle ends by its limits, or waits for a standby. The next commit would wait too.
             if let Some(earlier) = earlier {
