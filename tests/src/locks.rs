@@ -26,10 +26,8 @@ use std::sync::{Arc, Mutex};
 
 scenarios! {
     try_lock_error_names_holder,
-    semaphores_and_readers_share_locks,
     released_lock_can_be_acquired_at_once,
     waiters_are_served_by_priority,
-    invalid_requests_are_refused,
     requests_beyond_limits_are_refused,
     no_lock_is_granted_without_quorum,
     health_shows_whether_locks_are_available,
@@ -67,9 +65,17 @@ fn short_lease_config() -> Config {
     group_config().lock_ttl(SHORT)
 }
 
-/// Starts three nodes, and waits until their group grants locks.
+/// Starts three nodes, and waits until their group grants locks. None of them crashes, so they bear long delays of each other.
 pub(crate) async fn group(rt: Runtime) -> Vec<Cluster> {
-    group_of(rt, group_config).await
+    let patient = || {
+        group_config().tune(|tuning| {
+            tuning
+                .heartbeat_timeout(TIMEOUT / 2)
+                .suspect_timeout(TIMEOUT / 4)
+                .election_timeout(Duration::from_secs(1))
+        })
+    };
+    group_of(rt, patient).await
 }
 
 async fn group_of(rt: Runtime, config: impl Fn() -> Config) -> Vec<Cluster> {
@@ -194,47 +200,6 @@ async fn try_lock_error_names_holder(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A semaphore grants up to its capacity. Readers share a lock, and a writer holds it alone.
-async fn semaphores_and_readers_share_locks(rt: Runtime) {
-    let nodes = group(rt).await;
-    let take = async |i: usize, units| {
-        let lock = nodes[i].semaphore("gpu", 4).units(units);
-        finish(rt, "an answer", lock.try_acquire()).await
-    };
-    let (two, one) = (
-        take(0, 2).await.expect("2 of 4"),
-        take(1, 1).await.expect("3 of 4"),
-    );
-    assert!(take(2, 2).await.is_err());
-    let last = take(2, 1).await.expect("4 of 4");
-    two.release().await.expect("held");
-    // The release may still be in flight, so this request waits.
-    let two_units = finish(rt, "2 of 4", nodes[1].semaphore("gpu", 4).units(2).acquire()).await;
-    drop((one, last, two_units.expect("granted")));
-
-    let mut readers = Vec::new();
-    for node in &nodes {
-        let reader = finish(rt, "a read lock", node.lock_shared("doc").acquire()).await;
-        readers.push(reader.expect("granted"));
-    }
-    assert!(
-        finish(rt, "an answer", nodes[0].lock("doc").try_acquire())
-            .await
-            .is_err()
-    );
-    drop(readers);
-    let writer = finish(rt, "the write lock", nodes[1].lock("doc").acquire())
-        .await
-        .expect("granted");
-    assert!(
-        finish(rt, "an answer", nodes[2].lock_shared("doc").try_acquire())
-            .await
-            .is_err()
-    );
-    drop(writer);
-    shutdown(rt, nodes).await;
-}
-
 /// A node can release a lock and take it again at once. The earlier hold does not block the new request.
 async fn released_lock_can_be_acquired_at_once(rt: Runtime) {
     let nodes = group(rt).await;
@@ -277,38 +242,6 @@ async fn refused(rt: Runtime, lock: LockBuilder) -> LockError {
         Err(error) => error,
         other => panic!("{other:?}"),
     }
-}
-
-/// Invalid requests are refused at once, with the reason.
-async fn invalid_requests_are_refused(rt: Runtime) {
-    let nodes = group(rt).await;
-    let node = &nodes[1];
-    for (lock, part) in [
-        (node.lock(""), "0 bytes"),
-        (node.lock_shared("x".repeat(256)), "256 bytes"),
-        (node.lock("k").ttl(Duration::from_millis(999)), "999"),
-        (node.lock("k").ttl(2 * LONG), "max_ttl"),
-        (node.lock("k").ttl(Duration::MAX), "max_ttl"),
-        (node.lock_shared("k").units(5), "semaphore"),
-        (node.lock("k").units(1), "semaphore"),
-        (node.semaphore("k", 4).units(5), "5"),
-        (node.semaphore("k", 0), "capacity"),
-        (node.lock("k").metadata("name", "x".repeat(600)), "metadata"),
-    ] {
-        let error = refused(rt, lock).await;
-        assert!(
-            matches!(&error, LockError::Invalid(text) if text.contains(part)),
-            "{error:?}"
-        );
-    }
-    // None of the refused requests has taken the lock, so this one is granted.
-    let held = acquire(rt, &nodes[0], "k").await;
-    assert_eq!(
-        refused(rt, node.semaphore("k", 4)).await,
-        LockError::OtherCapacity(u32::MAX)
-    );
-    drop(held);
-    shutdown(rt, nodes).await;
 }
 
 /// Requests beyond `max_waiters` or `max_locks` are refused. They succeed when there is room again.

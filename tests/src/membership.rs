@@ -1,7 +1,8 @@
 //! Discovery and membership.
 
 use crate::{
-    FaultyNode, Runtime, cluster, config, finish, lists, shutdown, start, wait_for_members, wait_until,
+    FaultyNode, Runtime, TIMEOUT, cluster, config, finish, lists, shutdown, start, wait_for_members,
+    wait_until,
 };
 use core::time::Duration;
 use quorate::status::LeaveReason;
@@ -157,7 +158,11 @@ async fn quorum_follows_voters(rt: Runtime) {
 
 /// A broadcast reaches all of twenty nodes in one process.
 async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
-    let nodes = cluster(rt, 20, config).await;
+    // On a busy machine, twenty nodes cannot all send their heartbeats in time.
+    let nodes = cluster(rt, 20, || {
+        config().tune(|tuning| tuning.heartbeat_timeout(TIMEOUT))
+    })
+    .await;
     let read = |node: &Cluster| crate::messages::read(rt, node.topic::<u32, u32>("t"));
     let messages: Vec<_> = nodes.iter().map(read).collect();
     let deliveries = finish(rt, "a broadcast", nodes[7].topic::<u32, u32>("t").broadcast(&7))

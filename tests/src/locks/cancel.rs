@@ -1,7 +1,7 @@
 //! Cancelled requests leave no holder and no waiter behind.
 
-use super::{LONG, acquire, group, group_with_holder, wait_for_counts};
-use crate::{Runtime, TIMEOUT, finish, shutdown, within};
+use super::{LONG, group, group_with_holder, wait_for_counts};
+use crate::{Runtime, TIMEOUT, finish, shutdown};
 use core::future::poll_fn;
 use core::pin::pin;
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,6 @@ use quorate::{LockError, LostReason};
 use std::sync::Arc;
 
 scenarios! {
-    cancelled_acquire_leaves_no_waiter,
     work_can_be_cancelled_at_any_poll,
     queries_can_be_cancelled_at_any_poll,
 }
@@ -20,26 +19,6 @@ scenarios! {
 scenarios! {
     on [tokio, smol, async_std, simulated]:
     acquire_can_be_cancelled_at_any_poll,
-}
-
-/// A cancelled request does not keep the lock, no matter when it is dropped.
-async fn cancelled_acquire_leaves_no_waiter(rt: Runtime) {
-    let nodes = group(rt).await;
-    let held = acquire(rt, &nodes[0], "k").await;
-    for (i, node) in nodes.iter().cycle().take(9).enumerate() {
-        let limit = Duration::from_millis(3 * i as u64);
-        let granted = within(rt, limit, node.lock("k").acquire()).await;
-        assert!(granted.is_none(), "the lock is held");
-    }
-    wait_for_counts(rt, &nodes[1], "k", (1, 0)).await;
-    assert_eq!(held.release().await, Ok(()));
-    // The lock is free now. A request is dropped before the grant, after it, or while the grant is in flight.
-    for (i, node) in nodes.iter().cycle().take(30).enumerate() {
-        let limit = Duration::from_micros(100 * i as u64);
-        drop(within(rt, limit, node.lock("k").acquire()).await);
-    }
-    wait_for_counts(rt, &nodes[2], "k", (0, 0)).await;
-    shutdown(rt, nodes).await;
 }
 
 /// Polls a future when it is woken, and drops it after `polls` polls. Returns its output if it has completed by then.

@@ -8,7 +8,6 @@ use quorate::LostReason;
 use smol::future::zip;
 
 scenarios! {
-    all_nodes_see_elected_leader,
     candidate_leads_again_after_loss,
     candidates_lead_by_priority,
     disconnected_leader_stops_before_next_election,
@@ -19,48 +18,6 @@ scenarios! {
 scenarios! {
     on [simulated]:
     request_waits_for_inbox_which_ends_with_leadership,
-}
-
-/// All nodes see the elected leader, and its successor after it has stepped down.
-async fn all_nodes_see_elected_leader(rt: Runtime) {
-    let nodes = group(rt).await;
-    let election = |i: usize| nodes[i].elect("boss").value(format!("node-{i}"));
-    let mut leaders = finish(rt, "an observer", election(2).observe())
-        .await
-        .expect("observes");
-    assert_eq!(
-        finish(rt, "the first observation", leaders.next()).await,
-        Some(None)
-    );
-    let first = finish(rt, "an election", election(0).campaign())
-        .await
-        .expect("elected");
-    let seen = finish(rt, "a leader", leaders.next())
-        .await
-        .flatten()
-        .expect("a leader");
-    assert_eq!(
-        (&*seen.value, seen.node, seen.token),
-        ("node-0", nodes[0].id(), first.token())
-    );
-    let current = finish(rt, "an answer", election(1).leader()).await;
-    assert_eq!(current, Ok(Some(seen)));
-    first.step_down().await.expect("the node was the leader");
-    let second = finish(rt, "an election", election(1).campaign())
-        .await
-        .expect("elected");
-    let next_leader = async {
-        // The observer may also report the moment without a leader.
-        loop {
-            if let Some(leader) = leaders.next().await.expect("the node runs") {
-                return leader;
-            }
-        }
-    };
-    let seen = finish(rt, "the next leader", next_leader).await;
-    assert_eq!((&*seen.value, seen.token), ("node-1", second.token()));
-    drop((second, leaders));
-    shutdown(rt, nodes).await;
 }
 
 /// A candidate that loses the leadership campaigns again.

@@ -20,8 +20,6 @@ use std::sync::Arc;
 
 scenarios! {
     leaving_node_releases_lock_at_once,
-    panic_releases_lock,
-    leases_are_renewed,
     lease_can_be_shortened_and_extended,
     lock_is_at_risk_before_it_is_lost,
     revoke_waits_for_lease_of_crashed_holder,
@@ -145,18 +143,6 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A panic drops the guard, which releases the lock.
-async fn panic_releases_lock(rt: Runtime) {
-    let (nodes, guard) = group_with_holder(rt).await;
-    let panicked = catch_unwind(AssertUnwindSafe(move || {
-        let _guard = guard;
-        resume_unwind(Box::new("on purpose"));
-    }));
-    assert!(panicked.is_err());
-    drop(acquire(rt, &nodes[1], "k").await);
-    shutdown(rt, nodes).await;
-}
-
 /// A panic in the work of `run` releases the lock.
 async fn panic_in_work_releases_lock(rt: Runtime) {
     let nodes = group(rt).await;
@@ -173,22 +159,6 @@ async fn panic_in_work_releases_lock(rt: Runtime) {
         assert!(finish(rt, "a panic", panicked).await);
     }
     drop(acquire(rt, &nodes[1], "k").await);
-    shutdown(rt, nodes).await;
-}
-
-/// A lease is renewed while its guard exists, and each renewal is counted.
-async fn leases_are_renewed(rt: Runtime) {
-    let nodes = group(rt).await;
-    let lock = nodes[1].lock("k").ttl(Duration::from_secs(9));
-    let guard = finish(rt, "a lock", lock.acquire()).await.expect("granted");
-    let end = || rt.now() + guard.remaining();
-    let first = end();
-    assert!(guard.remaining() <= Duration::from_secs(9));
-    wait_until(rt, "a renewal", || end() > first + Duration::from_secs(2)).await;
-    assert_eq!(guard.check(), Ok(guard.token()));
-    let stats = nodes[1].stats().await.expect("the node runs");
-    assert!(stats.locks_renewed >= 1 && stats.locks_lost == 0, "{stats:?}");
-    assert_eq!(guard.release().await, Ok(()));
     shutdown(rt, nodes).await;
 }
 

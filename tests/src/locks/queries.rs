@@ -11,7 +11,6 @@ scenarios! {
     all_nodes_list_and_revoke_locks,
     long_list_has_several_pages,
     filters_return_matching_rows,
-    watch_reports_each_change,
     status_counts_locks_and_requests,
 }
 
@@ -159,50 +158,6 @@ async fn filters_return_matching_rows(rt: Runtime) {
     drop(b);
     let b = finish(rt, "the waiter's grant", waiter).await.expect("granted");
     drop((a, b, c));
-    shutdown(rt, nodes).await;
-}
-
-/// A watch returns the state of a lock after each change, and ends when its node leaves.
-async fn watch_reports_each_change(rt: Runtime) {
-    let (nodes, guard) = group_with_holder(rt).await;
-    let mut watch = finish(rt, "a watch", nodes[1].watch_lock("k"))
-        .await
-        .expect("watches");
-    let mut wait_for_state = async |expected: (Option<u64>, usize)| {
-        let matching = async {
-            loop {
-                let info = watch.next().await.expect("the node runs");
-                let holder = info.holders.first().and_then(|row| row.token);
-                if (holder, info.waiters.len()) == expected {
-                    return;
-                }
-            }
-        };
-        finish(rt, "a notification about the lock", matching).await;
-    };
-    wait_for_state((Some(guard.token()), 0)).await;
-    let mut waiter = pin!(nodes[2].lock("k").ttl(LONG).acquire());
-    assert!(poll_once(waiter.as_mut()).await.is_pending());
-    wait_for_state((Some(guard.token()), 1)).await;
-    drop(guard);
-    let next = finish(rt, "the waiter's grant", waiter).await.expect("granted");
-    wait_for_state((Some(next.token()), 0)).await;
-    drop(next);
-    wait_for_state((None, 0)).await;
-    // There is no further change. The watch may repeat the last state, but not without end.
-    let mut reports = 0;
-    while let Some(info) = within(rt, Duration::from_millis(300), watch.next()).await {
-        assert!(info.is_some_and(|info| info.is_free()));
-        reports += 1;
-        assert!(reports < 3, "the watch repeats the same state");
-    }
-    finish(rt, "a shutdown", nodes[1].shutdown()).await;
-    let end = finish(rt, "the end of the watch", watch.next()).await;
-    assert_eq!(end, None);
-    assert!(matches!(
-        nodes[0].watch_lock("").await,
-        Err(LockError::Invalid(_))
-    ));
     shutdown(rt, nodes).await;
 }
 

@@ -14,9 +14,13 @@ fn invalid_lock_request_fails_at_once() {
         (cluster.lock(""), "0 bytes"),
         (cluster.lock("x".repeat(256)), "256 bytes"),
         (cluster.lock("k").ttl(Duration::from_millis(999)), "999"),
+        (cluster.lock("k").ttl(Duration::MAX), "max_ttl"),
         (cluster.lock("k").units(2), "units"),
+        (cluster.lock_shared("k").units(5), "semaphore"),
+        (cluster.semaphore("k", 4).units(5), "5"),
         (cluster.semaphore("k", 0), "capacity"),
         (cluster.lock("k").metadata("", "x"), "metadata"),
+        (cluster.lock("k").metadata("name", "x".repeat(600)), "metadata"),
     ] {
         let error = refused(lock);
         assert!(
