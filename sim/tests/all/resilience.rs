@@ -213,7 +213,8 @@ fn outage_of_the_witness_only_pauses_entities() {
 /// A takeover that hangs in the witness would land when the outage ends.
 #[test]
 fn no_takeover_is_sent_while_writes_hang_for_a_minute() {
-    let mut service = Service::new(1, 3);
+    // Two of these replicas have no log.
+    let mut service = Service::new(1, 9);
     service.sim.inject(
         FaultKind::Witness {
             hosts: HostSet::ALL,
@@ -222,14 +223,14 @@ fn no_takeover_is_sent_while_writes_hang_for_a_minute() {
         secs(60),
     );
     let takes_over =
-        |sim: &Sim<Idle>| (0..3).any(|node| sim.node_of(NodeIndex(node)).locks().witness().is_taking_over());
+        |sim: &Sim<Idle>| (0..9).any(|node| sim.node_of(NodeIndex(node)).locks().witness().is_taking_over());
     assert!(!service.sim.run_until(secs(60), takes_over));
 }
 
 #[test]
 fn failed_takeover_does_not_end_the_group_when_writes_work_again() {
-    for seed in 0..2 {
-        let mut service = Service::new(seed, 3);
+    for (seed, hosts) in [(0, 3), (1, 9)] {
+        let mut service = Service::new(seed, hosts);
         service.sim.inject(
             FaultKind::Witness {
                 hosts: HostSet::ALL,

@@ -27,11 +27,24 @@ fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
     newest.map(|it| (it.group, it.mandate_left.is_none())).or(itself)
 }
 
-/// Returns whether this node follows a leader with a quorum but without a mandate, and the record names their group.
+/// Returns whether this node's group has a leader with a quorum. A node without a log asks that about the group in the record.
+fn group_lives(view: &View<'_>) -> bool {
+    if view.raft.group().is_some() {
+        return !view.is_leaderless();
+    }
+    let in_record = view.locks.witness().record().and_then(|record| record.group);
+    in_record.is_some()
+        && view
+            .voters()
+            .any(|it| it.group() == in_record && !it.lost && !it.leaving)
+}
+
+/// Returns whether another node leads the group in the record, with a quorum but without a mandate.
 fn follows_writer(view: &View<'_>) -> bool {
     let in_record = view.locks.witness().record().and_then(|record| record.group);
-    let follows = view.raft.leadership().is_none() && !view.is_leaderless();
-    in_record.is_some() && in_record == view.raft.group() && follows && !view.is_served()
+    let follows =
+        view.raft.leadership().is_none() && view.raft.group().is_none_or(|own| Some(own) == in_record);
+    follows && group_lives(view) && !view.is_served()
 }
 
 impl Participant {
@@ -294,7 +307,7 @@ impl Participant {
             self.dial_seats(cx);
         }
         // A witness that reads but cannot write also fails the leader, whose group can go on when the writes work again.
-        let hears_leader = self.locks.raft().group().is_some() && !view!(self, cx).is_leaderless();
+        let hears_leader = group_lives(view!(self, cx));
         if call.step == Step::Write(Purpose::TakeOver) && error.is_some() && hears_leader {
             self.witness.wait.restart(cx.now);
         }
