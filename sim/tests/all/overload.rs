@@ -183,8 +183,9 @@ fn hanging_keys_leave_open_requests_for_other_keys() {
         });
         // The simulated process is busy with these tasks for a while.
         replicas.env.sleep(secs(2)).await;
-        let other = replicas.env.timeout(ms(10), sleeper.request("other".into(), 0));
-        assert_eq!(other.await, Some(Ok(Bytes::new())));
+        let other = || sleeper.clone().request("other".into(), 0);
+        let both = replicas.env.timeout(ms(10), zip(other(), other()));
+        assert_eq!(both.await, Some((Ok(Bytes::new()), Ok(Bytes::new()))));
     });
 }
 

@@ -22,9 +22,11 @@ use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, M
 const SERVE_WITHIN: Duration = Duration::from_secs(1);
 /// All mailboxes for holders together have room for this many full mailboxes.
 const MAILBOXES: usize = 8;
-/// While this many requests wait for holders, only empty mailboxes admit more. It is below the number of open requests that a
+/// While this many requests wait for holders, only shallow mailboxes admit more. It is below the number of open requests that a
 /// sender allows for one topic.
 const MANY_REQUESTS: u64 = 32_768;
+/// A mailbox with fewer bytes is shallow. Also a key that keeps up gets a few requests at once.
+const SHALLOW_BYTES: usize = 2048;
 
 /// Interval at which the leases of the holders are checked, while there are streams.
 const LEASE_CHECK: Duration = Duration::from_millis(250);
@@ -275,10 +277,9 @@ impl Routes {
         // The second half of the room is for mailboxes that keep up, so that busy keys cannot lock out the other keys.
         let (cost, all_bytes) = (cost(message), self.all_bytes());
         let is_half_full = self.holder_bytes >= all_bytes / 2 || self.holder_requests >= MANY_REQUESTS;
-        let has_room = match waiting {
-            0 => self.holder_bytes + cost <= all_bytes,
-            _ => waiting + cost <= self.mailbox_bytes && !is_half_full,
-        };
+        let has_room = (waiting == 0 || waiting + cost <= self.mailbox_bytes)
+            && (waiting < SHALLOW_BYTES || !is_half_full)
+            && self.holder_bytes + cost <= all_bytes;
         match (id, named) {
             (Some(id), _) if has_room => Ok(id),
             (None, Some(named)) if has_room => {

@@ -78,7 +78,7 @@ impl<Q, R> Topic<Q, R> {
 ///
 /// # Limits
 /// The requests in one inbox have up to eight times `window_bytes` (8 MiB), and those in all inboxes of a node 64 times
-/// `window_bytes`. While half of that room is taken, or 32,768 requests wait, only empty inboxes take more.
+/// `window_bytes`. While half of that room is taken, or 32,768 requests wait, only inboxes with less than 2 KiB take more.
 /// Each request counts 256 bytes more than
 /// its size. More requests fail at once with [`MessageError::Full`].
 ///
