@@ -222,7 +222,7 @@ impl Cluster {
     /// Waits until this node takes part in the cluster.
     ///
     /// The node is ready when discovery has tried every seed and has requested the members from those that answered.
-    /// With `cluster_size` or `voters`, a voter also needs a seat, or must be able to take one if all seats are taken.
+    /// With `cluster_size` or `voters`, an eligible node must also be a voter, or be able to replace one.
     ///
     /// Start the voters of a new cluster at the same time. Do not wait for one voter to be ready before you start the
     /// next: no voter is ready until a quorum of them runs.
@@ -243,7 +243,7 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// With `cluster_size` or `voters`, there is no timeout. Nor is there one with a witness: a voter is ready when it
+    /// With `cluster_size` or `voters`, there is no timeout. Nor is there one with a witness: an eligible node is ready when it
     /// has checked its right to write and has heard the coordinator of the record, if that coordinator lives, or when a
     /// coordinator reports that the witness fails for all. Otherwise the call takes as long as the slowest seed, a few
     /// seconds at most. If no seed answers, the node is then ready, and alone.

@@ -508,6 +508,11 @@ impl core::fmt::Display for ShardError {
         f.write_str(" has failed: ")?;
         match &self.cause {
             MessageError::NoHolder => write!(f, "no replica ran the {subject} within the timeout"),
+            // These two also end a subscription that has had values.
+            MessageError::Dropped if self.key.is_some() => {
+                f.write_str("its instance took it, and has then moved, ended or dropped the reply")
+            }
+            MessageError::Disconnected => f.write_str("the owner has disconnected"),
             MessageError::NotServed => f.write_str("its work had no inbox for the topic within the timeout"),
             MessageError::Lookup(error) if error.retry_after().is_some() => {
                 write!(

@@ -123,7 +123,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
                 warn,
                 seen,
                 allowed,
-                "too many voters are alive, so a network failure can give one lock to two holders"
+                "too many eligible nodes are alive, so a network failure can give one lock to two holders"
             );
         }
         ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "the witness fails"),

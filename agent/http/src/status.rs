@@ -123,7 +123,7 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
         (ConsensusProblem::InProgress, _)
             if status.role == Role::Observer && health.lock_mode == LockMode::Witness =>
         {
-            "this observer hears of no coordinator: start a voter, or check the voters".to_owned()
+            "this observer hears of no coordinator: start an eligible node, or check those nodes".to_owned()
         }
         _ => problem.to_string(),
     })
@@ -203,7 +203,7 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
         ));
     } else if health.has_quorum && present < usize::from(size) {
         warnings.push(format!(
-            "{present} of {size} voters are members: start the others"
+            "{present} of {size} eligible nodes are members: start the others"
         ));
     }
     if status.members_suspect > 0 {

@@ -24,7 +24,7 @@ impl NodeId {
     }
 
     /// Returns the position of the node's name in the sorted setting `voters`. It has a meaning only for the voters of a
-    /// cluster with that setting. Their ids end with it, so that each vote and each seat shows its name.
+    /// cluster with that setting. Their ids end with it, so that the others can tell their names.
     pub const fn voter_index(self) -> u8 {
         self.0 as u8
     }

@@ -470,9 +470,9 @@ pub struct LockCounts {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ConsensusProblem {
-    /// Too few voters are ready to bootstrap a group.
+    /// Too few eligible nodes are ready to bootstrap a group.
     #[error(
-        "too few voters are ready to form a group ({ready} of {needed}): start more, or check that they reach each other"
+        "too few eligible nodes are ready to form a group ({ready} of {needed}): start more, or check that they reach each other"
     )]
     TooFewVoters {
         /// Number of voters that are ready, this node included.
@@ -546,7 +546,7 @@ pub enum ConsensusProblem {
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`, or two
     /// with the same name in `voters`. The group still grants locks.
     #[error(
-        "{seen} voters are alive, and cluster_size or their names in voters allow {allowed}: a network failure can give one lock to two holders. Stop the surplus voters"
+        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: a network failure can give one lock to two holders. Stop the surplus nodes"
     )]
     SurplusVoters {
         /// Number of live voters.
@@ -583,9 +583,9 @@ fn effect_on_locks(lost_in: Option<Duration>) -> String {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum BootstrapRefusal {
-    /// More voters are alive than `cluster_size` or `voters` allows, so two groups could be created side by side.
+    /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two groups could be created side by side.
     #[error(
-        "{seen} voters are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones"
+        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones"
     )]
     TooManyVoters {
         /// Number of live voters, this node included.
@@ -594,7 +594,9 @@ pub enum BootstrapRefusal {
         allowed: usize,
     },
     /// A voter of this cluster has different settings, or no common protocol version.
-    #[error("node {id} has other settings, or no protocol version in common: give all voters the same ones")]
+    #[error(
+        "node {id} has other settings, or no protocol version in common: give all eligible nodes the same ones"
+    )]
     OtherSettings {
         /// Id of the voter.
         id: NodeId,

@@ -367,7 +367,7 @@ impl fmt::Display for ClusterEvent {
             }
             Self::WitnessFailed(problem) => problem.fmt(f),
             Self::WitnessFull => f.write_str(
-                "the witness has no room for all jobs, so a stop of all replicas forgets the oldest runs: use fewer or shorter keys",
+                "the witness has no room for all jobs, so a full shutdown forgets the oldest runs: use fewer or shorter keys",
             ),
             &Self::WitnessCopied { addr } => ConsensusProblem::WitnessCopied { addr }.fmt(f),
             Self::WitnessRecovered => f.write_str("the witness works again"),

@@ -12,7 +12,7 @@ use core::fmt;
 /// |---|---|---|---|
 /// | [`witness`](Self::witness) | any number of replicas | all replicas use the same witness | `QUORATE_WITNESS` |
 /// | [`voters`](Self::voters) | replicas with fixed names | at most one live process has each name | `QUORATE_VOTERS` |
-/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | no more voters are alive | `QUORATE_CLUSTER_SIZE` |
+/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | no more eligible nodes are alive | `QUORATE_CLUSTER_SIZE` |
 /// | [`best_effort`](Self::best_effort) | caches | none, and a lock can have two holders | `QUORATE_BEST_EFFORT_LOCKS=true` |
 /// | [`alone`](Self::alone) | development and tests | no other process needs the locks | `QUORATE_ALONE=true` |
 ///

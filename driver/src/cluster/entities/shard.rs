@@ -279,7 +279,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
                 .await;
             Hurry::ShutdownNearsLimit
         };
-        // At a stop of all replicas, the faster voters leave first. With a witness, the last replica keeps its locks.
+        // At a full shutdown, the faster voters leave first. With a witness, the last replica keeps its locks.
         let has_witness = cluster.config().locks.mode() == LockMode::Witness;
         let no_quorum = shared.wait(|view| (!view.has_quorum && !has_witness).then_some(Hurry::QuorumLost));
         let at_risk = async {

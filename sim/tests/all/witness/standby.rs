@@ -427,7 +427,7 @@ fn three_replicas_keep_locks_in_rollout_when_witness_is_away() {
 }
 
 #[test]
-fn only_leader_has_a_seat_when_max_seats_is_1() {
+fn only_leader_has_a_seat_when_max_voters_is_1() {
     let mut sim = Stage::new(1);
     sim.join_all(2, replica().max_voters(1));
     sim.run_for(MAX_TTL * 2);
