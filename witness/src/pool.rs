@@ -5,7 +5,7 @@
 //! work of the server, and a slow server may never complete a new connection within one call. So the pool has two
 //! connections: one may still wait for an old answer, and the other takes the next call.
 //!
-//! A connection that stays open is replaced regularly, which can briefly need a third. Otherwise a coordinator would go on
+//! A connection that stays open is replaced regularly, also beside a request that hangs. Otherwise a coordinator would go on
 //! writing to an old server, while new replicas reach the server to which the name now leads.
 
 #[cfg(test)]
@@ -248,7 +248,13 @@ impl<C: Connector> Worker<C> {
     /// Opens a connection to replace the idle connection. Returns when that connection needs attention again.
     fn replace_if_due(&mut self, now: Instant) -> Option<Instant> {
         let &(_, until) = self.idle.as_ref()?;
-        if self.connecting.is_some() || self.busy.len() > 1 {
+        // One request may hang for good, and must not keep the other connection at an old server.
+        let expects_answer = match self.busy[..] {
+            [] => false,
+            [(_, sent_at)] => now < sent_at + STALLED,
+            _ => true,
+        };
+        if self.connecting.is_some() || expects_answer {
             return Some(until);
         }
         if now < self.replace_at {

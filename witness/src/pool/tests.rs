@@ -136,14 +136,10 @@ async fn connection_in_use_is_replaced_when_the_new_connection_has_answered() {
 #[tokio::test(start_paused = true)]
 async fn slow_connection_is_replaced_by_a_fast_one() {
     let (server, pool) = Server::start();
-    server.script().slow_first = Some(4);
-    let answers = [
-        read(&pool).await,
-        read(&pool).await,
-        read(&pool).await,
-        read(&pool).await,
-    ];
-    assert_eq!(answers, ["1", "1", "1", "2"]);
+    server.script().connecting = 1;
+    server.script().slow_first = Some(5);
+    let answers = [read(&pool).await, read(&pool).await, read(&pool).await];
+    assert_eq!(answers, ["1", "1", "2"]);
 }
 
 #[tokio::test(start_paused = true)]

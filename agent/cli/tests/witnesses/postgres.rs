@@ -309,7 +309,9 @@ async fn sessions_stay_few(server: &Server, url: &str) {
         blocker.wait().unwrap();
     }
     server.lose_standby();
-    assert_eq!(most_sessions(server, &witness).await, 2, "without a standby");
+    // One commit hangs for good. The other session can be replaced beside it.
+    let most = most_sessions(server, &witness).await;
+    assert!((2..=3).contains(&most), "{most} sessions without a standby");
 }
 
 #[tokio::test(flavor = "multi_thread")]
