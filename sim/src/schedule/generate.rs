@@ -137,7 +137,11 @@ impl Schedule {
         // With fewer voters, each step of a rolling update would end the group.
         let can_deploy = hosts - observers >= if witness { 2 } else { 3 };
         if can_deploy && has_single_faults && options.loss.is_none() && one_in(12, "deployments") {
-            return schedule.with_deployments();
+            let deployments = schedule.clone().with_deployments();
+            // The chaos can be too short for one rolling update.
+            if !deployments.faults.is_empty() {
+                return deployments;
+            }
         }
         schedule.faults = schedule.draw_faults(options.kinds);
         if !is_exotic && options.kinds.len() > FEW_KINDS {
