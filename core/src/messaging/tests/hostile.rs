@@ -135,6 +135,16 @@ fn memory_stays_bounded_when_flood_is_unread() {
 }
 
 #[test]
+fn unread_messages_stay_bounded_when_peer_ignores_full_queue() {
+    let (mut net, epoch) = victim(Config::default());
+    for sequence in 0..5000 {
+        put(&mut net, &data(epoch, sequence, Some(10), true, &[1; 10]));
+    }
+    assert!(net.stored_items(0) <= RECEIVE_WINDOW + 256 + 1);
+    assert!(net.peers[0].stats.dropped(DropReason::BeyondWindow) > 0);
+}
+
+#[test]
 fn node_stops_reading_when_peer_exceeds_its_open_requests_twofold() {
     let (mut net, epoch) = victim(Config::default());
     net.peers[0].confirms = false;
