@@ -213,7 +213,7 @@ fn outage_of_the_witness_only_pauses_entities() {
 /// A takeover that hangs in the witness would land when the outage ends.
 #[test]
 fn no_takeover_is_sent_while_writes_hang_for_a_minute() {
-    // Two of these replicas have no log.
+    // Two of these replicas have no log, and the first coordinator loses its seat.
     let mut service = Service::new(1, 9);
     service.sim.inject(
         FaultKind::Witness {

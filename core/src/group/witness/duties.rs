@@ -7,6 +7,7 @@ use crate::base::{Duration, GroupId, LockMode};
 use crate::event::{
     AbandonReason, ClusterEvent, CoordinatorLostReason, WitnessAnswer, WitnessCall, WitnessCallId,
 };
+use crate::group::announcement::Announcement;
 use crate::group::founding::Founding;
 use crate::group::standby::Watch;
 use crate::group::view::{View, view};
@@ -27,16 +28,16 @@ fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
     newest.map(|it| (it.group, it.mandate_left.is_none())).or(itself)
 }
 
-/// Returns whether this node's group has a leader with a quorum. A node without a log asks that about the group in the record.
+/// Returns whether this node's group has a leader with a quorum. A node without a seat may not hear that leader. It relies on
+/// any seat of the group in the record, because that seat takes over if it has no leader.
 fn group_lives(view: &View<'_>) -> bool {
-    if view.raft.group().is_some() {
-        return !view.is_leaderless();
-    }
+    let has_leader = view.raft.group().is_some() && !view.is_leaderless();
     let in_record = view.locks.witness().record().and_then(|record| record.group);
-    in_record.is_some()
-        && view
-            .voters()
-            .any(|it| it.group() == in_record && !it.lost && !it.leaving)
+    let has_seat = |voter: &Announcement| {
+        let log = in_record.and_then(|group| voter.log_of(group));
+        !voter.leaving && log.is_some_and(|log| log.seats.contains(voter.raft_id))
+    };
+    has_leader || (!view.raft.is_seated() && view.voters().any(has_seat))
 }
 
 /// Returns whether another node leads the group in the record, with a quorum but without a mandate.
