@@ -1,7 +1,9 @@
 //! Runs with one forged frame, to find damage that outlasts its sender.
 
 use crate::forged::{ForgedFrame, ReceivedFrame, forge, is_forged, record_frames, recorded_frames};
-use quorate_core::{Config, Duration, Event, LockEvent, LockId, LockRequest, NodeId};
+use quorate_core::{
+    Config, Duration, Event, LockEvent, LockId, LockRequest, MessageKind, NewMessage, NodeId, Target,
+};
 use quorate_sim::{
     FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World, await_recovery,
     build_with_users, check_operations,
@@ -13,6 +15,9 @@ const HELD_LOCK: &str = "kept";
 const REQUEST_AFTER: Duration = Duration::from_secs(4);
 /// Maximum size of a message that the first host accepts, in bytes.
 const SMALL_MESSAGE: usize = 4_096;
+/// The topic of the subscription at the end of a run, and the time for each of its steps.
+const STREAM_TOPIC: &str = "stream";
+const FRAME_ARRIVES_WITHIN: Duration = Duration::from_millis(100);
 /// Time that the sender of a forged frame continues to run, and time until its host runs a new process.
 const SENDER_RUNS_FOR: Duration = Duration::from_millis(200);
 const DOWNTIME: Duration = Duration::from_secs(1);
@@ -88,9 +93,51 @@ fn begin(schedule: &Schedule, frame: Option<ForgedFrame>) -> Sim<Users> {
     forge(frame);
     if !sim.run_until(REQUEST_AFTER, |_| is_forged()) {
         request_held_lock(&mut sim);
-        sim.run_until(schedule.chaos.saturating_sub(REQUEST_AFTER), |_| is_forged());
+        if !sim.run_until(schedule.chaos.saturating_sub(REQUEST_AFTER), |_| is_forged()) {
+            send_frames_of_entities(&mut sim);
+        }
     }
     sim
+}
+
+/// Sends the frames that the built-in users never send: a subscription, two values, a cancellation and a leave notice.
+fn send_frames_of_entities(sim: &mut Sim<Users>) {
+    let running: Vec<_> = sim.apps().map(|(index, _)| index).collect();
+    let [subscriber, owner, ..] = running[..] else {
+        return;
+    };
+    let subscription = NewMessage {
+        kind: MessageKind::Subscription,
+        topic: STREAM_TOPIC.into(),
+        key: "key".into(),
+        payload: "watch".into(),
+        deadline: None,
+    };
+    // The users would end the stream with their reply.
+    sim.set_reading(owner, false);
+    let to = Target::Node(sim.id(owner));
+    let sent = sim.with(subscriber, |cx| {
+        cx.node_mut(|node, now| node.send(now, to, subscription))
+    });
+    sim.run_for(FRAME_ARRIVES_WITHIN);
+    sim.with(owner, |cx| {
+        cx.node_mut(|node, now| {
+            while let Some(message) = node.poll_message(now) {
+                if message.topic == STREAM_TOPIC {
+                    // A forged subscription can have ended already.
+                    let _ = node.send_value(now, message.reply_to, "first".into())
+                        && node.send_value(now, message.reply_to, "second".into());
+                }
+            }
+        });
+    });
+    sim.set_reading(owner, true);
+    sim.run_for(FRAME_ARRIVES_WITHIN);
+    if let Ok(id) = sent {
+        sim.with(subscriber, |cx| cx.cancel(id));
+    }
+    sim.with(owner, |cx| cx.node_mut(|node, now| node.prepare_leave(now)));
+    sim.run_for(FRAME_ARRIVES_WITHIN);
 }
 
 /// Requests the lock that is never released, from all processes.
