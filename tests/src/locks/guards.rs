@@ -25,7 +25,6 @@ scenarios! {
     revoke_waits_for_lease_of_crashed_holder,
     lock_of_crashed_holder_expires,
     guard_keeps_node_running,
-    many_locks_are_released_at_once,
     guards_and_requests_end_when_all_nodes_leave,
 }
 
@@ -34,6 +33,12 @@ scenarios! {
     disconnected_holder_loses_lock_before_next_grant,
     work_is_dropped_when_lock_is_lost,
     panic_in_work_releases_lock,
+}
+
+// The simulator checks each held lock after each step, so this scenario would take five times as long there.
+scenarios! {
+    on [tokio]:
+    many_locks_are_released_at_once,
 }
 
 // This scenario measures time, so it needs a simulated clock.
