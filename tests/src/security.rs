@@ -9,10 +9,15 @@ use quorate::status::{DropReason, NotReady};
 use quorate::{Config, KeyRing, Locks, ReadyError, SecretKey};
 
 scenarios! {
-    nodes_with_other_keys_do_not_join,
     key_rotation_keeps_all_members,
     ready_fails_after_missed_rotation,
     node_with_other_settings_is_quarantined,
+}
+
+// This scenario needs the real cryptography, which tells a node without a key from one with a wrong key.
+scenarios! {
+    on [tokio]:
+    nodes_with_other_keys_do_not_join,
 }
 
 /// Nodes with another key, or without one, do not join. Only counters show their attempts.

@@ -105,6 +105,8 @@ pub(crate) fn run(rt: Runtime, scenario: Scenario) {
 /// Runs a scenario in the simulator, with as many seeds as `SIM_SEEDS` names, at most eight.
 #[cfg(feature = "simulated")]
 pub(crate) fn run_simulated(scenario: Scenario) {
+    use quorate_sim::{Crypto, Idle, Schedule, Sim};
+
     struct PrintSeedOnPanic(u64);
 
     impl Drop for PrintSeedOnPanic {
@@ -122,7 +124,13 @@ pub(crate) fn run_simulated(scenario: Scenario) {
         SCENARIO.set(SIMULATED);
         for seed in 0..seeds.unwrap_or(u64::MAX).clamp(1, 8) {
             let _guard = PrintSeedOnPanic(seed);
-            quorate_sim::block_on(seed, scenario(Runtime::Simulated));
+            // Real cryptography would take a third of the time, and the runs on real sockets already use it.
+            let schedule = Schedule {
+                crypto: Crypto::Simulated,
+                ..Schedule::calm(seed, 0)
+            };
+            let mut sim = Sim::builder().schedule(schedule).build_with(|_| Idle);
+            sim.block_on(scenario(Runtime::Simulated));
         }
     });
 }

@@ -442,23 +442,23 @@ async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runti
 /// A replica that keeps crashing gets no shard: not to even out, and not from a replica that dies meanwhile.
 #[cfg(feature = "simulated")]
 async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
-    let mut fleet = Fleet::start(rt, 3, 60).await;
+    let mut fleet = Fleet::start(rt, 3, 24).await;
     let doomed = super::FaultyNode::start(rt, fleet.next_config()).await;
-    let its_run = fleet.board.join(rt, &doomed.cluster, 60, Fleet::TTL);
+    let its_run = fleet.board.join(rt, &doomed.cluster, 24, Fleet::TTL);
     fleet.nodes.push(doomed.cluster.clone());
-    assert_eq!(fleet.starts_until_even(35).await, 15);
+    assert_eq!(fleet.starts_until_even(35).await, 6);
     fleet.nodes.pop();
     let mut doomed = Some((doomed, its_run));
     for round in 0..4 {
         let node = super::FaultyNode::start(rt, fleet.next_config()).await;
-        let _run = fleet.board.join(rt, &node.cluster, 60, Fleet::TTL);
+        let _run = fleet.board.join(rt, &node.cluster, 24, Fleet::TTL);
         rt.sleep(Duration::from_secs(1)).await;
         if let Some((doomed, _run)) = doomed.take_if(|_| round == 2) {
             doomed.crash(rt).await;
         }
         rt.sleep(Duration::from_secs(4)).await;
         let starts = core::mem::take(&mut fleet.board.record().starts);
-        assert_eq!(starts, if round == 2 { 15 } else { 0 }, "round {round}");
+        assert_eq!(starts, if round == 2 { 6 } else { 0 }, "round {round}");
         node.crash(rt).await;
     }
     assert_eq!(fleet.starts_until_even(5).await, 0);
