@@ -18,8 +18,7 @@ pub(crate) enum Runtime {
     Smol,
     /// The nodes are those of the feature `smol`, and the application runs in the tasks of async-std.
     AsyncStd,
-    /// The simulator, with virtual time, real encryption and all checkers. The network has only the faults that a
-    /// scenario causes.
+    /// The simulator, with virtual time and all checkers. The network has only the faults that a scenario causes.
     #[cfg(feature = "simulated")]
     Simulated,
 }

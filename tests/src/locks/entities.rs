@@ -553,6 +553,8 @@ async fn dropped_requests_leave_their_queue(rt: Runtime) {
                 .request(nodes[0].id(), &quorate::Bytes::new())
                 .await;
             assert_eq!(unserved, Err(MessageError::NotServed));
+            // A driver sends its datagrams before it passes cancellations to the mailboxes, and takes commands after that.
+            stats(&nodes[0]).await;
             drop(open);
         };
         assert_eq!(finish(rt, "a reply", zip(request(), give_up)).await.0, Ok(0));
