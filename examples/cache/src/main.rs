@@ -85,7 +85,9 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config::default()
         .bind("127.0.0.1:0")
         .insecure()
-        .locks(Locks::cluster_size(3));
+        .locks(Locks::cluster_size(3))
+        // Only this example needs that: it pauses a node by blocking its runtime.
+        .own_thread(false);
     let first = Replica::start(config.clone())?;
     let config = config.seed(first.cluster.local_addr().to_string());
     let (second, third) = (Replica::start(config.clone())?, Replica::start(config)?);
