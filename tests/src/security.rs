@@ -14,7 +14,7 @@ scenarios! {
     node_with_other_settings_is_quarantined,
 }
 
-// This scenario needs the real cryptography, which tells a node without a key from one with a wrong key.
+// This scenario needs the real cryptography: only there do a missing and a wrong key have different counters.
 scenarios! {
     on [tokio]:
     nodes_with_other_keys_do_not_join,

@@ -15,8 +15,9 @@ const HELD_LOCK: &str = "kept";
 const REQUEST_AFTER: Duration = Duration::from_secs(4);
 /// Maximum size of a message that the first host accepts, in bytes.
 const SMALL_MESSAGE: usize = 4_096;
-/// The topic of the subscription at the end of a run, and the time for each of its steps.
+/// The topic of the subscription at the end of a run.
 const STREAM_TOPIC: &str = "stream";
+/// The time for each step of that subscription.
 const FRAME_ARRIVES_WITHIN: Duration = Duration::from_millis(100);
 /// Time that the sender of a forged frame continues to run, and time until its host runs a new process.
 const SENDER_RUNS_FOR: Duration = Duration::from_millis(200);
