@@ -60,6 +60,7 @@ mod log;
 mod os;
 pub mod runtime;
 mod schedule;
+mod sync;
 #[cfg(feature = "testing")]
 mod testing;
 

@@ -15,6 +15,7 @@ mod streams;
 use super::work::Work;
 use super::{Lease, Shared, lock};
 use crate::log::{MESSAGES, warn_limited};
+use crate::sync::Mutex;
 pub(super) use activity::NamedCounts;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -27,7 +28,6 @@ use ledger::{Answer, Ledger, QueueId};
 use queue::Queue;
 use quorate_core::{Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats};
 use routes::Routes;
-use std::sync::Mutex;
 pub(super) use streams::GroupId;
 
 /// Returns the key of a request for the holder of a lock. `name` selects one of the holder's mailboxes for the topic, or is

@@ -7,16 +7,14 @@ use super::work::Works;
 use crate::error::DriverError;
 use crate::io::SteadyClock;
 use crate::log::Limiter;
+use crate::sync::{AtomicBool, AtomicU64, Event, Mutex, Ordering, PoisonError, RwLock, RwLockReadGuard};
 use alloc::collections::BTreeMap;
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use core::any::Any;
-use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use core::{fmt, mem};
-use event_listener::Event;
 use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, Stats, WallTime};
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 /// State that handles can read without a command to the driver.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! A slot carries the outcome of one command from the driver to the waiting future. It costs one small allocation.
 
 use crate::error::Closed;
+use crate::sync::{Mutex, MutexGuard, PoisonError};
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use core::mem;
 use core::task::{Context, Poll, Waker};
 use quorate_core::{Instant, LockId, MessageId};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Locks a mutex and ignores poisoning: no code panics while it holds the lock, and the data would still be valid.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

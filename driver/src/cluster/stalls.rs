@@ -5,6 +5,7 @@
 use super::shared::Shared;
 use super::slot::lock;
 use crate::log::{CLUSTER, ENTITIES, warn_limited};
+use crate::sync::Mutex;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::{Arc, Weak};
@@ -12,7 +13,6 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::task::Waker;
 use quorate_core::{Duration, NodeId};
-use std::sync::Mutex;
 use tracing::{info, warn};
 
 /// Interval between two checks. A step is measured in checks, so a pause of the whole process does not count.

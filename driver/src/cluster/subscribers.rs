@@ -1,11 +1,11 @@
 //! The queues that deliver the events of the cluster to subscribers.
 
 use super::slot::lock;
+use crate::sync::Mutex;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::task::{Context, Poll, Waker};
 use quorate_core::{ClusterEvent, Duration, Instant};
-use std::sync::Mutex;
 
 /// Maximum number of unread events per subscriber.
 const EVENT_QUEUE: usize = 1024;

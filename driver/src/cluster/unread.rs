@@ -3,13 +3,13 @@
 use super::shared::Shared;
 use super::slot::{OpKey, lock};
 use crate::error::MessageError;
+use crate::sync::Mutex;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::task::{Poll, Waker};
 use quorate_core::{MessageId, NewMessage};
-use std::sync::Mutex;
 
 /// All streams together have room for this many full streams.
 const STREAMS: usize = 8;

@@ -4,11 +4,11 @@ use super::shared::Shared;
 use super::slot::lock;
 use super::unless;
 use crate::error::{Closed, WorkError};
+use crate::sync::Mutex;
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
 use alloc::sync::Arc;
 use quorate_core::{Duration, Instant};
-use std::sync::Mutex;
 
 /// Counts the work that runs on a node.
 #[derive(Debug, Default)]

@@ -2,11 +2,11 @@
 
 use super::{CLUSTER, ENTITIES, LOCKS, MESSAGES, SHARDS};
 use crate::cluster::lock;
+use crate::sync::Mutex;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use quorate_core::{Duration, Instant, NodeId};
-use std::sync::Mutex;
 
 /// The log gets this many warnings with the same message and topic in each window.
 const LINES: u64 = 5;

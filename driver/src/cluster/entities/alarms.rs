@@ -8,6 +8,7 @@ use crate::cluster::mailbox::holder_key;
 use crate::cluster::work::end_of_loop;
 use crate::cluster::{Cluster, lock, unless};
 use crate::error::{MessageError, WorkError};
+use crate::sync::{Event, Mutex, MutexGuard};
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
@@ -16,10 +17,8 @@ use async_lock::{Semaphore, SemaphoreGuard};
 use core::convert::Infallible;
 use core::fmt::Display;
 use core::pin::pin;
-use event_listener::Event;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::{Duration, NewMessage};
-use std::sync::{Mutex, MutexGuard};
 use std::time::SystemTime;
 
 /// Interval at which the table is read, and the minimum pause between two passes.

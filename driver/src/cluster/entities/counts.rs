@@ -3,14 +3,12 @@
 use super::table::End;
 use crate::cluster::mailbox::NamedCounts;
 use crate::cluster::{Extension, lock};
+use crate::sync::{AtomicU64, Event, EventListener, Mutex, Ordering};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
 use async_lock::{Semaphore, SemaphoreGuard};
-use core::sync::atomic::{AtomicU64, Ordering};
-use event_listener::{Event, EventListener};
 use quorate_core::{Duration, Stats, TopicStats};
-use std::sync::Mutex;
 
 /// The number of shards whose instances save at the same time. All saves share the application's pool of connections.
 const TURNS: usize = 4;

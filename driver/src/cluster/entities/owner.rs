@@ -7,6 +7,7 @@ use super::task::Task;
 use crate::cluster::concurrent::first_of;
 use crate::cluster::{Cluster, HandlerError, Inbox, LockGuard, Shards, Topic, lock, unless};
 use crate::error::WorkError;
+use crate::sync::{Mutex, MutexGuard};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -14,7 +15,6 @@ use async_lock::Semaphore;
 use core::future::pending;
 use core::pin::{Pin, pin};
 use quorate_core::Duration;
-use std::sync::{Mutex, MutexGuard};
 
 /// Minimum time between two looks at the table for idle and overdue instances.
 const TICK: Duration = Duration::from_millis(5);

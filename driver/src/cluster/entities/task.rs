@@ -3,10 +3,10 @@
 use crate::cluster::Shared;
 use crate::cluster::stalls::Monitor;
 use crate::cluster::topics::TIME_SLICE;
+use crate::sync::{AtomicU64, AtomicUsize, Ordering};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::pin::pin;
-use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use core::task::{Context, Poll};
 use quorate_core::Instant;
 

@@ -7,16 +7,14 @@ use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
 use crate::error::LockError;
+use crate::sync::{AtomicU64, Event, EventListener, Mutex, MutexGuard, Ordering};
 use alloc::sync::Arc;
 use core::fmt;
 use core::future::poll_fn;
 use core::mem;
 use core::pin::Pin;
-use core::sync::atomic::{AtomicU64, Ordering};
 use core::task::{Context, Poll, ready};
-use event_listener::{Event, EventListener};
 use quorate_core::{Attempt, Duration, FinishedRun, Instant, LockId, LockKey, LostReason};
-use std::sync::{Mutex, MutexGuard};
 
 /// Maximum time between the stop of work under a lock and the end of its lease. The actual time is a tenth of the
 /// lease that is left at the grant or the last renewal.

@@ -1,10 +1,10 @@
 //! Queries that the streams of locks send.
 
+use crate::sync::{Mutex, PoisonError};
 use alloc::boxed::Box;
 use core::fmt;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
-use std::sync::{Mutex, PoisonError};
 
 /// The open query of a stream. The next poll continues it, so a dropped `next` future loses no answer.
 ///

@@ -4,6 +4,7 @@ use crate::cluster::slot::lock;
 use crate::cluster::{Cluster, Extension, Lease, Shared};
 use crate::log;
 use crate::schedule::system_time;
+use crate::sync::Mutex;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -13,7 +14,6 @@ use core::ops::RangeInclusive;
 use quorate_core::{
     Attempt, ClusterEvent, Duration, Instant, LockKey, MAX_EARLY_START, NodeId, RunOutcome, Stats, WallTime,
 };
-use std::sync::Mutex;
 use std::time::SystemTime;
 
 /// Interval at which a waiting run looks for a later run. So the runs of a batch do not replace each other while the

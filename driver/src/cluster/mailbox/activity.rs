@@ -1,9 +1,8 @@
 //! How the reader of a mailbox keeps up, and the counters that all mailboxes of a topic share.
 
 use crate::cluster::lock;
-use core::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::{AtomicU64, Mutex, Ordering};
 use quorate_core::{Duration, Histogram, Instant, TopicStats};
-use std::sync::Mutex;
 
 /// A request that has waited this long without any progress of its reader shows that the reader is stuck.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@ use crate::cluster::topics::SAVE_WITHIN;
 use crate::cluster::work::Work;
 use crate::cluster::{Extension, LockGuard, RESTART_PAUSE, Shared, lock, unless};
 use crate::error::LockError;
+use crate::sync::{AtomicU64, Event, Mutex, Ordering};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
@@ -15,11 +16,8 @@ use alloc::vec::Vec;
 use async_lock::Semaphore;
 use core::mem;
 use core::pin::pin;
-use core::sync::atomic::{AtomicU64, Ordering};
-use event_listener::Event;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::{Duration, Stats};
-use std::sync::Mutex;
 
 /// Maximum number of open requests for the locks of all shards on a node: half of the limit of a node.
 const MAX_REQUESTS: usize = 512;

@@ -6,6 +6,7 @@ use crate::MessageError;
 use crate::cluster::Lease;
 use crate::cluster::mailbox::{Mailbox, Responder};
 use crate::log::MESSAGES;
+use crate::sync::EventListener;
 use alloc::boxed::Box;
 use alloc::string::String;
 use bytes::Bytes;
@@ -13,7 +14,6 @@ use core::fmt;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
-use event_listener::EventListener;
 use futures_core::Stream;
 use quorate_core::{DeliveryError, Duration, Instant, NodeId};
 

@@ -4,12 +4,12 @@ use super::Topic;
 use crate::cluster::unread::Values;
 use crate::cluster::{Cluster, lock};
 use crate::error::{LockError, MessageError};
+use crate::sync::Mutex;
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
 use alloc::sync::Arc;
 use bytes::Bytes;
 use quorate_core::{Duration, NewMessage, NodeId};
-use std::sync::Mutex;
 
 /// Pause before a request is sent again. It doubles from the first to the second value.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));

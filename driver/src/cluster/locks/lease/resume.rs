@@ -3,8 +3,8 @@
 use super::{Lease, State};
 use crate::cluster::slot::lock;
 use crate::cluster::unless;
+use crate::sync::Ordering;
 use alloc::sync::Arc;
-use core::sync::atomic::Ordering;
 use quorate_core::Instant;
 
 impl Lease {
