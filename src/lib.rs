@@ -85,7 +85,7 @@ pub use quorate_tokio::{start, start_test_nodes, start_with_witness};
 pub mod smol {
     #[cfg(feature = "testing")]
     pub use quorate_smol::start_filtered;
-    pub use quorate_smol::{start, start_test_nodes, start_with_witness};
+    pub use quorate_smol::{start, start_on, start_test_nodes, start_with_witness};
 }
 
 /// Guides with examples.

@@ -2,6 +2,7 @@
 
 pub(crate) mod command;
 mod concurrent;
+mod coop;
 mod elect;
 mod entities;
 mod events;
@@ -12,12 +13,12 @@ pub(crate) mod mailbox;
 mod shards;
 mod shared;
 mod slot;
-pub(crate) mod stalls;
 mod subscribers;
 #[cfg(test)]
 mod tests;
 mod topics;
 pub(crate) mod unread;
+pub(crate) mod watchdog;
 mod work;
 
 use crate::error::{Closed, DriverError, ReadyError};
@@ -194,6 +195,13 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     pub async fn stats(&self) -> Result<Stats, Closed> {
         self.call(Command::Stats).await
+    }
+
+    /// Shortens the 10 s after which the watchdog treats a task as blocked, so that a test need not wait that
+    /// long. `timeout` is clamped to between 100 ms and 10 s. Requires the `testing` feature.
+    #[cfg(feature = "testing")]
+    pub fn set_watchdog_timeout(&self, timeout: Duration) {
+        self.handle.shared.watchdog.set_timeout(timeout);
     }
 
     /// Waits for this time on the clock of the node. It is public for `quorate-http`, which has no runtime of its own.

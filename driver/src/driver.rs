@@ -15,7 +15,6 @@ mod view;
 mod witness;
 
 use crate::cluster::command::{COMMAND_QUEUE, Command};
-use crate::cluster::stalls::CHECK_INTERVAL;
 use crate::cluster::{Cluster, Handle, Mailboxes, OpKey, Shared, SlotWriter, View};
 use crate::error::DriverError;
 use crate::io::{Io, SendBatch};
@@ -23,7 +22,6 @@ use crate::log;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use apart::Pulse;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
@@ -42,6 +40,9 @@ const RECEIVE_BOUND: usize = 256;
 const CATCH_UP_BOUND: usize = 16_384;
 /// Maximum number of commands in a pass.
 const COMMAND_BOUND: usize = 128;
+/// Maximum number of cancellations and replies that a pass handles ahead of its commands. It exceeds the
+/// number that one pass can cause, so a backlog always drains.
+const FLUSH_BOUND: usize = 2048;
 /// Maximum number of batches sent in a pass.
 const SEND_BOUND: usize = 4;
 /// Delay that counts as a gap: the process was paused, or the machine is overloaded. The core uses the same limit.
@@ -57,6 +58,8 @@ const RECEIVE_FAILURES: u32 = 500;
 const MAX_EMPTY_RECEIVES: u32 = 64;
 /// Time added to the config's limit for leaving. Then the driver stops, even if the node has not finished.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
+/// How long a shutdown may overrun its limit to pass queued replies and values to the node.
+const FLUSH_GRACE: Duration = Duration::from_secs(1);
 
 /// The node that a driver runs. In simulators it has a journal.
 #[cfg(feature = "simulation")]
@@ -85,9 +88,9 @@ enum Stage {
 /// The driver works in passes. In each pass, it
 ///
 /// 1. receives a limited number of datagrams;
-/// 2. takes a limited number of commands;
+/// 2. takes a limited number of cancellations, replies and commands;
 /// 3. runs the timers, if the socket is empty or they are more than 10 ms late;
-/// 4. delivers a limited number of messages;
+/// 4. delivers a limited number of messages, and takes a limited number of stream values;
 /// 5. sends a limited number of datagrams.
 ///
 /// It delivers events after each input. If a limit was reached, the task yields and then continues. After a gap of
@@ -109,12 +112,16 @@ pub struct Driver<I: Io> {
     drained: bool,
     /// Whether work remains for the next pass.
     more: bool,
+    /// What remains of [`FLUSH_BOUND`] in this pass.
+    flush_budget: usize,
     /// When the next pass should run at the latest.
     expected: Option<Instant>,
     retry_receive_at: Option<Instant>,
     receive_failures: u32,
     /// When the node starts to leave at the latest. Set when a shutdown starts.
     leave_at: Option<Instant>,
+    /// When a shutdown that has reached its limit stops waiting for queued outputs.
+    flush_deadline: Option<Instant>,
     /// When to stop even if the node has not left yet. Set when it starts to leave.
     leave_deadline: Option<Instant>,
     has_left: bool,
@@ -124,15 +131,15 @@ pub struct Driver<I: Io> {
     filter: Option<crate::PacketFilter>,
     // Fields are dropped in this order: when `stop_guard` ends the waiting calls, the socket's port is free.
     stop_guard: StopGuard,
+    /// A command that is waiting for the cancellations and replies that preceded it.
+    next_command: Option<Command>,
     messages: Messages,
     locks: Locks,
     /// Calls that wait for an instant, each with a number of its own.
     sleepers: BTreeMap<(Instant, u64), SlotWriter<()>>,
     last_sleeper: u64,
-    /// When the stall detector checks the application next.
+    /// When the watchdog checks the application next.
     check_at: Instant,
-    /// The runtime of the application, if the node runs apart from it.
-    runtime: Option<Pulse>,
 }
 
 impl<I: Io> fmt::Debug for Driver<I> {
@@ -165,7 +172,7 @@ impl<I: Io> Driver<I> {
             ..View::default()
         };
         let updater = ViewUpdater::new(&view, now);
-        let shared = Arc::new(Shared::new(view, io.clock()));
+        let shared = Arc::new(Shared::new(view, io.clock(), I::yield_now));
         shared.set_wall(now, wall);
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
@@ -184,7 +191,9 @@ impl<I: Io> Driver<I> {
             sleepers: BTreeMap::new(),
             last_sleeper: 0,
             check_at: now,
-            runtime: None,
+            next_command: None,
+            flush_budget: FLUSH_BOUND,
+            flush_deadline: None,
             node,
             io,
             shared,
@@ -240,6 +249,7 @@ impl<I: Io> Driver<I> {
                     .is_some_and(|expected| now.saturating_since(expected) > LATE);
                 let bound = if gap { CATCH_UP_BOUND } else { RECEIVE_BOUND };
                 self.more = false;
+                self.flush_budget = FLUSH_BOUND;
                 self.drained = self.retry_receive_at.is_some_and(|at| now < at);
                 self.stage = if self.drained {
                     Stage::Commands(COMMAND_BOUND)
@@ -259,8 +269,7 @@ impl<I: Io> Driver<I> {
             } => self.receive(cx, received, bound, empty_receives),
             Stage::Commands(left) => {
                 if left == COMMAND_BOUND {
-                    self.cancel_abandoned();
-                    self.send_replies();
+                    self.flush();
                 }
                 self.take_command(left);
             }
@@ -274,6 +283,7 @@ impl<I: Io> Driver<I> {
             }
             Stage::Deliver => {
                 self.more |= self.deliver_messages();
+                self.more |= self.messages.send_outputs(&mut self.node, self.io.now());
                 self.start_leaving();
                 self.more |= self.send(cx);
                 self.more |= self.report_undelivered();
@@ -348,20 +358,23 @@ impl<I: Io> Driver<I> {
     }
 
     fn take_command(&mut self, left: usize) {
-        match self.commands.try_recv() {
-            Ok(command) => {
-                // Cancellations and replies from before this command must take effect first, even if all of them
-                // happened during this pass.
-                self.cancel_abandoned();
-                self.send_replies();
-                self.handle_command(self.io.now(), command);
-                self.more |= left == 1;
-                self.stage = match left {
-                    1 => Stage::Timers,
-                    left => Stage::Commands(left - 1),
-                };
-            }
-            Err(_) => self.stage = Stage::Timers,
+        self.stage = Stage::Timers;
+        let Some(command) = self.next_command.take().or_else(|| self.commands.try_recv().ok()) else {
+            return;
+        };
+
+        // Cancellations and replies from before this command must take effect first, even if they happened
+        // during this pass.
+        if !self.flush() {
+            self.next_command = Some(command);
+            return;
+        }
+
+        self.handle_command(self.io.now(), command);
+        if left > 1 {
+            self.stage = Stage::Commands(left - 1);
+        } else {
+            self.more = true;
         }
     }
 
@@ -401,15 +414,21 @@ impl<I: Io> Driver<I> {
         }
     }
 
-    /// Cancels the operations whose futures or guards were dropped.
-    fn cancel_abandoned(&mut self) {
-        for key in self.shared.take_abandoned() {
+    /// Cancels the operations whose futures or guards were dropped, and passes queued replies to the node.
+    ///
+    /// Returns `false` if the pass has run out of budget, so that some may be left for the next one.
+    fn flush(&mut self) -> bool {
+        for key in self.shared.take_abandoned(self.flush_budget) {
+            self.flush_budget -= 1;
             self.cancel(key);
         }
-    }
 
-    fn send_replies(&mut self) {
-        self.messages.send_answers(&mut self.node, self.io.now());
+        let now = self.io.now();
+        self.flush_budget -= self.messages.send_replies(&mut self.node, now, self.flush_budget);
+
+        let is_complete = self.flush_budget > 0;
+        self.more |= !is_complete;
+        is_complete
     }
 
     /// Delivers a limited number of received messages. Returns whether there may be more.
@@ -432,10 +451,19 @@ impl<I: Io> Driver<I> {
         let Some((limit, has_no_work)) = self.shared.works.progress() else {
             return;
         };
-        // Work and handlers that have just ended have released locks and given replies.
-        self.cancel_abandoned();
-        self.send_replies();
+
+        // Work that has just ended may have queued releases, replies and values. The deadline is for work
+        // that outlasts the limit and keeps producing more.
+        let is_flushed = self.flush() && !self.messages.mailboxes().has_outputs();
         let now = self.io.now();
+        if now >= limit {
+            self.flush_deadline.get_or_insert(now + FLUSH_GRACE);
+        }
+        if !is_flushed && self.flush_deadline.is_none_or(|deadline| now < deadline) {
+            self.more = true;
+            return;
+        }
+
         let mut at = limit;
         if now < limit && has_no_messages && has_no_work {
             at = self.node.prepare_leave(now);
@@ -466,7 +494,7 @@ impl<I: Io> Driver<I> {
             self.node.handle_timeout(now);
         }
         self.locks.handle_timeout(now);
-        self.messages.handle_timeout(&mut self.node, now);
+        self.messages.handle_timeout(now);
         while let Some(sleeper) = self
             .sleepers
             .first_entry()
@@ -474,22 +502,24 @@ impl<I: Io> Driver<I> {
         {
             sleeper.remove().finish(Some(()));
         }
-        if self.check_at <= now {
-            self.check_application(now);
-        }
+        self.check_application(now);
     }
 
-    /// Stops renewing the locks of code that blocks, and sums up repeated warnings.
+    /// Runs the watchdog and sums up repeated warnings, if that is due.
     fn check_application(&mut self, now: Instant) {
-        self.check_at = now + CHECK_INTERVAL;
-        if let Some(runtime) = &self.runtime {
-            runtime.probe();
+        let watchdog = &self.shared.watchdog;
+
+        let is_due = self.check_at <= now;
+        if is_due {
+            self.check_at = now + watchdog.check_interval();
+            watchdog.check();
+            self.shared.warnings.sum_up(now, self.node.id());
         }
-        for monitor in self.shared.stalls.check(&self.shared) {
-            self.locks
-                .stop_renewing(|lease| monitor.covers(lease.key(), lease.token()));
+
+        let has_recovery = watchdog.take_recovery();
+        if is_due || has_recovery {
+            self.locks.follow_watchdog(&mut self.node, now);
         }
-        self.shared.warnings.sum_up(now, self.node.id());
     }
 
     /// Returns whether a resolution has finished, so that others can start.

@@ -91,4 +91,12 @@ pub trait Io: Send + 'static {
     ///
     /// The driver runs at most 8 resolutions at a time, and drops a future after 10 seconds.
     fn resolve(&self, host: String) -> ResolveFuture;
+
+    /// Schedules the task of `cx` to be polled again after the other ready tasks have had a turn.
+    ///
+    /// Busy loops and streams call this from the application's tasks, on any thread, before they return
+    /// `Pending`. The default wakes the task at once, which is right for an executor with a fair queue.
+    fn yield_now(cx: &mut Context<'_>) {
+        cx.waker().wake_by_ref();
+    }
 }

@@ -19,12 +19,17 @@ use quorate_driver::runtime::{
 };
 use quorate_driver::witness::Witness;
 use quorate_driver::{Cluster, Config, StartError};
-use smol::{Async, Timer};
+use smol::future::Boxed;
+use smol::{Async, Executor, Task, Timer};
 use std::io;
 use std::net::UdpSocket;
 
 /// Starts a node, and returns a handle to it. The node has a thread of its own, or runs on smol's global executor if
-/// [`Config::own_thread`] is false. It renews no locks while that executor has not run for 10 s.
+/// [`Config::own_thread`] is false.
+///
+/// The watchdog takes the global executor as the sign that the service is alive. Once that executor has been
+/// unresponsive for 10 s, the node renews no locks until it responds again. If the service has its own executor,
+/// use [`start_on`].
 ///
 /// Returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the cluster.
 ///
@@ -34,6 +39,20 @@ use std::net::UdpSocket;
 pub async fn start(config: Config) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch(setup, udp)
+}
+
+/// Works like [`start`], but uses `executor` instead of smol's global executor.
+///
+/// The executor must keep running: the watchdog withholds all renewals while it is blocked, and dropping it stops
+/// the node.
+///
+/// Cancel safe: if the future is dropped before it completes, no node is started.
+///
+/// # Errors
+/// Those of [`start`].
+pub async fn start_on(executor: &Executor<'_>, config: Config) -> Result<Cluster, StartError> {
+    let (setup, udp) = prepare(config)?;
+    launch_with(setup, udp, |task| executor.spawn(task))
 }
 
 /// Starts a node with a witness of your own. For the witnesses that a URL can name, use [`start`] and
@@ -76,14 +95,23 @@ pub async fn start_filtered(config: Config, filter: PacketFilter) -> Result<Clus
 }
 
 fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
+    launch_with(setup, udp, smol::spawn)
+}
+
+fn launch_with(
+    setup: Setup,
+    udp: Udp,
+    spawn: impl FnOnce(Boxed<()>) -> Task<()>,
+) -> Result<Cluster, StartError> {
     let has_own_thread = setup.config().own_thread;
     let (cluster, driver) = create(setup, udp)?;
+
     if has_own_thread {
         let (driver, pulse) = driver.run_apart();
         spawn_thread(|| smol::block_on(driver))?;
-        smol::spawn(pulse).detach();
+        spawn(Box::pin(pulse)).detach();
     } else {
-        smol::spawn(driver.run()).detach();
+        spawn(Box::pin(driver.run())).detach();
     }
     Ok(cluster)
 }

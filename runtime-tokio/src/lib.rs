@@ -7,7 +7,7 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::net::SocketAddr;
-use core::pin::Pin;
+use core::pin::{Pin, pin};
 use core::task::{Context, Poll, ready};
 use core::time::Duration;
 #[cfg(feature = "testing")]
@@ -27,6 +27,9 @@ use tokio::time::Sleep;
 
 /// Starts a node, and returns a handle to it. The node has a thread of its own, unless [`Config::own_thread`] is false. It
 /// stops when the current runtime shuts down.
+///
+/// The current runtime must keep running, because the watchdog takes it as the sign that the service is alive.
+/// Once it has been unresponsive for 10 s, the node renews no locks until it responds again.
 ///
 /// Returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the cluster.
 ///
@@ -278,6 +281,13 @@ impl Io for TokioIo {
             let addrs = tokio::net::lookup_host((host.as_str(), 0)).await?;
             Ok(addrs.map(|addr| addr.ip()).collect())
         })
+    }
+
+    fn yield_now(cx: &mut Context<'_>) {
+        // The first poll hands the waker to the scheduler, so the future itself is not needed afterwards.
+        if pin!(tokio::task::yield_now()).poll(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
     }
 }
 

@@ -138,6 +138,27 @@ impl Node {
         self.participant.is_lock_at_risk(id)
     }
 
+    /// Pauses the renewals of a lock until [`resume_renewals`](Self::resume_renewals), for example because its
+    /// holder is blocked.
+    ///
+    /// [`LockEvent::AtRisk`] follows as for any late renewal. A lease that runs out meanwhile is lost, even if
+    /// it is resumable.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node does not hold the lock or has stopped renewing it for good.
+    pub fn withhold_renewals(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.with_client(now, |client, _| client.withhold_renewals(id))
+    }
+
+    /// Undoes [`withhold_renewals`](Self::withhold_renewals), and renews the lock at once. Has no effect if the
+    /// lease has run out.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node does not hold the lock or has stopped renewing it for good.
+    pub fn resume_renewals(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.with_client(now, |client, _| client.resume_renewals(now, id))
+    }
+
     /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
     /// [`LockEvent::Lost`] follows.
     ///

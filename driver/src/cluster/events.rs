@@ -1,6 +1,7 @@
 //! The stream of the events of the cluster.
 
 use super::command::Handle;
+use super::coop::StreamBudget;
 use super::subscribers::Subscriber;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -21,13 +22,19 @@ use quorate_core::{ClusterEvent, Duration};
 pub struct Events {
     subscriber: Arc<Subscriber>,
     handle: Arc<Handle>,
+    budget: StreamBudget,
 }
 
 impl Events {
     pub(crate) fn new(handle: Arc<Handle>) -> Self {
         let subscriber = Arc::new(Subscriber::default());
         handle.shared.subscribe(&subscriber);
-        Self { subscriber, handle }
+
+        Self {
+            budget: StreamBudget::new(handle.shared.yield_now),
+            subscriber,
+            handle,
+        }
     }
 
     /// Returns the last 100 events of the node, also those from before this stream, the oldest first. Each has its time on
@@ -41,7 +48,7 @@ impl Events {
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no event.
     pub async fn next(&mut self) -> Option<ClusterEvent> {
-        poll_fn(|cx| self.subscriber.poll_next(cx)).await
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 }
 
@@ -49,6 +56,8 @@ impl Stream for Events {
     type Item = ClusterEvent;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
-        self.subscriber.poll_next(cx)
+        let this = self.get_mut();
+        let now = this.handle.shared.now();
+        this.budget.poll(cx, now, |cx| this.subscriber.poll_next(cx))
     }
 }

@@ -17,8 +17,8 @@ pub struct Health {
     pub not_ready: Option<NotReady>,
     /// Whether the node is leaving the cluster.
     pub leaving: bool,
-    /// Whether the runtime of the application has not run for 10 s, or one step of an entity has blocked its thread for that
-    /// long. The node no longer renews the locks of that code. The log names the entity.
+    /// Whether the application's runtime or an entity task has made no progress for 10 s. The node does not renew
+    /// the affected locks while that lasts. If an entity is to blame, the log names it.
     pub blocked: bool,
     /// See [`Cluster::has_quorum`].
     pub has_quorum: bool,
@@ -78,7 +78,7 @@ impl Health {
             ready,
             not_ready: status.not_ready.clone().filter(|_| !ready),
             leaving: status.leaving,
-            blocked: cluster.handle.shared.stalls.is_blocked(),
+            blocked: cluster.handle.shared.watchdog.is_blocked(),
             has_quorum: status.has_quorum,
             coordinator: group.coordinator,
             coordinator_addr: group.coordinator.and_then(addr),

@@ -7,6 +7,7 @@
 
 mod activity;
 mod ledger;
+mod outbox;
 pub(super) mod overview;
 mod queue;
 mod routes;
@@ -23,8 +24,8 @@ use alloc::vec::Vec;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use core::fmt;
 use core::task::{Context, Poll, Waker};
-pub(crate) use ledger::Output;
 use ledger::{Answer, Ledger, QueueId};
+pub(crate) use outbox::{Addressed, Output};
 use queue::Queue;
 use quorate_core::{Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats};
 use routes::Routes;
@@ -78,13 +79,17 @@ impl Mailboxes {
 
     /// Changes the mailboxes from a task of the application, and wakes the driver if there is something for it to do.
     fn update<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
-        let (result, has_answers, became_empty) = self.change(|routes| {
+        let (result, has_outputs, became_empty) = self.change(|routes| {
             let was_empty = routes.ledger().is_empty();
             let result = act(routes);
             let ledger = routes.ledger();
-            (result, ledger.has_answers(), !was_empty && ledger.is_empty())
+            (
+                result,
+                !ledger.outbox().is_empty(),
+                !was_empty && ledger.is_empty(),
+            )
         });
-        if has_answers || (became_empty && self.shared.works.is_finishing()) {
+        if has_outputs || (became_empty && self.shared.works.is_finishing()) {
             self.shared.doorbell.ring();
         }
         result
@@ -167,11 +172,23 @@ impl Mailboxes {
         self.change(|routes| routes.handle_timeout(now));
     }
 
-    /// Moves all answers and values into the empty list `answers`. Returns when `handle_timeout` is due.
-    pub(crate) fn take_answers(&self, answers: &mut Vec<(ReplyTo, Output)>) -> Option<Instant> {
-        let mut routes = lock(&self.routes);
-        routes.ledger().take_answers(answers);
-        routes.timer()
+    /// Returns when [`handle_timeout`](Self::handle_timeout) is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        lock(&self.routes).timer()
+    }
+
+    /// Moves up to `limit` replies into the empty `batch`.
+    pub(crate) fn take_replies(&self, batch: &mut Vec<Addressed>, limit: usize) {
+        lock(&self.routes).ledger().outbox().take_replies(batch, limit);
+    }
+
+    /// Moves up to `limit` outputs of any kind into the empty `batch`.
+    pub(crate) fn take_outputs(&self, batch: &mut Vec<Addressed>, limit: usize) {
+        lock(&self.routes).ledger().outbox().take_all(batch, limit);
+    }
+
+    pub(crate) fn has_outputs(&self) -> bool {
+        !lock(&self.routes).ledger().outbox().is_empty()
     }
 
     /// Returns whether no message waits or is being handled.

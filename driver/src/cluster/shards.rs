@@ -14,6 +14,7 @@ mod running;
 mod steps;
 
 use super::concurrent::first_of;
+use super::coop::TimeSlice;
 use super::topics::Route;
 use super::work::end_of_loop;
 use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Subscription, Topic, lock};
@@ -27,6 +28,7 @@ use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt::Display;
+use core::pin::pin;
 pub use overview::ShardsInfo;
 use quorate_core::{Duration, LockFilter, MessageKind, NodeId};
 use replicas::{PREFIX, ReplicaInfo, SetId};
@@ -306,8 +308,13 @@ impl<S> Shards<S> {
     /// # Cancel safety
     /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
     pub async fn run<F: Future<Output = ()>>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError> {
-        self.run_with_guards(move |shard, guard| work(shard, guard.lease()))
-            .await
+        let slice = &TimeSlice::new(&self.set.cluster.handle.shared);
+        let shards = pin!(self.run_with_guards(move |shard, guard| {
+            let mut work = Box::pin(work(shard, guard.lease()));
+            async move { slice.run_member(work.as_mut()).await }
+        }));
+
+        slice.run(shards).await
     }
 
     /// Works like [`run`](Self::run). The lock of a shard is released only when its work has dropped all clones of the guard.

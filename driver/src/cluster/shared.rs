@@ -1,19 +1,20 @@
 //! State that the driver shares with all handles.
 
+use super::coop::YieldFn;
 use super::slot::{OpKey, Reader, lock};
-use super::stalls::StallDetector;
 use super::subscribers::{History, Subscriber};
+use super::watchdog::Watchdog;
 use super::work::Works;
 use crate::error::DriverError;
 use crate::io::SteadyClock;
 use crate::log::Limiter;
 use crate::sync::{AtomicBool, AtomicU64, Event, Mutex, Ordering, PoisonError, RwLock, RwLockReadGuard};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use core::any::Any;
+use core::fmt;
 use core::task::Waker;
-use core::{fmt, mem};
 use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, Stats, WallTime};
 
 /// State that handles can read without a command to the driver.
@@ -46,7 +47,9 @@ pub(crate) trait Extension: Any + fmt::Debug + Send + Sync {
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) works: Works,
-    pub(crate) stalls: StallDetector,
+    pub(crate) watchdog: Watchdog,
+    /// The runtime's [`Io::yield_now`](crate::runtime::Io::yield_now).
+    pub(super) yield_now: YieldFn,
     pub(crate) warnings: Limiter,
     /// At most one value of each type.
     extensions: Mutex<Vec<Arc<dyn Extension>>>,
@@ -66,16 +69,17 @@ pub(crate) struct Shared {
     wall_offset: AtomicU64,
     /// Operations of dropped futures and guards, which the driver has to cancel. Each started as a command, so the
     /// limits for commands also bound this list.
-    abandoned: Mutex<Vec<OpKey>>,
+    abandoned: Mutex<VecDeque<OpKey>>,
     subscribers: Mutex<Vec<Weak<Subscriber>>>,
 }
 
 impl Shared {
-    pub(crate) fn new(view: View, clock: Arc<dyn SteadyClock>) -> Self {
+    pub(crate) fn new(view: View, clock: Arc<dyn SteadyClock>, yield_now: YieldFn) -> Self {
         Self {
             doorbell: Doorbell::default(),
             works: Works::default(),
-            stalls: StallDetector::default(),
+            watchdog: Watchdog::new(),
+            yield_now,
             warnings: Limiter::default(),
             extensions: Mutex::default(),
             history: History::default(),
@@ -177,7 +181,7 @@ impl Shared {
 
     /// Queues an operation for cancellation by the driver. It needs no room in a bounded queue and no runtime.
     pub(crate) fn cancel(&self, key: OpKey) {
-        lock(&self.abandoned).push(key);
+        lock(&self.abandoned).push_back(key);
         self.doorbell.ring();
     }
 
@@ -195,8 +199,11 @@ impl Shared {
         WallTime::from_unix_micros(offset.wrapping_add(self.now().as_nanos() / 1000))
     }
 
-    pub(crate) fn take_abandoned(&self) -> Vec<OpKey> {
-        mem::take(&mut *lock(&self.abandoned))
+    /// Removes the oldest abandoned operations, at most `limit`.
+    pub(crate) fn take_abandoned(&self, limit: usize) -> Vec<OpKey> {
+        let mut abandoned = lock(&self.abandoned);
+        let count = limit.min(abandoned.len());
+        abandoned.drain(..count).collect()
     }
 
     pub(crate) fn subscribe(&self, subscriber: &Arc<Subscriber>) {

@@ -21,7 +21,11 @@ impl SteadyClock for TestClock {
 
 fn handle() -> (Arc<Handle>, async_channel::Receiver<Command>) {
     let (sender, receiver) = async_channel::bounded(4);
-    let shared = Arc::new(Shared::new(View::default(), Arc::new(TestClock::default())));
+    let shared = Arc::new(Shared::new(
+        View::default(),
+        Arc::new(TestClock::default()),
+        |_| {},
+    ));
     (Arc::new(Handle::new(shared, sender)), receiver)
 }
 
@@ -35,5 +39,5 @@ fn finished_call_leaves_no_operation_to_cancel() {
     };
     writer.finish(None);
     drop(call);
-    assert_eq!(handle.shared.take_abandoned(), Vec::<OpKey>::new());
+    assert_eq!(handle.shared.take_abandoned(usize::MAX), Vec::<OpKey>::new());
 }

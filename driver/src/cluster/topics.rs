@@ -19,8 +19,8 @@ use alloc::vec::Vec;
 pub use answers::{Answer, Answers};
 use bytes::Bytes;
 use core::fmt;
+pub(super) use inbox::SAVE_WITHIN;
 pub use inbox::{Inbox, Reply};
-pub(super) use inbox::{SAVE_WITHIN, TIME_SLICE};
 use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, NodeId, SendRefusal, Target};
 pub(super) use route::{Delivery, Route};
 pub use serve::{Caller, HandlerError};
@@ -439,7 +439,10 @@ impl<Q, R> Topic<Q, R> {
         let mut call = Call::begin(&cluster.handle, Wake::End, command).await?;
         loop {
             // The minimum keeps a time limit of zero from making this a busy loop.
-            if let Some(outcome) = cluster.within(self.timeout.max(TIME_SLICE), call.next()).await {
+            if let Some(outcome) = cluster
+                .within(self.timeout.max(Duration::from_millis(1)), call.next())
+                .await
+            {
                 return outcome.unwrap_or(Err(Closed))?.into_answer().map(drop);
             }
             if let Some(OpKey::Message(id)) = call.reader.operation() {

@@ -4,6 +4,7 @@ use super::Node;
 use crate::cluster::command::{LockCommand, RunPage};
 use crate::cluster::locks::log;
 use crate::cluster::{Hold, Lease, OpKey, Shared, SlotWriter};
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use quorate_core::{
     ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockError, LockEvent, LockId, LockKey, LockPage,
@@ -47,6 +48,8 @@ pub(super) struct Locks {
     releases: RisingMap<LockId, SlotWriter<bool>>,
     /// When to wake the tasks that work under each lock.
     alarms: RisingSet<(Instant, LockId)>,
+    /// The locks that are not renewed because their holders are blocked.
+    withheld: BTreeSet<LockId>,
     waits: Histogram,
     holds: Histogram,
     /// Number of locks that were reported as lost.
@@ -61,6 +64,7 @@ impl Locks {
             entries: RisingMap::default(),
             releases: RisingMap::default(),
             alarms: RisingSet::default(),
+            withheld: BTreeSet::new(),
             waits: Histogram::default(),
             holds: Histogram::default(),
             lost: 0,
@@ -414,15 +418,35 @@ impl Locks {
         }
     }
 
-    /// Lets the leases run out whose holders cannot work.
-    pub(super) fn stop_renewing(&self, is_blocked: impl Fn(&Lease) -> bool) {
+    /// Withholds the renewals of the locks whose holders are blocked, and resumes all others.
+    pub(super) fn follow_watchdog(&mut self, node: &mut Node, now: Instant) {
+        let blocked = self.blocked_ids();
+
+        // Both calls fail only for a lock that is no longer renewed anyway.
+        for &id in blocked.difference(&self.withheld) {
+            let _ = node.withhold_renewals(now, id);
+        }
+        for &id in self.withheld.difference(&blocked) {
+            let _ = node.resume_renewals(now, id);
+        }
+        self.withheld = blocked;
+    }
+
+    fn blocked_ids(&self) -> BTreeSet<LockId> {
+        let mut ids = BTreeSet::new();
+        if !self.shared.watchdog.is_blocked() {
+            return ids;
+        }
+
+        let blocked = self.shared.watchdog.blocked_locks();
         for entry in self.entries.values() {
             if let Entry::Held { lease, .. } = entry
-                && is_blocked(lease)
+                && blocked.contains(lease.key(), lease.token())
             {
-                lease.stop_renewing();
+                ids.insert(lease.id());
             }
         }
+        ids
     }
 
     /// Wakes the tasks whose work has to stop now.

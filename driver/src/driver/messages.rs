@@ -2,31 +2,33 @@
 
 use super::Node;
 use crate::cluster::command::Outcome;
-use crate::cluster::mailbox::Output;
+use crate::cluster::mailbox::{Addressed, Output};
 use crate::cluster::unread::Unread;
 use crate::cluster::{Mailboxes, OpKey, Shared, SlotWriter};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use quorate_core::{
-    Config, DeliveryError, Event, Instant, Message, MessageId, MessageKind, NewMessage, ReplyTo, RisingMap,
-    Stats, Target,
+    Config, DeliveryError, Event, Instant, Message, MessageId, MessageKind, NewMessage, RisingMap, Stats,
+    Target,
 };
 
 /// Maximum number of messages that are delivered under one lock of the mailboxes, and of such batches in a pass.
 const BATCH: usize = 128;
 const BATCHES: usize = 8;
+/// Maximum number of outputs that are passed to the node at the end of a pass.
+const OUTPUT_BOUND: usize = BATCH * BATCHES;
 
 pub(super) struct Messages {
     mailboxes: Arc<Mailboxes>,
     /// The callers that wait, each with the kind of its message.
     callers: RisingMap<MessageId, (MessageKind, SlotWriter<Outcome>)>,
     unread: Unread,
-    /// When the mailboxes have to be checked. Only the driver sets their timers, so this is never too late.
+    /// When the mailboxes have to be checked. It is read again at the end of each pass.
     timer: Option<Instant>,
     /// Buffers that are reused to avoid allocations.
     received: Vec<Message>,
-    answers: Vec<(ReplyTo, Output)>,
+    outputs: Vec<Addressed>,
 }
 
 impl Messages {
@@ -37,7 +39,7 @@ impl Messages {
             unread: Unread::new(shared, config.tuning.window_bytes.saturating_mul(8)),
             timer: None,
             received: Vec::new(),
-            answers: Vec::new(),
+            outputs: Vec::new(),
         }
     }
 
@@ -113,10 +115,22 @@ impl Messages {
         }
     }
 
-    /// Passes the answers and values of the mailboxes to the node.
-    pub(super) fn send_answers(&mut self, node: &mut Node, now: Instant) {
-        self.timer = self.mailboxes.take_answers(&mut self.answers);
-        for (to, output) in self.answers.drain(..) {
+    /// Passes up to `limit` replies to the node, and returns their number.
+    pub(super) fn send_replies(&mut self, node: &mut Node, now: Instant, limit: usize) -> usize {
+        self.mailboxes.take_replies(&mut self.outputs, limit);
+        self.send_batch(node, now)
+    }
+
+    /// Passes a limited number of replies and stream values to the node. Returns whether there may be more.
+    pub(super) fn send_outputs(&mut self, node: &mut Node, now: Instant) -> bool {
+        self.timer = self.mailboxes.poll_timeout();
+        self.mailboxes.take_outputs(&mut self.outputs, OUTPUT_BOUND);
+        self.send_batch(node, now) == OUTPUT_BOUND
+    }
+
+    fn send_batch(&mut self, node: &mut Node, now: Instant) -> usize {
+        let count = self.outputs.len();
+        for Addressed { to, output } in self.outputs.drain(..) {
             match output {
                 Output::Answer(answer) => node.answer(now, to, answer),
                 Output::Value(value) => {
@@ -126,6 +140,7 @@ impl Messages {
                 }
             }
         }
+        count
     }
 
     /// Delivers a limited number of received messages. Returns whether there may be more.
@@ -137,7 +152,7 @@ impl Messages {
                 return false;
             }
             self.mailboxes.deliver(now, members(), self.received.drain(..));
-            self.send_answers(node, now);
+            self.send_replies(node, now, BATCH);
         }
         true
     }
@@ -146,10 +161,9 @@ impl Messages {
         self.timer
     }
 
-    pub(super) fn handle_timeout(&mut self, node: &mut Node, now: Instant) {
+    pub(super) fn handle_timeout(&self, now: Instant) {
         if self.timer.is_some_and(|at| at <= now) {
             self.mailboxes.handle_timeout(now);
-            self.send_answers(node, now);
         }
     }
 

@@ -35,7 +35,7 @@ impl<I: Io> Driver<I> {
         stats.locks_held = status.consensus.locks.own_held as u64;
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
         stats.members_unreachable = status.unreachable.len() as u64;
-        stats.application_blocked = self.shared.stalls.is_blocked().into();
+        stats.application_blocked = self.shared.watchdog.is_blocked().into();
         self.locks.add_to(&mut stats);
         self.messages.add_to(&mut stats);
         for extension in self.shared.extensions() {

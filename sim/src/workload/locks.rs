@@ -37,6 +37,8 @@ enum Action {
     SetTtl,
     Revoke,
     StopRenewing,
+    WithholdRenewals,
+    ResumeRenewals,
     List,
     /// Requests the same lock once more.
     RequestAgain,
@@ -51,6 +53,7 @@ const ACTIONS: &[Action] = &[
     Action::List,
     Action::RequestAgain,
     Action::StopRenewing,
+    Action::WithholdRenewals,
 ];
 
 /// The purpose of a lock request.
@@ -233,6 +236,12 @@ impl Locks {
             (Action::Release, ..) => _ = cx.unlock(id),
             (Action::SetTtl, ..) => _ = cx.set_lock_ttl(id, self.ttl()),
             (Action::StopRenewing, ..) => _ = cx.node_mut(|node, now| node.stop_renewing(now, id)),
+            (Action::WithholdRenewals, ..) => {
+                let _ = cx.node_mut(|node, now| node.withhold_renewals(now, id));
+                let resume_at = cx.now() + self.random.millis(0, 3_000);
+                self.agenda.insert((resume_at, id, Action::ResumeRenewals));
+            }
+            (Action::ResumeRenewals, ..) => _ = cx.node_mut(|node, now| node.resume_renewals(now, id)),
             (Action::Revoke, _, Some(token)) => _ = cx.revoke_lock(token),
             (Action::List, ..) => self.list_some(cx),
             (Action::RequestAgain, Purpose::Random { key, .. }, _) => self.request_lock(cx, key),

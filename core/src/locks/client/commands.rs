@@ -90,6 +90,16 @@ impl Client {
         Ok(())
     }
 
+    /// Pauses the renewals of a lock.
+    pub fn withhold_renewals(&mut self, id: LockId) -> Result<(), LockError> {
+        self.leases.withhold_renewals(id)
+    }
+
+    /// Resumes withheld renewals, unless the lease has run out.
+    pub fn resume_renewals(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.leases.resume_renewals(now, id)
+    }
+
     /// Stops renewing a lock. The lock is held until it is released or its lease ends.
     pub fn stop_renewing(&mut self, id: LockId) -> Result<(), LockError> {
         self.leases.stop_renewing(id)

@@ -48,6 +48,8 @@ struct Held {
     abandoned: bool,
     /// Why the lease is no longer renewed; `None` if it is renewed.
     end_reason: Option<LostReason>,
+    /// Whether renewals are paused. Unlike `end_reason`, this can be undone.
+    is_withheld: bool,
     expiry: Expiry,
 }
 
@@ -72,7 +74,7 @@ impl Held {
     /// **SAFETY (resume)** Returns whether the lease stays after its end. Each other end of a lease is final, because a
     /// release follows it.
     fn may_resume(&self) -> bool {
-        self.expiry != Expiry::Loses && self.end_reason.is_none()
+        self.expiry != Expiry::Loses && self.end_reason.is_none() && !self.is_withheld
     }
 
     /// Suspends a lease that has run out, and reports that once.
@@ -117,6 +119,7 @@ impl Held {
 
     fn stop_renewing(&mut self, reason: LostReason) {
         self.end_reason = Some(reason);
+        self.is_withheld = false;
         self.at_risk = true;
         // The leader does not extend a revoked lease. Renewals are sent all the same: the reply shows when another
         // holder may already have the lock.
@@ -205,6 +208,7 @@ impl LocalLeases {
             raising: false,
             abandoned: false,
             end_reason: None,
+            is_withheld: false,
             expiry: match request.is_resumable {
                 true => Expiry::Suspends,
                 false => Expiry::Loses,
@@ -331,6 +335,10 @@ impl LocalLeases {
                     return;
                 }
                 held.renew_at = now + held.resend_after();
+                if held.is_withheld {
+                    return;
+                }
+
                 let ttl = held.ttl;
                 if held.raising {
                     out.calls.push(LockCall::Raise { sent_at, token, ttl });
@@ -369,6 +377,20 @@ impl LocalLeases {
         for token in self.select(|held| held.is_due_soon(now)) {
             self.change(token, |held| held.renew_at = now);
         }
+    }
+
+    pub(super) fn withhold_renewals(&mut self, id: LockId) -> Result<(), LockError> {
+        self.change_renewed(id, |held| held.is_withheld = true)
+    }
+
+    pub(super) fn resume_renewals(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.change_renewed(id, |held| {
+            // A lease that ran out while it was withheld is lost, even if its timer has not fired yet.
+            if held.is_withheld && now < held.until {
+                held.is_withheld = false;
+                held.renew_at = now;
+            }
+        })
     }
 
     pub(super) fn stop_renewing(&mut self, id: LockId) -> Result<(), LockError> {

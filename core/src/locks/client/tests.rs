@@ -683,6 +683,38 @@ fn suspended_lease_never_resumes_after_another_end() {
 }
 
 #[test]
+fn withheld_lease_is_at_risk_and_renewed_as_soon_as_it_resumes() {
+    let (mut client, id) = resumable_holder();
+    client.withhold_renewals(id).unwrap();
+
+    let out = timeout(&mut client, 7000);
+    assert_eq!(out.calls, []);
+    assert_eq!(out.events, [LockEvent::AtRisk { id, until: at(9900) }]);
+
+    client.resume_renewals(at(7001), id).unwrap();
+    assert!(matches!(
+        timeout(&mut client, 7001).calls[..],
+        [LockCall::Renew { .. }]
+    ));
+    handle_reply(&mut client, 7002, &renewed(7001, 10_000));
+    assert_eq!(until(&client), Some(16_901));
+}
+
+#[test]
+fn lease_that_runs_out_while_withheld_is_lost() {
+    let (mut client, id) = resumable_holder();
+    timeout(&mut client, 4000);
+    client.withhold_renewals(id).unwrap();
+
+    // Neither a late recovery nor a late reply revives it before the timer fires.
+    client.resume_renewals(at(9900), id).unwrap();
+    assert_eq!(handle_reply(&mut client, 9900, &renewed(4000, 10_000)), []);
+
+    let events = timeout(&mut client, 9900).events;
+    assert!(matches!(events[..], [LockEvent::Lost { token: 101, .. }]));
+}
+
+#[test]
 fn suspension_ends_after_two_ttls_with_a_working_leader() {
     let (mut client, _) = suspended_holder();
     for (millis, is_served) in [(10_000, true), (29_000, false), (50_000, true), (69_000, true)] {

@@ -5,6 +5,7 @@ use super::shard::Shard;
 use super::table::{Limits, Table};
 use super::task::Task;
 use crate::cluster::concurrent::first_of;
+use crate::cluster::watchdog::Subject;
 use crate::cluster::{Cluster, HandlerError, Inbox, LockGuard, Shards, Topic, lock, unless};
 use crate::error::WorkError;
 use crate::sync::{Mutex, MutexGuard};
@@ -60,13 +61,21 @@ impl<Q, R, W> Owner<Q, R, W> {
         lock(&self.table)
     }
 
-    /// Returns a task. If it blocks, the node stops renewing the locks whose key and token it `covers`.
-    fn task(&self, covers: impl Fn(&str, u64) -> bool + Send + Sync + 'static) -> Task {
-        let shared = &self.cluster().handle.shared;
-        let monitor = shared
-            .stalls
-            .monitor(self.cluster().id(), Some(self.name.clone()), covers);
-        Task::new(Arc::clone(shared), monitor)
+    /// Returns the task for the future that the application awaits.
+    fn main_task(&self, shards: &Shards) -> Task {
+        let subject = Subject::Topic {
+            topic: self.name.clone(),
+            owns_key: Box::new(shards.lock_filter()),
+        };
+        Task::new(self.cluster(), subject)
+    }
+
+    fn shard_task(&self, guard: &LockGuard) -> Task {
+        let subject = Subject::Shard {
+            topic: self.name.clone(),
+            token: guard.token(),
+        };
+        Task::new(self.cluster(), subject)
     }
 
     /// Is the one timer of all instances. It never returns.
@@ -88,9 +97,8 @@ where
 {
     /// Runs all shards in the caller's task.
     pub(super) async fn run(&self, shards: Shards) -> Result<(), WorkError> {
-        let is_own_lock = shards.lock_filter();
-        let task = &self.task(move |key, _| is_own_lock(key));
-        let work = shards.run(move |number, lease| Shard::run(self, task, number, lease));
+        let task = &self.main_task(&shards);
+        let work = shards.run_with_guards(move |number, guard| Shard::run(self, task, number, guard.lease()));
         task.run(first_of(work, self.keep_time())).await
     }
 
@@ -107,27 +115,32 @@ where
         F: Send + 'static,
     {
         let owner = Arc::new(self);
+        let main_task = owner.main_task(&shards);
+
         let work = shards.run_with_guards(|number, guard| {
             // Each side closes its channel when it is dropped.
             let (wanted, unwanted) = async_channel::bounded::<()>(1);
             let (running, ended) = async_channel::bounded::<()>(1);
-            let shard = Arc::clone(&owner).run_alone(number, Arc::clone(guard));
-            let task = spawn(Box::pin(async move {
+
+            // The task is watched from now on, because it may never get its first poll.
+            let task = owner.shard_task(guard);
+            let shard = Arc::clone(&owner).run_alone(task, number, Arc::clone(guard));
+            let handle = spawn(Box::pin(async move {
                 let _running = running;
                 unless(unwanted.recv(), shard).await;
             }));
+
             async move {
-                let _kept = (wanted, task);
+                let _kept = (wanted, handle);
                 let _ = ended.recv().await;
             }
         });
-        first_of(work, owner.keep_time()).await
+
+        main_task.run(first_of(work, owner.keep_time())).await
     }
 
     /// Is the task of one shard. It keeps the lock until its instances are dropped, even if `run` has ended during a step.
-    async fn run_alone(self: Arc<Self>, number: usize, guard: Arc<LockGuard>) {
-        let own_token = guard.token();
-        let task = self.task(move |_, token| token == own_token);
+    async fn run_alone(self: Arc<Self>, task: Task, number: usize, guard: Arc<LockGuard>) {
         guard
             .run(pin!(task.run(Shard::run(&self, &task, number, guard.lease()))))
             .await;

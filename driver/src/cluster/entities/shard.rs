@@ -149,7 +149,8 @@ where
         let counted = owner.counts.begin_instance();
         let span = log::entity_span(&owner.name, key);
         let mut life = pin!(async {
-            let inbox = Inbox::new(&owner.topic, Some(mailbox), self.lease.clone());
+            let instance = Arc::default();
+            let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.clone(), &instance);
             let result = (owner.function)(String::from(&**key), inbox).await;
             result.map_err(|error| error.to_string())
         });

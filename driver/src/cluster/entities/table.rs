@@ -400,7 +400,11 @@ mod tests {
     impl Full {
         fn new(lease_ends_at: Instant) -> Self {
             let clock = Arc::<TestClock>::default();
-            let shared = Arc::new(Shared::new(View::default(), Arc::<TestClock>::clone(&clock)));
+            let shared = Arc::new(Shared::new(
+                View::default(),
+                Arc::<TestClock>::clone(&clock),
+                |_| {},
+            ));
             let key = LockKey::new("shard").unwrap();
             let lease = Lease::new(
                 RequestNumber(1).id(),

@@ -1,49 +1,46 @@
-//! One task of the application in which instances run: its budget of time, and its monitor.
+//! An application task that runs entity instances.
 
-use crate::cluster::Shared;
-use crate::cluster::stalls::Monitor;
-use crate::cluster::topics::TIME_SLICE;
-use crate::sync::{AtomicU64, AtomicUsize, Ordering};
+use crate::cluster::Cluster;
+use crate::cluster::coop::TimeSlice;
+use crate::cluster::watchdog::{Monitor, Subject};
+use crate::sync::{AtomicUsize, Ordering};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::pin::pin;
 use core::task::{Context, Poll};
-use quorate_core::Instant;
 
-/// The task also yields after this many short steps. A node in the same runtime can then send the first replies while the
-/// other instances work.
-const STEPS: usize = 24;
+/// The task also yields after this many short steps. A node on the same runtime can then send the first
+/// replies while the other instances work.
+const MAX_STEPS: usize = 24;
 
+/// Makes a task yield regularly, and reports its progress to the watchdog.
 #[derive(Debug)]
 pub(super) struct Task {
-    shared: Arc<Shared>,
     monitor: Arc<Monitor>,
-    /// The end of the present time slice in nanoseconds, and the steps in that slice.
-    slice_ends_at: AtomicU64,
+    slice: TimeSlice,
+    /// The number of steps in the current slice.
     steps: AtomicUsize,
 }
 
 impl Task {
-    pub(super) const fn new(shared: Arc<Shared>, monitor: Arc<Monitor>) -> Self {
+    pub(super) fn new(cluster: &Cluster, subject: Subject) -> Self {
+        let shared = &cluster.handle.shared;
         Self {
-            shared,
-            monitor,
-            slice_ends_at: AtomicU64::new(0),
+            monitor: Monitor::new(shared, cluster.id(), subject),
+            slice: TimeSlice::new(shared),
             steps: AtomicUsize::new(0),
         }
     }
 
-    /// Runs the outermost future of the task. Each poll starts a time slice.
+    /// Runs the task's outermost future.
     pub(super) async fn run<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
-        poll_fn(|cx| {
-            self.slice_ends_at
-                .store((self.shared.now() + TIME_SLICE).as_nanos(), Ordering::Relaxed);
+        let counted = pin!(poll_fn(|cx| {
             self.steps.store(0, Ordering::Relaxed);
-            self.monitor.on_polled(cx.waker());
             future.as_mut().poll(cx)
-        })
-        .await
+        }));
+
+        self.monitor.watch(pin!(self.slice.run(counted))).await
     }
 
     /// Polls the instance of a key once.
@@ -53,11 +50,10 @@ impl Task {
         cx: &mut Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        self.monitor.begin_step(Some(Arc::clone(key)));
-        let result = poll(cx);
-        self.monitor.end_step();
+        let result = self.monitor.step(key, || poll(cx));
         self.steps.fetch_add(1, Ordering::Relaxed);
-        // `FuturesUnordered` yields when its futures wake themselves. No step is skipped for that, so no instance starves.
+
+        // As in `TimeSlice::run_member`, this makes the enclosing `FuturesUnordered` yield.
         if result.is_pending() && self.must_yield() {
             cx.waker().wake_by_ref();
         }
@@ -65,7 +61,6 @@ impl Task {
     }
 
     pub(super) fn must_yield(&self) -> bool {
-        self.steps.load(Ordering::Relaxed) >= STEPS
-            || Instant::from_nanos(self.slice_ends_at.load(Ordering::Relaxed)) <= self.shared.now()
+        self.steps.load(Ordering::Relaxed) >= MAX_STEPS || self.slice.is_over()
     }
 }

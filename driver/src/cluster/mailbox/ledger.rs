@@ -1,5 +1,6 @@
 //! The accounts and the outputs that all mailboxes of a node share.
 
+use super::outbox::{Outbox, Output};
 use super::streams::{GroupId, Streams};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -9,13 +10,6 @@ use quorate_core::{DeliveryError, Instant, NodeId, ReplyTo, RisingMap, RisingSet
 
 /// The reply to a request, or the reason why it has failed.
 pub(crate) type Answer = Result<Bytes, DeliveryError>;
-
-/// What the node has to send to a caller.
-#[derive(Debug)]
-pub(crate) enum Output {
-    Answer(Answer),
-    Value(Bytes),
-}
 
 /// The topic, the sender and the error of a message that has failed after its sender has got the answer.
 type Failure = (Bytes, NodeId, DeliveryError);
@@ -33,8 +27,7 @@ pub(super) struct Ledger {
     open: usize,
     refused: u64,
     streams: Streams,
-    /// The node limits its unanswered messages, and `streams` limits the values.
-    answers: Vec<(ReplyTo, Output)>,
+    outbox: Outbox,
     wakers: Vec<Waker>,
     failures: Vec<Failure>,
 }
@@ -84,7 +77,7 @@ impl Ledger {
             Err(DeliveryError::Full | DeliveryError::BadRequest(_) | DeliveryError::StartFailed(_))
         );
         self.refused += u64::from(is_refusal);
-        self.answers.push((to, Output::Answer(answer)));
+        self.outbox.push_reply(to, Output::Answer(answer));
     }
 
     pub(super) const fn streams(&self) -> &Streams {
@@ -93,7 +86,7 @@ impl Ledger {
 
     pub(super) fn open_stream(&mut self, queue: QueueId, group: GroupId, to: ReplyTo, first: Bytes) {
         self.streams.add(queue, group, to);
-        self.answers.push((to, Output::Value(first)));
+        self.outbox.push_reply(to, Output::Value(first));
     }
 
     /// Forgets a stream that the node has ended. Returns its mailbox.
@@ -103,23 +96,16 @@ impl Ledger {
 
     /// Sends a value to a group of streams, or ends those streams. `limit` is for the values that the driver has not taken.
     pub(super) fn send_to_streams(&mut self, queue: QueueId, group: GroupId, value: Answer, limit: usize) {
-        let error = match value {
-            Ok(value)
-                if self
-                    .streams
-                    .send(&mut self.answers, (queue, group), &value, limit) =>
-            {
-                return;
-            }
-            Ok(_) => DeliveryError::TooSlow,
-            Err(error) => error,
-        };
-        self.streams.end(&mut self.answers, (queue, Some(group)), &error);
+        let outbox = &mut self.outbox;
+        match value {
+            Ok(value) if outbox.has_room(group, limit) => self.streams.send(outbox, queue, group, value),
+            Ok(_) => self.streams.end(outbox, queue, group, DeliveryError::TooSlow),
+            Err(error) => self.streams.end(outbox, queue, group, error),
+        }
     }
 
     pub(super) fn end_streams(&mut self, queue: QueueId) {
-        self.streams
-            .end(&mut self.answers, (queue, None), &DeliveryError::Dropped);
+        self.streams.end_all(&mut self.outbox, queue);
     }
 
     pub(super) fn report_failure(&mut self, topic: &Bytes, message: ReplyTo, error: DeliveryError) {
@@ -130,14 +116,8 @@ impl Ledger {
         self.wakers.extend(waker.take());
     }
 
-    pub(super) const fn has_answers(&self) -> bool {
-        !self.answers.is_empty()
-    }
-
-    pub(super) fn take_answers(&mut self, answers: &mut Vec<(ReplyTo, Output)>) {
-        debug_assert!(answers.is_empty());
-        self.streams.begin_round();
-        mem::swap(&mut self.answers, answers);
+    pub(super) const fn outbox(&mut self) -> &mut Outbox {
+        &mut self.outbox
     }
 
     pub(super) fn take_effects(&mut self) -> (Vec<Waker>, Vec<Failure>) {

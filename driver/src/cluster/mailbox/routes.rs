@@ -30,6 +30,8 @@ const SHALLOW_BYTES: usize = 2048;
 
 /// Interval at which the leases of the holders are checked, while there are streams.
 const LEASE_CHECK: Duration = Duration::from_millis(250);
+/// Maximum number of request timers that one pass of the driver handles. The rest stay due.
+const TIMEOUT_BOUND: usize = 1024;
 
 /// A lock whose holder on this node can get requests.
 #[derive(Debug)]
@@ -370,7 +372,11 @@ impl Routes {
         if self.lease_timer().is_some_and(|at| at <= now) {
             self.check_leases(now);
         }
-        while let Some((id, message)) = self.ledger.pop_due(now) {
+
+        for _ in 0..TIMEOUT_BOUND {
+            let Some((id, message)) = self.ledger.pop_due(now) else {
+                break;
+            };
             self.with_queue(id, |queue, ledger| queue.check(ledger, now, message));
         }
     }

@@ -1,11 +1,12 @@
 //! The requests that have got a value, and wait for more values. A *group* is the streams of one mailbox that get the
 //! same values.
 
-use super::ledger::{Output, QueueId};
+use super::ledger::QueueId;
+use super::outbox::{Outbox, Output};
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::vec::Vec;
+use alloc::sync::Arc;
 use bytes::Bytes;
-use quorate_core::{DeliveryError, NewMessage, ReplyTo};
+use quorate_core::{DeliveryError, ReplyTo};
 
 /// Identifies a group by the request with which it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,9 +15,17 @@ pub(in crate::cluster) struct GroupId(pub(super) ReplyTo);
 #[derive(Debug, Default)]
 struct Group {
     streams: BTreeSet<ReplyTo>,
-    /// The round in which it has last sent a value, and its bytes in that round.
-    round: u64,
-    bytes: usize,
+    /// A copy of `streams` that queued outputs share. It is made on demand, and dropped at each change.
+    snapshot: Option<Arc<[ReplyTo]>>,
+}
+
+impl Group {
+    fn recipients(&mut self) -> Arc<[ReplyTo]> {
+        let snapshot = self
+            .snapshot
+            .get_or_insert_with(|| self.streams.iter().copied().collect());
+        Arc::clone(snapshot)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -24,9 +33,6 @@ pub(super) struct Streams {
     /// Only mailboxes and groups with streams are stored.
     groups: BTreeMap<QueueId, BTreeMap<GroupId, Group>>,
     places: BTreeMap<ReplyTo, (QueueId, GroupId)>,
-    /// A *round* ends when the driver takes the values. These are its number and its bytes.
-    round: u64,
-    bytes: usize,
 }
 
 impl Streams {
@@ -47,6 +53,7 @@ impl Streams {
         self.places.insert(stream, (queue, group));
         let group = self.groups.entry(queue).or_default().entry(group).or_default();
         group.streams.insert(stream);
+        group.snapshot = None;
     }
 
     /// Forgets a stream that the node has ended. Returns its mailbox.
@@ -54,6 +61,8 @@ impl Streams {
         let (queue, id) = self.places.remove(&stream)?;
         let group = self.groups.get_mut(&queue)?.get_mut(&id)?;
         group.streams.remove(&stream);
+        group.snapshot = None;
+
         if group.streams.is_empty() {
             self.remove_group(queue, id);
         }
@@ -69,52 +78,30 @@ impl Streams {
         group
     }
 
-    /// Sends a value to a group. Returns `false` instead if the driver is more than `limit` bytes behind, and the group has
-    /// a large part in that.
-    pub(super) fn send(
-        &mut self,
-        outputs: &mut Vec<(ReplyTo, Output)>,
-        (queue, id): (QueueId, GroupId),
-        value: &Bytes,
-        limit: usize,
-    ) -> bool {
-        let Some(group) = self.groups.get_mut(&queue).and_then(|groups| groups.get_mut(&id)) else {
-            return true;
-        };
-        if core::mem::replace(&mut group.round, self.round) != self.round {
-            group.bytes = 0;
+    /// Queues a value for the current streams of a group.
+    pub(super) fn send(&mut self, outbox: &mut Outbox, queue: QueueId, id: GroupId, value: Bytes) {
+        if let Some(group) = self.groups.get_mut(&queue).and_then(|groups| groups.get_mut(&id)) {
+            outbox.push_fan_out(id, group.recipients(), Output::Value(value));
         }
-        if self.bytes > limit && group.bytes > limit / 64 {
-            return false;
-        }
-        // The streams share the bytes of the value.
-        let cost = value.len() + group.streams.len() * NewMessage::VALUE_OVERHEAD;
-        group.bytes += cost;
-        self.bytes += cost;
-        outputs.extend(group.streams.iter().map(|&to| (to, Output::Value(value.clone()))));
-        true
     }
 
-    pub(super) const fn begin_round(&mut self) {
-        self.round += 1;
-        self.bytes = 0;
-    }
-
-    /// Ends the streams of one group of a mailbox, or of all its groups.
-    pub(super) fn end(
-        &mut self,
-        outputs: &mut Vec<(ReplyTo, Output)>,
-        (queue, only): (QueueId, Option<GroupId>),
-        error: &DeliveryError,
-    ) {
+    /// Ends the streams of a group, after the values that are queued for them.
+    pub(super) fn end(&mut self, outbox: &mut Outbox, queue: QueueId, id: GroupId, error: DeliveryError) {
         debug_assert!(error.may_have_run());
-        let groups = match only {
-            Some(id) => Vec::from_iter(self.remove_group(queue, id)),
-            None => Vec::from_iter(self.groups.remove(&queue).unwrap_or_default().into_values()),
+        let Some(mut group) = self.remove_group(queue, id) else {
+            return;
         };
-        for to in groups.into_iter().flat_map(|group| group.streams) {
-            self.places.remove(&to);
-            outputs.push((to, Output::Answer(Err(error.clone()))));
+
+        for stream in &group.streams {
+            self.places.remove(stream);
+        }
+        outbox.push_fan_out(id, group.recipients(), Output::Answer(Err(error)));
+    }
+
+    /// Ends all streams of a mailbox.
+    pub(super) fn end_all(&mut self, outbox: &mut Outbox, queue: QueueId) {
+        while let Some(&id) = self.groups.get(&queue).and_then(|groups| groups.keys().next()) {
+            self.end(outbox, queue, id, DeliveryError::Dropped);
         }
     }
 }

@@ -4,25 +4,24 @@ use super::{Format, Topic};
 #[cfg(doc)]
 use crate::MessageError;
 use crate::cluster::Lease;
+use crate::cluster::coop::{StreamBudget, wake_self};
 use crate::cluster::mailbox::{Mailbox, Responder};
 use crate::log::MESSAGES;
 use crate::sync::EventListener;
 use alloc::boxed::Box;
 use alloc::string::String;
+use alloc::sync::{Arc, Weak};
 use bytes::Bytes;
 use core::fmt;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
-use quorate_core::{DeliveryError, Duration, Instant, NodeId};
+use futures_util::task::AtomicWaker;
+use quorate_core::{DeliveryError, Duration, NodeId};
 
 /// Default for the time in which work with an inbox saves its state.
 pub(in crate::cluster) const SAVE_WITHIN: Duration = Duration::from_secs(10);
-/// A task yields when it has handled requests for this long, so that it lets other futures run.
-pub(in crate::cluster) const TIME_SLICE: Duration = Duration::from_millis(1);
-/// An inbox also yields after this many requests in a row, because they take no time in the simulator.
-const BATCH: u16 = 256;
 
 impl<Q, R> Topic<Q, R> {
     /// Opens the inbox for the requests of this topic to a [shard](crate::Shards::request) or a
@@ -93,15 +92,15 @@ pub struct Inbox<Q, R> {
     topic: Bytes,
     requests: Format<Q>,
     replies: Format<R>,
-    /// The number of requests since the inbox has last yielded, and when it took the first of them.
-    in_a_row: u16,
-    row_began: Instant,
+    budget: StreamBudget,
+    /// The entity instance that this inbox belongs to, as long as it exists.
+    instance: Weak<InstanceGuard>,
     /// Waits until the work has to finish. `None` for an entity, which serves until its shard has its turn.
     finish: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
 impl<Q, R> Inbox<Q, R> {
-    pub(in crate::cluster) fn new(topic: &Topic<Q, R>, mailbox: Option<Mailbox>, lease: Lease) -> Self {
+    fn new(topic: &Topic<Q, R>, mailbox: Option<Mailbox>, lease: Lease) -> Self {
         Self {
             mailbox,
             lease,
@@ -109,10 +108,24 @@ impl<Q, R> Inbox<Q, R> {
             topic: topic.name.clone(),
             requests: topic.requests,
             replies: topic.replies,
-            in_a_row: 0,
-            row_began: Instant::ZERO,
+            budget: StreamBudget::new(topic.cluster.handle.shared.yield_now),
+            instance: Weak::new(),
             finish: None,
         }
+    }
+
+    /// Creates the inbox of an entity instance, which must keep `instance` until it is dropped.
+    pub(in crate::cluster) fn for_instance(
+        topic: &Topic<Q, R>,
+        mailbox: Mailbox,
+        lease: Lease,
+        instance: &Arc<InstanceGuard>,
+    ) -> Self {
+        let mut inbox = Self::new(topic, Some(mailbox), lease);
+        inbox.instance = Arc::downgrade(instance);
+        // The entity task yields to the runtime on behalf of all its instances.
+        inbox.budget = StreamBudget::new(wake_self);
+        inbox
     }
 
     /// Returns the lease under which the work runs. Its [token](Lease::token) fences the writes of the work.
@@ -123,7 +136,12 @@ impl<Q, R> Inbox<Q, R> {
         self.lease.latest()
     }
 
-    /// Waits for the next request. Returns `None` when the work has to end, or when the lock is no longer held.
+    /// Waits for the next request. Returns `None` when the work has to end.
+    ///
+    /// For an entity, `None` means "save now", so it is never returned while the lease is lost or suspended. The
+    /// call stays pending until the lease resumes or the instance is dropped. An inbox that belongs to a shard or
+    /// a leader, or that has outlived its instance in another task, also ends when the lock is lost. Only
+    /// fencing protects a save after that.
     ///
     /// A request that cannot be read fails with [`MessageError::BadRequest`], and is logged and skipped.
     ///
@@ -149,12 +167,19 @@ impl<Q, R> Inbox<Q, R> {
         let may_go_on = |lease: &Lease| !lease.is_resumable() || !lease.is_at_risk() || lease.has_ended();
         self.lease.poll_until(&mut self.lease_listener, cx, may_go_on)
     }
-}
 
-impl<Q, R> Stream for Inbox<Q, R> {
-    type Item = (Q, Reply<R>);
+    /// Returns `Pending` while this inbox's instance must not save, because it may have a successor.
+    fn poll_may_save(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(instance) = self.instance.upgrade() else {
+            return Poll::Ready(());
+        };
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        instance.inbox.register(cx.waker());
+        self.lease
+            .poll_until(&mut self.lease_listener, cx, |lease| !lease.must_stop_work())
+    }
+
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<(Q, Reply<R>)>> {
         let is_held_back = self.poll_lease(cx).is_pending();
         let must_end = self.must_end(cx);
         let Self {
@@ -162,14 +187,14 @@ impl<Q, R> Stream for Inbox<Q, R> {
             lease,
             requests,
             replies,
-            in_a_row,
-            row_began,
+            budget,
             topic,
             ..
-        } = &mut *self
+        } = self
         else {
             return Poll::Ready(None);
         };
+
         if must_end {
             mailbox.close();
         }
@@ -177,19 +202,13 @@ impl<Q, R> Stream for Inbox<Q, R> {
         if is_held_back {
             return mailbox.poll_stopped(cx, now).map(|()| None);
         }
-        if *in_a_row == 0 {
-            *row_began = now;
-        }
-        while *in_a_row < BATCH && now < *row_began + TIME_SLICE {
-            let taken = mailbox.poll_take(cx, now);
-            *in_a_row = if matches!(taken, Poll::Ready(Some(_))) {
-                *in_a_row + 1
-            } else {
-                0
-            };
+
+        loop {
+            let taken = budget.poll(cx, now, |cx| mailbox.poll_take(cx, now));
             let Some((request, responder)) = ready!(taken) else {
                 return Poll::Ready(None);
             };
+
             match requests.read_request(request) {
                 Ok(request) => {
                     let reply = Reply {
@@ -205,9 +224,18 @@ impl<Q, R> Stream for Inbox<Q, R> {
                 }
             }
         }
-        self.in_a_row = 0;
-        cx.waker().wake_by_ref();
-        Poll::Pending
+    }
+}
+
+impl<Q, R> Stream for Inbox<Q, R> {
+    type Item = (Q, Reply<R>);
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let request = ready!(self.poll_request(cx));
+        if request.is_none() {
+            ready!(self.poll_may_save(cx));
+        }
+        Poll::Ready(request)
     }
 }
 
@@ -225,6 +253,18 @@ impl<Q, R> fmt::Debug for Inbox<Q, R> {
         f.debug_struct("Inbox")
             .field("lease", &self.lease)
             .finish_non_exhaustive()
+    }
+}
+
+/// Lives as long as an entity instance, and wakes an inbox that outlives that instance.
+#[derive(Debug, Default)]
+pub(in crate::cluster) struct InstanceGuard {
+    inbox: AtomicWaker,
+}
+
+impl Drop for InstanceGuard {
+    fn drop(&mut self) {
+        self.inbox.wake();
     }
 }
 

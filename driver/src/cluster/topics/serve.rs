@@ -4,6 +4,7 @@ use super::{Format, Topic};
 #[cfg(doc)]
 use crate::MessageError;
 use crate::cluster::concurrent::{Tasks, catch_panic};
+use crate::cluster::coop::TimeSlice;
 use crate::cluster::mailbox::{Mailbox, Responder};
 use crate::cluster::unless;
 use crate::cluster::work::end_of_loop;
@@ -71,21 +72,38 @@ impl<Q, R> Topic<Q, R> {
         let topic = self.clone();
         async move {
             let Served(mailbox) = &served.map_err(WorkError::Invalid)?;
+            let slice = &TimeSlice::new(&topic.cluster.handle.shared);
             let Tasks(handlers) = &mut Tasks(FuturesUnordered::new());
+
             let serving = poll_fn(|cx| {
-                // The limit lets other tasks run during a flood of messages.
+                // Handlers take no time in the simulator, so their number is limited too.
                 for _ in 0..super::CONCURRENCY {
-                    while handlers.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+                    let mut is_over = false;
+                    while !is_over {
+                        let finished = handlers.poll_next_unpin(cx);
+                        is_over = slice.is_over();
+                        if finished != Poll::Ready(Some(())) {
+                            break;
+                        }
+                    }
+                    if is_over {
+                        cx.waker().wake_by_ref();
+                    }
+
+                    // Even a spent slice admits one request, so that a long handler cannot shut out all others.
                     if handlers.len() >= topic.concurrency {
                         return Poll::Pending;
                     }
                     let Some((request, responder)) = ready!(mailbox.poll_take(cx, mailbox.now())) else {
                         return Poll::Ready(());
                     };
+
                     let from = responder.sender();
                     let call = || Ok(handler(topic.requests.read_request(request)?, Caller { from }));
                     match catch_panic(call).map_err(DeliveryError::Panicked).flatten() {
-                        Ok(future) => handlers.push(Box::pin(respond(future, topic.replies, responder))),
+                        Ok(future) => {
+                            handlers.push(Box::pin(respond(future, topic.replies, responder, slice)))
+                        }
                         Err(error) => {
                             if matches!(error, DeliveryError::BadRequest(_)) {
                                 mailbox.report_unreadable(&topic.name, from, &error);
@@ -93,11 +111,17 @@ impl<Q, R> Topic<Q, R> {
                             responder.answer(Err(error));
                         }
                     }
+
+                    if is_over {
+                        break;
+                    }
                 }
+
                 cx.waker().wake_by_ref();
                 Poll::Pending
             });
-            unless(topic.cluster.closed(), serving).await;
+
+            unless(topic.cluster.closed(), slice.run(pin!(serving))).await;
             end_of_loop(&topic.cluster.handle.shared).await
         }
     }
@@ -108,6 +132,7 @@ async fn respond<R>(
     handler: impl Future<Output = Result<R, HandlerError>>,
     format: Format<R>,
     responder: Responder,
+    slice: &TimeSlice,
 ) {
     let mut work = pin!(async {
         let reply = handler
@@ -119,7 +144,8 @@ async fn respond<R>(
         let step = catch_panic(|| work.as_mut().poll(cx));
         step.unwrap_or_else(|text| Poll::Ready(Err(DeliveryError::Panicked(text))))
     });
-    responder.answer(answer.await);
+
+    responder.answer(slice.run_member(pin!(answer)).await);
 }
 
 /// The mailbox of a topic, which is served while this value exists.

@@ -2,6 +2,7 @@
 
 use super::{Format, Topic};
 use crate::cluster::Cluster;
+use crate::cluster::coop::StreamBudget;
 use crate::cluster::unread::Values;
 use crate::error::{MessageError, ShardError};
 use alloc::boxed::Box;
@@ -24,7 +25,8 @@ pub struct Subscription<R> {
     format: Format<R>,
     /// The error with which the stream ends, except for its cause.
     error: Box<ShardError>,
-    _cluster: Cluster,
+    cluster: Cluster,
+    budget: StreamBudget,
 }
 
 impl<R> Subscription<R> {
@@ -39,7 +41,8 @@ impl<R> Subscription<R> {
             rest,
             format: topic.replies,
             error: Box::new(error),
-            _cluster: topic.cluster.clone(),
+            cluster: topic.cluster.clone(),
+            budget: StreamBudget::new(topic.cluster.handle.shared.yield_now),
         }
     }
 
@@ -51,9 +54,14 @@ impl<R> Subscription<R> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    fn poll_bytes(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Bytes, MessageError>>> {
+    fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, MessageError>>> {
         match (self.first.take(), &self.rest) {
-            (None, Some(rest)) => rest.poll_next(cx.waker()).map(Some),
+            (None, Some(rest)) => {
+                let now = self.cluster.instant();
+                self.budget
+                    .poll(cx, now, |cx| rest.poll_next(cx.waker()))
+                    .map(Some)
+            }
             (first, _) => Poll::Ready(first.map(Ok)),
         }
     }
