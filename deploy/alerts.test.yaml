@@ -203,7 +203,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "Code on alpha has blocked its thread for 10 s, and gives its locks up. The log has the key."
+              summary: "Code on alpha has blocked its thread for 10 s, so its locks are not being renewed. The log has the key."
       - { alertname: QuorateShardsSuspended, eval_time: 1m }
       - alertname: QuorateShardsSuspended
         eval_time: 9m

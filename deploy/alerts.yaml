@@ -80,7 +80,7 @@ groups:
         expr: quorate_application_blocked == 1
         labels: { severity: critical }
         annotations:
-          summary: "Code on {{ $labels.instance }} has blocked its thread for 10 s, and gives its locks up. The log has the key."
+          summary: "Code on {{ $labels.instance }} has blocked its thread for 10 s, so its locks are not being renewed. The log has the key."
 
       - alert: QuorateShardsSuspended
         expr: quorate_shards_suspended > 0

@@ -1,6 +1,7 @@
 //! Scenarios that need an operating system: processes, threads, sockets, files, and checks for leaks.
 
 mod blocking;
+mod busy;
 mod children;
 mod leaks;
 mod replicas;

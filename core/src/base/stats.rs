@@ -326,7 +326,7 @@ stats! {
     shards_unowned: Gauge in shards,
     /// Number of streams that the instances on this node send.
     subscribers: Gauge in streams,
-    /// 1 if the application has not run for 10 s, so that this node gives its locks up. Otherwise 0.
+    /// 1 if the application has not run for 10 s, so that this node withholds renewals. Otherwise 0.
     application_blocked: Gauge in boolean,
     ;
     /// Instances of entities that have begun on this node.

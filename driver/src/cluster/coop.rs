@@ -5,20 +5,21 @@
 //! runtime's own [`Io::yield_now`](crate::runtime::Io::yield_now).
 
 use super::shared::Shared;
-use super::slot::lock;
-use crate::sync::{AtomicU64, Mutex, Ordering};
+use crate::sync::{AtomicBool, AtomicU64, Ordering};
 use alloc::sync::Arc;
 use alloc::task::Wake;
 use core::future::poll_fn;
-use core::mem;
 use core::pin::Pin;
-use core::task::{Context, Poll, Waker};
+use core::task::{Context, Poll, Waker, ready};
 use quorate_core::{Duration, Instant};
 
 /// How long a task works before it yields.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// A stream also yields after this many items in a row, because they take no time in the simulator.
 const MAX_ITEMS: u16 = 256;
+/// How many early polls a yield ignores. The limit keeps a future that constantly wakes the task from starving
+/// its siblings.
+const MAX_EARLY_POLLS: u8 = 4;
 
 /// Schedules the current task to be polled again.
 pub(crate) type YieldFn = fn(&mut Context<'_>);
@@ -28,10 +29,72 @@ pub(crate) fn wake_self(cx: &mut Context<'_>) {
     cx.waker().wake_by_ref();
 }
 
+/// Yields to the runtime, and waits until the runtime has really given other tasks a turn.
+///
+/// A busy task is often polled again before that, because something woke it while it was running. Resuming
+/// work at such a poll would undo the yield.
+#[derive(Debug)]
+struct Yielder {
+    yield_now: YieldFn,
+    awaited: Option<Arc<NextTurn>>,
+    early_polls: u8,
+}
+
+impl Yielder {
+    const fn new(yield_now: YieldFn) -> Self {
+        Self {
+            yield_now,
+            awaited: None,
+            early_polls: 0,
+        }
+    }
+
+    /// Starts a yield. The caller must return `Pending`.
+    fn start(&mut self, cx: &Context<'_>) {
+        let turn = Arc::new(NextTurn {
+            task: cx.waker().clone(),
+            has_come: AtomicBool::new(false),
+        });
+
+        self.awaited = Some(Arc::clone(&turn));
+        (self.yield_now)(&mut Context::from_waker(&Waker::from(turn)));
+    }
+
+    /// Returns `Pending` while a yield is in progress.
+    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let Some(turn) = self.awaited.take() else {
+            return Poll::Ready(());
+        };
+        if turn.has_come.load(Ordering::Acquire) || self.early_polls == MAX_EARLY_POLLS {
+            self.early_polls = 0;
+            return Poll::Ready(());
+        }
+
+        // Yield afresh, because the waker may have changed, or the thread that has the old one may be blocked.
+        self.early_polls += 1;
+        self.start(cx);
+        Poll::Pending
+    }
+}
+
+/// The waker with which the runtime ends a yield.
+#[derive(Debug)]
+struct NextTurn {
+    task: Waker,
+    has_come: AtomicBool,
+}
+
+impl Wake for NextTurn {
+    fn wake(self: Arc<Self>) {
+        self.has_come.store(true, Ordering::Release);
+        self.task.wake_by_ref();
+    }
+}
+
 /// Makes a stream yield when its consumer has been handling items for a whole time slice.
 #[derive(Debug)]
 pub(super) struct StreamBudget {
-    yield_now: YieldFn,
+    yielder: Yielder,
     /// The number of items since the stream last returned `Pending`.
     items: u16,
     first_item_at: Instant,
@@ -40,7 +103,7 @@ pub(super) struct StreamBudget {
 impl StreamBudget {
     pub(super) const fn new(yield_now: YieldFn) -> Self {
         Self {
-            yield_now,
+            yielder: Yielder::new(yield_now),
             items: 0,
             first_item_at: Instant::ZERO,
         }
@@ -53,11 +116,13 @@ impl StreamBudget {
         now: Instant,
         poll_item: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
+        ready!(self.yielder.poll_turn(cx));
+
         if self.items == 0 {
             self.first_item_at = now;
         } else if self.items >= MAX_ITEMS || now >= self.first_item_at + TIME_SLICE {
             self.items = 0;
-            (self.yield_now)(cx);
+            self.yielder.start(cx);
             return Poll::Pending;
         }
 
@@ -85,33 +150,26 @@ impl TimeSlice {
 
     /// Runs the loop, and starts a new slice at each poll.
     ///
-    /// The loop yields by waking itself, as `FuturesUnordered` does. This method intercepts that wake-up, and
-    /// turns it into a runtime yield once the loop has been busy for a whole slice.
+    /// The loop only has to wake itself and return when its slice is over. This method yields to the runtime
+    /// whenever the loop's polls add up to a whole slice.
     pub(super) async fn run<F: Future>(&self, mut future: Pin<&mut F>) -> F::Output {
-        let relay = Arc::new(Relay(Mutex::new(RelayState::Woken)));
-        let relay_waker = Waker::from(Arc::clone(&relay));
-        let mut busy_since = None;
+        let mut yielder = Yielder::new(self.shared.yield_now);
+        let mut worked = Duration::ZERO;
 
         poll_fn(|cx| {
-            let now = self.shared.now();
-            let since = busy_since.take().unwrap_or(now);
+            ready!(yielder.poll_turn(cx));
+
+            let began = self.shared.now();
             self.ends_at
-                .store((now + TIME_SLICE).as_nanos(), Ordering::Relaxed);
+                .store((began + TIME_SLICE).as_nanos(), Ordering::Relaxed);
+            let result = future.as_mut().poll(cx);
 
-            relay.begin_poll();
-            let result = future.as_mut().poll(&mut Context::from_waker(&relay_waker));
-            let was_woken = relay.end_poll(cx.waker());
-            if result.is_ready() || !was_woken {
-                return result;
+            worked += self.shared.now().saturating_since(began);
+            if result.is_pending() && worked >= TIME_SLICE {
+                worked = Duration::ZERO;
+                yielder.start(cx);
             }
-
-            if self.shared.now() >= since + TIME_SLICE {
-                (self.shared.yield_now)(cx);
-            } else {
-                busy_since = Some(since);
-                wake_self(cx);
-            }
-            Poll::Pending
+            result
         })
         .await
     }
@@ -133,41 +191,5 @@ impl TimeSlice {
 
     pub(super) fn is_over(&self) -> bool {
         self.shared.now().as_nanos() >= self.ends_at.load(Ordering::Relaxed)
-    }
-}
-
-/// A waker that forwards wake-ups to a task, but only records those that arrive while the task is polled.
-struct Relay(Mutex<RelayState>);
-
-enum RelayState {
-    Polling,
-    Waiting(Waker),
-    Woken,
-}
-
-impl Relay {
-    fn begin_poll(&self) {
-        *lock(&self.0) = RelayState::Polling;
-    }
-
-    /// Returns whether there was a wake-up during the poll. Later ones go to `task`.
-    fn end_poll(&self, task: &Waker) -> bool {
-        // The waker is stored even if the task is about to yield: tokio keeps a yielded task on its worker,
-        // and if that worker then blocks, only another wake-up moves the task.
-        let previous = mem::replace(&mut *lock(&self.0), RelayState::Waiting(task.clone()));
-        matches!(previous, RelayState::Woken)
-    }
-}
-
-impl Wake for Relay {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        let previous = mem::replace(&mut *lock(&self.0), RelayState::Woken);
-        if let RelayState::Waiting(task) = previous {
-            task.wake();
-        }
     }
 }

@@ -192,8 +192,8 @@ impl<Q, R> Entities<Q, R> {
     /// Returns `Ok` when the node shuts down and all instances have ended, as all [loops](WorkError#loops) do.
     ///
     /// All instances run in the task of this future. So they may borrow, and share one core:
-    /// [`run_parallel`](Self::run_parallel) uses all cores. A step that blocks for 1 s is logged. After 10 s, this replica gives
-    /// all shards of the topic up, and only fencing stops that step.
+    /// [`run_parallel`](Self::run_parallel) uses all cores. A step that blocks for 1 s is logged. After 10 s, this replica stops
+    /// renewing the topic's shards until the step ends. If their leases run out, only fencing stops that step.
     ///
     /// # Errors
     /// [`WorkError::Invalid`] if the name of the topic is out of range, and the errors of [`Shards::run`].

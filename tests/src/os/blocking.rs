@@ -17,6 +17,7 @@ scenarios! {
     node_stops_with_the_runtime_of_its_application,
 }
 
+const WATCHDOG: Duration = Duration::from_secs(3);
 /// Time within which a blocked step has cost its locks.
 const GIVEN_UP: Duration = Duration::from_secs(60);
 
@@ -74,6 +75,7 @@ async fn wait_until_blocked(rt: Runtime, node: &Cluster) {
 
 async fn shards_move_when_a_step_blocks(rt: Runtime) {
     let (nodes, gate) = (group(rt).await, Arc::<Gate>::default());
+    nodes[0].set_watchdog_timeout(WATCHDOG);
     let own = |node| {
         let gate = Arc::clone(&gate);
         spawn_until_dropped(
@@ -97,6 +99,7 @@ async fn shards_move_when_a_step_blocks(rt: Runtime) {
 
 async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
     let (nodes, gate) = (group(rt).await, Arc::<Gate>::default());
+    nodes[0].set_watchdog_timeout(WATCHDOG);
     let hash = nodes[0].shards("hash", 2);
     assert_eq!(["a", "b", "d"].map(|key| hash.shard_of(key)), [1, 1, 0]);
     let shared = Arc::clone(&gate);

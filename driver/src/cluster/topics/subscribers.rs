@@ -83,7 +83,8 @@ impl<R> Subscribers<R> {
         }
     }
 
-    /// Sends a value to all subscribers, and does not wait. The value is encoded once.
+    /// Sends a value to all subscribers, and does not wait. The value is encoded once. A reply that is sent
+    /// afterwards may arrive before it.
     ///
     /// If the value cannot be written, or is larger than `max_message_size`, all streams end with [`MessageError::BadReply`].
     pub fn send(&self, value: &R) {

@@ -1,5 +1,6 @@
 //! Locks in a cluster of one node, whose clock the test controls.
 
+mod backlogs;
 mod ends;
 mod requests;
 
