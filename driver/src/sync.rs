@@ -1,7 +1,26 @@
 //! The synchronization primitives that the driver and its handles share.
 //!
-//! All code imports them from here, so that tests can replace them with instrumented ones.
+//! All code imports them from here, so that `.ci/interleavings` can replace them with shuttle's.
 
-pub(crate) use core::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-pub(crate) use event_listener::{Event, EventListener};
-pub(crate) use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+#[cfg(all(test, shuttle))]
+mod instrumented;
+#[cfg(all(test, shuttle))]
+mod tests;
+
+pub(crate) use core::sync::atomic::Ordering;
+pub(crate) use event_listener::EventListener;
+pub(crate) use std::sync::PoisonError;
+
+#[cfg(not(all(test, shuttle)))]
+pub(crate) use {
+    core::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize},
+    event_listener::Event,
+    std::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard},
+};
+
+#[cfg(all(test, shuttle))]
+pub(crate) use {
+    instrumented::Event,
+    shuttle::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize},
+    shuttle::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard},
+};

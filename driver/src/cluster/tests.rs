@@ -4,10 +4,10 @@ use super::command::{Command, Handle, Outcome};
 use super::shared::{Shared, View};
 use super::{Call, OpKey, Wake, slot};
 use crate::io::SteadyClock;
+use crate::sync::Mutex;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use quorate_core::Instant;
-use std::sync::Mutex;
 
 /// A clock that a test sets.
 #[derive(Debug, Default)]

@@ -1,0 +1,218 @@
+//! Looks for races by running the whole driver under shuttle. Use `.ci/interleavings` to run these tests.
+//!
+//! Each task is a thread that can be preempted at every mutex, atomic, event and clock reading. The clock advances only
+//! while all threads wait, so a lost wake-up shows as a call that takes time, even if a timer rescues it later.
+//!
+//! The first scenarios each aim at one handover between threads, and are short enough to hit a window of a single step.
+//! The others disturb a whole application. All use only the public API.
+
+mod oracle;
+mod runtime;
+mod scheduler;
+mod service;
+
+use crate::{Inbox, Subscribers};
+use core::time::Duration;
+use futures_util::future::join_all;
+use runtime::{Node, TaskHandle, advance_clock, random, spawn, spin, within};
+use scheduler::explore;
+use service::{GRACE, Service};
+
+/// The default number of seeds for a scenario that aims at one handover.
+const FOCUSED_RUNS: u64 = 4000;
+/// The default number of seeds for a scenario with a whole application.
+const LOAD_RUNS: u64 = 500;
+
+/// The limit for something that needs no timer.
+const AT_ONCE: Duration = Duration::ZERO;
+/// The limit for something that may wait for a retry, but not for a timeout.
+const PROMPTLY: Duration = Duration::from_millis(100);
+/// The default ttl of an entity's shard. Its lock is renewed after a third of this time.
+const SHARD_TTL: Duration = Duration::from_secs(3);
+
+#[test]
+fn dropped_guard_hands_its_lock_over() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let guard = cluster.lock("lock").acquire().await.unwrap();
+
+        spawn(async move { drop(guard) });
+        let next = within(AT_ONCE, "the handover", cluster.lock("lock").acquire()).await;
+        drop(next.unwrap());
+    });
+}
+
+#[test]
+fn release_wakes_those_who_watch_the_lease() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let guard = cluster.lock("lock").acquire().await.unwrap();
+        let lease = guard.lease();
+
+        spawn(async move { drop(guard) });
+        let loss = within(AT_ONCE, "noticing the release", lease.ended()).await;
+        assert_eq!(loss, None);
+    });
+}
+
+#[test]
+fn shutdown_wakes_those_who_wait_for_it() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+
+        let mut waiters = Vec::new();
+        for _ in 0..3 {
+            let cluster = cluster.clone();
+            waiters.push(spawn(async move {
+                cluster.leaving().await;
+                cluster.closed().await.unwrap();
+            }));
+        }
+
+        within(AT_ONCE, "the shutdown", async {
+            cluster.shutdown().await;
+            join_all(waiters.iter().map(TaskHandle::join)).await;
+        })
+        .await;
+    });
+}
+
+#[test]
+fn published_value_wakes_its_subscriber() {
+    async fn publisher(mut inbox: Inbox<u64, u64>) {
+        let mut subscribers = Subscribers::new();
+        if let Some((value, reply)) = inbox.next().await {
+            subscribers.add(reply, &value);
+        }
+
+        while let Some((value, reply)) = inbox.next().await {
+            subscribers.send(&value);
+            reply.send(value);
+        }
+    }
+
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let entities = cluster.topic("feed").entities().shards(1);
+        spawn(entities.clone().run(|_, inbox| async {
+            publisher(inbox).await;
+            Ok(())
+        }));
+
+        let mut values = entities.subscribe("key", &0).await.unwrap();
+        assert_eq!(values.next().await.unwrap().unwrap(), 0);
+
+        for value in 1..=3 {
+            let entities = entities.clone();
+            spawn(async move { entities.request("key", &value).await });
+
+            let received = within(AT_ONCE, "receiving a value", values.next()).await;
+            assert_eq!(received.unwrap().unwrap(), value);
+        }
+        cluster.shutdown().await;
+    });
+}
+
+#[test]
+fn late_renewal_does_not_revive_an_expired_lease() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+
+        // Use an entity's lease, because its lock can resume after it has expired.
+        let (sender, leases) = async_channel::unbounded();
+        let entities = cluster.topic::<(), ()>("leases").entities().shards(1);
+        spawn(entities.clone().run(move |_, mut inbox| {
+            sender.try_send(inbox.lease()).unwrap();
+            async move {
+                while let Some(((), reply)) = inbox.next().await {
+                    reply.send(());
+                }
+                Ok(())
+            }
+        }));
+        entities.request("key", &()).await.unwrap();
+        let lease = leases.recv().await.unwrap();
+        cluster.sleep(PROMPTLY).await.unwrap();
+
+        // Start a renewal. Then pause until after the old deadline, but before the new one.
+        advance_clock(SHARD_TTL / 3);
+        spin(50);
+        advance_clock(SHARD_TTL * 2 / 3);
+
+        if !lease.is_held() {
+            cluster.sleep(PROMPTLY).await.unwrap();
+            assert!(!lease.is_held(), "an expired lease is valid again");
+        }
+        cluster.shutdown().await;
+    });
+}
+
+#[test]
+fn undisturbed_calls_never_wait_for_a_timer() {
+    explore(LOAD_RUNS, || async {
+        let service = Service::start().await;
+        service.load(AT_ONCE, || {}).await;
+        service.stop(AT_ONCE).await;
+    });
+}
+
+#[test]
+fn calls_complete_during_a_graceful_shutdown() {
+    explore(LOAD_RUNS, || shut_down_under_load(GRACE));
+}
+
+#[test]
+fn calls_complete_during_an_immediate_shutdown() {
+    explore(LOAD_RUNS, || shut_down_under_load(Duration::ZERO));
+}
+
+async fn shut_down_under_load(grace: Duration) {
+    let service = Service::start().await;
+    let cluster = service.node.cluster.clone();
+    let shut_down = || {
+        spawn(async move { cluster.shutdown_within(grace).await });
+    };
+
+    service.load(PROMPTLY, shut_down).await;
+    service.stop(PROMPTLY).await;
+}
+
+#[test]
+fn calls_complete_when_the_driver_is_dropped() {
+    explore(LOAD_RUNS, || async {
+        let service = Service::start().await;
+        service.load(AT_ONCE, || service.node.driver.abort()).await;
+        service.stop(AT_ONCE).await;
+    });
+}
+
+#[test]
+fn calls_complete_when_the_entity_loop_is_dropped() {
+    explore(LOAD_RUNS, || async {
+        let service = Service::start().await;
+
+        // Both of a client's calls may look for a new owner until their timeout of 5 s.
+        let limit = Duration::from_secs(11);
+        service.load(limit, || service.entity_loop.abort()).await;
+        service.stop(PROMPTLY).await;
+    });
+}
+
+#[test]
+fn entities_serve_again_after_a_pause() {
+    explore(LOAD_RUNS, || async {
+        let service = Service::start().await;
+
+        // A renewal races with the calls, and the pause ends shortly before or after either deadline.
+        advance_clock(SHARD_TTL / 3);
+        let pause = || {
+            service.oracle.on_pause();
+            advance_clock(Duration::from_millis(1600 + random(1600)));
+        };
+        service.load(SHARD_TTL * 3, pause).await;
+
+        service.node.cluster.sleep(SHARD_TTL).await.unwrap();
+        service.assert_serves().await;
+        service.stop(PROMPTLY).await;
+    });
+}
