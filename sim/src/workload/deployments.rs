@@ -12,8 +12,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+/// The time that a new cluster needs beyond `max_ttl` until every shard has an owner.
+const FIRST_LOCKS_WITHIN: Duration = Duration::from_secs(8);
 /// The limit of a shutdown. The platform kills a process after 30 s.
 const STOP_WITHIN: Duration = Duration::from_secs(20);
+/// The limit of a caller's pause between two requests. It is short, so that requests are waiting when a shard moves.
+const MAX_PAUSE_MILLIS: u64 = 50;
 
 /// The history of one key.
 #[derive(Debug, Default)]
@@ -26,6 +30,9 @@ struct Counter {
 /// The settings and the database that all processes of a run share.
 #[derive(Debug)]
 pub(crate) struct Service {
+    /// Start of the load, in true time. A request that has spent its timeout waiting for the cluster's first lock could
+    /// expire in its handler, through no fault of a deployment.
+    from: Instant,
     /// End of the load, in true time.
     until: Instant,
     shards: usize,
@@ -59,11 +66,13 @@ impl Service {
     pub(crate) fn new(schedule: &Schedule) -> Rc<Self> {
         let mut random = Random::new(schedule.seed, "service", 0);
         Rc::new(Self {
+            from: START + schedule.max_ttl + FIRST_LOCKS_WITHIN,
             until: START + schedule.chaos,
             shards: random.scale(1, 32) as usize,
             keys: random.scale(1, 200),
-            idle_after: random.scaled_millis(100, 30_000),
-            longest_step: random.scaled_millis(1, 200),
+            idle_after: random.scaled_millis(10, 1_000),
+            // With shorter steps, a run has many more requests, yet hardly any of them wait.
+            longest_step: random.scaled_millis(30, 200),
             counters: RefCell::default(),
         })
     }
@@ -93,11 +102,17 @@ impl Service {
 
     /// Sends one request after the other, until the process has to stop.
     async fn call(self: Rc<Self>, env: Env, counters: Entities<Bytes, Bytes>) {
+        let delay = self.from.saturating_since(env.true_time());
+        if env.timeout(delay, env.stop_requested()).await.is_some() {
+            return;
+        }
+
         while env.true_time() < self.until {
-            let pause = Duration::from_millis(env.random() % 400);
+            let pause = Duration::from_millis(env.random() % MAX_PAUSE_MILLIS);
             if env.timeout(pause, env.stop_requested()).await.is_some() {
                 return;
             }
+
             let result = counters
                 .request(&(env.random() % self.keys).to_string(), &Bytes::new())
                 .await;
@@ -139,7 +154,7 @@ impl Service {
         .unwrap_or_else(|message| env.fail(message));
         step(self.longest_step).await;
         while let Some((request, reply)) = inbox.next().await {
-            step(self.longest_step / 10).await;
+            step(self.longest_step).await;
             count += 1;
             update(&|counter| counter.answered += 1);
             reply.send(request);
