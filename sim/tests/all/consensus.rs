@@ -240,6 +240,84 @@ fn new_group_begins_after_loss_of_quorum() {
     }
 }
 
+/// Removes three of five voters and adds one. Returns how long it then takes until a new group is open.
+///
+/// The two survivors keep their sessions, so no handshake or failure tells either of them about the other. The new group
+/// needs both.
+fn time_to_replace_lost_group(seed: u64, remove: fn(&mut Stage, NodeIndex)) -> Duration {
+    let mut cluster = open(seed, 5);
+    let lost_group = current_group(&cluster);
+    let token_before = token(&mut cluster);
+
+    let voters = cluster.voters();
+    for &node in &voters[2..] {
+        remove(&mut cluster, node);
+    }
+    let lost_at = cluster.now();
+    cluster.join(voter(5));
+
+    let is_replaced = |stage: &Stage| is_open(stage) && current_group(stage) != lost_group;
+    assert!(
+        cluster.run_until(secs(120), is_replaced),
+        "seed {seed}: no new group"
+    );
+    let waited = cluster.now() - lost_at;
+
+    assert!(token_before < token(&mut cluster), "seed {seed}");
+    for &survivor in &voters[..2] {
+        assert_eq!(cluster.departures(survivor).len(), 3, "seed {seed}");
+    }
+    waited
+}
+
+#[test]
+fn lost_group_is_replaced_in_time_while_its_survivors_keep_their_sessions() {
+    // The survivors wait for two heartbeat timeouts before they abandon their group, and the bootstrap waits for the
+    // two missing voters. The rest of the bound is for the election.
+    let tuning = config().tuning;
+    let bound = tuning.heartbeat_timeout * 2 + tuning.bootstrap_wait + GRACE + secs(3);
+
+    for seed in 0..4 {
+        let waited = time_to_replace_lost_group(seed, |stage, node| {
+            leave(stage, node);
+        });
+        assert!(waited < bound, "seed {seed}, after departures: {waited:?}");
+
+        // Silent voters may only be partitioned, so they get `max_ttl` to return.
+        let waited = time_to_replace_lost_group(seed, |stage, node| stage.crash(node));
+        assert!(
+            waited < config().max_ttl + bound,
+            "seed {seed}, after crashes: {waited:?}"
+        );
+    }
+}
+
+/// Sessions outlast a partition in which all voters declare each other failed. The first frame over such a session brings
+/// its sender back, long before it would be dialled again.
+#[test]
+fn lost_group_reunites_at_once_when_its_members_still_have_sessions() {
+    for seed in 0..5 {
+        let mut cluster = open(seed, 3);
+        let group = current_group(&cluster);
+
+        cluster.isolate_all();
+        cluster.run_for(config().max_ttl + secs(2 + 2 * seed));
+        for node in cluster.voters() {
+            assert_eq!(cluster.node_of(node).members().count(), 0, "seed {seed}");
+        }
+
+        cluster.heal();
+        let healed_at = cluster.now();
+        let is_reunited = |stage: &Stage| stage.is_whole() && is_open(stage);
+        assert!(cluster.run_until(secs(60), is_reunited), "seed {seed}");
+        token(&mut cluster);
+
+        let waited = cluster.now() - healed_at;
+        assert!(waited < secs(2), "seed {seed}: {waited:?}");
+        assert_eq!(current_group(&cluster), group, "seed {seed}");
+    }
+}
+
 #[test]
 fn cluster_recovers_from_many_restarts() {
     for seed in 0..3 {

@@ -1,6 +1,7 @@
 //! Locks pass to the next waiter when their holder has to stop.
 
-use crate::named;
+use crate::replicas::{Replicas, run, settings};
+use crate::{ms, named, secs};
 use futures_lite::future::zip;
 use quorate_core::Locks;
 use quorate_sim::quorate::{Lease, LockGuard, LostReason};
@@ -196,6 +197,77 @@ fn watch_ends_when_node_starts_leaving() {
         zip(work, nodes[1].shutdown()).await;
         assert!(env.now() - began < Duration::from_secs(1));
     });
+}
+
+/// The replica on which a shard's work last started, and when.
+#[derive(Clone, Copy, Debug)]
+struct ShardStart {
+    replica: usize,
+    at: Instant,
+}
+
+#[test]
+fn slow_shard_delays_no_other_shard_when_its_replica_stops() {
+    const SHARDS: usize = 12;
+    const SLOW_SAVE: Duration = secs(8);
+    const MOVE_BOUND: Duration = ms(200);
+
+    // Replica 0 is the coordinator.
+    for leaver in [0, 1] {
+        run(async {
+            let replicas = Replicas::start(3, settings()).await;
+            let env = &replicas.env;
+            let starts = Rc::new(RefCell::new([None; SHARDS]));
+            let slow_shard = Rc::new(Cell::new(None));
+
+            for replica in 0..3 {
+                let starts = Rc::clone(&starts);
+                let slow_shard = Rc::clone(&slow_shard);
+                let cluster = replicas[replica].clone();
+                let shards = cluster.shards("shards", SHARDS);
+                env.spawn(shards.run(move |shard: usize, _| {
+                    let at = Env::current().now();
+                    starts.borrow_mut()[shard] = Some(ShardStart { replica, at });
+
+                    let slow_shard = Rc::clone(&slow_shard);
+                    let cluster = cluster.clone();
+                    async move {
+                        cluster.leaving().await;
+                        if slow_shard.get() == Some(shard) {
+                            Env::current().sleep(SLOW_SAVE).await;
+                        }
+                    }
+                }));
+            }
+            env.sleep(secs(35)).await;
+
+            let start_of = |shard: usize| starts.borrow()[shard].expect("the shard runs");
+            let moving: Vec<_> = (0..SHARDS)
+                .filter(|&shard| start_of(shard).replica == leaver)
+                .collect();
+            assert_eq!(moving.len(), SHARDS / 3);
+            slow_shard.set(Some(moving[0]));
+
+            let stopped_at = env.now();
+            replicas[leaver].shutdown_within(secs(20)).await;
+            let shutdown = env.now() - stopped_at;
+            assert!(shutdown < SLOW_SAVE + secs(1), "replica {leaver}: {shutdown:?}");
+            env.sleep(secs(1)).await;
+
+            for shard in moving {
+                let start = start_of(shard);
+                assert_ne!(start.replica, leaver, "shard {shard} has not moved");
+
+                let is_slow = slow_shard.get() == Some(shard);
+                let save = if is_slow { SLOW_SAVE } else { Duration::ZERO };
+                let delay = start.at - stopped_at;
+                assert!(
+                    (save..save + MOVE_BOUND).contains(&delay),
+                    "shard {shard} left replica {leaver} after {delay:?}"
+                );
+            }
+        });
+    }
 }
 
 /// A database that refuses tokens lower than the highest one so far.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_lite::future::zip;
 use quorate_sim::quorate::{Entities, Inbox, MessageError, Topic};
 use quorate_sim::{Cluster, Duration, Env, NodeId, Task, config};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::rc::Rc;
 
@@ -412,6 +412,74 @@ fn broken_path_fails_requests_as_unreachable_and_is_reported() {
                 }
             }
             assert_eq!(reports().await, [0; 3]);
+        });
+    }
+}
+
+#[test]
+fn messages_arrive_in_order_when_their_bytes_exceed_window_and_mailbox() {
+    const MAX_SIZE: usize = 16 << 10;
+    const SIZES: [usize; 7] = [16_000, 1, 9_000, 16_300, 100, 15_000, 1_200];
+    // The topic's window is as large as its mailbox. The messages would fill either about 15 times.
+    const MAILBOX_BYTES: usize = 8 * MAX_SIZE;
+    // Both have room for 256 messages, so only the byte limits can hold the sender back.
+    const COUNT: u32 = 250;
+    const STEP: Duration = ms(50);
+
+    fn message(number: u32) -> Bytes {
+        vec![number as u8; SIZES[number as usize % SIZES.len()]].into()
+    }
+
+    for sender in [1, 0] {
+        run(async {
+            let config = settings()
+                .max_message_size(MAX_SIZE)
+                .tune(|tuning| tuning.window_bytes(MAX_SIZE));
+            let replicas = Replicas::start(2, config).await;
+            let env = &replicas.env;
+
+            let received = Rc::new(RefCell::new(Vec::new()));
+            let log = Rc::clone(&received);
+            let topic = replicas[0].byte_topic("uploads").concurrency(1);
+            env.spawn(topic.serve(move |message, _| {
+                log.borrow_mut().push(message);
+                async {
+                    Env::current().sleep(STEP).await;
+                    Ok(Bytes::new())
+                }
+            }));
+            env.sleep(secs(1)).await;
+
+            // A send completes when its message is in the mailbox. Each returns how many bytes wait there by then.
+            let topic = replicas[sender].byte_topic("uploads").timeout(secs(60));
+            let receiver = replicas[0].id();
+            let log = Rc::clone(&received);
+            let sends = at_fixed_rate(COUNT, ms(1), move |number| {
+                let topic = topic.clone();
+                let log = Rc::clone(&log);
+                async move {
+                    topic.send(receiver, &message(number)).await?;
+                    let waiting = log.borrow().len() as u32..=number;
+                    Ok::<usize, MessageError>(waiting.map(|number| message(number).len()).sum())
+                }
+            });
+
+            // The handler never runs out of work, so its steps alone decide how long this takes.
+            env.sleep(STEP * COUNT + ms(500)).await;
+            assert_eq!(received.borrow().len(), COUNT as usize, "sender {sender}");
+            for (number, payload) in (0..).zip(received.take()) {
+                assert!(
+                    payload == message(number),
+                    "sender {sender}: message {number} differs"
+                );
+            }
+
+            let backlogs = sends.await.into_iter().map(|send| send.result.unwrap());
+            let peak = backlogs.max().unwrap();
+            assert!(
+                (MAILBOX_BYTES - MAX_SIZE..=MAILBOX_BYTES).contains(&peak),
+                "sender {sender}: the mailbox held up to {peak} bytes"
+            );
         });
     }
 }

@@ -1,13 +1,13 @@
 //! A witness that is slow, or that fails for some replicas.
 
 use super::{
-    MAX_TTL, PAUSE_BOUND, SEEDS, hold, leave, longest_pause, problem, replica, seats, start,
+    MAX_TTL, PAUSE_BOUND, RECOVERY_BOUND, SEEDS, hold, leave, longest_pause, problem, replica, seats, start,
     time_until_locks, witness_away,
 };
 use crate::{ms, secs};
-use quorate_core::{AbandonReason, ConsensusProblem, Locks, NotReady, Role};
+use quorate_core::{AbandonReason, ConsensusProblem, LockRequest, Locks, NotReady, Role};
 use quorate_sim::{
-    ClusterEvent, Duration, Event, FaultKind, Grant, HostSet, NodeIndex, RELEASED_WITNESS, Stage,
+    ClusterEvent, Duration, Event, FaultKind, FrameType, Grant, HostSet, NodeIndex, RELEASED_WITNESS, Stage,
     WitnessFault, config,
 };
 
@@ -223,6 +223,51 @@ fn leader_hands_over_when_only_it_cannot_write() {
                 assert_ne!(sim.leader().unwrap(), leader, "seed {seed}, {count}, {how:?}");
             }
         }
+    }
+}
+
+/// A leader refuses calls while it hands over. That has to end even if its reason to hand over has gone.
+#[test]
+fn locks_resume_when_witness_returns_during_handover() {
+    const PROBE: Duration = ms(50);
+
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        let nodes = seats(&sim);
+        let leader = nodes[0];
+        let caller = nodes[1];
+        let grants = hold_everywhere(&mut sim);
+
+        // The successor is never told to campaign, which keeps the handover open.
+        let fault = FaultKind::DropFrames {
+            from: HostSet::ALL,
+            to: HostSet::ALL,
+            frame: FrameType::named("timeout-now").unwrap(),
+        };
+        sim.inject(fault, secs(100));
+
+        // The witness fails for the leader until an unanswered request shows that the handover has started.
+        let deadline = sim.now() + secs(10);
+        let stalled = loop {
+            assert!(sim.now() < deadline, "seed {seed}: no handover");
+            witness_fails_for(&mut sim, &[leader], WitnessFault::Error, PROBE);
+            let id = sim
+                .request_lock(caller, LockRequest::new("probe").wait(secs(60)))
+                .unwrap();
+            sim.run_for(PROBE);
+            if sim.grant(caller, id).is_none() {
+                break id;
+            }
+            sim.release(caller, id).unwrap();
+        };
+
+        let resumed = sim.await_grant(caller, stalled, RECOVERY_BOUND);
+        assert!(resumed.is_ok(), "seed {seed}: {resumed:?}");
+
+        // The leader stays in office, and makes no further attempt.
+        assert!(longest_pause(&mut sim, caller) < PROBE, "seed {seed}");
+        assert!(shortest_lease(&mut sim, &grants, MAX_TTL) > NOTICE, "seed {seed}");
+        assert_eq!(sim.leader(), Ok(leader), "seed {seed}");
     }
 }
 
