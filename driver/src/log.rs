@@ -10,8 +10,8 @@ use crate::error::DriverError;
 use core::net::SocketAddr;
 pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
-    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, WallTime,
-    WitnessUrl,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, Security,
+    WallTime, WitnessUrl,
 };
 use tracing::{debug, info, warn};
 
@@ -34,6 +34,9 @@ pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
     info!(target: CLUSTER, %node, %addr, cluster_name, %role, %locks, witness, "this node starts");
     if locks == LockMode::Alone {
         warn!(target: CLUSTER, %node, "this node is alone: its locks hold in this process only");
+    }
+    if matches!(config.security, Security::Insecure) {
+        warn!(target: CLUSTER, %node, "this node is insecure: anyone who can reach it can join and read its traffic. Set a key");
     }
 }
 

@@ -8,7 +8,7 @@ use async_lock::Mutex;
 use core::net::SocketAddr;
 use core::time::Duration;
 use http::{Response, StatusCode};
-use quorate_driver::config::{LockMode, WitnessUrl};
+use quorate_driver::config::{LockMode, Security, WitnessUrl};
 use quorate_driver::status::{ConsensusProblem, Status};
 use quorate_driver::{Cluster, ClusterEvent, Health, LockError, Role};
 use serde::Serialize;
@@ -171,6 +171,13 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let ready = not_ready.is_none();
     let mut warnings: Vec<_> = not_ready.into_iter().chain(describe_problem(&state)).collect();
     warnings.dedup();
+    if matches!(cluster.config().security, Security::Insecure) {
+        warnings.push(
+            "this node is insecure: anyone who can reach it can join and read its traffic. Set a key, and unset \
+             QUORATE_INSECURE"
+                .to_owned(),
+        );
+    }
     let State { health, status } = state;
     warnings.extend(warnings_about_members(cluster, &health, &status));
     let late = cluster.stats().await?.runs_late;

@@ -129,6 +129,9 @@ macro_rules! config {
             /// How the datagrams are encrypted. Must be set, except with [`Locks::alone`].
             #[cfg_attr(feature = "serde", serde(skip))]
             pub security: Security,
+            /// Whether `QUORATE_INSECURE=true` was read. It conflicts with a key that is set before or afterwards.
+            #[cfg_attr(feature = "serde", serde(skip))]
+            has_insecure_variable: bool,
             /// Timers and limits for experts. In a file, they are the table `tuning`.
             pub tuning: Tuning,
             $($(#[doc = $doc])+ #[cfg_attr(feature = "serde", serde(deserialize_with = "file::setting"))]
@@ -141,6 +144,7 @@ macro_rules! config {
                     seeds: Vec::new(),
                     locks: Locks::default(),
                     security: Security::Unset,
+                    has_insecure_variable: false,
                     tuning: Tuning::default(),
                     $($field: $default,)+
                 }
@@ -268,7 +272,7 @@ impl Config {
     }
 
     /// Runs without a secret. The protocol is the same, but its key is published: every host can read the traffic and
-    /// join.
+    /// join. This replaces any key that was set before, and the node logs a warning when it starts.
     #[must_use]
     pub fn insecure(mut self) -> Self {
         self.security = Security::Insecure;

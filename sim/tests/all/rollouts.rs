@@ -101,7 +101,8 @@ fn each_setting_is_rolled_out_or_listed_in_guide() {
     let fields = text
         .lines()
         .filter_map(|line| Some(line.trim().split_once(": ")?.0));
-    let fields: BTreeSet<_> = fields.filter(|&name| name != "tuning").collect();
+    let not_settings = ["tuning", "has_insecure_variable"];
+    let fields: BTreeSet<_> = fields.filter(|name| !not_settings.contains(name)).collect();
     let listed = WITH_WITNESS.iter().map(|(name, _)| name).chain(STOP_ALL);
     let known = ALWAYS
         .iter()

@@ -90,6 +90,12 @@ impl Settings {
     /// Returns the settings, and the file that has the keys. Only the keys from variables are read already.
     pub(crate) fn load(&self, file: ConfigFile) -> anyhow::Result<(Config, Option<PathBuf>)> {
         let mut config = file.config.with_env()?;
+        let has_key_file = self.key_file.is_some() || file.key_file.is_some();
+        if has_key_file && matches!(config.security, Security::Insecure) {
+            let allowed = "false, or unset, if --key-file or key_file is set";
+            return Err(ConfigError::one("QUORATE_INSECURE", "true", allowed).into());
+        }
+
         if !self.seed.is_empty() {
             config.seeds.clone_from(&self.seed);
         }
@@ -118,7 +124,7 @@ impl Settings {
             config = config.name(name);
         }
         let in_variable = std::env::var_os("QUORATE_KEY_FILE").map(PathBuf::from);
-        // A variable has chosen the security already, if it is set.
+        // A key from a variable takes precedence over the file's `key_file`.
         let in_file = file
             .key_file
             .filter(|_| matches!(config.security, Security::Unset));

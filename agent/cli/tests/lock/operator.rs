@@ -9,7 +9,7 @@ use std::{fs, thread};
 fn start(folder: &Folder, name: &str, flags: &[&str]) -> Agent {
     let mut command = quorate();
     command
-        .env("QUORATE_INSECURE", "true")
+        .env("QUORATE_KEY", "5a".repeat(32))
         .env("QUORATE_MAX_TTL", "3s");
     let args = [&["--bind", "127.0.0.1:0", "--name", name], flags].concat();
     let agent = Agent::start_with(command, folder.path(name), &args);
@@ -210,6 +210,41 @@ fn errors_of_agent_name_flags() {
         assert_eq!(output.status.code(), Some(1), "{args}");
         assert!(error.contains(flag) && !error.contains("()"), "{args}: {error}");
     }
+}
+
+#[test]
+fn insecure_variable_is_refused_when_agent_has_key_file() {
+    let folder = Folder::new();
+    fs::write(folder.path("key"), "5a".repeat(32)).expect("a file");
+    fs::write(folder.path("agent.toml"), "key_file = 'key'").expect("a file");
+
+    for flag in ["--key-file=key", "--config=agent.toml"] {
+        let mut command = quorate();
+        command.env("QUORATE_INSECURE", "true").current_dir(&folder.0);
+        let mut agent = Agent::start_with(command, folder.path("agent.sock"), &["--bind=127.0.0.1:0", flag]);
+
+        wait_until(flag, || {
+            agent.has_printed("QUORATE_INSECURE = true: must be false")
+        });
+        assert_eq!(agent.child.wait().expect("it ends").code(), Some(1));
+    }
+}
+
+#[test]
+fn insecure_agent_warns_in_log_and_check() {
+    let folder = Folder::new();
+    let mut command = quorate();
+    command
+        .env("QUORATE_INSECURE", "true")
+        .env("QUORATE_MAX_TTL", "3s");
+    let flags = ["--bind=127.0.0.1:0", "--name=a", "--voters=a"];
+    let agent = Agent::start_with(command, folder.path("agent.sock"), &flags);
+
+    wait_until("the log warns", || agent.has_printed("this node is insecure"));
+    wait_until("the check warns", || {
+        let (code, text) = ask(&agent, &["check"]);
+        code == Some(1) && text.starts_with("WARNING: this node is insecure")
+    });
 }
 
 #[test]

@@ -56,7 +56,8 @@ impl Config {
     /// - `QUORATE_KEY_FILE` names a file with the keys, see [`KeyRing::parse`].
     /// - `QUORATE_KEY` has the key itself, or several keys separated by commas. The first key encrypts. Prefer the file,
     ///   because child processes inherit a variable, and crash reports often contain it. No error shows its value.
-    /// - `QUORATE_INSECURE=true` chooses [`Config::insecure`].
+    /// - `QUORATE_INSECURE=true` chooses [`Config::insecure`]. It never replaces a key: if the program also sets one,
+    ///   before or after this call, [`Config::validate`] fails and the node does not start.
     ///
     /// # Errors
     /// [`ConfigError`] with all faults, if a value has the wrong form or the key file cannot be read. If only bounds
@@ -98,6 +99,13 @@ impl Config {
         }
         match variables.security() {
             Security::Unset => {}
+            Security::Insecure => {
+                // A forgotten variable must not open the cluster. Keep the key, and let `validate` report the conflict.
+                config.has_insecure_variable = true;
+                if matches!(config.security, Security::Unset) {
+                    config.security = Security::Insecure;
+                }
+            }
             security => config.security = security,
         }
         let Variables {
@@ -360,6 +368,18 @@ mod tests {
             error.contains("QUORATE_ALONE") && error.contains("witness"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn insecure_variable_is_refused_when_program_sets_key() {
+        let key = || SecretKey::from_bytes([1; 32]);
+        let variables = || [("QUORATE_INSECURE".into(), "true".into())];
+        let key_first = Config::default().key(key()).with_variables(variables()).unwrap();
+        let key_last = Config::default().with_variables(variables()).unwrap().key(key());
+
+        for config in [key_first, key_last] {
+            assert_eq!(config.validate().unwrap_err().faults[0].field, "QUORATE_INSECURE");
+        }
     }
 
     #[test]

@@ -131,6 +131,13 @@ impl Config {
                 "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first try on a laptop needs only QUORATE_ALONE=true",
             );
         }
+        if self.has_insecure_variable && matches!(self.security, Security::Keys(_)) {
+            faults.add(
+                "QUORATE_INSECURE",
+                "true",
+                "false, or unset, because the program sets a key",
+            );
+        }
         faults
             .0
             .extend(self.bind_addr().err().into_iter().flat_map(|error| error.faults));
