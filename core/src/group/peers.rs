@@ -84,6 +84,10 @@ impl Peers {
         self.members.contains(&id) && self.has_session(id)
     }
 
+    pub(super) fn is_member(&self, id: NodeId) -> bool {
+        self.members.contains(&id)
+    }
+
     pub(super) fn member_left(&mut self, id: NodeId, reason: LeaveReason) {
         self.members.remove(&id);
         self.voters.remove(&id);

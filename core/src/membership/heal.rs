@@ -76,7 +76,7 @@ impl Lost {
         if let Some(lost) = due.min_by_key(|lost| lost.next_dial) {
             lost.next_dial = cx.now + interval * lost.backoff;
             lost.backoff = (lost.backoff * 2).min(MAX_BACKOFF);
-            // Without a witness any process may answer, because the failed member may have been replaced.
+            // Without a witness a new process may answer, because the failed member may have been replaced.
             cx.dial(lost.addr, None);
         }
         let wait = cx.jittered(cx.config.tuning.heal_interval);

@@ -67,15 +67,28 @@ impl Node {
     ///
     /// Two services with a witness can have the same key and the same settings, and an address soon passes from one
     /// service to the other. So only a seed leads to an unknown process.
+    ///
+    /// A member that answers at an unexpected address is refused even without a witness. An outsider that has a dead
+    /// member's address can forward the handshake to a live member, and would then be on the path between the two. A
+    /// member that has really moved proves its new address by path validation, or by a dial of its own.
     pub(super) fn judge_answer(&mut self, now: Instant, answer: &Answer) -> Result<(), RejectReason> {
         let Answer {
             peer, addr, expected, ..
         } = *answer;
         let is_known = expected == Some(peer) || self.membership.was_at(addr, peer);
-        if is_known || self.discovery.is_seed(addr) || !self.sessions.has_witness() {
+        if is_known || self.discovery.is_seed(addr) {
             return Ok(());
         }
-        let verdict = self.participant.judge_seat(context!(self, now), answer);
+
+        let verdict = if self.sessions.has_witness() {
+            self.participant.judge_seat(context!(self, now), answer)
+        } else if self.membership.get(peer).is_some() {
+            Err(RejectReason::NotExpected)
+        } else {
+            Ok(())
+        };
+
+        // The process that this node was looking for has left the address, so stop dialling it.
         if verdict.is_err() {
             self.membership
                 .found_at(context!(self, now), addr, peer, expected);

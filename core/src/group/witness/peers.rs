@@ -1,7 +1,7 @@
 //! The steps of a participant in which its record meets other nodes: versions, dials and reports of copies.
 
 use super::seats::Verdict;
-use crate::base::{DropReason, LockMode, NodeId, NotReady, RecordVersion, RejectReason};
+use crate::base::{DropReason, LockMode, NodeId, NotReady, RecordVersion, RejectReason, canonical};
 use crate::event::ClusterEvent;
 use crate::group::view::view;
 use crate::group::{Participant, plausible};
@@ -102,7 +102,19 @@ impl Participant {
     pub(crate) fn judge_seat(&mut self, cx: &mut Context<'_>, answer: &Answer) -> Result<(), RejectReason> {
         self.hear_version(cx, answer.version);
         let record = self.locks.witness().record().ok_or(RejectReason::NotExpected)?;
-        let verdict = self.witness.seats.judge(record, answer);
+
+        // The record can name further addresses of a member. At any other address, an outsider may be relaying the dial.
+        let is_listed_here = record
+            .seats
+            .iter()
+            .any(|&(id, addr)| id == answer.peer && canonical(addr) == answer.addr);
+        let verdict = if self.peers.is_member(answer.peer) && !is_listed_here {
+            self.witness.seats.give_up(record, answer.addr);
+            Verdict::Refuse
+        } else {
+            self.witness.seats.judge(record, answer)
+        };
+
         if verdict == Verdict::Accept && !self.peers.is_connected_member(answer.peer) {
             return Ok(());
         }

@@ -111,7 +111,8 @@ impl SeatDials {
         }
     }
 
-    fn give_up(&mut self, record: &WitnessRecord, addr: SocketAddr) {
+    /// Stops dialling an address until a new record lists it.
+    pub(super) fn give_up(&mut self, record: &WitnessRecord, addr: SocketAddr) {
         if record.seats.iter().any(|&(_, listed)| listed == addr) {
             self.useless.insert(addr);
         }

@@ -1,10 +1,12 @@
 use super::super::testing::{self, Tested};
 use super::super::view::view;
 use super::*;
-use crate::base::Locks;
+use crate::base::{Locks, RejectReason, Role};
 use crate::event::WitnessAnswer;
+use crate::session::Answer;
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
+use core::net::SocketAddr;
 
 /// A lone node with a `max_ttl` of 10 s, and its witness.
 struct Alone {
@@ -159,4 +161,32 @@ fn invalid_record_is_read_rarely_when_another_node_leads() {
     let pause = at - view.witness.knowledge.known_at().unwrap();
     // The routine interval is 1 s, and this node adds a little to it. A node without a leader adds nothing.
     assert!(step == Step::Read && pause.as_micros() == 1_000_976, "{pause:?}");
+}
+
+#[test]
+fn member_without_session_is_accepted_only_at_its_addresses_in_record() {
+    let addr = |last| SocketAddr::from(([10, 0, 0, last], 5000));
+    let member = testing::node(2);
+    let dead = testing::node(3);
+    let mut record = testing::record(testing::group_of(2), 1);
+    record.hold = Duration::from_secs(10);
+    record.seats = [(member, addr(2)), (member, addr(12)), (dead, addr(3))].into();
+
+    let mut alone = Alone::new();
+    alone.record = Some(record.to_string());
+    alone.run(100, Alone::answer);
+    alone.node.state.member_joined(member, Role::Eligible);
+
+    for (addr, verdict) in [(addr(3), Err(RejectReason::NotExpected)), (addr(12), Ok(()))] {
+        let answer = Answer {
+            peer: member,
+            addr,
+            expected: None,
+            version: record.version(),
+            mismatch: None,
+        };
+        alone.node.at(alone.now, |state, cx| {
+            assert_eq!(state.judge_seat(cx, &answer), verdict, "{addr}")
+        });
+    }
 }

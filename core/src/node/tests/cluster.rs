@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::Locks;
+use core::cell::Cell;
 
 /// Returns nodes at consecutive addresses, after 3 s in which all of them became members.
 fn cluster(size: u8, config: &Config) -> Vec<(SocketAddr, Node)> {
@@ -64,4 +65,82 @@ fn quorum_is_lost_when_member_fails() {
     nodes.truncate(1);
     run_from(&mut nodes, at(3_000), at(20_000));
     assert!(!nodes[0].1.has_quorum());
+}
+
+fn member_addrs(node: &Node) -> Vec<SocketAddr> {
+    let mut addrs: Vec<_> = node.members().map(|member| member.addr).collect();
+    addrs.sort();
+    addrs
+}
+
+/// Returns the first two of three nodes at 20 s, when they have noticed that the third has crashed.
+fn survivors(config: &Config) -> Vec<(SocketAddr, Node)> {
+    let mut nodes = cluster(3, config);
+    nodes.truncate(2);
+    run_from(&mut nodes, at(3_000), at(20_000));
+    assert_eq!(member_addrs(&nodes[0].1), [addr(2)]);
+    nodes
+}
+
+/// Runs the nodes while a relay at address 3 forwards the first node's datagrams to the second node, and its answers
+/// back. Returns the number of datagrams that the first node has sent to the relay.
+fn run_with_relay(nodes: &mut [(SocketAddr, Node)], now: Instant, until: Instant) -> usize {
+    let relay_source = addr(103);
+    let relayed = Cell::new(0);
+    run_with_nat(nodes, now, until, |from, to| {
+        if from == addr(1) && to == addr(3) {
+            relayed.update(|count| count + 1);
+            (relay_source, addr(2))
+        } else if to == relay_source {
+            (addr(3), addr(1))
+        } else {
+            (from, to)
+        }
+    });
+    relayed.get()
+}
+
+#[test]
+fn relay_at_address_of_dead_member_is_refused_and_forgotten() {
+    let mut nodes = survivors(&config());
+
+    let relayed = run_with_relay(&mut nodes, at(20_000), at(200_000));
+
+    assert_eq!(relayed, 3, "only HELLO, M1 and REJECT");
+    assert_eq!(member_addrs(&nodes[0].1), [addr(2)]);
+    assert_eq!(member_addrs(&nodes[1].1), [addr(1)]);
+}
+
+#[test]
+fn member_is_accepted_at_another_address_when_seed_names_it() {
+    let mut nodes = survivors(&config().seed("10.0.0.3"));
+
+    run_with_relay(&mut nodes, at(20_000), at(100_000));
+
+    assert_eq!(member_addrs(&nodes[0].1), [addr(3)]);
+}
+
+#[test]
+fn new_process_is_found_at_address_of_dead_member() {
+    let mut nodes = survivors(&config());
+
+    // It has no seeds, so only the survivors' dials can find it.
+    let restarted = Node::new(config(), [4; 32], at(20_000), WallTime::default()).unwrap();
+    nodes.push((addr(3), restarted));
+    run_from(&mut nodes, at(20_000), at(100_000));
+
+    assert_eq!(member_addrs(&nodes[0].1), [addr(2), addr(3)]);
+}
+
+#[test]
+fn member_can_move_to_address_of_dead_member() {
+    let mut nodes = survivors(&config());
+
+    // The first node dials the address before it hears of the move.
+    nodes[1].0 = addr(3);
+    let first = &mut nodes[0].1;
+    first.sessions.dial(context!(first, at(20_000)), addr(3), None);
+    run_from(&mut nodes, at(20_000), at(22_000));
+
+    assert_eq!(member_addrs(&nodes[0].1), [addr(3)]);
 }
