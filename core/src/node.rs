@@ -113,6 +113,8 @@ impl Node {
     /// are derived from it. `wall` is the wall clock at `now`. It is used only for lock tokens, for planned runs
     /// ([`Node::read_run`]), and to detect clocks that are far apart. [`Node::set_wall`] keeps it up to date.
     ///
+    /// Call [`Node::add_entropy`] regularly, so that a memory dump does not open old traffic.
+    ///
     /// # Errors
     /// [`ConfigError`] with everything that [`Config::validate`] finds.
     pub fn new(config: Config, seed: [u8; 32], now: Instant, wall: WallTime) -> Result<Self, ConfigError> {
@@ -335,6 +337,17 @@ impl Node {
                     .map(Event::Cluster),
             );
         }
+    }
+
+    /// Mixes 32 fresh random bytes into the generator of handshake keys.
+    ///
+    /// Call this before the first [`Node::handle_datagram`], once the node will no longer be moved, and then every
+    /// second. Wipe the bytes afterwards. Without these calls, all session keys follow from the seed. Copies of the seed
+    /// stay in memory, so a memory dump would open all traffic recorded since the start.
+    ///
+    /// Predictable bytes do not weaken the keys. A simulator need not call this.
+    pub fn add_entropy(&mut self, entropy: &[u8; 32]) {
+        self.sessions.add_entropy(entropy);
     }
 
     /// Sets the wall clock at `now`. Call this before each [`Node::handle_timeout`], so that the node follows

@@ -231,6 +231,10 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn add_entropy(&mut self, entropy: &[u8; 32]) {
+        self.keys.add_entropy(entropy);
+    }
+
     pub(crate) const fn set_record_version(&mut self, version: RecordVersion) {
         self.record_version = version;
     }

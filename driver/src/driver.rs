@@ -1,6 +1,7 @@
 //! The task that drives a node.
 
 mod apart;
+mod entropy;
 mod locks;
 mod messages;
 mod metrics;
@@ -25,6 +26,7 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
+use entropy::Entropy;
 use locks::Locks;
 use messages::Messages;
 use problem::ProblemLog;
@@ -102,6 +104,7 @@ pub struct Driver<I: Io> {
     shared: Arc<Shared>,
     commands: async_channel::Receiver<Command>,
     resolver: Resolver,
+    entropy: Entropy,
     witness: Option<WitnessCaller>,
     view: ViewUpdater,
     problem_log: ProblemLog,
@@ -199,6 +202,7 @@ impl<I: Io> Driver<I> {
             shared,
             commands,
             resolver: Resolver::default(),
+            entropy: Entropy::new(setup.entropy, now),
             witness,
             view: updater,
             problem_log: ProblemLog::new(now),
@@ -244,6 +248,7 @@ impl<I: Io> Driver<I> {
                 // This comes first: everything that is queued from here on wakes the driver again.
                 self.shared.doorbell.reset(cx.waker());
                 let now = self.io.now();
+                self.entropy.supply(&mut self.node, now);
                 let gap = self
                     .expected
                     .is_some_and(|expected| now.saturating_since(expected) > LATE);

@@ -58,14 +58,20 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
     };
     let udp = udp.map_err(|error| StartError::Bind { addr, error })?;
     let mut seed = Zeroizing::new([0; 32]);
-    getrandom::fill(&mut *seed).map_err(|error| StartError::System {
+    fill_random(&mut *seed).map_err(|error| StartError::System {
         what: "random seed",
-        error: error.into(),
+        error,
     })?;
-    let setup = crate::runtime::Setup::new(config, *seed);
+    let setup = crate::runtime::Setup::new(config, *seed).entropy(fill_random);
     #[cfg(feature = "ring")]
     let setup = setup.aead(Box::new(RingAead));
     Ok((setup, udp))
+}
+
+/// Reads the system's random number generator. That can block only early during boot, and never after one call has
+/// succeeded.
+fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
+    Ok(getrandom::fill(bytes)?)
 }
 
 /// Runs a function on a new thread for a node. The thread has the caller's subscriber of `tracing`.

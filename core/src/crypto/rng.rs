@@ -1,4 +1,5 @@
-//! Randomness. Everything is derived from the 32 bytes that `Node::new` receives.
+//! Randomness. Everything is derived from the 32 bytes that `Node::new` receives. Ephemeral keys also depend on the
+//! bytes passed to `Node::add_entropy`.
 //!
 //! No generator stores these bytes. Each one starts with a key that is derived from them one-way. So the memory of a
 //! generator reveals nothing about the other ones, above all nothing about ephemeral keys.
@@ -85,6 +86,12 @@ impl KeyRng {
         Self(derive(seed, "quorate v1 ephemeral keys", &[]))
     }
 
+    /// Mixes fresh randomness into the key, so that copies of the seed or of an earlier key cannot predict later draws.
+    /// Such copies are unavoidable: each move of a value leaves its old bytes behind.
+    pub(crate) fn add_entropy(&mut self, entropy: &[u8; 32]) {
+        self.0 = derive(&self.0, "quorate v1 entropy", entropy);
+    }
+
     /// Draws 32 secret bytes.
     pub(crate) fn draw(&mut self) -> [u8; 32] {
         let mut rng = ChaCha20Rng::from_seed(self.0);
@@ -123,6 +130,19 @@ mod tests {
         for bound in 1..100 {
             assert!(rng.below(bound) < bound);
         }
+    }
+
+    #[test]
+    fn keys_depend_on_both_seed_and_entropy() {
+        let draw = |seed, entropy| {
+            let mut rng = KeyRng::new(&[seed; 32]);
+            rng.add_entropy(&[entropy; 32]);
+            rng.draw()
+        };
+
+        assert_eq!(draw(1, 1), draw(1, 1));
+        assert_ne!(draw(1, 1), draw(1, 2));
+        assert_ne!(draw(1, 1), draw(2, 1));
     }
 
     #[test]

@@ -83,6 +83,10 @@ impl Keychain {
         debug_assert!(!self.ring.is_empty());
     }
 
+    pub(super) fn add_entropy(&mut self, entropy: &[u8; 32]) {
+        self.secrets.add_entropy(entropy);
+    }
+
     pub(super) fn position(&self, id: KeyId) -> Option<usize> {
         self.ring.iter().position(|key| key.id == id)
     }

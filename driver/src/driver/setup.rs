@@ -1,5 +1,6 @@
 //! The inputs of a new node.
 
+use super::entropy::EntropySource;
 use alloc::boxed::Box;
 use core::{fmt, mem};
 use quorate_core::{AeadProvider, Config, ConfigError, Instant, Locks, WallTime, WitnessUrl};
@@ -10,6 +11,7 @@ use zeroize::Zeroizing;
 pub struct Setup {
     config: Config,
     seed: Zeroizing<[u8; 32]>,
+    pub(super) entropy: Option<EntropySource>,
     aead: Option<Box<dyn AeadProvider>>,
     witness: Option<AnyWitness>,
     #[cfg(feature = "simulation")]
@@ -32,10 +34,12 @@ impl Setup {
     /// Creates a setup from the settings and a random seed.
     ///
     /// The node's id, its keys and all other random values come from the seed, so it must be new at every start.
+    /// Outside a simulator, also set [`entropy`](Self::entropy).
     pub fn new(config: Config, seed: [u8; 32]) -> Self {
         Self {
             config,
             seed: Zeroizing::new(seed),
+            entropy: None,
             aead: None,
             witness: None,
             #[cfg(feature = "simulation")]
@@ -43,6 +47,16 @@ impl Setup {
             #[cfg(feature = "testing")]
             filter: None,
         }
+    }
+
+    /// Sets a function that fills a buffer with secret random bytes. `prepare` sets the operating system's generator.
+    ///
+    /// The driver calls it before the first handshake and then every second, so it must not block. If it fails, the
+    /// node logs a warning and keeps running. Without it, a memory dump opens all traffic recorded since the start.
+    #[must_use]
+    pub fn entropy(mut self, source: fn(&mut [u8]) -> std::io::Result<()>) -> Self {
+        self.entropy = Some(source);
+        self
     }
 
     /// Encrypts with this implementation of ChaCha20-Poly1305 instead of the core's own.

@@ -1,5 +1,6 @@
 //! Tests of the driver with a scripted [`Io`], in virtual time.
 
+mod entropy;
 mod locks;
 
 use super::*;
