@@ -281,11 +281,11 @@ impl Session {
                     "select pg_terminate_backend(pid) from pg_stat_activity where {earlier} and state = 'idle'"
                 );
                 // The user may lack the right. The keepalives of the server then end the session.
-                let _ = self.client.simple_query(&end).await;
+                let _ = self.send(&end).await;
             }
         };
         // Both requests are sent at once.
-        let ((), messages) = tokio::join!(end_earlier, self.client.simple_query(PREPARE));
+        let ((), messages) = tokio::join!(end_earlier, self.send(PREPARE));
         let row = messages
             .map_err(describe)?
             .into_iter()
@@ -313,9 +313,19 @@ impl Session {
         Ok(())
     }
 
+    /// Sends statements as one transaction in which names resolve to the system catalog. All SQL has to go through here.
+    ///
+    /// Otherwise another role could plant a function or an operator in a schema on the `search_path`, and it would run
+    /// with this user's rights. The setting is local to the transaction, because a pooler may refuse startup options,
+    /// and shares its sessions with other clients. `pg_temp` would be searched first if it were not listed.
+    async fn send(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        let pinned = format!("set local search_path = pg_catalog, pg_temp; {sql}");
+        self.client.simple_query(&pinned).await
+    }
+
     pub(super) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         lock(&self.unanswered.0).clone_from(&self.identity);
-        let result = self.client.simple_query(sql).await;
+        let result = self.send(sql).await;
         let code = result.as_ref().err().map(tokio_postgres::Error::code);
         // An error without a code is one of the connection.
         if code != Some(None) {

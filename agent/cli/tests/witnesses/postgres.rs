@@ -227,6 +227,37 @@ async fn table_is_outside_of_public_and_other_roles_can_only_read_it() {
     assert!(doctor(&public, &[]).contains(": visitor. Revoke"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn functions_planted_on_search_path_are_never_called() {
+    let server = Server::start(&[]);
+    let admin = server.url("admin");
+    // The witness uses these when it connects, plans the table, and reads or writes the row.
+    let trap = "language plpgsql as $$ begin raise 'a planted function was called'; end $$";
+    sql(
+        &admin,
+        &format!(
+            "create function public.pg_is_in_recovery() returns bool {trap};
+            create function public.concat(bool, text, bool, text, bool) returns text {trap};
+            create function public.equals(text, text) returns bool {trap};
+            create operator public.= (leftarg = text, rightarg = text, function = public.equals);
+            alter role app set search_path = public, pg_catalog"
+        ),
+    );
+
+    for url in [server.url("app"), server.start_pgbouncer("app")] {
+        let witness = open(&url);
+        assert_eq!(witness.check().await, Ok(()));
+        assert_eq!(witness.swap(None, "first").await, Ok(true));
+        assert_eq!(witness.swap(Some("first"), "second").await, Ok(true));
+        assert_eq!(witness.read().await.unwrap().as_deref(), Some("second"));
+        witness.warnings().await.unwrap();
+
+        // The pooler's next client gets the same session.
+        assert_eq!(sql(&url, "show search_path"), "public, pg_catalog");
+        sql(&admin, "drop schema quorate cascade");
+    }
+}
+
 #[test]
 fn doctor_warns_of_asynchronous_standby() {
     let server = Server::start(&[]);
@@ -428,9 +459,9 @@ async fn writes_wait_for_disk_despite_setting_of_database() {
     sql(
         &url,
         "create schema quorate; create table quorate.quorate_witness (name text primary key, record text not null);
-        create table commits (setting text);
+        create table public.commits (setting text);
         create function note() returns trigger language plpgsql as
-            $$ begin insert into commits values (current_setting('synchronous_commit')); return null; end $$;
+            $$ begin insert into public.commits values (current_setting('synchronous_commit')); return null; end $$;
         create constraint trigger note after insert or update on quorate.quorate_witness initially deferred
             for each row execute function note();
         insert into quorate.quorate_witness values ('control', 'written by psql');",
