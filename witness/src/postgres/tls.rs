@@ -25,7 +25,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use x509_cert::der::oid::db::{rfc4519::CN, rfc5280};
 use x509_cert::der::{Decode as _, Encode as _};
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
+use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
 /// Reads the certificates and the key that the URL names. It blocks.
@@ -124,14 +124,38 @@ fn of_version_1(der: &[u8]) -> Option<Certificate> {
         .filter(|it| it.tbs_certificate.version == Version::V1)
 }
 
-/// Returns `false` for a certificate that is only that of a server.
-fn may_sign(der: &[u8]) -> bool {
-    !parse(der).is_ok_and(|it| {
-        matches!(
-            it.tbs_certificate.get(),
-            Ok(Some((_, BasicConstraints { ca: false, .. })))
-        )
-    })
+/// Returns whether a trusted certificate is an authority, as opposed to the certificate of a single server.
+fn may_sign(certificate: &Certificate) -> bool {
+    let fields = &certificate.tbs_certificate;
+    if fields.version == Version::V1 {
+        // Version 1 has no extensions that could mark an authority.
+        return fields.subject == fields.issuer;
+    }
+
+    let Ok(usage) = fields.get::<KeyUsage>() else {
+        return false;
+    };
+    if usage.is_some_and(|(_, usage)| !usage.key_cert_sign()) {
+        return false;
+    }
+
+    match fields.get::<BasicConstraints>() {
+        Ok(Some((_, constraints))) => constraints.ca,
+        // `psql` also accepts a root that is marked only by its key usage.
+        Ok(None) => usage.is_some(),
+        Err(_) => false,
+    }
+}
+
+fn verify_validity(certificate: &Certificate, now: UnixTime) -> Result<(), rustls::Error> {
+    let validity = certificate.tbs_certificate.validity;
+    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+        return Err(CertificateError::NotValidYet.into());
+    }
+    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+        return Err(CertificateError::Expired.into());
+    }
+    Ok(())
 }
 
 /// Returns whether an authority may sign only some names.
@@ -177,32 +201,55 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let authorities: Vec<_> = roots.iter().filter(|root| may_sign(root)).cloned().collect();
-        let certificate = match of_version_1(server) {
-            _ if roots.contains(server) => parse(server)?,
-            Some(certificate) if self.is_signed_by_root(&authorities, &certificate) => certificate,
-            Some(_) => return Err(CertificateError::UnknownIssuer.into()),
-            None => {
-                let mut store = RootCertStore::empty();
-                store.add_parsable_certificates(authorities);
-                let (server, algorithms) = (ParsedCertificate::try_from(server)?, self.algorithms.all);
-                return verify_server_cert_signed_by_trust_anchor(
-                    &server,
-                    &store,
-                    intermediates,
-                    now,
-                    algorithms,
-                );
-            }
-        };
-        let validity = certificate.tbs_certificate.validity;
-        let [from, until] =
-            [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());
-        match now.as_secs() {
-            now if now < from => Err(CertificateError::NotValidYet.into()),
-            now if now > until => Err(CertificateError::Expired.into()),
-            _ => Ok(()),
+        if roots.contains(server) {
+            return verify_validity(&parse(server)?, now);
         }
+
+        // rustls checks neither the dates of a root nor its right to sign.
+        let mut current = Vec::new();
+        let mut outdated = Vec::new();
+        for root in roots {
+            let Some(authority) = parse(root).ok().filter(may_sign) else {
+                continue;
+            };
+            match verify_validity(&authority, now) {
+                Ok(()) => current.push(root.clone()),
+                Err(error) => outdated.push((root.clone(), error)),
+            }
+        }
+
+        let unknown_issuer = Err(CertificateError::UnknownIssuer.into());
+        let result = self.verify_chain(&current, server, intermediates, now);
+        if result == unknown_issuer {
+            // "Unknown issuer" would mislead an operator whose root has merely expired.
+            for (root, error) in outdated {
+                if self.verify_chain(&[root], server, intermediates, now) != unknown_issuer {
+                    return Err(error);
+                }
+            }
+        }
+        result
+    }
+
+    /// Verifies that the server's certificate leads to one of these authorities.
+    fn verify_chain(
+        &self,
+        authorities: &[CertificateDer<'_>],
+        server: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        if let Some(certificate) = of_version_1(server) {
+            if !self.is_signed_by_root(authorities, &certificate) {
+                return Err(CertificateError::UnknownIssuer.into());
+            }
+            return verify_validity(&certificate, now);
+        }
+
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(authorities.iter().cloned());
+        let server = ParsedCertificate::try_from(server)?;
+        verify_server_cert_signed_by_trust_anchor(&server, &store, intermediates, now, self.algorithms.all)
     }
 
     /// Returns whether a trusted certificate has signed this certificate itself.

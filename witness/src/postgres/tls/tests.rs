@@ -81,6 +81,13 @@ fn certificate_is_accepted_only_when_a_trusted_authority_has_signed_it() {
         ("server", "by-server", Err(UnknownIssuer)),
         ("server", "v1-by-server", Err(UnknownIssuer)),
         ("root", "v1-by-server server", Err(UnknownIssuer)),
+        ("unmarked", "unmarked", Ok(())),
+        ("unmarked", "by-unmarked", Err(UnknownIssuer)),
+        ("wrong-usage", "by-wrong-usage", Err(UnknownIssuer)),
+        ("v1", "by-v1", Err(UnknownIssuer)),
+        // These roots are authorities even without basic constraints.
+        ("usage-only", "by-usage-only", Ok(())),
+        ("v1-root", "by-v1-root", Ok(())),
     ] {
         let result = verify(&verifier(Some(roots), false), chain, "any.host", made_at() + DAY);
         assert_eq!(result, expected, "{roots}: {chain}");
@@ -132,6 +139,26 @@ fn certificate_is_refused_when_the_time_is_outside_its_validity() {
             (made_at() + DAY * 31, Err(Expired)),
         ] {
             assert_eq!(verify(&verifier, chain, "db.shop", now), expected, "{chain}");
+        }
+    }
+}
+
+#[test]
+fn certificate_is_refused_when_its_root_has_expired() {
+    for chain in ["by-brief", "v1-by-brief"] {
+        // The root `brief` is valid for two days.
+        for (roots, days, expected) in [
+            ("brief", 1, Ok(())),
+            ("brief", 3, Err(Expired)),
+            ("brief renewed", 3, Ok(())),
+        ] {
+            let result = verify(
+                &verifier(Some(roots), false),
+                chain,
+                "any.host",
+                made_at() + DAY * days,
+            );
+            assert_eq!(result, expected, "{roots}: {chain} after {days} days");
         }
     }
 }
