@@ -30,7 +30,7 @@ pub struct AeadFailed;
 
 /// One key of an AEAD cipher (RFC 5116) that encrypts and decrypts in place.
 ///
-/// An implementation should wipe its key when it is dropped, if its library allows that (`ring` does not).
+/// An implementation should wipe its key when it is dropped. Otherwise a memory dump can open old sessions.
 pub trait Aead: Send + Sync {
     /// Encrypts `text` and returns the tag, which also authenticates `aad`. The caller never uses a counter twice.
     fn seal_in_place(&self, counter: u64, aad: &[u8], text: &mut [u8]) -> [u8; 16];

@@ -3,6 +3,7 @@
 
 use super::{Primitives, primitives};
 use alloc::boxed::Box;
+use alloc::vec::Vec;
 use core::fmt;
 use snow::params::NoiseParams;
 use snow::resolvers::CryptoResolver;
@@ -16,7 +17,18 @@ pub(crate) const EPHEMERAL_LEN: usize = 32;
 pub(crate) const MESSAGE_OVERHEAD: usize = EPHEMERAL_LEN + 16;
 
 /// A handshake in progress.
-pub(crate) struct Noise(Box<HandshakeState>);
+pub(crate) struct Noise {
+    /// Always one element. Unlike a `Box`, a `Vec` lets safe code overwrite the memory of a dropped value.
+    state: Vec<HandshakeState>,
+}
+
+impl Drop for Noise {
+    fn drop(&mut self) {
+        // snow does not wipe its chaining key, from which both session keys follow.
+        self.state.clear();
+        self.state.spare_capacity_mut().zeroize();
+    }
+}
 
 /// The result of a complete handshake. The keys are wiped when they are dropped.
 pub(crate) struct SplitKeys {
@@ -59,14 +71,20 @@ impl Noise {
         } else {
             builder.build_responder()
         };
-        Some(Self(Box::new(state.ok()?)))
+        Some(Self {
+            state: alloc::vec![state.ok()?],
+        })
+    }
+
+    fn state(&mut self) -> &mut HandshakeState {
+        &mut self.state[0]
     }
 
     /// Appends the next message to `out`.
-    pub(crate) fn write(&mut self, payload: &[u8], out: &mut alloc::vec::Vec<u8>) -> Option<()> {
+    pub(crate) fn write(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let start = out.len();
         out.resize(start + payload.len() + MESSAGE_OVERHEAD, 0);
-        let written = self.0.write_message(payload, &mut out[start..]);
+        let written = self.state().write_message(payload, &mut out[start..]);
         self.wipe_psk();
         if written.is_err() {
             out.truncate(start);
@@ -79,7 +97,7 @@ impl Noise {
         if message.len() != payload.len() + MESSAGE_OVERHEAD {
             return None;
         }
-        let read = self.0.read_message(message, payload).ok()?;
+        let read = self.state().read_message(message, payload).ok()?;
         self.wipe_psk();
         (read == payload.len()).then_some(())
     }
@@ -87,16 +105,16 @@ impl Noise {
     /// Overwrites the copy of the shared key in snow. Only the first message of the pattern needs it.
     fn wipe_psk(&mut self) {
         // Fails only if the length is not 32.
-        let _ = self.0.set_psk(0, &[0; 32]);
+        let _ = self.state().set_psk(0, &[0; 32]);
     }
 
     /// Returns the keys if both messages were exchanged.
     pub(crate) fn split(mut self) -> Option<SplitKeys> {
-        if !self.0.is_handshake_finished() {
+        if !self.state().is_handshake_finished() {
             return None;
         }
-        let hash = self.0.get_handshake_hash().try_into().ok()?;
-        let (initiator, responder) = self.0.dangerously_get_raw_split();
+        let hash = self.state().get_handshake_hash().try_into().ok()?;
+        let (initiator, responder) = self.state().dangerously_get_raw_split();
         Some(SplitKeys {
             initiator: Zeroizing::new(initiator),
             responder: Zeroizing::new(responder),

@@ -17,6 +17,17 @@ impl fmt::Debug for RingKey {
     }
 }
 
+impl Drop for RingKey {
+    fn drop(&mut self) {
+        // ring does not wipe keys, and freed memory can stay untouched for days. So overwrite the key with a blank one.
+        // `black_box` keeps the compiler from removing that write.
+        if let Ok(blank) = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, &[0; 32]) {
+            self.0 = aead::LessSafeKey::new(blank);
+            core::hint::black_box(&mut self.0);
+        }
+    }
+}
+
 impl AeadProvider for RingAead {
     fn create(&self, key: &[u8; 32]) -> Box<dyn Aead> {
         // Fails only for a key that does not have 32 bytes.
