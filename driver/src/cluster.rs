@@ -335,7 +335,7 @@ impl Cluster {
     ///
     /// The first key encrypts all new datagrams, and every key in the ring is accepted. Sessions change to the new
     /// key within 30 s. Sessions under a removed key are closed. On an [insecure](Config::insecure) cluster, this
-    /// has no effect.
+    /// only logs a warning.
     ///
     /// Rotate keys in three steps. Complete each step in the whole cluster before you start the next: add the new key
     /// behind the old one, move it to the front, remove the old key.
@@ -346,6 +346,13 @@ impl Cluster {
     /// # Cancel safety
     /// If the future is dropped, either all keys are replaced or none.
     pub async fn set_keys(&self, keys: KeyRing) -> Result<(), Closed> {
+        if matches!(self.config().security, Security::Insecure) {
+            tracing::warn!(
+                target: crate::log::CLUSTER, node = %self.id(),
+                "this node is insecure, so it ignores new keys. Restart the cluster with a key"
+            );
+        }
+
         self.call(|slot| Command::SetKeys(keys, slot)).await
     }
 

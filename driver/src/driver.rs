@@ -475,6 +475,13 @@ impl<I: Io> Driver<I> {
         }
         self.leave_at = Some(at.min(limit));
         if at.min(limit) <= now {
+            if !is_flushed {
+                tracing::warn!(
+                    target: log::MESSAGES, node = %self.node.id(),
+                    "the shutdown has passed its limit, so queued replies and values may not be sent"
+                );
+            }
+
             self.node.leave(now);
             // The next pass makes the calls to the witness that may be due now.
             self.more = true;

@@ -20,12 +20,15 @@ const MAX_ITEMS: u16 = 256;
 /// How many early polls a yield ignores. The limit keeps a future that constantly wakes the task from starving
 /// its siblings.
 const MAX_EARLY_POLLS: u8 = 4;
+/// How many times in a row a stream yields for the watchdog. Without a limit, a stream that is polled less often
+/// than the watchdog asks would never deliver anything.
+const MAX_REQUESTED_YIELDS: u8 = 8;
 
 /// Schedules the current task to be polled again.
 pub(crate) type YieldFn = fn(&mut Context<'_>);
 
 /// Yields without the runtime's help, which is enough inside [`TimeSlice::run`].
-pub(crate) fn wake_self(cx: &mut Context<'_>) {
+fn wake_self(cx: &mut Context<'_>) {
     cx.waker().wake_by_ref();
 }
 
@@ -98,14 +101,31 @@ pub(super) struct StreamBudget {
     /// The number of items since the stream last returned `Pending`.
     items: u16,
     first_item_at: Instant,
+    requests: Option<YieldRequests>,
 }
 
 impl StreamBudget {
-    pub(super) const fn new(yield_now: YieldFn) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        let requests = YieldRequests {
+            shared: Arc::clone(shared),
+            seen: shared.watchdog.yield_requests(),
+            in_a_row: 0,
+        };
+
         Self {
-            yielder: Yielder::new(yield_now),
+            yielder: Yielder::new(shared.yield_now),
+            requests: Some(requests),
+            ..Self::nested()
+        }
+    }
+
+    /// Creates the budget of a stream inside [`TimeSlice::run`], which yields to the runtime on its behalf.
+    pub(super) const fn nested() -> Self {
+        Self {
+            yielder: Yielder::new(wake_self),
             items: 0,
             first_item_at: Instant::ZERO,
+            requests: None,
         }
     }
 
@@ -116,19 +136,50 @@ impl StreamBudget {
         now: Instant,
         poll_item: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        ready!(self.yielder.poll_turn(cx));
+        let is_requested = self.requests.as_mut().is_some_and(YieldRequests::take);
+        if is_requested {
+            return self.start_yield(cx);
+        }
 
+        ready!(self.yielder.poll_turn(cx));
         if self.items == 0 {
             self.first_item_at = now;
         } else if self.items >= MAX_ITEMS || now >= self.first_item_at + TIME_SLICE {
-            self.items = 0;
-            self.yielder.start(cx);
-            return Poll::Pending;
+            return self.start_yield(cx);
         }
 
         let item = poll_item(cx);
         self.items = if item.is_ready() { self.items + 1 } else { 0 };
         item
+    }
+
+    fn start_yield<T>(&mut self, cx: &Context<'_>) -> Poll<T> {
+        self.items = 0;
+        self.yielder.start(cx);
+        Poll::Pending
+    }
+}
+
+/// One stream's view of the watchdog's requests to yield.
+///
+/// A task that merges many streams yields only when all of them are pending at once, which their separate
+/// budgets rarely achieve. A request from the watchdog reaches them together.
+#[derive(Debug)]
+struct YieldRequests {
+    shared: Arc<Shared>,
+    seen: u64,
+    in_a_row: u8,
+}
+
+impl YieldRequests {
+    /// Returns whether the stream should yield at this poll.
+    fn take(&mut self) -> bool {
+        let requests = self.shared.watchdog.yield_requests();
+        let must_yield = requests != self.seen && self.in_a_row < MAX_REQUESTED_YIELDS;
+
+        self.seen = requests;
+        self.in_a_row = if must_yield { self.in_a_row + 1 } else { 0 };
+        must_yield
     }
 }
 

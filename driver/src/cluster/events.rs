@@ -31,7 +31,7 @@ impl Events {
         handle.shared.subscribe(&subscriber);
 
         Self {
-            budget: StreamBudget::new(handle.shared.yield_now),
+            budget: StreamBudget::new(&handle.shared),
             subscriber,
             handle,
         }

@@ -9,7 +9,7 @@
 use super::shared::Shared;
 use super::slot::lock;
 use crate::log::{CLUSTER, ENTITIES, warn_limited};
-use crate::sync::{AtomicBool, Mutex, MutexGuard, Ordering};
+use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -29,6 +29,8 @@ const CHECKS_PER_TIMEOUT: u32 = 40;
 const WARN_AFTER: u32 = 4;
 /// An idle entity task is left alone for this many checks, because there can be one for each shard.
 const IDLE_CHECKS: u32 = 3;
+/// While a task is late, all streams are asked to yield once in this many checks.
+const CHECKS_PER_YIELD: u64 = 8;
 
 /// The kind of task that a monitor watches, which determines the locks that depend on it.
 pub(crate) enum Subject {
@@ -136,6 +138,10 @@ impl Monitor {
         lock(&self.progress).missed > CHECKS_PER_TIMEOUT
     }
 
+    fn is_late(&self) -> bool {
+        lock(&self.progress).missed >= WARN_AFTER
+    }
+
     fn check(&self) {
         let mut progress = lock(&self.progress);
         if progress.grace > 0 {
@@ -219,6 +225,8 @@ pub(crate) struct Watchdog {
     timeout: Mutex<Duration>,
     /// Whether a blocked task has made progress since the driver last asked.
     has_recovery: AtomicBool,
+    checks: AtomicU64,
+    yield_requests: AtomicU64,
 }
 
 impl Watchdog {
@@ -227,6 +235,8 @@ impl Watchdog {
             monitors: Mutex::default(),
             timeout: Mutex::new(DEFAULT_TIMEOUT),
             has_recovery: AtomicBool::new(false),
+            checks: AtomicU64::new(0),
+            yield_requests: AtomicU64::new(0),
         }
     }
 
@@ -241,14 +251,25 @@ impl Watchdog {
 
     /// Checks each task. The driver calls this once per [`check_interval`](Self::check_interval).
     pub(crate) fn check(&self) {
-        for monitor in self.monitors() {
+        let monitors = self.monitors();
+        for monitor in &monitors {
             monitor.check();
+        }
+
+        let checks = self.checks.fetch_add(1, Ordering::Relaxed);
+        if checks.is_multiple_of(CHECKS_PER_YIELD) && monitors.iter().any(|monitor| monitor.is_late()) {
+            self.yield_requests.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Returns whether a blocked task has made progress since the last call.
     pub(crate) fn take_recovery(&self) -> bool {
         self.has_recovery.swap(false, Ordering::AcqRel)
+    }
+
+    /// Returns how often the watchdog has asked all streams to yield, which it does when a task is late.
+    pub(super) fn yield_requests(&self) -> u64 {
+        self.yield_requests.load(Ordering::Relaxed)
     }
 
     /// Returns whether any task is blocked.

@@ -420,7 +420,7 @@ fn only_slow_subscriber_loses_oldest_events() {
             driver
                 .view
                 .apply(&driver.node, &driver.shared, Instant::ZERO, event(i));
-            assert_eq!(poll_once(quick.next()).await, Some(Some(event(i))));
+            assert_eq!(quick.next().await, Some(event(i)));
         }
         assert!(poll_once(quick.next()).await.is_none());
         let mut late = cluster.events();

@@ -6,10 +6,12 @@
 use crate::{Runtime, TIMEOUT, finish, wait_until, wait_until_async, within};
 use async_channel::{Receiver, Sender};
 use core::time::Duration;
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::future::{join_all, select_all};
 use quorate::messages::HandlerError;
 use quorate::{Cluster, Config, Entities, Inbox, Lease, Locks, Subscribers};
 use smol::future::{Boxed, or, zip};
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -35,6 +37,7 @@ on_executors! {
     saturated_topic_is_not_blocked,
     saturated_shard_inboxes_are_not_blocked,
     slow_subscriber_is_not_blocked,
+    reader_of_merged_subscriptions_is_not_blocked,
     block_shorter_than_the_lease_loses_nothing,
     instance_does_not_save_after_losing_its_lock,
     hang_after_a_slow_step_is_detected,
@@ -210,6 +213,15 @@ async fn saturated_shard_inboxes_are_not_blocked(service: Service) {
 }
 
 async fn slow_subscriber_is_not_blocked(service: Service) {
+    read_slowly(service, 1, STEP).await;
+}
+
+async fn reader_of_merged_subscriptions_is_not_blocked(service: Service) {
+    read_slowly(service, 30, STEP / 20).await;
+}
+
+/// Reads from several subscriptions in one loop, and never catches up.
+async fn read_slowly(service: Service, subscriptions: usize, step: Duration) {
     let feeds = service
         .node
         .topic::<(), ()>("feeds")
@@ -228,9 +240,23 @@ async fn slow_subscriber_is_not_blocked(service: Service) {
     });
 
     let read = async move {
-        let mut values = feeds.subscribe("feed", &()).await.unwrap();
-        while let Some(Ok(())) = values.next().await {
-            thread::sleep(STEP);
+        let mut streams = Vec::new();
+        for key in 0..subscriptions {
+            streams.push(feeds.subscribe(&key.to_string(), &()).await.unwrap());
+        }
+        for stream in &mut streams {
+            stream.next().await.unwrap().unwrap();
+        }
+
+        // Like `select!`, this takes the first value that is ready, from a random start.
+        loop {
+            let (value, ..) = select_all(streams.iter_mut().map(StreamExt::next)).await;
+            if !matches!(value, Some(Ok(()))) {
+                return;
+            }
+
+            thread::sleep(step);
+            streams.rotate_left(RandomState::new().hash_one(()) as usize % subscriptions);
         }
     };
     service.assert_only_busy(read, publish).await;

@@ -207,22 +207,24 @@ impl Verifier {
 
         // rustls checks neither the dates of a root nor its right to sign.
         let mut current = Vec::new();
-        let mut outdated = Vec::new();
+        let mut unusable = Vec::new();
         for root in roots {
-            let Some(authority) = parse(root).ok().filter(may_sign) else {
-                continue;
+            let validity = match parse(root) {
+                Ok(authority) if may_sign(&authority) => verify_validity(&authority, now),
+                Ok(_) => continue,
+                Err(error) => Err(error),
             };
-            match verify_validity(&authority, now) {
+            match validity {
                 Ok(()) => current.push(root.clone()),
-                Err(error) => outdated.push((root.clone(), error)),
+                Err(error) => unusable.push((root.clone(), error)),
             }
         }
 
         let unknown_issuer = Err(CertificateError::UnknownIssuer.into());
         let result = self.verify_chain(&current, server, intermediates, now);
         if result == unknown_issuer {
-            // "Unknown issuer" would mislead an operator whose root has merely expired.
-            for (root, error) in outdated {
+            // "Unknown issuer" would mislead an operator whose root has expired or cannot be parsed.
+            for (root, error) in unusable {
                 if self.verify_chain(&[root], server, intermediates, now) != unknown_issuer {
                     return Err(error);
                 }

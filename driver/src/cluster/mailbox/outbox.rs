@@ -13,6 +13,8 @@ use quorate_core::{NewMessage, ReplyTo};
 
 /// In a full outbox, no set may hold more than the limit divided by this number.
 const MIN_SHARES: usize = 64;
+/// The number of copies in a turn. It is the same for all sets, so a large audience gives no advantage.
+const COPIES_PER_TURN: usize = 64;
 
 /// What the node has to send to a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,18 +118,21 @@ impl Outbox {
             let Some(set) = self.turns.pop_front() else {
                 return;
             };
-            self.take_turn(set, batch, limit - batch.len());
+            self.take_turn(set, batch, limit.min(batch.len() + COPIES_PER_TURN));
         }
     }
 
-    /// Moves up to `limit` copies of a set's oldest output into `batch`.
+    /// Fills `batch` up to a length of `limit` with a set's oldest outputs.
     fn take_turn(&mut self, set: GroupId, batch: &mut Vec<Addressed>, limit: usize) {
         let Some(backlog) = self.backlogs.get_mut(&set) else {
             return;
         };
 
-        if let Some(fan_out) = backlog.queue.front_mut() {
-            for &to in fan_out.recipients.iter().skip(fan_out.taken).take(limit) {
+        while batch.len() < limit
+            && let Some(fan_out) = backlog.queue.front_mut()
+        {
+            let room = limit - batch.len();
+            for &to in fan_out.recipients.iter().skip(fan_out.taken).take(room) {
                 let output = fan_out.output.clone();
                 batch.push(Addressed { to, output });
                 fan_out.taken += 1;

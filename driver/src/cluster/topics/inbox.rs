@@ -4,7 +4,7 @@ use super::{Format, Topic};
 #[cfg(doc)]
 use crate::MessageError;
 use crate::cluster::Lease;
-use crate::cluster::coop::{StreamBudget, wake_self};
+use crate::cluster::coop::StreamBudget;
 use crate::cluster::mailbox::{Mailbox, Responder};
 use crate::log::MESSAGES;
 use crate::sync::EventListener;
@@ -108,7 +108,7 @@ impl<Q, R> Inbox<Q, R> {
             topic: topic.name.clone(),
             requests: topic.requests,
             replies: topic.replies,
-            budget: StreamBudget::new(topic.cluster.handle.shared.yield_now),
+            budget: StreamBudget::new(&topic.cluster.handle.shared),
             instance: Weak::new(),
             finish: None,
         }
@@ -124,7 +124,7 @@ impl<Q, R> Inbox<Q, R> {
         let mut inbox = Self::new(topic, Some(mailbox), lease);
         inbox.instance = Arc::downgrade(instance);
         // The entity task yields to the runtime on behalf of all its instances.
-        inbox.budget = StreamBudget::new(wake_self);
+        inbox.budget = StreamBudget::nested();
         inbox
     }
 

@@ -42,7 +42,7 @@ impl<R> Subscription<R> {
             format: topic.replies,
             error: Box::new(error),
             cluster: topic.cluster.clone(),
-            budget: StreamBudget::new(topic.cluster.handle.shared.yield_now),
+            budget: StreamBudget::new(&topic.cluster.handle.shared),
         }
     }
 
