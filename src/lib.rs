@@ -1,12 +1,16 @@
-//! The replicas of one service take locks, elect a leader, exchange messages and give each key one owner, without a server.
+//! Distributed locks and encrypted messages among the replicas of a service, without a server or a disk.
 //!
-//! ```no_run
-//! use quorate::{Config, Locks, SecretKey};
+//! Locks are leases with fencing tokens, granted by a Raft quorum. Leader election, run-once jobs, sharding and
+//! virtual actors ([`Entities`]) are built on them. The protocol is a sans-IO state machine that runs on tokio,
+//! on smol, in your own event loop, and in a deterministic simulator.
+//!
+//! ```
+//! use quorate::{Config, Locks};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let key = SecretKey::parse(&std::fs::read_to_string("/etc/orders/key")?)?;
-//!     let config = Config::default().key(key).locks(Locks::witness("postgres://db/shop?row=orders"));
+//!     // A cluster of one, for a first try. With several replicas, only this line changes.
+//!     let config = Config::default().locks(Locks::alone());
 //!     let cluster = quorate::start(config).await?;
 //!
 //!     let guard = cluster.lock("orders/export").acquire().await?;
@@ -18,8 +22,15 @@
 //! }
 //! ```
 //!
-//! All replicas run this program, and need one open UDP port between them (5000). They find each other through the
-//! *witness*: here one row in Postgres, which needs the feature `postgres`. [`Locks`] lists the other settings.
+//! # Forming a cluster
+//!
+//! Replicas need one open UDP port between them (5000 by default) and a shared key, which [`Config::from_env`]
+//! reads from `QUORATE_KEY`. Then choose one of two ways:
+//!
+//! - **DNS and a fixed size** needs no database, and fits a fixed set of machines or a StatefulSet. Give
+//!   [`Config::seed`] a name that resolves to all replicas, and never run more than [`Locks::cluster_size`].
+//! - **A witness** fits when the number of replicas changes. [`Locks::witness`] names one small record in
+//!   Postgres, Kubernetes or a file, through which the replicas also find each other.
 //!
 //! # Four things to know
 //!
@@ -29,7 +40,7 @@
 //! **A holder can lose its lock**, if it is paused or cut off for longer than its lease. [`LockBuilder::run`] then drops the work. A paused
 //! process can still send one late write, so give the rising [token](Lease::token) to your store, and let it refuse lower tokens.
 //!
-//! **An entity is state that lives in the memory of one replica.** A request from any replica finds the owner of its key, and needs no lock
+//! **An entity is a virtual actor, whose state lives in the memory of one replica.** A request from any replica finds the owner of its key, and needs no lock
 //! and no read. [`Entities`] move without a loss in a deployment, push to [subscribers](Entities::subscribe), and wake at [alarms](Entities::alarms).
 //!
 //! **The very first lock takes 30 s.** quorate stores no locks, so a new cluster first waits until each earlier lease must have ended. That
@@ -53,6 +64,22 @@
 //! | develop and test without a wait | [`Locks::alone`], [`start_test_nodes`] |
 //! | run nodes on another runtime | the module `smol`, or the crate `quorate-driver` |
 //!
+//! # How it is built
+//!
+//! Consensus is Raft with an in-memory log, and membership is SWIM gossip. Datagrams are encrypted with
+//! ChaCha20-Poly1305 after a Noise `NNpsk0` handshake.
+//!
+//! | crate | role |
+//! |---|---|
+//! | `quorate-core` | the protocol as a `no_std` state machine, which you can drive from your own loop |
+//! | `quorate-driver` | the async API that this crate re-exports |
+//! | `quorate-tokio`, `quorate-smol` | a socket, a timer and a resolver each |
+//! | `quorate-witness` | the Postgres, Kubernetes and file witnesses |
+//! | `quorate-sim` | the simulator, which tests your service under crashes and partitions in virtual time |
+//!
+//! quorate itself is tested with that simulator, with model checking, fuzzing and planted bugs, and by killing
+//! and partitioning real processes.
+//!
 //! # Features
 //!
 //! - `tokio` (default): [`start`], which runs a node on tokio.
@@ -61,7 +88,7 @@
 //! - `cron`: a [`Schedule`] from a cron expression with a time zone.
 //! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl). With `kubernetes`, the application also
 //!   chooses a version feature of `k8s-openapi`.
-//! - `serde`: `Cluster::topic` sends serde types. [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
+//! - `serde` (default): `Cluster::topic` sends serde types. [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
 //!   [`Member`] and [`ClusterEvent`] can be serialized. Ids, tokens and durations are text.
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
 #![forbid(unsafe_code)]

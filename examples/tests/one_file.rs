@@ -29,6 +29,22 @@ fn lock_prints_its_documentation() {
 }
 
 #[test]
+fn dns_prints_its_documentation() {
+    assert_prints_documentation(&example("dns"), include_str!("../dns.rs"));
+}
+
+#[cfg(feature = "smol")]
+#[test]
+fn smol_prints_its_documentation() {
+    assert_prints_documentation(&example("smol"), include_str!("../smol.rs"));
+}
+
+#[test]
+fn sans_io_prints_its_documentation() {
+    assert_prints_documentation(&example("sans_io"), include_str!("../sans_io.rs"));
+}
+
+#[test]
 fn readme_quotes_output_of_demo() {
     let (_, shown) = README.split_once("```text\n5. ").unwrap();
     let (shown, _) = shown.split_once("```").unwrap();
