@@ -30,6 +30,7 @@ mod tombstones;
 
 use crate::base::{Config, DropReason, Duration, Instant, Member, NodeId, Timers, Usage, canonical};
 use crate::crypto::{Rng, Stream};
+use crate::log::debug;
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Reader, kind};
 use alloc::collections::{BTreeSet, VecDeque};
@@ -181,6 +182,7 @@ impl Membership {
         };
         let late = cx.now - due > LATE;
         if late {
+            debug!("membership", late_by = ?(cx.now - due), "a timer fired late");
             cx.stats.late_timeouts += 1;
             self.detector.handle_late_timers(lend!(self, cx));
         }

@@ -30,6 +30,7 @@ use crate::base::{
     QuarantineReason, Quarantined, RecordVersion, RejectReason, Role, Settings, Usage, canonical, earliest,
 };
 use crate::crypto::{Crypto, KeyRng, Rng, Stream};
+use crate::log::trace;
 use crate::node::TransmitError;
 use crate::outbox::Context;
 use crate::wire::{HEADER_LEN, Kind, MAX_DATAGRAM, ProtocolFlavor, Wire as _, kind};
@@ -256,6 +257,7 @@ impl Sessions {
             ..from
         };
         self.dispatch(cx, from, datagram).unwrap_or_else(|reason| {
+            trace!("session", from = %from.remote, ?reason, "refusing a datagram");
             cx.stats.drop(reason);
             None
         })

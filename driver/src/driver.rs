@@ -234,6 +234,9 @@ impl<I: Io> Driver<I> {
     }
 
     fn pass(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // The core's events do not name their node. A span per pass also works if the filter changes later.
+        let _span = tracing::debug_span!(target: "quorate::core", "node", id = %self.node.id()).entered();
+
         loop {
             if let Some(result) = self.step(cx) {
                 return result;

@@ -5,6 +5,7 @@
 //! which lets a burst through, and short while the overload lasts (Maurer, "Fail at Scale", ACM Queue 13(8), 2015).
 
 use crate::base::{Duration, Instant};
+use crate::log::debug;
 
 /// Minimum time for which a queue counts as overloaded after a request has failed in it.
 const MEMORY: Duration = Duration::from_secs(5);
@@ -46,6 +47,7 @@ impl Shedding {
     /// Records that a request was refused for its age, or has timed out. It had this `time` left when it entered the queue.
     pub fn on_failure(&mut self, now: Instant, time: Duration) {
         if !self.is_overloaded(now) {
+            debug!("messaging", timeout = ?time, "starting to shed requests");
             self.failed_time = time;
         }
         if self.failed_time / 2 <= time {

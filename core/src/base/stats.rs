@@ -1,6 +1,7 @@
 //! Counters. Everything that a node drops is counted here, by reason.
 
 use super::Histogram;
+use crate::log::trace;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -480,7 +481,10 @@ impl Stats {
             .filter(|&(_, count)| count > 0)
     }
 
+    #[track_caller]
     pub(crate) fn drop(&mut self, reason: DropReason) {
+        // Many places share a reason, so the log also names the caller.
+        trace!("drops", ?reason, at = %core::panic::Location::caller(), "dropped");
         self.drops.0[reason as usize] += 1;
     }
 }

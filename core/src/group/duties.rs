@@ -8,6 +8,7 @@ use super::{Participant, Phase, bootstrap, conflict, founding, lost, standby};
 use crate::base::LockMode;
 use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
+use crate::log::debug;
 use crate::outbox::Context;
 use crate::raft::{BootstrapError, Replica, SeatChange};
 use alloc::vec::Vec;
@@ -103,6 +104,7 @@ impl Participant {
         let mut actions = Actions::default();
         match self.locks.create_group(cx.now, wall, &mut actions) {
             Ok(_) => {
+                debug!("group", "created a group");
                 cx.stats.groups_bootstrapped += 1;
                 self.wait_began = true;
             }
@@ -135,6 +137,7 @@ impl Participant {
             return;
         };
         if leader.has_lost_quorum(view!(self, cx)) {
+            debug!("group", "the leader no longer hears a quorum");
             self.drive(cx, |raft, _| raft.step_down());
             return self.restart_election_timer(cx);
         }
@@ -274,6 +277,7 @@ impl Participant {
         self.stop_holders(cx, reason);
         self.client.keep_runs(&self.locks.known_runs());
         cx.emit(ClusterEvent::GroupAbandoned { group, reason });
+        debug!("group", ?group, ?reason, "abandoning the group");
         cx.stats.groups_abandoned += 1;
         #[cfg(feature = "simulation")]
         self.abandoned.replace(self.locks.clone().into());

@@ -3,6 +3,7 @@
 use super::sightings::Sightings;
 use crate::base::{Duration, GroupId, Instant, NodeId};
 use crate::event::ClusterEvent;
+use crate::log::debug;
 use crate::outbox::Context;
 use crate::raft::Seats;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -145,6 +146,7 @@ impl Monitor {
     pub(super) fn report_group(&mut self, cx: &mut Context<'_>, ours: GroupId, theirs: GroupId) -> Instant {
         debug_assert_ne!(ours, theirs);
         *self.other_groups.entry(theirs).or_insert_with(|| {
+            debug!("group", ?ours, ?theirs, "found another group");
             cx.stats.conflicts += 1;
             cx.emit(ClusterEvent::ConflictDetected { ours, theirs });
             cx.now

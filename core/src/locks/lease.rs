@@ -20,6 +20,7 @@ use super::list::{LockCursor, LockFilter};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
 use crate::base::{Duration, Instant, RaftId, RisingMap, RisingSet};
+use crate::log::debug;
 use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
@@ -399,6 +400,7 @@ impl Leases {
             // Appended even after another end, because that one may have no effect.
             self.end(cx, token);
             actions.changes.push(Change::Expire { token });
+            debug!("locks", ?token, "a lease has expired");
             freed.extend(cx.table.holder(token).map(|(key, _)| key));
         }
         for key in freed {

@@ -12,6 +12,7 @@ use super::table::Entry;
 use super::{Membership, Scope, Source, Timer, lend};
 use crate::base::{DropReason, NodeId};
 use crate::event::{ClusterEvent, Event, LeaveReason};
+use crate::log::debug;
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Reader, Wire, kind};
 
@@ -162,6 +163,7 @@ impl Membership {
             self.table.raise_incarnation(record.incarnation);
             self.spread(cx, own.id);
             if record.state != State::Alive {
+                debug!("membership", state = ?record.state, "refuting a report about this node");
                 cx.stats.refutations += 1;
                 self.detector.handle_accusation();
             }
@@ -262,6 +264,13 @@ impl Membership {
         match verdict {
             None => {}
             Some(Verdict::Suspect(id)) => {
+                debug!(
+                    "membership",
+                    peer = %id,
+                    datagrams_sent = cx.stats.datagrams_sent,
+                    datagrams_received = cx.stats.datagrams_received,
+                    "a member does not answer"
+                );
                 cx.stats.suspicions += 1;
                 self.accuse(cx, id, self.table.me());
                 Scope::notify(lend!(self, cx), id);
@@ -287,6 +296,7 @@ impl Membership {
         if (is_first || self.detector.confirm(lend!(self, cx), id, accuser))
             && let Some(entry) = self.table.get_mut(id)
         {
+            debug!("membership", peer = %id, %accuser, is_first, "suspecting a member");
             entry.suspect(accuser);
             if is_first {
                 self.detector.update_suspicion(lend!(self, cx), id);
@@ -394,6 +404,8 @@ impl Membership {
         let Some(last) = self.take_member(cx, id, reason) else {
             return;
         };
+        debug!("membership", peer = %id, %reason, "removing a member");
+
         let tombstone = Record {
             state: match reason {
                 LeaveReason::Left => State::Left,

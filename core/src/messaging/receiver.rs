@@ -17,6 +17,7 @@ use super::{ACK_DELAY, ACK_EVERY, Limits, RECEIVE_WINDOW};
 use crate::base::{DeliveryError, DropReason, Instant, Stats};
 use crate::crypto::Rng;
 use crate::event::NewMessage;
+use crate::log::trace;
 use crate::wire::{FrameWriter, kind};
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -149,6 +150,12 @@ impl Receiver {
 
     pub(super) fn on_open(&mut self, rng: &mut Rng, stats: &mut Stats, open: Open) {
         if open.generation < self.generation || open.generation == Generation::NONE {
+            trace!(
+                "messaging",
+                got = ?open.generation,
+                current = ?self.generation,
+                "ignoring OPEN of an old generation"
+            );
             stats.drop(DropReason::StaleFrame);
             return;
         }
@@ -174,6 +181,7 @@ impl Receiver {
     ) {
         if !self.is_current(fragment.epoch) {
             self.stale_due = Some(fragment.epoch);
+            trace!("messaging", epoch = ?fragment.epoch, "ignoring a fragment of another epoch");
             stats.drop(DropReason::StaleFrame);
             return;
         }
@@ -186,6 +194,7 @@ impl Receiver {
         };
         if index >= RECEIVE_WINDOW {
             lane.acknowledge_now();
+            trace!("messaging", index, "ignoring a fragment beyond the window");
             stats.drop(DropReason::BeyondWindow);
             return;
         }
@@ -217,6 +226,7 @@ impl Receiver {
             self.refuse(now, limits, id, fragment);
             return;
         } else if !has_room {
+            trace!("messaging", index, "no room for a fragment");
             stats.drop(DropReason::BeyondWindow);
         } else {
             self.lanes[id as usize].buffered_bytes += fragment.payload.len();
@@ -411,6 +421,7 @@ impl Receiver {
     pub(super) fn on_skip(&mut self, limits: &Limits, stats: &mut Stats, skip: Skip) {
         if !self.is_current(skip.epoch) {
             self.stale_due = Some(skip.epoch);
+            trace!("messaging", epoch = ?skip.epoch, "ignoring SKIP of another epoch");
             stats.drop(DropReason::StaleFrame);
             return;
         }

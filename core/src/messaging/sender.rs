@@ -10,6 +10,7 @@ use super::Limits;
 use super::frame::{Ack, Head, LaneId, NoRoom, Open, Opened, Refused, Skip, write_frame};
 use super::numbers::{Epoch, Generation, Ticket};
 use crate::base::{DropReason, Instant, Rtt, Stats, earliest};
+use crate::log::{debug, trace};
 use crate::outbox::BadFrame;
 use crate::wire::{FrameWriter, kind};
 use alloc::collections::VecDeque;
@@ -178,6 +179,12 @@ impl Sender {
                 epoch: known,
             } if own == generation => {
                 if known != epoch {
+                    debug!(
+                        "messaging",
+                        ?known,
+                        ?epoch,
+                        "the receiver has started another epoch"
+                    );
                     self.close();
                 }
             }
@@ -187,6 +194,7 @@ impl Sender {
 
     pub(super) fn on_stale(&mut self, stats: &mut Stats, epoch: Epoch) {
         if self.current_epoch() == Some(epoch) {
+            debug!("messaging", ?epoch, "the receiver has lost its epoch");
             self.close();
         } else {
             stats.drop(DropReason::StaleFrame);
@@ -370,6 +378,7 @@ impl Sender {
                     writer,
                 )?;
             }
+            trace!("messaging", "retransmitting a fragment");
             stats.retransmits += 1;
             lane.lost_retransmitted(now, sequence);
             self.contact.on_sent(now, &self.rtt);

@@ -20,6 +20,7 @@ use super::message::{Envelope, Message};
 use super::rules::Rules;
 use super::seats::Seats;
 use crate::base::{GroupId, Instant, NodeId, RaftId};
+use crate::log::debug;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use incoming::IncomingSnapshot;
@@ -395,6 +396,16 @@ impl GroupState {
     /// Becomes a follower in the current term, or in a later one, in which it has not voted yet.
     fn become_follower(&mut self, term: Term, leader: Option<RaftId>) {
         debug_assert!(term >= self.term, "terms only rise");
+        if term > self.term || !matches!(self.role, RaftRole::Follower { leader: known } if known == leader) {
+            debug!(
+                "raft",
+                term,
+                previous_term = self.term,
+                ?leader,
+                "becoming a follower"
+            );
+        }
+
         if term > self.term {
             self.term = term;
             self.vote = None;
@@ -417,6 +428,7 @@ impl GroupState {
         self.is_open |= matches!(entry.command, Command::Open);
         let index = self.log.append(entry);
         if let Some(change) = change {
+            debug!("raft", index, ?change, "changing a seat");
             self.seats.apply(change);
             self.seats_index = index;
         }

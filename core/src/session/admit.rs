@@ -6,6 +6,7 @@ use super::index::SessionIndex;
 use super::state::Session;
 use super::{Scope, SessionEvent, Sessions, lend};
 use crate::base::{DropReason, LockMode, NodeId, Path, QuarantineReason, RecordVersion, RejectReason};
+use crate::log::debug;
 use crate::outbox::Context;
 use crate::wire::{Frames, Wire as _, kind};
 use alloc::boxed::Box;
@@ -173,6 +174,7 @@ impl Sessions {
         };
         let (handshake, addr) = (*session.handshake(), session.addr());
         let (info, peer) = (handshake.info, session.peer());
+        debug!("session", %peer, %addr, "handshake completed");
         cx.stats.handshakes += 1;
         let was_open = self.is_open(peer);
         let cx = lend!(self, cx);

@@ -10,6 +10,7 @@ use super::scope::Scope;
 use super::state::{Handshake, Session};
 use crate::base::{Config, DropReason, Duration, Instant, NodeId, NotReady, Path, Timers, Usage};
 use crate::crypto::Noise;
+use crate::log::trace;
 use crate::wire::Wire as _;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -113,6 +114,7 @@ impl Dialer {
             cx.stats.drop(DropReason::CandidatesFull);
             return false;
         }
+        trace!("session", %addr, "dialling");
         self.queue.push_back(addr);
         self.queued.insert(addr, caller);
         self.start_queued(cx);
@@ -175,11 +177,14 @@ impl Dialer {
             return;
         };
         if dial.tries < DELAYS.len() {
+            trace!("session", %addr, tries = dial.tries, "retransmitting a handshake message");
             self.send(cx, addr);
         } else if matches!(dial.phase, Phase::Hello) && dial.key + 1 < cx.keys.ring().len() {
             // Another key helps only without an answer to HELLO: a responder that answered has this key.
+            trace!("session", %addr, "dialling with the next key");
             self.restart(cx, addr, dial.key + 1);
         } else {
+            trace!("session", %addr, "a dial has timed out");
             self.fail_dial(cx, addr);
         }
     }
@@ -253,6 +258,7 @@ impl Dialer {
         let addr = addr.ok_or(DropReason::Unexpected)?;
         let dial = self.active.get_mut(&addr).ok_or(DropReason::Unexpected)?;
         if addr != from {
+            trace!("session", %addr, %from, "a dial was answered from another address");
             dial.reason = Some(NotReady::OtherAddress { addr, from });
             return Err(DropReason::Unexpected);
         }

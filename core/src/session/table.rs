@@ -6,6 +6,7 @@ use super::scope::Scope;
 use super::state::{Phase, Session};
 use super::{Limits, SessionEvent};
 use crate::base::{Config, DropReason, Duration, IdMap, Instant, NodeId, Timers, Usage};
+use crate::log::debug;
 use crate::wire::kind;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -171,6 +172,7 @@ impl SessionTable {
             self.remove(cx, local);
             return false;
         };
+        debug!("session", "session keys replaced");
         cx.stats.rekeys += 1;
         self.install(cx, local, peer.quarantined);
         // The key ring may have changed during the handshake.
@@ -259,6 +261,7 @@ impl SessionTable {
             None => {
                 self.peers.remove(&id);
                 if !quarantined {
+                    debug!("session", peer = %id, "the last session with a peer has ended");
                     cx.out.report(SessionEvent::Down { peer: id });
                 }
             }

@@ -85,7 +85,7 @@ impl Log {
 
 impl Subscriber for Log {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.target().starts_with("quorate::")
+        metadata.target().starts_with("quorate::") && metadata.name() != "node"
     }
 
     fn new_span(&self, attributes: &Attributes<'_>) -> Id {

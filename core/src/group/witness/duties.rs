@@ -13,6 +13,7 @@ use crate::group::standby::Watch;
 use crate::group::view::{View, view};
 use crate::group::{Participant, Phase};
 use crate::locks::{Actions, Purpose, Signature, WitnessRecord};
+use crate::log::debug;
 use crate::outbox::Context;
 use alloc::format;
 use alloc::vec::Vec;
@@ -87,6 +88,7 @@ impl Participant {
                     .fail(cx.now, &no_answer(patience(cx.config)), false);
                 self.announce_failure(cx);
             }
+            debug!("witness", "a witness call is overdue");
             cx.stats.witness_failures += 1;
         }
     }
@@ -132,6 +134,7 @@ impl Participant {
 
     fn call_witness(&mut self, cx: &mut Context<'_>, step: Step) {
         let Step::Write(purpose) = step else {
+            debug!("witness", ?step, "reading the witness");
             cx.stats.witness_reads += 1;
             let call = if step == Step::Check {
                 WitnessCall::Check
@@ -158,6 +161,7 @@ impl Participant {
             seats: &seats,
         };
         if let Some(call) = self.locks.begin_write(cx.now, purpose, signature) {
+            debug!("witness", ?purpose, "writing to the witness");
             cx.stats.witness_writes += 1;
             return self.witness.open.begin(cx.now, step, call);
         }
@@ -239,6 +243,7 @@ impl Participant {
         if !will_write {
             self.witness.failures.on_nothing_to_write();
         }
+        debug!("witness", has_changed, group = ?in_record, "the witness answered a read");
         self.witness.failures.on_success(call);
         self.witness
             .same_record
@@ -270,6 +275,7 @@ impl Participant {
     }
 
     fn on_write_confirmed(&mut self, cx: &mut Context<'_>, call: Call) {
+        debug!("witness", step = ?call.step, "the witness confirmed a write");
         let takes_over = self.locks.witness().is_taking_over();
         if takes_over {
             self.abandon(cx, AbandonReason::QuorumLost);
@@ -284,6 +290,7 @@ impl Participant {
         let term = self.locks.raft().term();
         if call.step == Step::Write(Purpose::Promote) && term > term_before {
             self.probation.record_failure(cx.now);
+            debug!("witness", term, ?reason, "promoted by the witness");
             cx.stats.promotions += 1;
             cx.emit(ClusterEvent::Promoted { term, reason });
         }
@@ -312,6 +319,7 @@ impl Participant {
         if call.step == Step::Write(Purpose::TakeOver) && error.is_some() && hears_leader {
             self.witness.wait.restart(cx.now);
         }
+        debug!("witness", step = ?call.step, failed = error.is_some(), "a witness call did not succeed");
         cx.stats.witness_failures += u64::from(self.witness.is_failing() && !call.is_overdue);
         if self.witness.is_failing() && !was_failing {
             self.announce_failure(cx);

@@ -4,6 +4,7 @@ use super::bootstrap::empty_log_reply;
 use super::incoming::{add_piece, take_complete};
 use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{Instant, RaftId};
+use crate::log::{debug, trace};
 use crate::raft::decisions::Decisions;
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
 use crate::raft::log::Snapshot;
@@ -35,11 +36,25 @@ impl Replica {
         };
         if *term < state.term {
             // The higher term in this reply makes the former leader step down.
+            trace!(
+                "raft",
+                ?from,
+                term,
+                own_term = state.term,
+                "refusing entries of an old term"
+            );
             let message = reply(state, state.log.last().index, false, 0);
             return self.send(from, message, out);
         }
         state.become_follower(*term, Some(from));
         if let Err(index) = state.check_prev(*prev) {
+            trace!(
+                "raft",
+                ?from,
+                ?prev,
+                retry_after = index,
+                "refusing entries that do not follow the log"
+            );
             let message = reply(state, index, false, *round);
             return self.send(from, message, out);
         }
@@ -227,6 +242,7 @@ impl GroupState {
             return;
         }
         if index <= self.log.last().index {
+            debug!("raft", index, "dropping entries that conflict with the leader's");
             self.truncate_from(index);
         }
         self.append(entry.clone());
@@ -234,6 +250,7 @@ impl GroupState {
 
     /// Replaces the log and the decisions by a snapshot.
     fn install(&mut self, last: Position, decisions: Decisions, data: Bytes) {
+        debug!("raft", ?last, bytes = data.len(), "installing a snapshot");
         let log_matches = self.log.term(last.index) == Some(last.term);
         let snapshot = Snapshot {
             last,
@@ -271,6 +288,7 @@ impl Replica {
         }
         let (raft_id, quorum) = (self.raft_id, self.quorum());
         let Some(state) = &mut self.state else { return };
+        debug!("raft", term = state.term, quorum, "asking for pre-votes");
         state.role = RaftRole::PreCandidate {
             granted: BTreeSet::from([raft_id]),
         };
@@ -296,6 +314,7 @@ impl Replica {
         state.role = RaftRole::Candidate {
             granted: BTreeSet::from([raft_id]),
         };
+        debug!("raft", term = state.term, "starting an election");
         let message = Message::RequestVote {
             term: state.term,
             last: state.log.last(),
@@ -322,6 +341,18 @@ impl Replica {
         let Some(state) = &self.state else { return };
         let leads = matches!(state.role, RaftRole::Leader(_));
         let granted = term > state.term && last >= state.log.last() && !observed.leader_contact && !leads;
+        debug!(
+            "raft",
+            ?from,
+            term,
+            own_term = state.term,
+            ?last,
+            own_last = ?state.log.last(),
+            hears_leader = observed.leader_contact,
+            leads,
+            granted,
+            "pre-vote requested"
+        );
         let message = Message::PreVoteReply {
             term: if granted { term } else { state.term },
             granted,
@@ -336,6 +367,7 @@ impl Replica {
         granted: bool,
         out: &mut Vec<Envelope>,
     ) {
+        debug!("raft", ?from, term, granted, "pre-vote answered");
         let quorum = self.quorum();
         let Some(state) = &mut self.state else { return };
         let RaftRole::PreCandidate { granted: voters } = &mut state.role else {
@@ -361,6 +393,17 @@ impl Replica {
         let Some(state) = &mut self.state else { return };
         let can_vote = state.vote.is_none_or(|vote| vote == from);
         let granted = term == state.term && can_vote && last >= state.log.last();
+        debug!(
+            "raft",
+            ?from,
+            term,
+            own_term = state.term,
+            can_vote,
+            ?last,
+            own_last = ?state.log.last(),
+            granted,
+            "vote requested"
+        );
         if granted {
             state.vote = Some(from);
         }
@@ -372,6 +415,7 @@ impl Replica {
     }
 
     pub(super) fn on_vote(&mut self, from: RaftId, term: Term, granted: bool, out: &mut Vec<Envelope>) {
+        debug!("raft", ?from, term, granted, "vote answered");
         let Some(state) = &mut self.state else { return };
         if let RaftRole::Candidate { granted: voters } = &mut state.role
             && granted
@@ -424,6 +468,7 @@ impl Replica {
             command: first,
         });
         state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, raft_id, last));
+        debug!("raft", term = state.term, seats = ?state.seats, "becoming the leader");
         self.heartbeat(out);
         self.advance_commit();
     }
@@ -452,6 +497,7 @@ impl Replica {
                 .is_some_and(|peer| peer.matched() == last && state.commit == last)
         };
         let successor = seated.filter(is_up_to_date).min()?;
+        debug!("raft", ?successor, "transferring leadership");
         let message = Message::TimeoutNow { term: state.term };
         self.send(successor, message, out);
         Some(successor)
@@ -460,6 +506,7 @@ impl Replica {
     /// Stops leading or campaigning, and becomes a follower without a leader.
     pub fn step_down(&mut self) {
         if let Some(state) = &mut self.state {
+            debug!("raft", term = state.term, "stepping down");
             state.role = RaftRole::Follower { leader: None };
         }
     }

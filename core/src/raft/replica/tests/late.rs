@@ -249,3 +249,66 @@ fn reply_is_ignored_when_it_confirms_more_than_the_log_has() {
         assert_eq!(leader.commit(), commit);
     }
 }
+
+#[cfg(feature = "tracing")]
+mod logging {
+    use super::*;
+    use alloc::{format, string::String};
+    use core::fmt::Debug;
+    use std::{env, process, sync::Mutex};
+    use tracing::{Event, Metadata, Subscriber, field::Field, span};
+
+    static FIELDS: Mutex<String> = Mutex::new(String::new());
+
+    struct Recorder;
+
+    impl Subscriber for Recorder {
+        fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+            metadata.target() == "quorate::core::raft"
+        }
+
+        fn event(&self, event: &Event<'_>) {
+            event.record(&mut |field: &Field, value: &dyn Debug| {
+                let text = format!("{field}={value:?} ");
+                FIELDS.lock().unwrap().push_str(&text);
+            });
+        }
+
+        fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+            span::Id::from_u64(1)
+        }
+
+        fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+        fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+        fn enter(&self, _: &span::Id) {}
+        fn exit(&self, _: &span::Id) {}
+    }
+
+    #[test]
+    fn refused_vote_is_logged_with_its_reason() {
+        // The subscriber is global, so the test needs its own process.
+        const IS_ALONE: &str = "QUORATE_TEST_IS_ALONE";
+        if env::var_os(IS_ALONE).is_none() {
+            let output = process::Command::new(env::current_exe().unwrap())
+                .arg("refused_vote_is_logged_with_its_reason")
+                .env(IS_ALONE, "1")
+                .output()
+                .unwrap();
+            let stdout = String::from_utf8_lossy(&output.stdout);
+            assert!(stdout.contains(" 1 passed;"), "{stdout}");
+            return;
+        }
+
+        let mut follower = follower(2);
+        let last = Position { term: 1, index: 1 };
+        deliver(&mut follower, 3, Message::RequestVote { term: 2, last });
+
+        tracing::subscriber::set_global_default(Recorder).unwrap();
+        deliver(&mut follower, 1, Message::RequestVote { term: 2, last });
+
+        let fields = FIELDS.lock().unwrap();
+        for expected in ["vote requested", "can_vote=false", "granted=false"] {
+            assert!(fields.contains(expected), "{fields}");
+        }
+    }
+}
