@@ -204,8 +204,15 @@ impl Cluster {
         self.handle.shared.watchdog.set_timeout(timeout);
     }
 
-    /// Waits for this time on the clock of the node. It is public for `quorate-http`, which has no runtime of its own.
-    #[doc(hidden)]
+    /// Waits until `time` has passed on the node's clock.
+    ///
+    /// This timer works on every runtime, and follows virtual time in the simulator, which `smol::Timer` does not.
+    ///
+    /// # Errors
+    /// [`Closed`] as soon as the node has left the cluster. Stop your loop then, because later calls do not wait.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future cancels the timer.
     pub async fn sleep(&self, time: Duration) -> Result<(), Closed> {
         self.call(|slot| Command::Sleep(time, slot)).await
     }

@@ -16,8 +16,10 @@ mod violation;
 
 use args::{Cli, Command};
 use clap::Parser as _;
+use std::fmt;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
+use tracing_subscriber::fmt::format::Writer;
 
 /// Result of a command that did its work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,13 +40,30 @@ const EXIT_ERROR: u8 = 2;
 
 /// Runs the command. The exit code is 0 without a violation, 1 after a violation, and 2 if the command could not run.
 pub(crate) fn main() -> ExitCode {
-    run(&Cli::parse().command).unwrap_or_else(|error| {
+    let cli = Cli::parse();
+    if let Some(level) = cli.log {
+        log_to_stderr(level);
+    }
+
+    run(&cli.command).unwrap_or_else(|error| {
         // The reader of the output has closed it, for example `head`.
         if !is_broken_pipe(&error) {
             eprintln!("quorate-sim: {error:#}");
         }
         ExitCode::from(EXIT_ERROR)
     })
+}
+
+fn log_to_stderr(level: tracing::Level) {
+    let timer: fn(&mut Writer<'_>) -> fmt::Result =
+        |out| write!(out, "{:10.6}", quorate_sim::virtual_time().as_secs_f64());
+    tracing_subscriber::fmt()
+        .with_max_level(level)
+        .with_timer(timer)
+        .with_writer(io::stderr)
+        // Reporting a closed pipe on that same pipe would panic.
+        .log_internal_errors(false)
+        .init();
 }
 
 fn run(command: &Command) -> anyhow::Result<ExitCode> {

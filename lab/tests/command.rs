@@ -344,3 +344,21 @@ fn search_finds_violation_when_rule_is_left_out() {
     expect_error("explore --break lost-group-kept-for-ever", "no search covers");
     expect_error("explore --break all --config five", "each rule has its own");
 }
+
+#[test]
+fn logging_does_not_change_trace_hash() {
+    // These seeds cover both bare nodes and programs.
+    let line = format!("run --seeds 6 {TINY} --json");
+    let silent = json(&line, 0);
+
+    let output = quorate_sim(&format!("{line} --log trace"));
+    let logged: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(silent["trace_hash"].is_string());
+    assert_eq!(logged["trace_hash"], silent["trace_hash"]);
+
+    let log = text(&output.stderr);
+    assert!(log.contains(" quorate::core") && log.contains(" quorate::cluster"));
+    for line in log.lines().filter(|line| line.contains(" quorate::")) {
+        assert!(line.contains(" host=") && line.contains(" time="), "{line}");
+    }
+}

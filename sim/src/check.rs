@@ -9,6 +9,7 @@ use std::fmt;
 use std::io::{self, Write as _};
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Number of seeds that [`check`] runs by default.
@@ -98,17 +99,18 @@ pub(crate) fn with_progress(seeds: impl Iterator<Item = u64>) -> impl Iterator<I
     seeds.enumerate().map(move |(passed, seed)| {
         if printed.elapsed() >= Duration::from_secs(10) {
             printed = Instant::now();
-            let name = test_name().unwrap_or_else(|| "simulation".into());
             let of_total = total.map_or_else(String::new, |total| format!(" of {total}"));
             let seconds = began.elapsed().as_secs();
-            // The test harness would hide the output of `eprintln!` until the test has ended.
-            let _ = writeln!(
-                io::stderr(),
-                "{name}: {passed}{of_total} seeds passed in {seconds} s"
-            );
+            announce(&format!("{passed}{of_total} seeds passed in {seconds} s"));
         }
         seed
     })
+}
+
+/// Prints a line right away. The test harness holds back `eprintln!`, and discards it if the test passes.
+pub(crate) fn announce(line: &str) {
+    let name = test_name().unwrap_or_else(|| "simulation".into());
+    let _ = writeln!(io::stderr(), "{name}: {line}");
 }
 
 fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) {
@@ -147,7 +149,18 @@ pub(crate) fn command() -> String {
         _ => String::new(),
     };
     let package = env::var("CARGO_PKG_NAME").map_or(String::new(), |name| format!(" -p {name}"));
-    format!("{flags}cargo test{package} {test}")
+    let program = env::current_exe().unwrap_or_default();
+    let profile = profile_of(&program).map_or(String::new(), |name| format!(" --profile {name}"));
+    format!("{flags}cargo test{profile}{package} {test} -- --exact")
+}
+
+/// Returns the cargo profile of a test binary, unless it is the default. Cargo reveals it only through the path.
+fn profile_of(program: &Path) -> Option<&str> {
+    let artifacts = program
+        .ancestors()
+        .find(|path| path.ends_with("deps") || path.ends_with("build"))?;
+    let name = artifacts.parent()?.file_name()?.to_str()?;
+    (name != "debug").then_some(name)
 }
 
 /// Returns a word as a shell needs it.

@@ -83,6 +83,21 @@ pub(crate) fn run_until_recovered<A: App>(sim: &mut Sim<A>, config: &Config, sto
     }
 }
 
+/// Returns whether a running coordinator is ready to grant locks.
+pub(crate) fn can_grant(world: &World) -> bool {
+    world.processes().any(|(_, process)| {
+        let Some(node) = process.node() else {
+            return false;
+        };
+
+        process.ended.is_none()
+            && process.paused.is_none()
+            && node.replica().leadership().is_some()
+            && node.replica().has_opened()
+            && node.locks().has_mandate(world.clock(process.host))
+    })
+}
+
 /// Returns all differences between the member lists and the running members.
 pub(crate) fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
     let world = sim.world();

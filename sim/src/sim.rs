@@ -26,6 +26,7 @@ pub use witness::{RELEASED_WITNESS, WITNESS};
 use crate::app::{App, Recorder, Reports};
 use crate::dns::Dns;
 use crate::fault::Host;
+use crate::log;
 use crate::network::{InFlight, Network, RandomStreams};
 use crate::observe::{Observer, SimEvent, Violation};
 use crate::program::{Hub, Program, SharedValues, Tasks};
@@ -42,6 +43,7 @@ use std::any::Any;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
+use tracing::span::EnteredSpan;
 
 /// Maximum number of datagrams that wait for a process, as in the buffer of a socket.
 const SOCKET_BUFFER: usize = 1024;
@@ -215,7 +217,14 @@ impl<A: App> Sim<A> {
     }
 
     /// Returns all observers.
-    pub fn into_observers(self) -> Vec<Box<dyn Observer>> {
+    pub fn into_observers(mut self) -> Vec<Box<dyn Observer>> {
+        // `Drop` code can log too. As in a crash, the nodes go before their tasks.
+        for index in (0..self.slots.len()).map(NodeIndex) {
+            let _span = self.enter_span(index);
+            self.world.processes[index.0].engine = None;
+            self.slots[index.0].tasks = None;
+        }
+
         self.observers
     }
 
@@ -313,6 +322,15 @@ impl<A: App> Sim<A> {
         }
     }
 
+    /// Attributes all log lines to a process until the guard is dropped.
+    fn enter_span(&self, index: NodeIndex) -> Option<EnteredSpan> {
+        self.enter_host_span(Some(self.world.process(index).host))
+    }
+
+    fn enter_host_span(&self, host: Option<Host>) -> Option<EnteredSpan> {
+        log::enter(self.seed, host, self.world.elapsed())
+    }
+
     pub(crate) fn notify(&mut self, sim_event: &SimEvent<'_>) {
         for i in 0..self.observers.len() {
             let observer = &mut self.observers[i];
@@ -367,6 +385,7 @@ impl<A: App> Sim<A> {
     }
 
     fn deliver(&mut self, index: NodeIndex, mut in_flight: InFlight) {
+        let _span = self.enter_span(index);
         let process = &mut self.world.processes[index.0];
         let host = process.host;
         let Some(node) = process.node_mut() else {

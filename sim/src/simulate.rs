@@ -1,6 +1,7 @@
 //! The entry point for tests of a service.
 
 mod failure;
+mod real_timers;
 mod runs;
 
 use crate::check::{self, Outcome};
@@ -20,7 +21,8 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 
 /// Begins a test that runs the replicas of a service under faults, in virtual time, for many seeds.
 ///
-/// Each run has two phases. During the *chaos*, faults strike, and a platform scales and replaces the replicas. Then all
+/// Most runs begin with a warm-up without faults, in which the cluster starts to grant locks.
+/// During the *chaos*, faults strike, and a platform scales and replaces the replicas. Then all
 /// faults end, the cluster recovers, and a *calm* follows. The faults are only those under which quorate keeps its
 /// guarantees. `docs/guide/simulator.md` lists them.
 ///
@@ -99,7 +101,7 @@ impl Simulation {
         self
     }
 
-    /// Sets how long faults strike, at most 24 h. Default: twice `max_ttl` and 30 s.
+    /// Sets how long faults strike after the warm-up, at most 24 h. Default: twice `max_ttl` and 30 s.
     pub const fn chaos(mut self, chaos: Duration) -> Self {
         self.chaos = chaos;
         self
@@ -235,14 +237,17 @@ pub struct Test {
 
 impl Test {
     /// Runs all seeds. At the end of each run, calls `check` while the replicas still run. `check` reads what they have
-    /// recorded with [`Env::shared`]. It fails by a panic or by returning an error.
+    /// recorded with [`Env::shared`]. It fails by a panic or by returning an error. Prints the [`Summary`].
     ///
     /// # Panics
     /// With the text of the first [`Failure`], and as [`Test::try_finally`] does.
     #[track_caller]
     pub fn finally<R: Outcome>(self, check: impl Fn(Env) -> R) -> Summary {
         match self.try_finally(check) {
-            Ok(summary) => summary,
+            Ok(summary) => {
+                eprintln!("{summary}");
+                summary
+            }
             Err(failure) => panic!("{failure}"),
         }
     }
@@ -285,12 +290,35 @@ pub struct Summary {
     pub runs: u64,
     /// Virtual time of all runs together.
     pub simulated: Duration,
+    /// The part of `simulated` from each run's first scheduled fault to the end of its chaos.
+    pub chaos: Duration,
+    /// The part of `chaos` in which a coordinator was ready to grant locks. If it is small, the faults have mostly hit
+    /// an idle service.
+    pub granting: Duration,
     /// Number of faults that have begun, by the name of their kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of calls of [`Env::cover`], by name. A name without a call is missing.
     pub coverage: BTreeMap<&'static str, u64>,
     /// The seeds whose two runs differed, see [`Simulation::require_determinism`].
     pub differing_seeds: Vec<u64>,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let faults: u64 = self.faults.values().sum();
+        let seconds = self.simulated.as_secs();
+        write!(
+            f,
+            "{} runs passed, with {faults} faults in {seconds} s of virtual time",
+            self.runs
+        )?;
+
+        if !self.chaos.is_zero() {
+            let percent = 100.0 * self.granting.div_duration_f64(self.chaos);
+            write!(f, "; locks were available for {percent:.0}% of the chaos")?;
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Debug for Simulation {

@@ -1,5 +1,6 @@
 //! Checks that a run depends only on its seed: runs it twice and compares the two.
 
+use crate::program::quietly;
 use quorate_core::Duration;
 use std::cell::RefCell;
 
@@ -41,7 +42,7 @@ pub(crate) fn run<T>(seed: u64, run: impl Fn() -> T) -> (T, Option<String>) {
     if first.is_empty() {
         return (result, None);
     }
-    let (_, second) = record_run(&run);
+    let (_, second) = quietly(|| record_run(&run));
     let difference = describe_difference(&first, &second);
     (result, difference)
 }

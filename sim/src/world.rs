@@ -2,6 +2,7 @@
 
 use crate::clock::Clock;
 use crate::fault::Host;
+use crate::log;
 use crate::program::{HostClock, SimIo};
 use quorate_core::{Config, Duration, Instant, NodeId, WallTime};
 use quorate_driver::journal::Node;
@@ -153,6 +154,7 @@ pub struct World {
 
 impl World {
     pub(crate) fn new() -> Self {
+        log::set_virtual_time(Duration::ZERO);
         Self {
             now: START,
             shared_now: Arc::new(AtomicU64::new(START.as_nanos())),
@@ -170,6 +172,7 @@ impl World {
     pub(crate) fn advance(&mut self, to: Instant) {
         self.now = self.now.max(to);
         self.shared_now.store(self.now.as_nanos(), Ordering::Relaxed);
+        log::set_virtual_time(self.elapsed());
     }
 
     /// Returns the clock of a host for programs. Without a host, returns one that shows the true time.

@@ -18,6 +18,9 @@ use std::str::FromStr;
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// Write the nodes' log to stderr: error, warn, info, debug or trace.
+    #[arg(long, global = true, value_name = "LEVEL")]
+    pub(crate) log: Option<tracing::Level>,
 }
 
 // Negative numbers are accepted as values, so that `--minutes -1` reports the range of `--minutes`.

@@ -32,7 +32,8 @@ fn the_first_failure_stops_the_test_and_says_how_to_repeat_it() {
     assert!(message.contains("seed 0x3: three is too many"), "{message}");
     let name = "check::tests::the_first_failure_stops_the_test_and_says_how_to_repeat_it";
     assert!(
-        message.contains(&format!("SIM_SEED=0x3 cargo test -p quorate-sim {name}")),
+        message.contains("SIM_SEED=0x3 cargo test ")
+            && message.ends_with(&format!(" -p quorate-sim {name} -- --exact")),
         "{message}"
     );
     assert_eq!(*ran.borrow(), [0, 1, 2, 3]);
@@ -47,4 +48,20 @@ fn panic_is_reported_with_its_message() {
         message.contains("2 is not below two") && message.contains("SIM_SEED=0x2"),
         "{message}"
     );
+}
+
+#[test]
+fn profile_follows_from_path_of_test_binary() {
+    for (path, profile) in [
+        ("/build/target/sim/deps/app-1f", Some("sim")),
+        (
+            "/app/target/x86_64-unknown-linux-musl/release/deps/app-1f",
+            Some("release"),
+        ),
+        ("/app/target/sim/build/app/1f/out/app-1f", Some("sim")),
+        ("/app/target/sim/debug/deps/app-1f", None),
+        ("/usr/bin/app", None),
+    ] {
+        assert_eq!(profile_of(Path::new(path)), profile, "{path}");
+    }
 }

@@ -32,7 +32,7 @@ pub(super) fn install_hook() {
     });
 }
 
-/// Calls `act`, and does not print its panics. Shrinking repeats the same panic many times.
+/// Calls `act`, and prints neither its panics nor its log. Repeated runs would print the same lines many times.
 pub(crate) fn quietly<T>(act: impl FnOnce() -> T) -> T {
     struct Restore(bool);
     impl Drop for Restore {
@@ -41,5 +41,6 @@ pub(crate) fn quietly<T>(act: impl FnOnce() -> T) -> T {
         }
     }
     let _restore = Restore(IS_QUIET.replace(true));
+    let _muted = crate::log::mute();
     act()
 }

@@ -5,6 +5,7 @@ use super::witness::InTransit;
 use crate::app::App;
 use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault};
 use crate::frame::FrameType;
+use crate::log;
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::random::Random;
@@ -55,7 +56,8 @@ pub(super) struct Agenda {
     /// Faults that wait for their frame.
     aimed: Vec<Fault>,
     active: Vec<ActiveFault>,
-    fault_count: usize,
+    /// All faults that have begun, indexed by their numbers.
+    begun: Vec<Fault>,
     /// Number of rotation steps so far, three for each key.
     rotation: u32,
     rebinds: u16,
@@ -150,7 +152,7 @@ impl<A: App> Sim<A> {
     /// Lets a later write of [`Env::may_pause_before`](crate::Env::may_pause_before) pause its process: the first write after a
     /// random part of the time `within`, counted from the end of the time `after`.
     pub(crate) fn aim_at_writes(&self, after: Duration, within: Duration) {
-        let mut random = Random::new(self.seed, "aim at writes", self.agenda.fault_count as u64);
+        let mut random = Random::new(self.seed, "aim at writes", self.agenda.begun.len() as u64);
         let at = self.world.now + after + random.millis(0, within.as_millis() as u64);
         self.hub.set_next_pause(Some(at));
     }
@@ -275,9 +277,17 @@ impl<A: App> Sim<A> {
         }
     }
 
+    /// Returns the faults that have begun. Aimed faults have the time and the hosts that they really hit.
+    pub(crate) fn begun_faults(&self) -> &[Fault] {
+        &self.agenda.begun
+    }
+
     fn begin(&mut self, fault: Fault) {
-        let number = self.agenda.fault_count;
-        self.agenda.fault_count += 1;
+        let _span = self.enter_host_span(None);
+        tracing::info!(target: log::TARGET, "fault began: {}", fault.kind);
+
+        let number = self.agenda.begun.len();
+        self.agenda.begun.push(fault);
         self.world.healed = None;
         *self.fault_counts.entry(fault.kind.name()).or_default() += 1;
         self.agenda.active.push(ActiveFault {
@@ -371,6 +381,9 @@ impl<A: App> Sim<A> {
             return;
         };
         let ended = self.agenda.active.remove(index);
+        let _span = self.enter_host_span(None);
+        tracing::info!(target: log::TARGET, "fault ended: {}", ended.kind);
+
         self.network.end(self.world.now, number);
         for index in ended.extra_processes {
             match ended.kind {

@@ -49,6 +49,7 @@ impl<A: App> Sim<A> {
     }
 
     pub(super) fn on_hint(&mut self, index: NodeIndex, to: SocketAddr) {
+        let _span = self.enter_span(index);
         let process = &mut self.world.processes[index.0];
         let local = self.world.hosts[process.host.0].clock.read(self.world.now);
         if process.paused.is_none()

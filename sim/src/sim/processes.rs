@@ -5,6 +5,7 @@ use super::{PROCESS_STREAMS, Sim, Slot, stream};
 use crate::app::{App, Cx};
 use crate::dns::CLUSTER;
 use crate::fault::Host;
+use crate::log;
 use crate::observe::SimEvent;
 use crate::schedule::Crypto;
 use crate::world::{Engine, HostState, NodeIndex, Process, home_of, host_of, name_of};
@@ -94,6 +95,8 @@ impl<A: App> Sim<A> {
             self.begin_program(index, cluster, &program);
             return index;
         }
+
+        let _span = self.enter_host_span(Some(host));
         let params = self.prepare_start(host);
         let StartParams { config, seed, .. } = &params;
         let (config, seed) = (config.clone(), *seed);
@@ -156,6 +159,7 @@ impl<A: App> Sim<A> {
         public_config.security = Security::Unset;
         public_config.role = engine.node_mut().config().role;
         let id = engine.node_mut().id();
+        tracing::info!(target: log::TARGET, node = %id, %addr, "process started");
         self.world.ids.insert(id, index);
         self.world.processes.push(Process {
             host,
@@ -216,6 +220,7 @@ impl<A: App> Sim<A> {
     /// Ends a process at once, without a notice to other members. On a host of the schedule, a new process starts when
     /// the next fault begins or ends.
     pub fn crash(&mut self, index: NodeIndex) {
+        let _span = self.enter_span(index);
         self.end(index);
         // The node ends first. So nothing that tasks do while they are dropped reaches the network.
         self.world.processes[index.0].engine = None;

@@ -87,6 +87,7 @@ impl<A: App> Sim<A> {
         member: bool,
         filter: Option<PacketFilter>,
     ) -> Result<(NodeIndex, Cluster), ConfigError> {
+        let _span = self.enter_host_span(Some(host));
         let params = self.prepare_start(host);
         let StartParams {
             attempt, app_stream, ..
@@ -144,6 +145,8 @@ impl<A: App> Sim<A> {
         if self.postpone(turn) {
             return;
         }
+
+        let _span = self.enter_host_span(turn.owner.map(|index| self.world.process(index).host));
         if let Some(index) = turn.owner.filter(|_| turn.task == DRIVER) {
             self.run_driver(index);
             self.check_threads();
@@ -512,6 +515,7 @@ impl<A: App> Sim<A> {
 
     /// Drops all tasks of a process.
     pub(super) fn end_tasks(&mut self, index: NodeIndex) {
+        let _span = self.enter_span(index);
         let Some(mut tasks) = self.slots[index.0].tasks.take() else {
             return;
         };

@@ -12,6 +12,7 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 impl<A: App> Sim<A> {
     /// Makes a process leave the cluster, as an operator does.
     pub(super) fn request_leave(&mut self, index: NodeIndex) {
+        let _span = self.enter_span(index);
         let env = self.slots[index.0].tasks.as_ref().map(|tasks| &tasks.env);
         if let Some(env) = env.filter(|env| env.handles_stop()) {
             env.request_stop();

@@ -51,6 +51,7 @@ impl<A: App> Sim<A> {
     }
 
     fn wake(&mut self, index: NodeIndex, local: Instant) {
+        let _span = self.enter_span(index);
         let wall = self.world.wall(self.world.process(index).host);
         let slot = &mut self.slots[index.0];
         let Some(node) = self.world.processes[index.0].node_mut() else {
@@ -74,6 +75,7 @@ impl<A: App> Sim<A> {
         index: NodeIndex,
         call: impl FnOnce(&mut A, &mut Cx<'_>) -> T,
     ) -> Option<T> {
+        let _span = self.enter_span(index);
         let slot = &mut self.slots[index.0];
         let process = &mut self.world.processes[index.0];
         let clock = &self.world.hosts[process.host.0].clock;
@@ -153,6 +155,7 @@ impl<A: App> Sim<A> {
 
     /// Executes all outputs of a node: events, messages, name lookups and datagrams.
     pub(super) fn flush(&mut self, index: NodeIndex) {
+        let _span = self.enter_span(index);
         if self.world.process(index).is_driven() {
             return self.wake_driver(index);
         }
@@ -276,6 +279,7 @@ impl<A: App> Sim<A> {
     }
 
     pub(super) fn resolved(&mut self, index: NodeIndex, id: ResolveId, addrs: &[SocketAddr]) {
+        let _span = self.enter_span(index);
         let process = &mut self.world.processes[index.0];
         let local = self.world.hosts[process.host.0].clock.read(self.world.now);
         if let Some(node) = process.node_mut() {

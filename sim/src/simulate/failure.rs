@@ -1,6 +1,7 @@
 //! The description of a failed run, and its files.
 
 use crate::check;
+use crate::fault::Fault;
 use crate::html;
 use crate::observe::Violation;
 use crate::recording::Recording;
@@ -23,6 +24,9 @@ pub struct Failure {
     pub violation: Violation,
     /// The shortest schedule that was found to fail in the same way. It has the seed of the run.
     pub schedule: Schedule,
+    /// The faults as they struck in that run. Unlike in `schedule`, [aimed](Fault::on) faults have their real times and
+    /// hosts, and the pauses of [`Env::may_pause_before`](crate::Env::may_pause_before) are included.
+    pub faults: Vec<Fault>,
     /// The page that draws the run, in `target/quorate-sim`. The schedule is beside it, with the extension `txt`. An error
     /// if the run did not fail again, or if the files could not be written.
     pub page: io::Result<PathBuf>,
@@ -33,10 +37,16 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(violation: Violation, schedule: Schedule, repeats: bool) -> Box<Self> {
+    pub(super) fn new(
+        violation: Violation,
+        schedule: Schedule,
+        faults: Vec<Fault>,
+        repeats: bool,
+    ) -> Box<Self> {
         Box::new(Self {
             violation,
             schedule,
+            faults,
             page: Err(io::Error::other("no second run failed in the same way")),
             repeats,
             command: check::command(),
@@ -89,13 +99,11 @@ fn directory() -> PathBuf {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Schedule {
-            seed, hosts, faults, ..
-        } = &self.schedule;
+        let Schedule { seed, hosts, .. } = &self.schedule;
         writeln!(f, "seed {seed:#x}: {}\n", self.violation)?;
         writeln!(f, "replicas at the start: {hosts}")?;
-        writeln!(f, "faults: {}", faults.len())?;
-        for fault in faults {
+        writeln!(f, "faults: {}", self.faults.len())?;
+        for fault in &self.faults {
             writeln!(f, "    {fault}")?;
         }
         if !self.repeats {

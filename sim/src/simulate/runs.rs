@@ -1,23 +1,28 @@
 //! Runs a service for each seed, and shrinks the first schedule that fails.
 
 use super::failure::{Failure, SEED_TOKIO};
-use super::{Simulation, Summary};
+use super::{Simulation, Summary, real_timers};
 use crate::app::Idle;
+use crate::check::{announce, with_progress};
 use crate::dns::CLUSTER;
+use crate::fault::Fault;
 use crate::observe::{Observer, Violation};
 use crate::program::{Env, Program, quietly};
 use crate::recording::Recording;
-use crate::recovery::{lock_bound, run_until_recovered};
+use crate::recovery::{CHECK_INTERVAL, can_grant, lock_bound, run_until_recovered};
 use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, min_hosts, shrink};
 use crate::sim::{Builder, Sim};
 use crate::twice;
 use quorate_core::{Config, Duration, Security};
-use std::io::{self, Write as _};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
+use std::time::Instant;
 
 /// Maximum number of runs in the search for a short schedule.
 const SHRINK_RUNS: usize = 80;
+/// Real time between two progress lines of that search.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of datagrams on the page of a failure.
 const RECORDED: usize = 20_000;
 /// Part of the default calm that the service has for itself, after all locks of dead holders are free.
@@ -47,27 +52,51 @@ pub(super) struct Service<'a> {
     pub(super) shrinks: bool,
 }
 
+/// The results of one run.
+struct Run {
+    report: Report,
+    observers: Vec<Box<dyn Observer>>,
+    /// See [`Failure::faults`].
+    faults: Vec<Fault>,
+    /// See [`Summary::granting`].
+    granting: Duration,
+}
+
 impl Service<'_> {
     pub(super) fn run_seeds(&self, seeds: Box<dyn Iterator<Item = u64>>) -> Result<Summary, Box<Failure>> {
         let mut summary = Summary::default();
-        for seed in crate::check::with_progress(seeds) {
+        let mut has_warned_of_timers = false;
+        for seed in with_progress(seeds) {
             let schedule = self.schedule(seed);
-            let (report, difference) = twice::run(seed, || self.run(&schedule, Vec::new()).0);
+            let (run, difference) = twice::run(seed, || self.run(&schedule, Vec::new()));
+            if !has_warned_of_timers && let Some(warning) = real_timers::warning() {
+                announce(&format!("warning: {warning}"));
+                has_warned_of_timers = true;
+            }
+
+            let report = run.report;
             if let Some(violation) = report.violation {
-                return Err(self.explain(schedule, violation, report.trace_hash));
+                let failure = Failure::new(violation, schedule, run.faults, false);
+                return Err(self.explain(failure, report.trace_hash));
             }
             if let Some(message) = difference {
                 if self.settings.requires_determinism {
-                    let (source, at) = ("determinism", report.simulated);
-                    return Err(Failure::new(Violation { message, source, at }, schedule, false));
+                    let violation = Violation {
+                        message,
+                        source: "determinism",
+                        at: report.simulated,
+                    };
+                    return Err(Failure::new(violation, schedule, run.faults, false));
                 }
                 if summary.differing_seeds.is_empty() {
-                    // The test harness would hide the output of `eprintln!`, because the test passes.
-                    let _ = writeln!(io::stderr(), "warning: seed {seed:#x}: {message}. {SEED_TOKIO}");
+                    announce(&format!("warning: seed {seed:#x}: {message}. {SEED_TOKIO}"));
                 }
                 summary.differing_seeds.push(seed);
             }
+
             summary.runs += 1;
+            summary.chaos += schedule.chaos - first_fault_at(&schedule);
+            summary.granting += run.granting;
             summary.simulated += report.simulated;
             for (name, count) in report.faults {
                 *summary.faults.entry(name).or_default() += count;
@@ -87,12 +116,9 @@ impl Service<'_> {
         }
     }
 
-    fn run(
-        &self,
-        schedule: &Schedule,
-        observers: Vec<Box<dyn Observer>>,
-    ) -> (Report, Vec<Box<dyn Observer>>) {
-        let (config, program) = (self.settings.config.clone(), Rc::clone(self.program));
+    fn run(&self, schedule: &Schedule, observers: Vec<Box<dyn Observer>>) -> Run {
+        let config = self.settings.config.clone();
+        let program = Rc::clone(self.program);
         let build = |builder: Builder| {
             builder
                 .config(move |host, _| replica_config(&config, host.0))
@@ -101,22 +127,39 @@ impl Service<'_> {
                 .platform(self.settings.stop_timeout)
                 .build_with(|_| Idle)
         };
+
+        let mut faults = Vec::new();
+        let mut granting = Duration::ZERO;
         // The checkers stay off: they test quorate itself, and their bounds are made for the configs of drawn schedules.
-        drive(schedule, observers, build, |sim| {
-            self.run_phases(sim, schedule);
+        let (report, observers) = drive(schedule, observers, build, |sim| {
+            // A panic in a node must not lose the list of faults.
+            let chaos = catch_unwind(AssertUnwindSafe(|| run_chaos(sim, schedule)));
+            faults = sim.begun_faults().to_vec();
+            granting = chaos.unwrap_or_else(|panic| resume_unwind(panic));
+
+            self.recover_and_check(sim);
             None
-        })
+        });
+
+        // The end of the chaos cuts short any fault that struck late.
+        for fault in &mut faults {
+            fault.duration = fault.duration.min(schedule.chaos.saturating_sub(fault.at));
+        }
+        Run {
+            report,
+            observers,
+            faults,
+            granting,
+        }
     }
 
-    fn run_phases(&self, sim: &mut Sim<Idle>, schedule: &Schedule) {
+    fn recover_and_check(&self, sim: &mut Sim<Idle>) {
         let Simulation {
             config,
             calm,
             stop_timeout,
             ..
         } = self.settings;
-        sim.aim_at_writes(Duration::ZERO, schedule.chaos);
-        sim.run_for(schedule.chaos);
         if !sim.violations().is_empty() {
             return;
         }
@@ -131,40 +174,79 @@ impl Service<'_> {
     }
 
     /// Searches for a short schedule with the same violation, and writes its files.
-    fn explain(&self, schedule: Schedule, violation: Violation, trace_hash: u64) -> Box<Failure> {
+    fn explain(&self, mut failure: Box<Failure>, trace_hash: u64) -> Box<Failure> {
         // Each attempt is recorded, because a run that does not repeat could not be recorded afterwards.
-        let mut last_failed = None;
-        let mut fails = |schedule: &Schedule| {
-            let observers: Vec<Box<dyn Observer>> = vec![Box::new(Recording::new(RECORDED))];
-            let (report, recording) = observed::<Recording>(quietly(|| self.run(schedule, observers)));
-            let found = report.violation.filter(|found| is_alike(found, &violation));
-            let is_failure = found.is_some();
-            if let Some(found) = found {
-                last_failed = Some((found, report.trace_hash, recording));
-            }
-            (is_failure, report.trace_hash)
+        let attempt = |schedule: &Schedule| {
+            let run = quietly(|| self.run(schedule, vec![Box::new(Recording::new(RECORDED))]));
+            is_alike(run.report.violation.as_ref()?, &failure.violation).then_some(run)
         };
-        let repeats = fails(&schedule) == (true, trace_hash);
+
+        let mut shortest = attempt(&failure.schedule);
+        failure.repeats = shortest
+            .as_ref()
+            .is_some_and(|run| run.report.trace_hash == trace_hash);
+
         let Simulation { config, replicas, .. } = self.settings;
-        let min_hosts = min_hosts(config, replicas).min(schedule.hosts);
-        let mut runs_left = if self.shrinks { SHRINK_RUNS } else { 0 };
-        let shrunk = shrink(schedule, usize::MAX, |smaller| {
+        let min_hosts = min_hosts(config, replicas).min(failure.schedule.hosts);
+        let mut runs = 0;
+        let mut faults_left = failure.schedule.faults.len();
+        let mut announced_at = Instant::now();
+        let shrunk = shrink(failure.schedule.clone(), usize::MAX, |smaller| {
             // With other settings or too few replicas, correct code could fail.
             let is_allowed =
                 smaller.hosts >= min_hosts && smaller.clone().with_settings_of(config) == *smaller;
-            if !is_allowed || runs_left == 0 {
+            if !self.shrinks || !is_allowed || runs == SHRINK_RUNS {
                 return false;
             }
-            runs_left -= 1;
-            fails(smaller).0
+
+            runs += 1;
+            if announced_at.elapsed() >= PROGRESS_INTERVAL {
+                announced_at = Instant::now();
+                announce(&format!(
+                    "seed {:#x} failed, shrinking: run {runs} of at most {SHRINK_RUNS}, faults left: {faults_left}",
+                    smaller.seed
+                ));
+            }
+
+            let Some(run) = attempt(smaller) else {
+                return false;
+            };
+            faults_left = smaller.faults.len();
+            shortest = Some(run);
+            true
         });
-        let Some((violation, trace_hash, recording)) = last_failed else {
-            return Failure::new(violation, shrunk.schedule, false);
-        };
-        let mut failure = Failure::new(violation, shrunk.schedule, repeats);
-        failure.write_files(&recording, trace_hash);
+
+        if let Some(run) = shortest {
+            let (report, recording) = observed::<Recording>((run.report, run.observers));
+            failure.violation = report.violation.expect("only failed runs are kept");
+            failure.schedule = shrunk.schedule;
+            failure.faults = run.faults;
+            failure.write_files(&recording, report.trace_hash);
+        }
         failure
     }
+}
+
+/// Runs until the chaos ends. Returns for how long locks were available from the first fault on.
+fn run_chaos(sim: &mut Sim<Idle>, schedule: &Schedule) -> Duration {
+    let end = sim.now() + schedule.chaos;
+    sim.aim_at_writes(Duration::ZERO, schedule.chaos);
+    sim.run_for(first_fault_at(schedule));
+
+    let mut granting = Duration::ZERO;
+    while sim.violations().is_empty() && sim.now() < end {
+        let step = CHECK_INTERVAL.min(end - sim.now());
+        sim.run_for(step);
+        if can_grant(sim.world()) {
+            granting += step;
+        }
+    }
+    granting
+}
+
+fn first_fault_at(schedule: &Schedule) -> Duration {
+    let starts = schedule.faults.iter().map(|fault| fault.at);
+    starts.min().unwrap_or(schedule.chaos)
 }
 
 /// Returns whether two violations differ only in words with digits, such as times, hosts and tokens.

@@ -2,7 +2,7 @@
 
 use crate::replicas::{Replicas, settings};
 use quorate_core::Locks;
-use quorate_sim::{Duration, Host, Sim};
+use quorate_sim::{Duration, Host, Instant, Sim, config, simulate, virtual_time};
 use std::collections::BTreeMap;
 use std::env;
 use std::fmt::Debug;
@@ -120,26 +120,65 @@ const CLUSTER: &str = "quorate::cluster";
 const ENTITIES: &str = "quorate::entities";
 const LOCKS: &str = "quorate::locks";
 
-/// The scenario runs in a process of its own. `tracing` caches for the whole process whether a place in the code is
-/// logged, so a test without a subscriber on another thread could switch events off.
 #[test]
 fn log_has_events_of_cluster_and_locks() {
-    const IS_ALONE: &str = "QUORATE_TEST_IS_ALONE";
-    if env::var_os(IS_ALONE).is_some() {
+    in_own_process("logs::log_has_events_of_cluster_and_locks", || {
         let log = Log::default();
-        return subscriber::with_default(log.clone(), || {
+        subscriber::with_default(log.clone(), || {
             scenario(&log);
             entities_scenario(&log);
         });
+    });
+}
+
+#[test]
+fn lines_of_failing_service_appear_once_with_host_and_time() {
+    let output = in_own_process(
+        "logs::lines_of_failing_service_appear_once_with_host_and_time",
+        || {
+            tracing_subscriber::fmt().init();
+
+            // Seed 0 is repeated for the determinism check, and then again for shrinking.
+            let test = simulate(config())
+                .seeds([0])
+                .schedule("hosts 2\nchaos 5s".parse().unwrap());
+            let test = test.run(|_cluster, env| async move {
+                env.sleep_until(Instant::from_millis(4_000)).await;
+                let host = env.host().unwrap().0;
+                let task =
+                    async move { tracing::info!(target: "app", "host {host} at {:?}", virtual_time()) };
+                tokio::spawn(task).await
+            });
+            test.try_finally(|_| Err("on purpose")).unwrap_err();
+        },
+    );
+    let Some(output) = output else { return };
+
+    for host in 0..2 {
+        let line = format!("sim{{seed=0x0 host={host} time=3.000s}}: app: host {host} at 3s");
+        assert_eq!(output.matches(&line).count(), 1, "{output}");
     }
+}
+
+/// Runs a test in a child process, and returns its stdout to the parent. `tracing` caches for the whole process whether
+/// a place in the code is logged, so a test without a subscriber on another thread could switch events off.
+fn in_own_process(name: &str, test: impl FnOnce()) -> Option<String> {
+    const IS_ALONE: &str = "QUORATE_TEST_IS_ALONE";
+    if env::var_os(IS_ALONE).is_some() {
+        test();
+        return None;
+    }
+
     let output = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "logs::log_has_events_of_cluster_and_locks"])
+        .args(["--exact", name])
+        .env("NO_COLOR", "1")
         .env(IS_ALONE, "1")
         .output()
         .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stdout.contains(" 1 passed;"), "{stdout}{stderr}");
+    Some(stdout.into_owned())
 }
 
 fn entities_scenario(log: &Log) {

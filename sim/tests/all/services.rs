@@ -110,7 +110,7 @@ fn failure_has_short_schedule_page_and_command() {
     );
     let name = "services::failure_has_short_schedule_page_and_command";
     assert!(
-        text.contains(&format!("SIM_SEED={seed:#x} ")) && text.ends_with(name),
+        text.contains(&format!("SIM_SEED={seed:#x} ")) && text.ends_with(&format!("{name} -- --exact")),
         "{text}"
     );
 
@@ -123,6 +123,83 @@ fn failure_has_short_schedule_page_and_command() {
     let schedule = std::fs::read_to_string(page.with_extension("txt")).unwrap();
     let again = test(with_faults(service().locks(Locks::cluster_size(3)), &schedule).seeds([seed]));
     assert_eq!(again.violation.source, "program");
+}
+
+#[test]
+fn failure_names_host_that_aimed_fault_hit() {
+    let mut hosts = BTreeSet::new();
+    for seed in 1..6 {
+        let failure = with_faults(
+            service().locks(Locks::cluster_size(3)),
+            "chaos 9s\n6s +2s pause host=0 on=append",
+        )
+        .seeds([seed])
+        .run(|cluster, env| async move {
+            loop {
+                let before = env.true_time();
+                cluster.sleep(ms(100)).await.unwrap();
+                if env.true_time() - before > secs(1) {
+                    env.fail(format!("pause host={}", env.host().unwrap().0));
+                }
+            }
+        })
+        .try_finally(|_| ())
+        .unwrap_err();
+
+        let fault = failure.faults[0];
+        assert!(
+            failure.violation.message.ends_with(&fault.kind.to_string()),
+            "{failure}"
+        );
+        assert!(
+            failure.to_string().contains(&format!("    {fault}\n")),
+            "{failure}"
+        );
+        hosts.insert(fault.kind.to_string());
+    }
+    assert!(hosts.len() > 1, "{hosts:?}");
+}
+
+#[test]
+fn cluster_sleep_follows_virtual_time_until_node_leaves() {
+    let summary = with_faults(service(), "hosts 1\nchaos 20s")
+        .run(|cluster, env| async move {
+            let before = env.true_time();
+            cluster.sleep(secs(10)).await.unwrap();
+            assert_eq!(env.true_time() - before, secs(10));
+
+            let (slept, _) = tokio::join!(cluster.sleep(Duration::MAX), cluster.shutdown());
+            assert!(slept.is_err());
+            env.cover("woke");
+        })
+        .finally(|_| ());
+    assert_eq!(summary.coverage["woke"], 1);
+}
+
+#[test]
+fn locks_are_available_for_most_of_chaos() {
+    for locks in [Locks::cluster_size(3), Locks::witness("kubernetes:orders")] {
+        let summary = simulate(Config::new("orders.svc.local").locks(locks))
+            .seeds(1..9)
+            .calm(ms(1))
+            .run(|cluster, _| async move { cluster.leaving().await })
+            .finally(|_| ());
+        assert!(summary.granting > summary.chaos / 2, "{summary}");
+    }
+}
+
+#[test]
+fn summary_counts_neither_warm_up_nor_outage_as_available() {
+    let schedule = "hosts 1\nchaos 20s\n10s +1s split left=0\n14s +6s crash host=0";
+    let summary = with_faults(service().locks(Locks::cluster_size(1)), schedule)
+        .run(|cluster, _| async move { cluster.leaving().await })
+        .finally(|_| ());
+
+    assert_eq!(summary.chaos, secs(10));
+    assert!(
+        summary.to_string().ends_with("available for 39% of the chaos"),
+        "{summary}"
+    );
 }
 
 #[test]

@@ -5,13 +5,27 @@ use super::excludes;
 use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
-use crate::schedule::{Kinds, Schedule};
+use crate::schedule::{Kinds, MAX_CHAOS, MAX_FAULTS, Schedule};
 use quorate_core::{Config, DEFAULT_LOCK_TTL, Duration, LockMode};
 use std::ops::RangeInclusive;
 
 /// Limit of the error of a wall clock, in milliseconds. Two clocks then differ by less than the default `bootstrap_delay`,
 /// so tokens rise even if all replicas restart.
 const MAX_WALL_ERROR: i64 = 100;
+
+/// Maximum duration of a fault in a burst.
+const MAX_BURST: Duration = Duration::from_secs(15);
+
+/// Returns how long a new cluster needs to form, wait out its grace period, and put the service to work.
+fn warm_up(config: &Config) -> Duration {
+    let forming = Duration::from_secs(5);
+    if config.locks.mode() == LockMode::Off {
+        return forming;
+    }
+
+    let drift = config.max_ttl * u32::from(config.drift_permille) / 1000;
+    forming + config.tuning.bootstrap_delay + config.max_ttl + drift
+}
 
 /// Returns the smallest number of replicas with which a run may begin and end: all fixed seats are taken if possible.
 pub(crate) fn min_hosts(config: &Config, replicas: &RangeInclusive<usize>) -> usize {
@@ -24,6 +38,9 @@ pub(crate) fn min_hosts(config: &Config, replicas: &RangeInclusive<usize>) -> us
 
 impl Schedule {
     /// Draws the schedule of a seed for a service with this config.
+    ///
+    /// Most bugs in a service only show while it holds a lock. So three runs in four let the cluster recover between
+    /// faults, and seven in eight start with a warm-up, which is added to `chaos`.
     pub(crate) fn draw_for_service(
         seed: u64,
         config: &Config,
@@ -32,30 +49,81 @@ impl Schedule {
     ) -> Self {
         let (min, max) = (min_hosts(config, replicas), *replicas.end());
         let hosts = Random::new(seed, "hosts", 0).between(min as u64, max as u64) as usize;
+
+        let mut random = Random::new(seed, "pace", 0);
+        let is_storm = random.one_in(4);
+        let starts_cold = is_storm && random.one_in(2);
+        let warm_up = if starts_cold {
+            Duration::ZERO
+        } else {
+            warm_up(config)
+        };
+
         let mut schedule = Self {
-            chaos,
+            chaos: chaos.min(MAX_CHAOS.saturating_sub(warm_up)),
             ..Self::calm(seed, hosts)
         }
         .with_settings_of(config);
-        // With all faults in each run, the service would rarely hold a lock, and its bugs would stay hidden.
-        let mut random = Random::new(seed, "mix", 0);
-        let mut faults = match random.one_in(3) {
-            true => Vec::new(),
-            false => schedule.draw_platform(replicas),
+        schedule.faults = if is_storm {
+            schedule.draw_storm(config, replicas)
+        } else {
+            schedule.draw_episodes(config, replicas)
         };
-        let kept_one_in = random.choose(&[1, 3, 10]);
-        let mut others = schedule.draw_faults(Kinds::ALL);
-        others.retain(|_| random.one_in(kept_one_in));
-        let others: Vec<_> = others
-            .into_iter()
-            .filter_map(|fault| within_guarantees(fault, config))
-            .chain(schedule.draw_lost_leases(config))
-            .filter(|fault| fault.on.is_some() || !faults.iter().any(|other| excludes(fault, other)))
-            .collect();
-        faults.extend(others);
-        faults.sort_by_key(|fault| fault.at);
-        schedule.faults = faults;
+        schedule.faults.sort_by_key(|fault| fault.at);
+        schedule.faults.truncate(MAX_FAULTS);
+
+        schedule.chaos += warm_up;
+        for fault in &mut schedule.faults {
+            fault.at += warm_up;
+        }
         schedule
+    }
+
+    /// Draws one kind of trouble after another, with time to recover in between.
+    fn draw_episodes(&self, config: &Config, replicas: &RangeInclusive<usize>) -> Vec<Fault> {
+        let mut random = Random::new(self.seed, "episodes", 0);
+        let pool = self.draw_within_guarantees(config);
+
+        let mut faults = Vec::new();
+        let mut at = random.millis(0, 3_000);
+        while at < self.chaos {
+            let episode = match random.below(5) {
+                0 => self.draw_action(&mut random, at, replicas, Duration::from_secs(5)),
+                1 | 2 => vec![self.draw_lost_lease(&mut random, at, config)],
+                _ => draw_burst(&mut random, at, &pool),
+            };
+            if let Some(end) = episode.iter().map(Fault::end).max() {
+                at = end + random.millis(3_000, 8_000);
+            }
+            faults.extend(episode);
+        }
+        self.cut_to_chaos(faults)
+    }
+
+    /// Draws faults that overlap freely, and often cost the cluster its quorum.
+    fn draw_storm(&self, config: &Config, replicas: &RangeInclusive<usize>) -> Vec<Fault> {
+        let mut random = Random::new(self.seed, "mix", 0);
+        let mut faults = if random.one_in(3) {
+            Vec::new()
+        } else {
+            self.draw_platform(replicas)
+        };
+
+        let kept_one_in = random.choose(&[1, 3, 10]);
+        let mut others = self.draw_within_guarantees(config);
+        others.retain(|_| random.one_in(kept_one_in));
+        others.extend(self.draw_lost_leases(config));
+        others.retain(|fault| fault.on.is_some() || !faults.iter().any(|other| excludes(fault, other)));
+
+        faults.extend(others);
+        faults
+    }
+
+    fn draw_within_guarantees(&self, config: &Config) -> Vec<Fault> {
+        let faults = self.draw_faults(Kinds::ALL).into_iter();
+        faults
+            .filter_map(|fault| within_guarantees(fault, config))
+            .collect()
     }
 
     /// Keeps the seed, the hosts, the chaos and the faults. All other fields then describe `config`.
@@ -73,30 +141,35 @@ impl Schedule {
         }
     }
 
-    /// Draws faults that pause or isolate the holder of a lock until its lease has ended. Most bugs of a service need such
-    /// a fault, and the other faults rarely strike a holder for so long.
     fn draw_lost_leases(&self, config: &Config) -> Vec<Fault> {
         let mut random = Random::new(self.seed, "lost leases", 0);
-        let ttl = config.lock_ttl.unwrap_or(DEFAULT_LOCK_TTL).min(config.max_ttl);
         let mut faults = Vec::new();
         let mut at = Duration::ZERO;
         loop {
-            let duration = ttl + random.millis(1_000, 8_000);
-            at += random.millis(0, 2 * duration.as_millis() as u64);
-            if at + duration > self.chaos {
+            let mut fault = self.draw_lost_lease(&mut random, at, config);
+            fault.at += random.millis(0, 2 * fault.duration.as_millis() as u64);
+            at = fault.end();
+            if at > self.chaos {
                 return faults;
             }
-            // Host 0 stands for the sender of the frame. A holder sends `renew`, unless it is the leader, which sends
-            // `append`.
-            let any_host = random.below(self.hosts as u64) as usize;
-            let (on, host) = random.choose(&[(Some("renew"), 0), (Some("append"), 0), (None, any_host)]);
-            let left = HostSet::of([host]);
-            let kind = random.choose(&[FaultKind::Pause { host: Host(host) }, FaultKind::Split { left }]);
-            faults.push(Fault {
-                on: on.map(FrameType::of),
-                ..Fault::new(at, duration, kind)
-            });
-            at += duration;
+            faults.push(fault);
+        }
+    }
+
+    /// Draws a fault that pauses or isolates a lock's holder until its lease has expired. Most bugs in a service need
+    /// such a fault, and the other faults rarely strike a holder for so long.
+    fn draw_lost_lease(&self, random: &mut Random, at: Duration, config: &Config) -> Fault {
+        let ttl = config.lock_ttl.unwrap_or(DEFAULT_LOCK_TTL).min(config.max_ttl);
+        let duration = ttl + random.millis(1_000, 8_000);
+
+        // Host 0 stands for the frame's sender. A holder sends `renew`, unless it is the leader, which sends `append`.
+        let any_host = random.below(self.hosts as u64) as usize;
+        let (on, host) = random.choose(&[(Some("renew"), 0), (Some("append"), 0), (None, any_host)]);
+        let left = HostSet::of([host]);
+        let kind = random.choose(&[FaultKind::Pause { host: Host(host) }, FaultKind::Split { left }]);
+        Fault {
+            on: on.map(FrameType::of),
+            ..Fault::new(at, duration, kind)
         }
     }
 
@@ -106,13 +179,17 @@ impl Schedule {
         let mut faults = Vec::new();
         let mut at = random.millis(0, 20_000);
         while at < self.chaos {
-            faults.extend(self.draw_action(&mut random, at, replicas));
+            faults.extend(self.draw_action(&mut random, at, replicas, Duration::ZERO));
             at = faults.iter().map(Fault::end).fold(at, Duration::max);
             // An action that follows at once meets replicas that are still stopping.
             if random.one_in(2) {
                 at += random.millis(1_000, 40_000);
             }
         }
+        self.cut_to_chaos(faults)
+    }
+
+    fn cut_to_chaos(&self, mut faults: Vec<Fault>) -> Vec<Fault> {
         faults.retain(|fault| fault.at < self.chaos);
         for fault in &mut faults {
             fault.duration = fault.duration.min(self.chaos - fault.at);
@@ -120,7 +197,14 @@ impl Schedule {
         faults
     }
 
-    fn draw_action(&self, random: &mut Random, at: Duration, replicas: &RangeInclusive<usize>) -> Vec<Fault> {
+    /// Draws a scaling or a rollout. A rollout gives each new replica an extra `settling` time before it stops the next.
+    fn draw_action(
+        &self,
+        random: &mut Random,
+        at: Duration,
+        replicas: &RangeInclusive<usize>,
+        settling: Duration,
+    ) -> Vec<Fault> {
         let (hosts, spare) = (self.hosts, (replicas.end() - self.hosts) as u64);
         let length = random.scaled_millis(3_000, 30_000);
         let add = |length, count: u64| Fault::new(at, length, FaultKind::Crowd { count: count as u16 });
@@ -132,8 +216,9 @@ impl Schedule {
                 (kept..hosts).map(|host| stop(at, length, host)).collect()
             }
             2 => {
-                let step = random.scaled_millis(1_000, 6_000);
-                let rollout = (0..hosts).map(|host| stop(at + step * host as u32, step / 2, host));
+                let downtime = random.scaled_millis(500, 3_000);
+                let step = 2 * downtime + settling;
+                let rollout = (0..hosts).map(|host| stop(at + step * host as u32, downtime, host));
                 let has_surge = spare > 0 && random.one_in(2);
                 let surge = has_surge.then(|| add(step * hosts as u32, 1));
                 surge.into_iter().chain(rollout).collect()
@@ -141,6 +226,20 @@ impl Schedule {
             _ => Vec::new(),
         }
     }
+}
+
+/// Draws up to four faults from the pool, which all begin within two seconds of `at`.
+fn draw_burst(random: &mut Random, at: Duration, pool: &[Fault]) -> Vec<Fault> {
+    let mut burst = Vec::new();
+    for _ in 0..random.between(1, 4).min(pool.len() as u64) {
+        let mut fault = random.choose(pool);
+        fault.at = at + random.millis(0, 2_000);
+        fault.duration = fault.duration.min(MAX_BURST);
+        if !burst.iter().any(|other| excludes(&fault, other)) {
+            burst.push(fault);
+        }
+    }
+    burst
 }
 
 /// Returns the fault, weakened if necessary, or `None` if correct code could fail because of it.
@@ -188,6 +287,16 @@ mod tests {
                 _ => size,
             })
         })
+    }
+
+    #[test]
+    fn most_but_not_all_runs_warm_up() {
+        let config = crate::config().locks(Locks::cluster_size(3));
+        let cold_starts = (0..200)
+            .map(|seed| Schedule::draw_for_service(seed, &config, &(3..=3), Duration::from_secs(90)))
+            .filter(|schedule| schedule.faults.iter().any(|fault| fault.at < config.max_ttl))
+            .count();
+        assert!((10..50).contains(&cold_starts), "{cold_starts}");
     }
 
     #[test]
