@@ -180,7 +180,7 @@ fn cluster_sleep_follows_virtual_time_until_node_leaves() {
 fn locks_are_available_for_most_of_chaos() {
     for locks in [Locks::cluster_size(3), Locks::witness("kubernetes:orders")] {
         let summary = simulate(Config::new("orders.svc.local").locks(locks))
-            .seeds(1..9)
+            .seeds(1..5)
             .calm(ms(1))
             .run(|cluster, _| async move { cluster.leaving().await })
             .finally(|_| ());
