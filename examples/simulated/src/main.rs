@@ -4,8 +4,8 @@
 //!     cargo run --release -p simulated
 //!
 //! ```text
-//! 40 runs: 255 nights have a report, and none has two
-//! 11 late calls of former holders were refused
+//! 40 runs: 371 nights have a report, and none has two
+//! 5 late calls of former holders were refused
 //! ```
 //!
 //! With `-- --forget`, the database accepts late calls. The simulator finds a night that was done twice, searches for a
