@@ -348,7 +348,7 @@ fn search_finds_violation_when_rule_is_left_out() {
 #[test]
 fn logging_does_not_change_trace_hash() {
     // These seeds cover both bare nodes and programs.
-    let line = format!("run --seeds 6 {TINY} --json");
+    let line = format!("run --seeds 4-5 {TINY} --json");
     let silent = json(&line, 0);
 
     let output = quorate_sim(&format!("{line} --log trace"));
