@@ -5,6 +5,7 @@ use super::founding::{fresh_peers, is_fresh};
 use super::view::View;
 use crate::base::{Instant, RaftId};
 use crate::crypto::Rng;
+use crate::log::debug;
 use crate::raft::Replica;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -124,6 +125,11 @@ impl Search {
         if let Some(candidacy) = &self.candidacy {
             debug_assert!(candidacy.voters.keys().copied().eq(counted_voters(view.raft)));
         } else if self.should_become_candidate(view, election_at) {
+            debug!(
+                "group",
+                fresh_peers = fresh_peers(view).count(),
+                "asking for votes to create a group"
+            );
             steps.push(Step::BecomeCandidate);
             self.candidacy = Some(Candidacy {
                 since: now,
@@ -142,6 +148,7 @@ impl Search {
             !is_silent
         });
         if let Some(end) = candidacy.count_votes(view) {
+            debug!("group", outcome = ?end, voters = ?candidacy.voters.keys(), "bootstrap votes counted");
             self.candidacy = None;
             self.has_given_up |= end == Step::GiveUp;
             steps.push(end);

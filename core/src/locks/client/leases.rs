@@ -9,6 +9,7 @@ use crate::locks::key::Key;
 use crate::locks::limits::MAX_LIST;
 use crate::locks::numbers::{LockId, SentAt, Token};
 use crate::locks::outcome::{LockEvent, LostReason};
+use crate::log::debug;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
@@ -190,6 +191,7 @@ impl LocalLeases {
         let lease = grant.lease.min(ttl);
         let until = self.local_expiry(sent_at, lease);
         if until <= now {
+            debug!("locks", ?token, delay = ?(now - sent_at), "a grant has arrived too late");
             // The lease ended before the grant arrived. The next acquire or keepalive renews it.
             return false;
         }
@@ -497,6 +499,7 @@ impl LocalLeases {
             return None;
         }
         let mut held = self.remove(token)?;
+        debug!("locks", ?token, revoked, "the leader no longer has this lease");
         if revoked {
             held.end_reason = Some(LostReason::Revoked);
         }

@@ -2,6 +2,7 @@
 
 use super::RESEND_AFTER;
 use crate::base::{Duration, GroupId, Instant, RaftId, Rtt};
+use crate::log::debug;
 
 /// Time without a direct reply from the leader after which other nodes relay the calls.
 const RELAY_AFTER: Duration = Duration::from_millis(400);
@@ -43,6 +44,7 @@ impl Link {
             return;
         }
         if self.is_silent(now) {
+            debug!("locks", leader = ?from, "the leader answers directly again");
             self.relay_until = now + RELAY_FOR;
         }
         self.unanswered_since = None;

@@ -2,6 +2,7 @@
 
 use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{GroupId, Instant, RaftId};
+use crate::log::debug;
 use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Term};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::seats::Seats;
@@ -93,6 +94,14 @@ impl Replica {
         out: &mut Vec<Envelope>,
     ) {
         if !self.eligible || self.state.is_some() || !observed.fresh || group.creator != from {
+            debug!(
+                "raft",
+                ?from,
+                eligible = self.eligible,
+                has_group = self.state.is_some(),
+                is_free = observed.fresh,
+                "refusing a bootstrap vote"
+            );
             return;
         }
         let floor = self.floor();

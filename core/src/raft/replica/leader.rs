@@ -3,6 +3,7 @@
 use super::progress::{Flow, MAX_BURST};
 use super::{GroupState, Progress, RaftRole, Replica};
 use crate::base::{Instant, RaftId};
+use crate::log::debug;
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_PIECE_BYTES};
 use crate::raft::entry::{Command, Entry, Index, Position, Round};
 use crate::raft::message::{Envelope, Message};
@@ -245,6 +246,7 @@ impl Replica {
         {
             // An empty piece serves as heartbeat.
             let piece = progress.next_piece(snapshot, piece_len);
+            debug!("raft", ?to, last = ?snapshot.last, ?piece, "sending a piece of a snapshot");
             return push(Message::Snapshot {
                 term,
                 last: snapshot.last,
