@@ -93,7 +93,7 @@ impl Discovery {
         let mut seeds: Vec<Seed> = config
             .seeds
             .iter()
-            .filter_map(|text| Seed::parse(text).ok())
+            .filter_map(|text| Seed::parse(text, config.seed_port()).ok())
             .collect();
         seeds.sort();
         seeds.dedup();

@@ -320,7 +320,7 @@ impl Cluster {
     // Subscriptions.
 
     /// Returns a stream of all events from now on: changes of membership, quorum and coordinator, lost locks, and
-    /// warnings.
+    /// warnings. It starts with a `MemberJoined` for each existing member.
     pub fn events(&self) -> Events {
         Events::new(Arc::clone(&self.handle))
     }

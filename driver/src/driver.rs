@@ -2,6 +2,7 @@
 
 mod apart;
 mod entropy;
+mod joins;
 mod locks;
 mod messages;
 mod metrics;
@@ -621,6 +622,7 @@ impl<I: Io> Driver<I> {
         let deadlines = [
             self.node.poll_timeout(),
             self.resolver.poll_timeout(),
+            self.view.poll_timeout(),
             self.locks.poll_timeout(),
             self.messages.poll_timeout(),
             self.sleepers.keys().next().map(|&(until, _)| until),

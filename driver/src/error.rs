@@ -11,7 +11,8 @@ use core::convert::Infallible;
 use core::net::SocketAddr;
 use quorate_core::LockError as Refusal;
 use quorate_core::{
-    ConfigError, DeliveryError, Duration, LostReason, NodeId, NotReady, SendRefusal, WallTime,
+    BootstrapRefusal, ConfigError, DeliveryError, Duration, LostReason, NodeId, NotReady, SendRefusal,
+    WallTime,
 };
 use std::io;
 use std::time::SystemTime;
@@ -106,6 +107,9 @@ pub enum LockError {
         /// Number of voters that are needed.
         needed: usize,
     },
+    /// The request timed out because the voters refuse to form a cluster, for example because there are too many.
+    #[error("{}", Refusal::CannotStart(*.0))]
+    CannotStart(BootstrapRefusal),
     /// The cluster does not grant locks yet, because leases from before its start may still be valid.
     #[error("{}", Refusal::NotOpen)]
     NotOpen,
@@ -176,6 +180,7 @@ impl LockError {
             Self::Timeout => Refusal::Timeout,
             Self::NoQuorum { answering, needed } => Refusal::NoQuorum { answering, needed },
             Self::NotOpen => Refusal::NotOpen,
+            Self::CannotStart(reason) => Refusal::CannotStart(reason),
             Self::TooManyWaiters(limit) => Refusal::TooManyWaiters(limit),
             Self::TableFull => Refusal::TableFull,
             Self::TooManyRequests => Refusal::TooManyRequests,
@@ -203,6 +208,7 @@ impl From<Refusal> for LockError {
             Refusal::Timeout => Self::Timeout,
             Refusal::NoQuorum { answering, needed } => Self::NoQuorum { answering, needed },
             Refusal::NotOpen => Self::NotOpen,
+            Refusal::CannotStart(reason) => Self::CannotStart(reason),
             Refusal::TooManyWaiters(limit) => Self::TooManyWaiters(limit),
             Refusal::TableFull => Self::TableFull,
             Refusal::TooManyRequests => Self::TooManyRequests,

@@ -10,8 +10,8 @@ use crate::error::DriverError;
 use core::net::SocketAddr;
 pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
-    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, Security,
-    WallTime, WitnessUrl,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, NotReady,
+    Security, WallTime, WitnessUrl,
 };
 use tracing::{debug, info, warn};
 
@@ -38,6 +38,10 @@ pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
     if matches!(config.security, Security::Insecure) {
         warn!(target: CLUSTER, %node, "this node is insecure: anyone who can reach it can join and read its traffic. Set a key");
     }
+}
+
+pub(crate) fn seeds_unreachable(node: NodeId, reason: &NotReady) {
+    warn!(target: CLUSTER, %node, %reason, "this node is alone because it reaches none of its seeds");
 }
 
 pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {

@@ -6,7 +6,7 @@ use crate::{
 };
 use core::time::Duration;
 use quorate::status::LeaveReason;
-use quorate::{Cluster, ClusterEvent, Config, Events, Locks, NodeId, Role};
+use quorate::{Cluster, ClusterEvent, Config, Events, LockError, Locks, Member, NodeId, Role};
 
 scenarios! {
     crash_is_reported_as_failure,
@@ -16,6 +16,7 @@ scenarios! {
     broadcast_reaches_twenty_nodes,
     error_names_all_invalid_settings,
     unresolved_seed_is_reported,
+    events_start_with_existing_members,
     clusters_with_other_names_stay_separate,
 }
 
@@ -23,6 +24,13 @@ scenarios! {
     on [tokio, smol, async_std, simulated]:
     nodes_join_by_name_address_and_gossip,
     node_leaves_when_last_handle_is_dropped,
+}
+
+scenarios! {
+    on [simulated]:
+    joins_by_gossip_carry_names,
+    health_reports_unreachable_seeds,
+    lock_error_names_surplus_voters,
 }
 
 /// Waits for the event that a member has left or failed, and returns the reason.
@@ -231,4 +239,76 @@ async fn clusters_with_other_names_stay_separate(rt: Runtime) {
     assert!(second.iter().all(|node| lists(node, &second)));
     shutdown(rt, first).await;
     shutdown(rt, second).await;
+}
+
+/// Returns the members that join until the stream ends.
+async fn remaining_joins(rt: Runtime, mut events: Events) -> Vec<Member> {
+    let mut joins = Vec::new();
+    while let Some(event) = finish(rt, "an event", events.next()).await {
+        if let ClusterEvent::MemberJoined(member) = event {
+            joins.push(member);
+        }
+    }
+    joins
+}
+
+async fn events_start_with_existing_members(rt: Runtime) {
+    let nodes = cluster(rt, 2, config).await;
+    let peer = nodes[1].id();
+    let first = finish(rt, "a join", async {
+        let mut events = nodes[0].events();
+        while !matches!(events.next().await, Some(ClusterEvent::MemberJoined(_)) | None) {}
+        nodes[0].events().next().await
+    })
+    .await;
+    assert!(matches!(first, Some(ClusterEvent::MemberJoined(member)) if member.id == peer));
+
+    let mut all = nodes[0].events();
+    let only_new = nodes[0].events().without_initial_joins();
+    finish(rt, "a shutdown", nodes[1].shutdown()).await;
+    wait_for_departure(rt, &mut all, peer).await;
+    let after_departure = nodes[0].events();
+
+    shutdown(rt, nodes).await;
+    assert!(remaining_joins(rt, only_new).await.is_empty());
+    assert!(remaining_joins(rt, after_departure).await.is_empty());
+}
+
+async fn joins_by_gossip_carry_names(rt: Runtime) {
+    let mut nodes = cluster(rt, 5, || config().name("replica")).await;
+    let late = start(rt, config().seed(nodes[0].local_addr().to_string())).await;
+    let events = late.events();
+    nodes.push(late);
+    wait_for_members(rt, &nodes).await;
+    rt.sleep(Duration::from_secs(2)).await;
+    shutdown(rt, nodes).await;
+
+    let joins = remaining_joins(rt, events).await;
+    let names: Vec<_> = joins.into_iter().map(|member| member.name).collect();
+    assert_eq!(names, ["replica"; 5]);
+}
+
+async fn health_reports_unreachable_seeds(rt: Runtime) {
+    for locks in [Locks::best_effort(), Locks::cluster_size(3)] {
+        let node = start(rt, config().locks(locks.clone()).seed("127.0.0.1:9")).await;
+        rt.sleep(Duration::from_secs(10)).await;
+        let reason = node.health().await.expect("running").unreachable_seeds;
+        assert!(reason.expect("a reason").to_string().contains("127.0.0.1:9"));
+
+        let peer = start(rt, config().locks(locks).seed(node.local_addr().to_string())).await;
+        let nodes = vec![node, peer];
+        wait_for_members(rt, &nodes).await;
+        assert_eq!(nodes[0].health().await.expect("running").unreachable_seeds, None);
+        shutdown(rt, nodes).await;
+    }
+}
+
+async fn lock_error_names_surplus_voters(rt: Runtime) {
+    let nodes = cluster(rt, 4, || config().locks(Locks::cluster_size(3))).await;
+
+    let result = nodes[0].lock("k").wait(Duration::from_secs(5)).acquire().await;
+    let error = result.expect_err("there are too many voters");
+    assert!(matches!(error, LockError::CannotStart(_)), "{error}");
+    assert!(error.to_string().contains("4 eligible nodes"), "{error}");
+    shutdown(rt, nodes).await;
 }

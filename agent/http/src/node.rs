@@ -146,9 +146,9 @@ pub(crate) fn recent_events(cluster: &Cluster) -> Response<Body> {
 
 /// Returns a stream of the events from now on. It ends when the node begins to leave.
 pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
-    let (cluster, events) = (cluster.clone(), cluster.events());
+    let events = cluster.events().without_initial_joins();
     body::lines(stream::unfold(
-        (cluster, events),
+        (cluster.clone(), events),
         |(cluster, mut events)| async move {
             let end = async {
                 cluster.leaving().await;

@@ -109,7 +109,9 @@ impl Problem {
             }
             // The text of this error fits only a wait in the queue.
             LockError::Timeout => return Self::unanswered(None),
-            LockError::NoQuorum { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
+            LockError::NoQuorum { .. } | LockError::CannotStart(_) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "no-quorum")
+            }
             LockError::NotOpen => (StatusCode::SERVICE_UNAVAILABLE, "not-open"),
             LockError::Closed => (StatusCode::SERVICE_UNAVAILABLE, "leaving"),
             LockError::NotConfigured => (StatusCode::SERVICE_UNAVAILABLE, "not-configured"),

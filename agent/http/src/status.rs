@@ -235,6 +235,13 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     for &(id, addr) in &status.unreachable {
         warnings.push(ClusterEvent::MemberUnreachable { id, addr }.to_string());
     }
+    if let Some(reason) = &status.unreachable_seeds
+        && status.not_ready.is_none()
+    {
+        warnings.push(format!(
+            "this node is alone because it reaches none of its seeds: {reason}"
+        ));
+    }
     for &addr in &status.virtual_seeds {
         warnings.push(ClusterEvent::VirtualSeed { addr }.to_string());
     }

@@ -120,9 +120,11 @@ macro_rules! config {
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
         #[non_exhaustive]
         pub struct Config {
-            /// Where this node looks for members: host names (`host:port`, or `host` for port 5000) and IP addresses,
+            /// Where this node looks for members: host names (`host` or `host:port`) and IP addresses,
             /// at most 64. Default empty. Names are resolved at the start, on `refresh_seeds()` and every
             /// `refresh_interval`. Seeds only name addresses to dial: a DNS answer neither adds nor removes a member.
+            ///
+            /// A seed without a port uses this node's own: see [`seed_port`](Self::seed_port).
             pub seeds: Vec<String>,
             /// How locks are granted. By default, a node has members and messages, but no locks.
             pub locks: Locks,
@@ -246,12 +248,12 @@ pub(crate) const MAX_TTL: RangeInclusive<Duration> = secs(1)..=secs(300);
 const DRIFT_PERMILLE: RangeInclusive<u16> = 1..=100;
 
 impl Config {
-    /// Creates a config with one seed: a host name (`host:port`, or `host` for port 5000) or an IP address.
+    /// Creates a config with one seed: a host name (`host` or `host:port`) or an IP address.
     pub fn new(seed: impl Into<String>) -> Self {
         Self::default().seed(seed)
     }
 
-    /// Adds a seed: a host name (`host:port`, or `host` for port 5000) or an IP address.
+    /// Adds a seed: a host name (`host` or `host:port`) or an IP address.
     #[must_use]
     pub fn seed(mut self, seed: impl Into<String>) -> Self {
         self.seeds.push(seed.into());
@@ -289,6 +291,16 @@ impl Config {
     pub fn tune(mut self, change: impl FnOnce(Tuning) -> Tuning) -> Self {
         self.tuning = change(self.tuning);
         self
+    }
+
+    /// Returns the port for seeds that have none: that of `advertise`, else that of `bind` unless it is 0, else 5000.
+    pub fn seed_port(&self) -> u16 {
+        [self.advertise, self.bind_addr().ok()]
+            .into_iter()
+            .flatten()
+            .map(|addr| addr.port())
+            .find(|&port| port != 0)
+            .unwrap_or(DEFAULT_PORT)
     }
 
     /// Returns the address that `bind` describes.

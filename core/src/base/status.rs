@@ -296,6 +296,9 @@ pub struct Status {
     pub ready: bool,
     /// Reason why this node is not ready. `None` if it is ready, or while no reason is known yet.
     pub not_ready: Option<NotReady>,
+    /// Why this node has found no member although its seeds name other addresses. Such a node can still be ready,
+    /// because it may be the first to start. If this lasts, the replicas may be running as separate clusters.
+    pub unreachable_seeds: Option<NotReady>,
     /// Whether [`Node::leave`](crate::Node::leave) was called.
     pub leaving: bool,
     /// Number of other members that answer.

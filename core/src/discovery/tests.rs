@@ -238,3 +238,22 @@ fn own_address_is_redialled_without_members() {
     assert_eq!(dials(at(60_000), false), []);
     assert_eq!(dials(at(120_000), true), [addr(1)]);
 }
+
+#[test]
+fn seed_without_port_uses_own_port() {
+    for (bind, advertise, port) in [
+        ("7946", None, 7946),
+        ("0.0.0.0:0", None, 5000),
+        ("7946", Some(8000), 8000),
+    ] {
+        let mut config = Config::new("db.local")
+            .seed("10.0.0.1")
+            .seed("10.0.0.2:5000")
+            .bind(bind);
+        config.advertise = advertise.map(|port| SocketAddr::new(addr(9).ip(), port));
+
+        let mut rig = Rig::new(config);
+        assert_eq!(rig.discovery.poll_resolve().unwrap().port, port);
+        assert_eq!(rig.dials(), [SocketAddr::new(addr(1).ip(), port), addr(2)]);
+    }
+}

@@ -260,6 +260,9 @@ impl Participant {
                 // Before all seeds have answered, the other voters may still be found.
                 let certain = self.cluster.ready;
                 self.client.quorum_missing(cx.now, error, certain, &mut actions);
+            } else if let Some(error) = refused_start(view) {
+                // A surplus after a restart ends within seconds, so requests keep waiting until their deadlines.
+                self.client.quorum_missing(cx.now, error, false, &mut actions);
             }
             self.client.handle_timeout(cx.now, &mut actions);
         }
@@ -381,6 +384,14 @@ fn missing_quorum(view: &View<'_>) -> Option<LockError> {
     // Members that belong to another group, or to no group, can soon form a group with this node.
     let (answering, needed) = (view.cluster.voters, view.raft.quorum());
     (answering < needed).then_some(LockError::NoQuorum { answering, needed })
+}
+
+/// Returns the error for lock requests if there is no group, and this node refuses to found one.
+fn refused_start(view: &View<'_>) -> Option<LockError> {
+    if !view.has_fixed_seats() || view.raft.group().is_some() || view.has_sighting() {
+        return None;
+    }
+    super::founding::refusal(view).map(LockError::CannotStart)
 }
 
 pub(super) fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {

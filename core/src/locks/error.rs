@@ -1,7 +1,7 @@
 //! Errors of lock requests.
 
 use super::limits::{MAX_OPEN_REQUESTS, MAX_REQUESTS_PER_KEY};
-use crate::base::{Duration, NodeId, WallTime};
+use crate::base::{BootstrapRefusal, Duration, NodeId, WallTime};
 
 /// Why a request for a lock, a list, a revocation or a watch failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
@@ -134,6 +134,9 @@ pub enum LockError {
         /// Number of voters that are needed to grant locks.
         needed: usize,
     },
+    /// The request timed out because the voters refuse to form a cluster, for example because there are too many.
+    #[error("the cluster cannot start granting locks: {0}")]
+    CannotStart(BootstrapRefusal),
     /// The node has no setting for locks.
     #[error("this node has no setting for locks")]
     NotConfigured,
@@ -179,7 +182,7 @@ impl LockError {
             Self::TooManyWaiters(_) | Self::NotOpen | Self::NoQuorum { .. } => Duration::from_secs(1),
             Self::TableFull => Duration::from_secs(5),
             Self::TooManyRequests => Duration::from_millis(50),
-            Self::Timeout => Duration::ZERO,
+            Self::Timeout | Self::CannotStart(_) => Duration::ZERO,
             Self::RunTooEarly { due, now } => due.saturating_since(now),
             _ => return None,
         })

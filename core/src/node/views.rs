@@ -152,6 +152,7 @@ impl Node {
             settings: self.sessions.settings(),
             ready: self.discovery.is_ready(),
             not_ready: self.not_ready(now),
+            unreachable_seeds: self.unreachable_seeds(),
             leaving: self.state != State::Running,
             members_alive: alive,
             members_suspect: self.membership.member_count() - alive,
@@ -171,6 +172,22 @@ impl Node {
             incarnation: self.membership.own_incarnation(),
             consensus: self.consensus_status(now),
         }
+    }
+
+    /// Returns why this node is alone although its seeds name other addresses.
+    fn unreachable_seeds(&self) -> Option<NotReady> {
+        if self.membership.member_count() > 0 || !self.discovery.has_silent_seed() {
+            return None;
+        }
+
+        // A quarantined process does answer, and has a warning of its own.
+        if !self.sessions.quarantined().is_empty() {
+            return None;
+        }
+
+        self.discovery
+            .problem()
+            .filter(|reason| !matches!(reason, NotReady::OnlyItself { .. }))
     }
 
     fn consensus_status(&self, now: Instant) -> ConsensusStatus {

@@ -13,11 +13,15 @@ use quorate_core::{ClusterEvent, Duration};
 
 /// A stream of the events since the call of [`Cluster::events`](crate::Cluster::events).
 ///
+/// It starts with a [`ClusterEvent::MemberJoined`] for each existing member, so no join is missed or reported twice.
+/// The join of a member that is known only through gossip waits up to 1 s for its name. The member can appear in
+/// [`Cluster::members`](crate::Cluster::members) and in other events before that.
+///
 /// The stream ends when the node has left the cluster. It is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Limits
 /// Stores up to 1,024 unread events. Beyond that, the oldest events are lost, and [`ClusterEvent::Lagged`] reports
-/// their number.
+/// their number. The initial joins do not count towards this limit, and are never lost.
 #[derive(Debug)]
 pub struct Events {
     subscriber: Arc<Subscriber>,
@@ -35,6 +39,13 @@ impl Events {
             subscriber,
             handle,
         }
+    }
+
+    /// Leaves out the joins of the members that existed before this stream.
+    #[must_use]
+    pub fn without_initial_joins(self) -> Self {
+        self.subscriber.skip_initial_joins();
+        self
     }
 
     /// Returns the last 100 events of the node, also those from before this stream, the oldest first. Each has its time on

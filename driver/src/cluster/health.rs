@@ -15,6 +15,9 @@ pub struct Health {
     /// Why the node is not ready, in one sentence for a log. `None` if it is ready, or if the reason is not known
     /// yet.
     pub not_ready: Option<NotReady>,
+    /// Why this node has found no member although its seeds name other addresses. Such a node can still be ready,
+    /// because it may be the first to start. If this lasts, the replicas may be running as separate clusters.
+    pub unreachable_seeds: Option<NotReady>,
     /// Whether the node is leaving the cluster.
     pub leaving: bool,
     /// Whether the application's runtime or an entity task has made no progress for 10 s. The node does not renew
@@ -77,6 +80,7 @@ impl Health {
         Self {
             ready,
             not_ready: status.not_ready.clone().filter(|_| !ready),
+            unreachable_seeds: status.unreachable_seeds.clone(),
             leaving: status.leaving,
             blocked: cluster.handle.shared.watchdog.is_blocked(),
             has_quorum: status.has_quorum,

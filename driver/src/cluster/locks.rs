@@ -195,6 +195,7 @@ impl LockBuilder {
     /// # Errors
     /// After an error, the lock is not held.
     ///
+    /// - [`LockError::CannotStart`] if the wait ends while the voters refuse to form a cluster.
     /// - [`LockError::Timeout`] if the time set with [`LockBuilder::wait`] has passed, or [`LockError::NoQuorum`] if
     ///   there was no quorum to answer in that time.
     /// - [`LockError::NotConfigured`] if the node has no setting for locks.
@@ -234,6 +235,7 @@ impl LockBuilder {
     /// - [`LockError::NotOpen`] if the group does not grant locks yet.
     /// - [`LockError::NoQuorum`] if too few voters are present: at once if the node knows it, otherwise within
     ///   `message_timeout`.
+    /// - [`LockError::CannotStart`] if the voters still refuse to form a cluster after `message_timeout`.
     /// - [`LockError::Timeout`] if the voters form no group and elect no coordinator within `message_timeout`.
     ///   [`Cluster::health`] returns the reason at once.
     ///

@@ -2,7 +2,7 @@
 
 use super::coop::YieldFn;
 use super::slot::{OpKey, Reader, lock};
-use super::subscribers::{History, Subscriber};
+use super::subscribers::{Audience, History, Subscriber};
 use super::watchdog::Watchdog;
 use super::work::Works;
 use crate::error::DriverError;
@@ -10,7 +10,7 @@ use crate::io::SteadyClock;
 use crate::log::Limiter;
 use crate::sync::{AtomicBool, AtomicU64, Event, Mutex, Ordering, PoisonError, RwLock, RwLockReadGuard};
 use alloc::collections::{BTreeMap, VecDeque};
-use alloc::sync::{Arc, Weak};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::any::Any;
 use core::fmt;
@@ -70,7 +70,7 @@ pub(crate) struct Shared {
     /// Operations of dropped futures and guards, which the driver has to cancel. Each started as a command, so the
     /// limits for commands also bound this list.
     abandoned: Mutex<VecDeque<OpKey>>,
-    subscribers: Mutex<Vec<Weak<Subscriber>>>,
+    audience: Mutex<Audience>,
 }
 
 impl Shared {
@@ -91,7 +91,7 @@ impl Shared {
             clock,
             wall_offset: AtomicU64::new(0),
             abandoned: Mutex::default(),
-            subscribers: Mutex::default(),
+            audience: Mutex::default(),
         }
     }
 
@@ -207,11 +207,9 @@ impl Shared {
     }
 
     pub(crate) fn subscribe(&self, subscriber: &Arc<Subscriber>) {
-        let mut list = lock(&self.subscribers);
-        list.retain(|weak| weak.strong_count() > 0);
-        list.push(Arc::downgrade(subscriber));
-        drop(list);
+        lock(&self.audience).add(subscriber);
         if self.is_stopped() {
+            subscriber.skip_initial_joins();
             subscriber.close();
         }
     }
@@ -219,19 +217,12 @@ impl Shared {
     /// Adds an event to the history, and sends it to all subscribers.
     pub(crate) fn publish(&self, event: &ClusterEvent) {
         self.history.push(self.now(), event.clone());
-        self.for_subscribers(|subscriber| subscriber.push(event.clone()));
-    }
 
-    fn for_subscribers(&self, f: impl Fn(&Subscriber)) {
-        // Release the lock before `f` wakes any task, because that task may subscribe at once.
-        let mut list = lock(&self.subscribers);
-        if list.is_empty() {
-            return;
+        // Release the lock before waking any task, because that task may subscribe at once.
+        let subscribers = lock(&self.audience).record(event);
+        for subscriber in subscribers {
+            subscriber.push(event.clone());
         }
-        list.retain(|weak| weak.strong_count() > 0);
-        let live: Vec<_> = list.iter().filter_map(Weak::upgrade).collect();
-        drop(list);
-        live.iter().for_each(|subscriber| f(subscriber));
     }
 
     /// Records that the driver has stopped, and wakes all waiting tasks.
@@ -242,7 +233,11 @@ impl Shared {
         });
         self.leave_by(Instant::ZERO);
         self.query_ended.notify(usize::MAX);
-        self.for_subscribers(Subscriber::close);
+
+        let subscribers = lock(&self.audience).subscribers();
+        for subscriber in subscribers {
+            subscriber.close();
+        }
     }
 }
 

@@ -2,10 +2,11 @@
 
 use super::slot::lock;
 use crate::sync::Mutex;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use core::task::{Context, Poll, Waker};
-use quorate_core::{ClusterEvent, Duration, Instant};
+use quorate_core::{ClusterEvent, Duration, Instant, Member, NodeId};
 
 /// Maximum number of unread events per subscriber.
 const EVENT_QUEUE: usize = 1024;
@@ -30,12 +31,50 @@ impl History {
     }
 }
 
+/// All subscribers, and the members that they were told of. One lock guards both, so a new subscriber learns of each
+/// member exactly once: from its initial joins, or from a later event.
+#[derive(Debug, Default)]
+pub(super) struct Audience {
+    subscribers: Vec<Weak<Subscriber>>,
+    members: BTreeMap<NodeId, Member>,
+}
+
+impl Audience {
+    pub(super) fn add(&mut self, subscriber: &Arc<Subscriber>) {
+        lock(&subscriber.0).initial_joins = self.members.values().cloned().collect();
+
+        self.subscribers.retain(|weak| weak.strong_count() > 0);
+        self.subscribers.push(Arc::downgrade(subscriber));
+    }
+
+    /// Records an event, and returns the subscribers that must receive it.
+    pub(super) fn record(&mut self, event: &ClusterEvent) -> Vec<Arc<Subscriber>> {
+        match event {
+            ClusterEvent::MemberJoined(member) | ClusterEvent::MemberUpdated(member) => {
+                self.members.insert(member.id, member.clone());
+            }
+            ClusterEvent::MemberLeft { member, .. } => {
+                self.members.remove(&member.id);
+            }
+            _ => {}
+        }
+        self.subscribers()
+    }
+
+    pub(super) fn subscribers(&mut self) -> Vec<Arc<Subscriber>> {
+        self.subscribers.retain(|weak| weak.strong_count() > 0);
+        self.subscribers.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
 /// The event queue of one subscriber.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriber(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
+    /// The members at the time of subscribing. They do not count towards [`EVENT_QUEUE`].
+    initial_joins: VecDeque<Member>,
     events: VecDeque<ClusterEvent>,
     lost: u64,
     closed: bool,
@@ -57,6 +96,10 @@ impl Subscriber {
         }
     }
 
+    pub(super) fn skip_initial_joins(&self) {
+        lock(&self.0).initial_joins = VecDeque::new();
+    }
+
     pub(crate) fn close(&self) {
         let mut queue = lock(&self.0);
         queue.closed = true;
@@ -69,6 +112,9 @@ impl Subscriber {
 
     pub(super) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
         let mut queue = lock(&self.0);
+        if let Some(member) = queue.initial_joins.pop_front() {
+            return Poll::Ready(Some(ClusterEvent::MemberJoined(member)));
+        }
         if queue.lost > 0 {
             return Poll::Ready(Some(ClusterEvent::Lagged(core::mem::take(&mut queue.lost))));
         }
@@ -86,7 +132,6 @@ impl Subscriber {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_core::NodeId;
 
     #[test]
     fn history_forgets_oldest_events_when_it_is_full() {

@@ -1,18 +1,18 @@
-//! Logs why the group cannot decide, and that lock calls wait because of it.
+//! Logs why the group cannot decide, and that lock calls wait because of it. Also warns of unreachable seeds.
 
 use super::Node;
 use crate::cluster::obstacle_of;
 use crate::log;
-use quorate_core::{ConsensusProblem, Duration, Instant};
+use quorate_core::{ConsensusProblem, Duration, Instant, Status};
 
 /// Time between two checks. Most elections are shorter, and then the log has nothing about them.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time that calls wait before the first warning, and between two warnings.
+/// Time that a problem lasts before the first warning, and between two warnings.
 const PATIENCE: Duration = Duration::from_secs(5);
 const REPEAT: Duration = Duration::from_secs(60);
 
 /// Checks the state of the node once a second. It needs no timer of its own: a node wakes at least this often while a
-/// lock request is open.
+/// lock request is open, or while it is alone and has seeds.
 pub(super) struct ProblemLog {
     check_at: Instant,
     problem: Option<ConsensusProblem>,
@@ -22,6 +22,8 @@ pub(super) struct ProblemLog {
     was_able: bool,
     /// When to warn about waiting calls. `None` while the group answers.
     warn_at: Option<Instant>,
+    /// When to warn about unreachable seeds. `None` while there is nothing to warn about.
+    seed_warning_at: Option<Instant>,
 }
 
 impl ProblemLog {
@@ -32,6 +34,25 @@ impl ProblemLog {
             is_in_grace: false,
             was_able: false,
             warn_at: None,
+            seed_warning_at: None,
+        }
+    }
+
+    fn check_seeds(&mut self, status: &Status, now: Instant) {
+        let Some(reason) = &status.unreachable_seeds else {
+            self.seed_warning_at = None;
+            return;
+        };
+
+        // The `NotReady` event already logs this reason.
+        if status.not_ready.as_ref() == Some(reason) {
+            return;
+        }
+
+        let due = self.seed_warning_at.get_or_insert(now + PATIENCE);
+        if now >= *due {
+            *due = now + REPEAT;
+            log::seeds_unreachable(status.id, reason);
         }
     }
 
@@ -41,6 +62,8 @@ impl ProblemLog {
         }
         self.check_at = now + INTERVAL;
         let status = node.status(now);
+        self.check_seeds(&status, now);
+
         let problem = obstacle_of(&status);
         if problem != self.problem {
             let is_urgent = match problem {

@@ -1,5 +1,6 @@
 //! Maintains the state that handles can read at any time, and notifies subscribers.
 
+use super::joins::PendingJoins;
 use crate::cluster::{Shared, View};
 use crate::log;
 use quorate_core::{ClusterEvent, Duration, Instant, Node, NotReady};
@@ -15,6 +16,7 @@ pub(crate) struct ViewUpdater {
     settled: bool,
     misconfigured: Option<NotReady>,
     copied_at: Instant,
+    joins: PendingJoins,
 }
 
 impl ViewUpdater {
@@ -25,6 +27,7 @@ impl ViewUpdater {
             settled: view.settled,
             misconfigured: None,
             copied_at: now,
+            joins: PendingJoins::default(),
         }
     }
 
@@ -43,12 +46,19 @@ impl ViewUpdater {
             ClusterEvent::Ready => self.set_readiness(node, shared, now, true),
             _ => {}
         }
-        log::cluster_event(node.id(), &event);
-        shared.publish(&event);
+        self.joins
+            .handle_event(now, event, |event| announce(node, shared, &event));
+    }
+
+    /// Returns when [`Self::publish`] must be called next.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.joins.poll_timeout()
     }
 
     /// Updates the values that change without an event.
     pub(crate) fn publish(&mut self, node: &Node, shared: &Shared, now: Instant) {
+        self.joins
+            .handle_timeout(now, |event| announce(node, shared, &event));
         self.set_quorum(shared, node.has_quorum());
         self.set_readiness(node, shared, now, self.ready);
         if now.saturating_since(self.copied_at) >= COPY_INTERVAL && shared.take_view_read() {
@@ -81,4 +91,9 @@ impl ViewUpdater {
             });
         }
     }
+}
+
+fn announce(node: &Node, shared: &Shared, event: &ClusterEvent) {
+    log::cluster_event(node.id(), event);
+    shared.publish(event);
 }

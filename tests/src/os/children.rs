@@ -38,10 +38,6 @@ async fn child(rt: Runtime) {
     .await;
     let mut events = node.events();
     println!("CHILD started {}", node.id());
-    // Members that joined before the subscription.
-    for member in node.members() {
-        println!("CHILD joined {}", member.id);
-    }
     while let Some(event) = events.next().await {
         match event {
             ClusterEvent::MemberJoined(member) => println!("CHILD joined {}", member.id),

@@ -79,7 +79,7 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
             examine_keys(&mut report, &config, key_file.as_deref(), agent.as_ref().ok());
             examine_port(&mut report, &config, agent.as_ref().ok());
             for seed in &config.seeds {
-                examine_seed(&mut report, seed).await;
+                examine_seed(&mut report, seed, config.seed_port()).await;
             }
         }
         Err(error) => add_faults(&mut report, &error),
@@ -288,8 +288,8 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
 }
 
 /// Resolves a seed, and examines the path to each of its addresses.
-async fn examine_seed(report: &mut Report, seed: &str) {
-    let addrs = match Seed::parse(seed) {
+async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
+    let addrs = match Seed::parse(seed, default_port) {
         Ok(Seed::Addr(addr)) => vec![addr],
         Ok(Seed::Name { host, port }) => {
             let lookup = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host.as_str(), port)));

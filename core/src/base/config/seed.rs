@@ -3,9 +3,8 @@
 use crate::base::{canonical, is_shareable};
 use alloc::string::String;
 use core::net::{IpAddr, SocketAddr};
-use core::str::FromStr;
 
-/// Port of a seed that names none.
+/// The port of a seed without one, if neither `advertise` nor `bind` has a port.
 pub const DEFAULT_PORT: u16 = 5000;
 
 /// A parsed entry of `Config::seeds`.
@@ -30,12 +29,13 @@ pub enum Seed {
 pub struct SeedError;
 
 impl Seed {
-    /// Parses `host`, `host:port`, an IPv4 or IPv6 address, `ipv4:port` or `[ipv6]:port`. The default port is 5000.
+    /// Parses `host`, `host:port`, an IPv4 or IPv6 address, `ipv4:port` or `[ipv6]:port`. A seed without a port
+    /// gets `default_port`, which is normally [`Config::seed_port`](crate::Config::seed_port).
     ///
     /// # Errors
     /// [`SeedError`] if the text is none of these, if the port is not 1 to 65535, or if the address is link-local or
     /// not unicast.
-    pub fn parse(text: &str) -> Result<Self, SeedError> {
+    pub fn parse(text: &str, default_port: u16) -> Result<Self, SeedError> {
         let addr = |addr: SocketAddr| {
             let addr = canonical(addr);
             if addr.port() != 0 && is_shareable(addr.ip()) {
@@ -52,11 +52,11 @@ impl Seed {
             .trim_end_matches(']')
             .parse::<IpAddr>()
         {
-            return addr(SocketAddr::new(ip, DEFAULT_PORT));
+            return addr(SocketAddr::new(ip, default_port));
         }
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) => (host, port.parse().map_err(|_| SeedError)?),
-            None => (text, DEFAULT_PORT),
+            None => (text, default_port),
         };
         let label = |l: &str| {
             !l.is_empty()
@@ -76,13 +76,5 @@ impl Seed {
             host: String::from(host),
             port,
         })
-    }
-}
-
-impl FromStr for Seed {
-    type Err = SeedError;
-
-    fn from_str(text: &str) -> Result<Self, SeedError> {
-        Self::parse(text)
     }
 }

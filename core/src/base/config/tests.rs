@@ -89,20 +89,20 @@ fn short_max_ttl_is_valid_without_lock_ttl() {
 #[test]
 fn seeds_are_parsed_in_all_forms() {
     let addr = |s: &str| Ok(Seed::Addr(s.parse().unwrap()));
-    assert_eq!(Seed::parse("10.0.0.1"), addr("10.0.0.1:5000"));
-    assert_eq!(Seed::parse("10.0.0.1:7"), addr("10.0.0.1:7"));
-    assert_eq!(Seed::parse("::1"), addr("[::1]:5000"));
-    assert_eq!(Seed::parse("[::1]"), addr("[::1]:5000"));
-    assert_eq!(Seed::parse("[::1]:9"), addr("[::1]:9"));
-    assert_eq!(Seed::parse("[::ffff:10.0.0.1]:9"), addr("10.0.0.1:9"));
+    assert_eq!(Seed::parse("10.0.0.1", 5000), addr("10.0.0.1:5000"));
+    assert_eq!(Seed::parse("10.0.0.1:7", 5000), addr("10.0.0.1:7"));
+    assert_eq!(Seed::parse("::1", 5000), addr("[::1]:5000"));
+    assert_eq!(Seed::parse("[::1]", 5000), addr("[::1]:5000"));
+    assert_eq!(Seed::parse("[::1]:9", 5000), addr("[::1]:9"));
+    assert_eq!(Seed::parse("[::ffff:10.0.0.1]:9", 5000), addr("10.0.0.1:9"));
     let name = |host: &str, port| {
         Ok(Seed::Name {
             host: host.to_string(),
             port,
         })
     };
-    assert_eq!(Seed::parse("a_b.local."), name("a_b.local.", 5000));
-    assert_eq!(Seed::parse("a-b:65535"), name("a-b", 65535));
+    assert_eq!(Seed::parse("a_b.local.", 5000), name("a_b.local.", 5000));
+    assert_eq!(Seed::parse("a-b:65535", 5000), name("a-b", 65535));
     for bad in [
         "",
         ":1",
@@ -119,7 +119,7 @@ fn seeds_are_parsed_in_all_forms() {
         "224.0.0.1:5000",
         "10.0.0.1:0",
     ] {
-        assert_eq!(Seed::parse(bad), Err(SeedError), "{bad}");
+        assert_eq!(Seed::parse(bad, 5000), Err(SeedError), "{bad}");
     }
 }
 
@@ -202,7 +202,7 @@ quickcheck! {
     }
 
     fn any_text_is_a_seed_or_an_error(text: String) -> bool {
-        match Seed::parse(&text) {
+        match Seed::parse(&text, 5000) {
             Ok(Seed::Addr(addr)) => addr.port() != 0,
             Ok(Seed::Name { host, port }) => port != 0 && !host.is_empty(),
             Err(SeedError) => true,

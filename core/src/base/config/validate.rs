@@ -114,7 +114,7 @@ impl Config {
             faults.add("seeds", self.seeds.len(), "at most 64 entries");
         }
         for seed in &self.seeds {
-            if let Err(error) = Seed::parse(seed) {
+            if let Err(error) = Seed::parse(seed, self.seed_port()) {
                 // The URL of a witness may have been put here by mistake.
                 let seed = if seed.contains(['@', '=']) {
                     "(hidden)"

@@ -40,13 +40,13 @@ impl Locks {
             LockError::TooManyWaiters(_) => Situation::LockTooManyWaiters,
             LockError::OtherCapacity(_) => Situation::LockOtherCapacity,
             LockError::NoQuorum { .. } => Situation::LockWithoutQuorum,
-            LockError::Timeout => Situation::LockTimedOut,
+            LockError::Timeout | LockError::CannotStart(_) => Situation::LockTimedOut,
             LockError::Cancelled => Situation::LockCancelled,
             LockError::TableFull => Situation::LockTableFull,
             _ => return Ok(()),
         });
         match error {
-            LockError::Timeout => self.check_timeout(world, node, id, &pending),
+            LockError::Timeout | LockError::CannotStart(_) => self.check_timeout(world, node, id, &pending),
             LockError::Cancelled => self.confirm_release(node, id),
             _ => Ok(()),
         }
