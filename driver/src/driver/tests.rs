@@ -1,6 +1,7 @@
 //! Tests of the driver with a scripted [`Io`], in virtual time.
 
 mod entropy;
+mod joins;
 mod locks;
 
 use super::*;

@@ -132,6 +132,25 @@ fn log_has_events_of_cluster_and_locks() {
 }
 
 #[test]
+fn best_effort_node_warns_of_unreachable_seeds() {
+    in_own_process("logs::best_effort_node_warns_of_unreachable_seeds", || {
+        let log = Log::default();
+        let _subscriber = subscriber::set_default(log.clone());
+
+        quorate_sim::block_on(1, async {
+            let env = quorate_sim::Env::current();
+            let config = config().locks(Locks::best_effort()).seed("127.0.0.1:9");
+            let cluster = env.start(config).await.unwrap();
+            env.sleep(Duration::from_secs(30)).await;
+
+            let message = "this node is alone because it reaches none of its seeds";
+            let warning = log.only(&cluster.id().to_string(), Level::WARN, CLUSTER, message);
+            assert!(warning.fields["reason"].contains("127.0.0.1:9"));
+        });
+    });
+}
+
+#[test]
 fn lines_of_failing_service_appear_once_with_host_and_time() {
     let output = in_own_process(
         "logs::lines_of_failing_service_appear_once_with_host_and_time",
