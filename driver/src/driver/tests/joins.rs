@@ -34,8 +34,10 @@ fn apply(driver: &mut Driver<FakeIo>, event: ClusterEvent) {
         .apply(&driver.node, &driver.shared, driver.io.now(), event);
 }
 
+/// Returns the next available event, apart from the node's own `Ready`.
 fn next_now(events: &mut Events) -> Option<ClusterEvent> {
-    block_on(poll_once(events.next())).flatten()
+    let mut available = core::iter::from_fn(|| block_on(poll_once(events.next())).flatten());
+    available.find(|event| *event != ClusterEvent::Ready)
 }
 
 #[test]
