@@ -54,6 +54,11 @@ impl Yielder {
 
     /// Starts a yield. The caller must return `Pending`.
     fn start(&mut self, cx: &Context<'_>) {
+        self.early_polls = 0;
+        self.request_turn(cx);
+    }
+
+    fn request_turn(&mut self, cx: &Context<'_>) {
         let turn = Arc::new(NextTurn {
             task: cx.waker().clone(),
             has_come: AtomicBool::new(false),
@@ -69,13 +74,12 @@ impl Yielder {
             return Poll::Ready(());
         };
         if turn.has_come.load(Ordering::Acquire) || self.early_polls == MAX_EARLY_POLLS {
-            self.early_polls = 0;
             return Poll::Ready(());
         }
 
         // Yield afresh, because the waker may have changed, or the thread that has the old one may be blocked.
         self.early_polls += 1;
-        self.start(cx);
+        self.request_turn(cx);
         Poll::Pending
     }
 }
