@@ -128,7 +128,7 @@ impl Config {
             faults.add(
                 "security",
                 "unset",
-                "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first try on a laptop needs only QUORATE_ALONE=true",
+                "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first try on a laptop needs only QUORATE_ALONE=true, unless the program itself sets `locks`",
             );
         }
         if self.has_insecure_variable && matches!(self.security, Security::Keys(_)) {
