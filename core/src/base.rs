@@ -1,6 +1,7 @@
 //! Types that all other parts use: ids, time, settings, errors, and the status of a node.
 
 mod addr;
+mod backoff;
 mod config;
 mod congestion;
 mod duration;
@@ -28,7 +29,9 @@ pub use error::*;
 pub use histogram::Histogram;
 pub use id::*;
 pub use path::Path;
-// The driver needs them for the same keys.
+// The driver shares these with the core. They are not part of the API.
+#[doc(hidden)]
+pub use backoff::Backoff;
 #[doc(hidden)]
 pub use rising::{RisingMap, RisingSet};
 pub use shedding::Shedding;

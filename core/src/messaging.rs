@@ -49,7 +49,7 @@ use broadcasts::{Broadcast, Broadcasts};
 use bytes::Bytes;
 use core::mem;
 use core::net::SocketAddr;
-use frame::{Answer, encode_answer};
+use frame::{CallResult, encode_answer};
 use numbers::Generation;
 use outcomes::{Outcomes, Receivers, finish};
 use peer::{Common, Peer};
@@ -288,7 +288,7 @@ impl Messaging {
 
     /// Sends the answer to a delivered message. A reply that is too large, or finds no room, becomes an error. An error
     /// that finds no room loses its text.
-    pub(crate) fn answer(&mut self, cx: &mut Context<'_>, to: ReplyTo, answer: Answer) {
+    pub(crate) fn answer(&mut self, cx: &mut Context<'_>, to: ReplyTo, answer: CallResult) {
         let Some(entry) = self.peers.get(&to.sender) else {
             return;
         };

@@ -35,7 +35,7 @@ use crate::node::TransmitError;
 use crate::outbox::Context;
 use crate::wire::{HEADER_LEN, Kind, MAX_DATAGRAM, ProtocolFlavor, Wire as _, kind};
 use accept::Acceptor;
-pub(crate) use admit::{Answer, AnsweredDial};
+pub(crate) use admit::{AnsweredDial, DialAnswer};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

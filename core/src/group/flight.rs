@@ -22,14 +22,14 @@ const OVERHEAD: usize = 40;
 
 /// A place in the log or in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum SendCursor {
     /// The place after this entry.
     Log(Index),
     /// An offset in bytes, in the snapshot that ends at this position.
     Snapshot(Position, u64),
 }
 
-impl Place {
+impl SendCursor {
     /// Returns the index or the offset, which is all that the frame KEPT carries.
     pub(super) const fn number(self) -> u64 {
         match self {
@@ -51,13 +51,13 @@ impl Place {
 }
 
 /// Returns the places before and after the content of a message; `None` if it has none.
-pub(super) fn content(message: &Message) -> Option<(Place, Place)> {
+pub(super) fn content(message: &Message) -> Option<(SendCursor, SendCursor)> {
     match *message {
         Message::Append {
             prev, ref entries, ..
         } if !entries.is_empty() => Some((
-            Place::Log(prev.index),
-            Place::Log(prev.index + entries.len() as u64),
+            SendCursor::Log(prev.index),
+            SendCursor::Log(prev.index + entries.len() as u64),
         )),
         Message::Snapshot {
             last,
@@ -65,7 +65,7 @@ pub(super) fn content(message: &Message) -> Option<(Place, Place)> {
             ref data,
             ..
         } if !data.is_empty() => {
-            let after = |len: usize| Place::Snapshot(last, u64::from(offset) + len as u64);
+            let after = |len: usize| SendCursor::Snapshot(last, u64::from(offset) + len as u64);
             Some((after(0), after(data.len())))
         }
         _ => None,
@@ -83,7 +83,7 @@ enum State {
 #[derive(Debug)]
 struct Sent {
     envelope: Envelope,
-    end: Place,
+    end: SendCursor,
     bytes: usize,
     state: State,
     sent_at: Instant,
@@ -169,7 +169,7 @@ impl Flight {
     }
 
     /// Handles a reply that the follower has everything up to `place`.
-    pub(super) fn on_ack(&mut self, now: Instant, place: Place) {
+    pub(super) fn on_ack(&mut self, now: Instant, place: SendCursor) {
         while let Some(sent) = self.sent.front().filter(|sent| place.covers(sent.end)) {
             self.on_arrival(now, 0, sent.end == place);
             self.sent.pop_front();

@@ -4,7 +4,7 @@
 //! others. All messages here are unchanged copies: for Raft and locks, the network has delayed or duplicated them. So
 //! the proof of safety does not depend on this module.
 
-use super::flight::{Flight, MAX_MESSAGES, Place, content};
+use super::flight::{Flight, MAX_MESSAGES, SendCursor, content};
 use super::locks::send;
 use crate::base::{Duration, Instant, NodeId, RaftId, Rtt, Timers, Usage, earliest};
 use crate::locks::{LockMessage, Service, Table, Token};
@@ -69,8 +69,8 @@ impl Repair {
         let place = match reply.message {
             Message::AppendReply {
                 index, matched: true, ..
-            } => Place::Log(index),
-            Message::SnapshotReply { last, received, .. } => Place::Snapshot(last, received.into()),
+            } => SendCursor::Log(index),
+            Message::SnapshotReply { last, received, .. } => SendCursor::Snapshot(last, received.into()),
             _ => return,
         };
         self.with_flight(locks, reply.from, |flight| flight.on_ack(now, place));

@@ -5,7 +5,7 @@
 //! confirms only one of these writes. Nothing here has a part in the proof of safety.
 
 use super::view::View;
-use crate::base::{Config, Duration, Instant, LockMode, RaftId};
+use crate::base::{Backoff, Config, Duration, Instant, LockMode, RaftId};
 use crate::event::CoordinatorLostReason;
 
 /// Maximum length of the [`Probation`].
@@ -26,9 +26,8 @@ pub(super) struct Probation {
 
 impl Probation {
     pub(super) fn length(&self, now: Instant, config: &Config) -> Duration {
-        let first = config.tuning.election_timeout * 2;
-        let doubled = first.saturating_mul(2_u32.saturating_pow(self.recent_failures(now)));
-        doubled.min(MAX_PROBATION)
+        let backoff = Backoff::new(config.tuning.election_timeout * 2, MAX_PROBATION);
+        backoff.delay_after(self.recent_failures(now))
     }
 
     /// Records that this node has given up the other one of two seats.

@@ -24,7 +24,7 @@ use super::limits::LockLimits;
 use super::numbers::{LockId, RequestNumber, Token};
 use super::outcome::LostReason;
 use super::runs::{RunBatch, Runs};
-use crate::base::{Duration, GroupId, Instant, NodeId, RaftId};
+use crate::base::{Backoff, Duration, GroupId, Instant, NodeId, RaftId};
 use acquires::Acquires;
 use leases::LocalLeases;
 use link::Link;
@@ -35,6 +35,7 @@ use releases::Releases;
 /// First and maximum interval between copies of a call. The first is shorter if the leader is known to be fast.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 const MAX_RESEND_AFTER: Duration = Duration::from_secs(1);
+const RESEND_BACKOFF: Backoff = Backoff::new(RESEND_AFTER, MAX_RESEND_AFTER);
 
 /// Lock client of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]

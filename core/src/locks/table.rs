@@ -55,14 +55,14 @@ pub struct Waiter {
     pub spec: LockSpec,
 }
 
-/// Place in a queue. Higher priorities come first, then earlier arrivals.
+/// A waiter's position in the queue of a lock. Higher priorities come first, then earlier arrivals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct QueuePosition {
     priority: Reverse<u8>,
     arrival: u64,
 }
 
-impl Place {
+impl QueuePosition {
     const fn new(priority: u8, arrival: u64) -> Self {
         Self {
             priority: Reverse(priority),
@@ -81,7 +81,7 @@ impl Place {
 pub struct Lock {
     capacity: u32,
     holders: Holders,
-    queue: BTreeMap<Place, Waiter>,
+    queue: BTreeMap<QueuePosition, Waiter>,
 }
 
 impl Lock {
@@ -109,7 +109,7 @@ impl Lock {
     }
 
     /// Returns the waiters with their places, the next waiter first.
-    pub(super) fn places(&self) -> impl Iterator<Item = (&Place, &Waiter)> {
+    pub(super) fn places(&self) -> impl Iterator<Item = (&QueuePosition, &Waiter)> {
         self.queue.iter()
     }
 
@@ -150,7 +150,7 @@ impl Lock {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Request {
     /// Waits for this lock, at this place in the queue.
-    Waits(Key, Place),
+    Waits(Key, QueuePosition),
     /// Holds the lock with this token.
     Granted(Token),
     Ended,
@@ -405,7 +405,7 @@ impl Table {
             return Some(self.add_holder(token, owner, request, spec, false));
         }
         self.arrivals = self.arrivals.saturating_add(1);
-        let place = Place::new(spec.priority, self.arrivals);
+        let place = QueuePosition::new(spec.priority, self.arrivals);
         entry
             .requests
             .insert(request, Request::Waits(spec.key.clone(), place));

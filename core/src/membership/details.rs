@@ -2,7 +2,7 @@
 
 use super::scope::{Scope, Timer};
 use super::table::Entry;
-use crate::base::{Config, Duration, MAX_METADATA, MAX_NAME, NodeId, Timers};
+use crate::base::{Backoff, Config, Duration, MAX_METADATA, MAX_NAME, NodeId, Timers};
 use crate::outbox::BadFrame;
 use crate::wire::{FRAME_HEADER_LEN, MAX_FRAME_BODY, Reader, Wire as _, kind, wire};
 use alloc::collections::BTreeMap;
@@ -15,8 +15,7 @@ const PER_PASS: usize = 64;
 /// Minimum time between two passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// Time until the details of a member are requested for the second time. Doubles with each request, up to 16 s.
-const RETRY: Duration = Duration::from_millis(500);
-const MAX_DOUBLINGS: u8 = 5;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(16));
 /// Number of the first request that goes to the member itself. Earlier requests go to the member that sent its record:
 /// at the start, a thousand members that all ask each other would open a million sessions.
 const FIRST_DIRECT: u8 = 5;
@@ -140,8 +139,7 @@ impl MissingDetails {
             let Some(Missing { source, tries }) = self.by_id.get_mut(&id) else {
                 continue;
             };
-            self.due
-                .set(id, cx.now + RETRY * (1 << MAX_DOUBLINGS.min(*tries)));
+            self.due.set(id, cx.now + RETRY.delay_after(u32::from(*tries)));
             *tries = tries.saturating_add(1);
             let to = if *tries < FIRST_DIRECT { *source } else { id };
             batches.entry(to).or_default().push(id);

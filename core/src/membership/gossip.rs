@@ -17,7 +17,7 @@ const MAX_PAGES: usize = 4;
 
 /// Position in the queue. The process that was sent least often comes first, and among equals the newest change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct GossipRank {
     transmissions: u32,
     serial: Reverse<u64>,
 }
@@ -25,8 +25,8 @@ struct Place {
 /// Processes whose records are gossiped. Their records are read from the table when they are sent.
 #[derive(Debug, Default)]
 pub(super) struct Gossip {
-    places: BTreeMap<NodeId, Place>,
-    queue: BTreeMap<Place, NodeId>,
+    places: BTreeMap<NodeId, GossipRank>,
+    queue: BTreeMap<GossipRank, NodeId>,
     serial: u64,
 }
 
@@ -54,14 +54,14 @@ impl Gossip {
         }
         self.remove(id);
         self.serial += 1;
-        let place = Place {
+        let place = GossipRank {
             transmissions: 0,
             serial: Reverse(self.serial),
         };
         self.insert(id, place);
     }
 
-    fn insert(&mut self, id: NodeId, place: Place) {
+    fn insert(&mut self, id: NodeId, place: GossipRank) {
         self.places.insert(id, place);
         self.queue.insert(place, id);
     }
@@ -84,7 +84,7 @@ impl Gossip {
     pub(super) fn send_round(&mut self, cx: &mut Scope<'_>, peers: &[NodeId]) {
         let limit = 3 * ceil_log2(cx.table.len() + 2).max(1);
         let first = self.queue.iter().take(RECORDS_PER_FRAME * MAX_PAGES);
-        let batch: Vec<(Place, NodeId)> = first.map(|(&place, &id)| (place, id)).collect();
+        let batch: Vec<(GossipRank, NodeId)> = first.map(|(&place, &id)| (place, id)).collect();
         for chunk in batch.chunks(RECORDS_PER_FRAME) {
             let mut page = [None; RECORDS_PER_FRAME];
             for (slot, &(mut place, id)) in page.iter_mut().zip(chunk) {

@@ -3,7 +3,7 @@
 use super::details::Details;
 use super::record::{Incarnation, NO_ADDR, Record, State, is_reachable};
 use super::scope::{Scope, Timer};
-use crate::base::{DropReason, Duration, IdMap, NodeId, Role};
+use crate::base::{Backoff, DropReason, Duration, IdMap, NodeId, Role};
 use crate::crypto::Rng;
 use crate::outbox::BadFrame;
 use crate::wire::{Reader, Wire, kind};
@@ -20,7 +20,7 @@ const RELEASE: &str = if cfg!(test) {
 const MAX_RELEASE_BYTES: usize = 32;
 const _: () = assert!(RELEASE.len() <= MAX_RELEASE_BYTES);
 
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
 const TRIES: u32 = 5;
 /// Number of tries of a JOIN that reports a move: about two minutes. A peer that misses this JOIN may keep announcing
 /// its old address.
@@ -240,7 +240,7 @@ impl Peers {
             peer.join = None;
             return self.stop_awaiting(id);
         }
-        cx.arm(Timer::Join(id), RETRY * (1 << pending.tries.min(TRIES - 1)));
+        cx.arm(Timer::Join(id), RETRY.delay_after(pending.tries));
         pending.tries += 1;
         let (own, details) = (cx.table.own_record(), Details::own(cx.config));
         // In incarnation 0, the JOIN omits an observed address: the receiver sees one itself, and its view is better. A

@@ -1,11 +1,11 @@
 //! The messages and requests of this node for one peer, from their submission to their outcome.
 
 use super::Limits;
-use super::frame::{Answer, CallHead, Head, LaneId, Timeout};
+use super::frame::{CallHead, CallResult, Head, LaneId, Timeout};
 use super::numbers::Ticket;
 use super::outcomes::Outcomes;
 use super::sender::{Outgoing, Report, Sender};
-use super::windows::{Cost, MAX_QUEUED, Place, WindowId, Windows};
+use super::windows::{Cost, MAX_QUEUED, WindowId, WindowTurn, Windows};
 use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, RisingMap, Timers};
 use crate::event::{MessageId, MessageKind, NewMessage};
 use crate::outbox::Context;
@@ -44,7 +44,7 @@ struct Call {
     window: WindowId,
     cost: Cost,
     /// Its place in the queue of its window, if it had to wait.
-    place: Option<Place>,
+    place: Option<WindowTurn>,
     submitted_at: Instant,
     deadline: Instant,
     stage: Stage,
@@ -225,7 +225,7 @@ impl Calls {
     }
 
     /// Removes a call, and reports its outcome.
-    fn end(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: Answer) {
+    fn end(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: CallResult) {
         let Some(call) = self.remove(id) else {
             return;
         };
@@ -245,7 +245,7 @@ impl Calls {
     }
 
     /// Handles the answer of the peer.
-    pub(super) fn on_answer(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: Answer) {
+    pub(super) fn on_answer(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: CallResult) {
         if self
             .calls
             .get(&id)

@@ -45,10 +45,10 @@ impl LaneId {
 wire! { enum LaneId { 0 = Ordered, 1 = Unordered, 2 = Values } }
 
 /// The result of a message or request at its receiver.
-pub(super) type Answer = Result<Bytes, DeliveryError>;
+pub(super) type CallResult = Result<Bytes, DeliveryError>;
 
 /// Returns the status and the payload of an answer.
-pub(super) fn encode_answer(answer: Answer) -> (u8, Bytes) {
+pub(super) fn encode_answer(answer: CallResult) -> (u8, Bytes) {
     let (status, text) = match answer {
         Ok(reply) => return (0, reply),
         Err(DeliveryError::NotServed) => (1, String::new()),
@@ -67,7 +67,7 @@ pub(super) fn encode_answer(answer: Answer) -> (u8, Bytes) {
     (status, Bytes::copy_from_slice(shorten(text.as_bytes())))
 }
 
-pub(super) fn decode_answer(status: u8, payload: Bytes) -> Answer {
+pub(super) fn decode_answer(status: u8, payload: Bytes) -> CallResult {
     let text = || String::from_utf8_lossy(shorten(&payload)).into_owned();
     Err(match status {
         0 => return Ok(payload),

@@ -1,6 +1,6 @@
 //! The messages whose outcomes the application awaits.
 
-use super::frame::Answer;
+use super::frame::CallResult;
 use crate::base::{DeliveryError, NodeId, RisingMap};
 use crate::event::{Event, MessageId};
 use crate::outbox::Context;
@@ -31,7 +31,7 @@ impl Outcomes {
     }
 
     /// Reports the outcome at one receiver, and the end of the message after the last receiver.
-    pub(super) fn report(&mut self, cx: &mut Context<'_>, id: MessageId, from: NodeId, result: Answer) {
+    pub(super) fn report(&mut self, cx: &mut Context<'_>, id: MessageId, from: NodeId, result: CallResult) {
         let Some(receivers) = self.0.get_mut(&id) else {
             return;
         };

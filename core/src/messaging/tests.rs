@@ -175,7 +175,7 @@ impl Net {
     }
 
     /// Answers the message that a peer has received at this position.
-    fn answer(&mut self, at: usize, position: usize, answer: Answer) {
+    fn answer(&mut self, at: usize, position: usize, answer: CallResult) {
         let to = self.peers[at].received[position].reply_to;
         self.act(at, |m, cx| m.answer(cx, to, answer));
     }
@@ -308,7 +308,7 @@ impl Net {
     }
 
     /// Removes and returns the outcomes of a peer's requests, or of its other messages: name and result.
-    fn outcomes(&mut self, at: usize, of_requests: bool) -> Vec<(u64, Answer)> {
+    fn outcomes(&mut self, at: usize, of_requests: bool) -> Vec<(u64, CallResult)> {
         let (Peer { events, names, .. }, mut done) = (&mut self.peers[at], Vec::new());
         events.retain(|event| match event {
             Event::Outcome { id, result, .. } if (names[id].1 == MessageKind::Request) == of_requests => {
@@ -325,7 +325,7 @@ impl Net {
         outcomes.map(|(name, result)| (name, result.map(drop))).collect()
     }
 
-    fn answers(&mut self, at: usize) -> Vec<(u64, Answer)> {
+    fn answers(&mut self, at: usize) -> Vec<(u64, CallResult)> {
         self.outcomes(at, true)
     }
 

@@ -52,7 +52,7 @@ impl Cost {
 
 /// The place of a message in a queue. Each key has one message in each round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct WindowTurn {
     round: u64,
     id: MessageId,
 }
@@ -60,7 +60,7 @@ pub(super) struct Place {
 /// The messages in front of a window. Those with the same key, or without a key, keep their order.
 #[derive(Debug, Default)]
 struct Queue {
-    messages: BTreeMap<Place, (Bytes, Cost)>,
+    messages: BTreeMap<WindowTurn, (Bytes, Cost)>,
     /// For each key, the number of its messages, and the round of its last message.
     keys: BTreeMap<Bytes, (usize, u64)>,
     bytes: usize,
@@ -71,23 +71,23 @@ impl Queue {
         self.messages.len()
     }
 
-    fn first(&self) -> Option<(Place, Cost)> {
+    fn first(&self) -> Option<(WindowTurn, Cost)> {
         let (&place, &(_, cost)) = self.messages.first_key_value()?;
         Some((place, cost))
     }
 
-    fn push(&mut self, id: MessageId, key: &Bytes, cost: Cost) -> Place {
+    fn push(&mut self, id: MessageId, key: &Bytes, cost: Cost) -> WindowTurn {
         let current = self.first().map_or(0, |(place, _)| place.round);
         let (count, round) = self.keys.entry(key.clone()).or_insert((0, current));
         *count += 1;
         *round += 1;
-        let place = Place { round: *round, id };
+        let place = WindowTurn { round: *round, id };
         self.messages.insert(place, (key.clone(), cost));
         self.bytes += cost.bytes;
         place
     }
 
-    fn remove(&mut self, place: Place) -> bool {
+    fn remove(&mut self, place: WindowTurn) -> bool {
         let Some((key, cost)) = self.messages.remove(&place) else {
             return false;
         };
@@ -146,7 +146,7 @@ impl Windows {
         id: MessageId,
         key: &Bytes,
         cost: Cost,
-    ) -> Option<(Place, usize)> {
+    ) -> Option<(WindowTurn, usize)> {
         let window = self.windows.entry(window_id.clone()).or_default();
         if window.queue.len() == 0 {
             if window.take(limits, &mut self.open, cost) {
@@ -186,7 +186,7 @@ impl Windows {
     }
 
     /// Removes a message from its window, or from the queue if it still has this place there.
-    pub(super) fn remove(&mut self, window_id: &WindowId, place: Option<Place>, cost: Cost) {
+    pub(super) fn remove(&mut self, window_id: &WindowId, place: Option<WindowTurn>, cost: Cost) {
         let Some(window) = self.windows.get_mut(window_id) else {
             return;
         };

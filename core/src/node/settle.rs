@@ -6,7 +6,7 @@ use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
 use crate::outbox::Context;
-use crate::session::{Answer, SessionEvent};
+use crate::session::{DialAnswer, SessionEvent};
 
 impl Node {
     /// Passes events and changes between the parts until none is left.
@@ -71,8 +71,8 @@ impl Node {
     /// A member that answers at an unexpected address is refused even without a witness. An outsider that has a dead
     /// member's address can forward the handshake to a live member, and would then be on the path between the two. A
     /// member that has really moved proves its new address by path validation, or by a dial of its own.
-    pub(super) fn judge_answer(&mut self, now: Instant, answer: &Answer) -> Result<(), RejectReason> {
-        let Answer {
+    pub(super) fn judge_answer(&mut self, now: Instant, answer: &DialAnswer) -> Result<(), RejectReason> {
+        let DialAnswer {
             peer, addr, expected, ..
         } = *answer;
         let is_known = expected == Some(peer) || self.membership.was_at(addr, peer);

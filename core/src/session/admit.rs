@@ -14,7 +14,7 @@ use core::net::SocketAddr;
 
 /// The answer of a process of this cluster to a dial.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct DialAnswer {
     pub(crate) peer: NodeId,
     pub(crate) addr: SocketAddr,
     /// The process that the dial has named, if any.
@@ -26,7 +26,7 @@ pub(crate) struct Answer {
 
 /// A dial whose handshake is complete. The node decides about it with [`Sessions::end_dial`].
 pub(crate) struct AnsweredDial {
-    answer: Answer,
+    answer: DialAnswer,
     caller: Caller,
     session: Session,
     /// The address of this node as the responder sees it.
@@ -34,7 +34,7 @@ pub(crate) struct AnsweredDial {
 }
 
 impl AnsweredDial {
-    pub(crate) const fn answer(&self) -> &Answer {
+    pub(crate) const fn answer(&self) -> &DialAnswer {
         &self.answer
     }
 }
@@ -101,7 +101,7 @@ impl Sessions {
             return Err(DropReason::OtherCluster);
         }
         let reasons = self.profile.check(&payload.info).err().unwrap_or_default();
-        let answer = Answer {
+        let answer = DialAnswer {
             peer,
             addr,
             expected: caller.expected,

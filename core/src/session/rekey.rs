@@ -64,7 +64,7 @@ struct Attempt {
 }
 
 /// The answer to a REKEY_M1, stored for retransmission.
-struct Answer {
+struct RekeyReply {
     ephemeral: [u8; EPHEMERAL_LEN],
     body: Vec<u8>,
     /// Local index of the new session.
@@ -79,7 +79,7 @@ pub(super) struct Rekey {
     /// When the next attempt begins.
     start_at: Instant,
     attempt: Option<Attempt>,
-    answer: Option<Answer>,
+    answer: Option<RekeyReply>,
 }
 
 impl Rekey {
@@ -221,7 +221,7 @@ impl Rekey {
         let mut body = remote.encode();
         noise.write(&index.encode(), &mut body).ok_or(BadFrame)?;
         let keys = noise.split().ok_or(BadFrame)?;
-        self.answer = Some(Answer {
+        self.answer = Some(RekeyReply {
             ephemeral,
             body: body.clone(),
             index,

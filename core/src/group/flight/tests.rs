@@ -11,7 +11,7 @@ fn flight() -> Flight {
     let mut flight = Flight::default();
     for index in 1..=100 {
         flight.on_sent(at(index * 10), append(index));
-        flight.on_ack(at(index * 10 + 10), Place::Log(index));
+        flight.on_ack(at(index * 10 + 10), SendCursor::Log(index));
     }
     (101..=105).for_each(|index| flight.on_sent(at(2_000), append(index)));
     flight
@@ -29,21 +29,21 @@ fn retransmitted(flight: &mut Flight, millis: u64) -> Vec<u64> {
 #[test]
 fn only_missing_messages_are_retransmitted() {
     let mut flight = flight();
-    flight.on_ack(at(2_010), Place::Log(101));
+    flight.on_ack(at(2_010), SendCursor::Log(101));
     [103, 105]
         .into_iter()
         .for_each(|end| flight.on_kept(at(2_010), end));
     // They may only be late.
     assert_eq!(retransmitted(&mut flight, 2_011), []);
     assert_eq!(retransmitted(&mut flight, 2_012), [102, 104]);
-    flight.on_ack(at(2_022), Place::Log(105));
+    flight.on_ack(at(2_022), SendCursor::Log(105));
     assert!(flight.poll_timeout().is_none() && flight.congestion.is_idle());
 }
 
 #[test]
 fn probe_finds_losses_at_end_of_burst() {
     let mut flight = flight();
-    flight.on_ack(at(2_010), Place::Log(103));
+    flight.on_ack(at(2_010), SendCursor::Log(103));
     assert_eq!(retransmitted(&mut flight, 2_022), [105]);
     flight.on_kept(at(2_032), 105);
     assert_eq!(retransmitted(&mut flight, 2_032), [104]);

@@ -7,7 +7,7 @@ use crate::group::view::view;
 use crate::group::{Participant, plausible};
 use crate::locks::MAX_WRITER_ADDRS;
 use crate::outbox::Context;
-use crate::session::Answer;
+use crate::session::DialAnswer;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
@@ -99,7 +99,11 @@ impl Participant {
     }
 
     /// Decides about a process that has answered a dial, and that neither a seed nor a member has led to.
-    pub(crate) fn judge_seat(&mut self, cx: &mut Context<'_>, answer: &Answer) -> Result<(), RejectReason> {
+    pub(crate) fn judge_seat(
+        &mut self,
+        cx: &mut Context<'_>,
+        answer: &DialAnswer,
+    ) -> Result<(), RejectReason> {
         self.hear_version(cx, answer.version);
         let record = self.locks.witness().record().ok_or(RejectReason::NotExpected)?;
 

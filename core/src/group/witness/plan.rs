@@ -4,7 +4,7 @@
 mod tests;
 
 use super::call::timeout;
-use crate::base::{Config, Duration, Instant};
+use crate::base::{Backoff, Config, Duration, Instant};
 use crate::group::standby::Watch;
 use crate::locks::Purpose;
 
@@ -208,7 +208,7 @@ fn pause(facts: &Facts) -> Duration {
         return Duration::ZERO;
     }
     let second = READ_INTERVAL.min(pace.write);
-    let soon = (FIRST_PAUSE * (1 << (misses.count - 1).min(5))).min(second);
+    let soon = Backoff::new(FIRST_PAUSE, second).delay_after(misses.count - 1);
     let Some(failing_since) = misses.failing_since else {
         return soon;
     };

@@ -5,7 +5,7 @@
 
 use crate::base::{NodeId, NotReady, RecordVersion, RejectReason};
 use crate::locks::WitnessRecord;
-use crate::session::Answer;
+use crate::session::DialAnswer;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -64,8 +64,8 @@ impl SeatDials {
     }
 
     /// Decides about a process that has answered.
-    pub(super) fn judge(&mut self, record: &WitnessRecord, answer: &Answer) -> Verdict {
-        let Answer {
+    pub(super) fn judge(&mut self, record: &WitnessRecord, answer: &DialAnswer) -> Verdict {
+        let DialAnswer {
             peer, addr, version, ..
         } = *answer;
         if !record.lists(peer) {
@@ -137,8 +137,8 @@ mod tests {
         record
     }
 
-    fn answer(peer: u8, group: u8, number: u64) -> Answer {
-        Answer {
+    fn answer(peer: u8, group: u8, number: u64) -> DialAnswer {
+        DialAnswer {
             peer: node(peer),
             addr: addr(1),
             expected: None,
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn other_settings_are_reported_only_when_record_is_no_copy() {
         let mut seats = SeatDials::default();
-        let answer = Answer {
+        let answer = DialAnswer {
             mismatch: Some(QuarantineReason::Names { setting: "witness" }),
             ..answer(1, 1, 6)
         };

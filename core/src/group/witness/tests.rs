@@ -3,7 +3,7 @@ use super::super::view::view;
 use super::*;
 use crate::base::{Locks, RejectReason, Role};
 use crate::event::WitnessAnswer;
-use crate::session::Answer;
+use crate::session::DialAnswer;
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -178,7 +178,7 @@ fn member_without_session_is_accepted_only_at_its_addresses_in_record() {
     alone.node.state.member_joined(member, Role::Eligible);
 
     for (addr, verdict) in [(addr(3), Err(RejectReason::NotExpected)), (addr(12), Ok(()))] {
-        let answer = Answer {
+        let answer = DialAnswer {
             peer: member,
             addr,
             expected: None,

@@ -2,8 +2,8 @@
 
 use super::backlog::Backlog;
 use super::link::Link;
-use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, Instant, RisingMap};
+use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER, RESEND_BACKOFF};
+use crate::base::{Backoff, Duration, Instant, RisingMap};
 use crate::locks::call::{Denial, Grant, LockCall, LockReply, LockSpec};
 use crate::locks::error::LockError;
 use crate::locks::key::Key;
@@ -44,7 +44,7 @@ struct Acquire {
     /// Number of acquires sent under the current number; 2 stands for more.
     copies: u8,
     send_at: Instant,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl Acquire {
@@ -95,7 +95,10 @@ impl Acquires {
             copies: 0,
             send_at: now,
             // The leader answers a burst in order, and copies of all its requests would delay it further.
-            backoff: RESEND_AFTER.min(link.resend_after() * (1 + self.open.len() as u32 / BURST)),
+            backoff: Backoff::new(
+                RESEND_AFTER.min(link.resend_after() * (1 + self.open.len() as u32 / BURST)),
+                MAX_RESEND_AFTER,
+            ),
         };
         let previous = self.open.insert(request, acquire);
         debug_assert!(previous.is_none(), "a number is used once");
@@ -167,7 +170,7 @@ impl Acquires {
         // A node within its limits has too many open requests only until the group learns that some have ended.
         let is_temporary = matches!(denial, Denial::NotOpen | Denial::TooManyRequests);
         if is_temporary && acquire.spec.wait {
-            acquire.send_at = now + acquire.backoff;
+            acquire.send_at = now + acquire.backoff.delay();
             return;
         }
         // The denial answers one copy of the acquire. Another copy may still be granted.
@@ -206,7 +209,7 @@ impl Acquires {
                 queued: false,
                 copies: 0,
                 send_at: if is_repeated { now + RENUMBER_AFTER } else { now },
-                backoff: RESEND_AFTER,
+                backoff: RESEND_BACKOFF,
                 ..old
             };
             self.open.insert(last.advance(), acquire);
@@ -291,7 +294,7 @@ impl Acquires {
     pub(super) fn resend(&mut self, now: Instant) {
         for (request, acquire) in self.open.iter_mut() {
             acquire.send_at = acquire.send_at.min(now + Duration::from_millis(request.0 % 16));
-            acquire.backoff = RESEND_AFTER;
+            acquire.backoff = RESEND_BACKOFF;
         }
         self.cancels.resend(now);
     }
@@ -332,8 +335,7 @@ impl Acquires {
                 acquire.send_at = now + RESEND_AFTER;
             } else if acquire.send_at <= now {
                 debug_assert!(lowest_open <= request && request <= last);
-                acquire.send_at = now + acquire.backoff;
-                acquire.backoff = (acquire.backoff * 2).min(MAX_RESEND_AFTER);
+                acquire.send_at = now + acquire.backoff.advance();
                 acquire.copies = (acquire.copies + 1).min(2);
                 out.calls.push(LockCall::Acquire {
                     sent_at,

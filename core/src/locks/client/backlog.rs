@@ -1,7 +1,7 @@
 //! Releases and cancels that the leader has not acknowledged yet.
 
-use super::{MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, Instant, RisingMap, RisingSet, Timers};
+use super::{MAX_RESEND_AFTER, RESEND_AFTER, RESEND_BACKOFF};
+use crate::base::{Backoff, Duration, Instant, RisingMap, RisingSet, Timers};
 use crate::locks::key::Key;
 use crate::locks::limits::MAX_LIST;
 use alloc::collections::BTreeSet;
@@ -17,7 +17,7 @@ pub(super) const MAX_IN_FLIGHT: usize = 512;
 struct Release {
     /// `None` if the client no longer has the key.
     key: Option<Key>,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 /// Releases by token, or cancels by request number.
@@ -36,7 +36,7 @@ pub(super) struct Backlog<N: Copy + Ord> {
 }
 
 impl<N: Copy + Ord + Default> Backlog<N> {
-    pub(super) fn insert(&mut self, now: Instant, id: N, key: Option<Key>, backoff: Duration) {
+    pub(super) fn insert(&mut self, now: Instant, id: N, key: Option<Key>, resend_after: Duration) {
         self.acknowledge(now, id);
         if self.releases.len() >= MAX_PENDING {
             return;
@@ -44,6 +44,7 @@ impl<N: Copy + Ord + Default> Backlog<N> {
         if let Some(key) = &key {
             self.by_key.insert((key.clone(), id));
         }
+        let backoff = Backoff::new(resend_after, MAX_RESEND_AFTER);
         let release = Release { key, backoff };
         self.unsent.insert(id);
         self.releases.insert(id, release);
@@ -86,7 +87,7 @@ impl<N: Copy + Ord + Default> Backlog<N> {
         self.changed_at = Some(now);
         self.retransmissions = Timers::default();
         for (&id, release) in self.releases.iter_mut() {
-            release.backoff = RESEND_AFTER;
+            release.backoff = RESEND_BACKOFF;
             self.unsent.insert(id);
         }
     }
@@ -97,7 +98,9 @@ impl<N: Copy + Ord + Default> Backlog<N> {
         let of_key = self.by_key.range((key.clone(), N::default())..);
         for &(_, id) in of_key.take_while(|(other, _)| other == key).take(MAX_LIST) {
             if let Some(release) = self.releases.get_mut(&id) {
-                release.backoff = release.backoff.min(RESEND_AFTER);
+                if release.backoff.delay() > RESEND_AFTER {
+                    release.backoff = RESEND_BACKOFF;
+                }
                 self.unsent.remove(&id);
                 self.retransmissions.set(id, now);
             }
@@ -117,8 +120,7 @@ impl<N: Copy + Ord + Default> Backlog<N> {
         }
         for &id in &due {
             if let Some(release) = self.releases.get_mut(&id) {
-                self.retransmissions.set(id, now + release.backoff);
-                release.backoff = (release.backoff * 2).min(MAX_RESEND_AFTER);
+                self.retransmissions.set(id, now + release.backoff.advance());
             }
         }
         debug_assert!(self.unsent.len() <= self.releases.len() && self.by_key.len() <= self.releases.len());

@@ -1,7 +1,7 @@
 //! Lists, revocations, watches and reads of runs: calls that do not change the leases and requests of this client.
 
-use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER, burst};
-use crate::base::{Duration, Instant};
+use super::{Actions, MAX_RESEND_AFTER, RESEND_BACKOFF, burst};
+use crate::base::{Backoff, Instant};
 use crate::locks::call::{LockCall, RunCall};
 use crate::locks::error::LockError;
 use crate::locks::key::Key;
@@ -21,7 +21,7 @@ struct Query {
     /// When the call was last sent, and when it is sent again.
     sent_at: Instant,
     send_at: Instant,
-    backoff: Duration,
+    backoff: Backoff,
     /// Last reported state of a watched lock.
     last_version: Option<u64>,
 }
@@ -50,7 +50,7 @@ impl Queries {
             deadline,
             sent_at: now,
             send_at: now,
-            backoff: RESEND_AFTER,
+            backoff: RESEND_BACKOFF,
             last_version: None,
         };
         self.0.insert(request, query);
@@ -127,7 +127,7 @@ impl Queries {
         // The watch is sent again, because the leader drops silent clients and its notifications may be lost. The
         // interval counts from the call, because a notification does not keep the watch at the leader.
         watch.send_at = watch.sent_at + MAX_RESEND_AFTER;
-        watch.backoff = RESEND_AFTER;
+        watch.backoff = RESEND_BACKOFF;
         if watch.last_version.replace(version) != Some(version) {
             out.events.push(LockEvent::Changed { id: request.id() });
         }
@@ -167,8 +167,7 @@ impl Queries {
                 continue;
             }
             query.sent_at = now;
-            query.send_at = now + query.backoff;
-            query.backoff = (query.backoff * 2).min(MAX_RESEND_AFTER);
+            query.send_at = now + query.backoff.advance();
             out.calls.push(query.call.clone());
         }
     }

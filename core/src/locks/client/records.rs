@@ -6,8 +6,8 @@
 #[cfg(test)]
 mod tests;
 
-use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, GroupId, Instant};
+use super::{Actions, RESEND_BACKOFF};
+use crate::base::{Backoff, GroupId, Instant};
 use crate::locks::call::{LockCall, RunCall};
 use crate::locks::key::Key;
 use crate::locks::request::FinishedRun;
@@ -32,7 +32,7 @@ pub(super) struct Records {
     /// Whether the leader waits for the news that this process has handed over all records.
     is_awaited: bool,
     send_at: Instant,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl Records {
@@ -89,7 +89,7 @@ impl Records {
     /// Makes the next call due at once.
     pub(super) const fn resend(&mut self, now: Instant) {
         self.send_at = now;
-        self.backoff = RESEND_AFTER;
+        self.backoff = RESEND_BACKOFF;
     }
 
     /// Handles the reply that a group has committed a batch.
@@ -120,8 +120,7 @@ impl Records {
         if self.next_timeout().is_none_or(|at| at > now) {
             return;
         }
-        self.send_at = now + self.backoff;
-        self.backoff = (self.backoff * 2).min(MAX_RESEND_AFTER);
+        self.send_at = now + self.backoff.advance();
         if self.in_flight.is_none() && self.has_pending() {
             self.last_number += 1;
             self.in_flight = Some(self.next_batch());

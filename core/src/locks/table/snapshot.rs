@@ -1,6 +1,6 @@
 //! Encoding of the lock table in snapshots.
 
-use super::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter};
+use super::{Holder, Lock, Owner, QueuePosition, Record, Request, Table, Waiter};
 use crate::base::RaftId;
 use crate::locks::codec::metadata;
 use crate::locks::key::Key;
@@ -171,7 +171,7 @@ fn read_lock(reader: &mut Reader<'_>, key: &Key, table: &mut Table) -> Option<Lo
     }
     for _ in 0..reader.u32()? {
         let (arrival, waiter) = <(u64, Waiter)>::read(reader)?;
-        let place = Place::new(waiter.spec.priority, arrival);
+        let place = QueuePosition::new(waiter.spec.priority, arrival);
         table.bytes += cost(key, &waiter.spec.metadata);
         let requests = &mut table.owners.entry(waiter.owner).or_default().requests;
         let previous = requests.insert(waiter.request, Request::Waits(key.clone(), place));

@@ -29,7 +29,7 @@ fn open() -> (Net, MessageId, ReplyTo) {
 }
 
 /// Returns the names of the values that peer 0 has got, and the outcome.
-fn received(net: &Net, sent: MessageId) -> (Vec<u64>, Option<Answer>) {
+fn received(net: &Net, sent: MessageId) -> (Vec<u64>, Option<CallResult>) {
     let (mut values, mut outcome) = (Vec::new(), None);
     for event in &net.peers[0].events {
         match event {
