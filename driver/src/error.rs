@@ -226,22 +226,52 @@ impl From<Closed> for LockError {
     }
 }
 
-/// Work under a lock has not started, or was not completed. `E` is the error of the work of a [job](crate::Job::once).
+/// Work under a lock did not start, or did not complete.
 ///
 /// # Loops
 /// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run),
-/// [`Entities::run`](crate::Entities::run) and [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They return `Ok(())`
-/// when the node shuts down and their work has ended. They return this error only if no other attempt could help, for example
-/// [`Aborted`](Self::Aborted).
+/// [`Entities::run`](crate::Entities::run) and [`Topic::serve`](crate::Topic::serve) all end in the same way, so
+/// they fit into one `try_join!`. They return `Ok(())` once the node has shut down and their work has ended. They
+/// return this error only if retrying cannot help, for example [`Aborted`](Self::Aborted).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum WorkError<E = Infallible> {
+pub enum WorkError {
     /// The lock was not acquired. The work has not started.
     #[error(transparent)]
     NotAcquired(#[from] LockError),
-    /// A setting of the job or topic is out of range, or the topic is served already. The work has not started.
+    /// A setting of the job or topic is out of range, or the topic is already served. The work has not started.
     #[error("{0}")]
     Invalid(String),
+    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
+    /// complete, or finished too late.
+    #[error("the work was stopped: the lock was lost: {0}")]
+    Lost(LostReason),
+    /// The node stopped without a shutdown. The text is that of its [`DriverError`].
+    #[error("{0}")]
+    Aborted(String),
+}
+
+impl WorkError {
+    /// Returns how long to wait before a retry. Returns `None` if the same call would fail again, or if the work
+    /// has started: only the application knows whether it may run twice.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::NotAcquired(error) => error.retry_after(),
+            Self::Invalid(_) | Self::Lost(_) | Self::Aborted(_) => None,
+        }
+    }
+}
+
+/// A single run of a job did not start, did not succeed, or was not recorded. `E` is the work's own error.
+///
+/// Returned by [`Job::once`](crate::Job::once), [`Job::begin_run`](crate::Job::begin_run) and
+/// [`LockGuard::finish_run`](crate::LockGuard::finish_run).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum JobError<E = Infallible> {
+    /// The run failed as any work under a lock can: the job's lock was not acquired, or was lost.
+    #[error(transparent)]
+    Work(#[from] WorkError),
     /// The run is planned for more than 5 s after the time of the cluster. The work has not started.
     #[error("{}", Refusal::RunTooEarly { due: (*due).into(), now: (*now).into() })]
     TooEarly {
@@ -292,27 +322,26 @@ pub enum WorkError<E = Infallible> {
     /// run.
     #[error("the work was stopped after its timeout of {0:?}")]
     TimedOut(Duration),
-    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
-    /// complete, or finished too late.
-    #[error("the work was stopped: the lock was lost: {0}")]
-    Lost(LostReason),
     /// The work of a job returned this error. Another replica can do the run.
     #[error("the work failed: {0}")]
     Failed(E),
     /// The work of a job is complete, but the cluster has not recorded it in time. Another replica may do it again.
     #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
     NotRecorded,
-    /// The node has stopped without a shutdown. The text is that of its [`DriverError`].
-    #[error("{0}")]
-    Aborted(String),
 }
 
-impl<E> WorkError<E> {
-    /// Returns the minimum time after which a retry makes sense. `None` if the same call would fail again, or if the
-    /// work has started: only the application knows whether it may run twice.
+impl<E> From<LockError> for JobError<E> {
+    fn from(error: LockError) -> Self {
+        Self::Work(error.into())
+    }
+}
+
+impl<E> JobError<E> {
+    /// Returns how long to wait before a retry. Returns `None` if the same call would fail again, or if the work
+    /// has started: only the application knows whether it may run twice.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::NotAcquired(error) => error.retry_after(),
+            Self::Work(error) => error.retry_after(),
             Self::TooEarly { due, now } => due.duration_since(*now).ok(),
             _ => None,
         }
@@ -339,7 +368,7 @@ impl<E> WorkError<E> {
                 due: time(due),
                 forgotten: time(forgotten),
             },
-            refusal => Self::NotAcquired(refusal.into()),
+            refusal => LockError::from(refusal).into(),
         }
     }
 }
@@ -393,9 +422,13 @@ pub enum MessageError {
     #[error("the handler has panicked: {0}")]
     Panicked(String),
     /// The request was taken, but its [`Reply`](crate::Reply) or its handler was dropped. For example, the work has
-    /// failed or has lost its lock. A subscription ends in this way when its instance moves or is suspended.
+    /// failed or has lost its lock. A subscription ends in this way when its instance ends or is suspended.
     #[error("the request was taken, but its work has ended or has dropped the reply")]
     Dropped,
+    /// A [subscription](crate::Entities::subscribe) has ended because its shard is moving to another replica, as
+    /// in a rolling update. This is routine: subscribe again to reach the new owner.
+    #[error("the stream has ended because its shard is moving to another replica")]
+    Moved,
     /// The values of a [subscription](crate::Entities::subscribe) have piled up, because the subscriber or the network is too slow.
     #[error("the subscriber or the network is too slow for the values")]
     TooSlow,
@@ -417,10 +450,23 @@ impl MessageError {
                 | Self::Failed(_)
                 | Self::Panicked(_)
                 | Self::Dropped
+                | Self::Moved
                 | Self::TooSlow
                 | Self::BadReply(_)
                 | Self::Closed
         )
+    }
+
+    /// Returns whether a later attempt can succeed. If not, the key, the request, a value or a setting is at
+    /// fault, or this node has left the cluster.
+    ///
+    /// This does not say that a retry is safe: check [`may_have_run`](Self::may_have_run) for that.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Invalid(_) | Self::BadRequest(_) | Self::BadReply(_) | Self::Closed => false,
+            Self::Lookup(error) => error.retry_after().is_some(),
+            _ => true,
+        }
     }
 }
 
@@ -448,6 +494,7 @@ impl From<DeliveryError> for MessageError {
             DeliveryError::Panicked(text) => Self::Panicked(text),
             DeliveryError::BadReply(text) => Self::BadReply(text),
             DeliveryError::Dropped => Self::Dropped,
+            DeliveryError::Moved => Self::Moved,
             DeliveryError::TooSlow => Self::TooSlow,
             DeliveryError::Unreachable => Self::Unreachable,
             DeliveryError::TooLarge => {
@@ -456,7 +503,7 @@ impl From<DeliveryError> for MessageError {
             DeliveryError::NoQuorum => Self::NoQuorum,
             DeliveryError::Timeout => Self::Timeout,
             DeliveryError::Leaving => Self::Closed,
-            _ => Self::Disconnected,
+            DeliveryError::Disconnected => Self::Disconnected,
         }
     }
 }
@@ -464,7 +511,7 @@ impl From<DeliveryError> for MessageError {
 /// A request for a [shard](crate::Shards::request) or an [entity](crate::Entities::request) has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct ShardError {
+pub struct RequestError {
     /// The name of the set and the number or name of the shard, as in `tenants/acme` or `entities:rooms/7`.
     pub shard: Box<str>,
     /// The topic of the request.
@@ -477,27 +524,20 @@ pub struct ShardError {
     pub cause: MessageError,
 }
 
-impl ShardError {
+impl RequestError {
     /// Returns whether work may have taken the request. If not, the request can safely be sent again.
     pub const fn may_have_run(&self) -> bool {
         self.cause.may_have_run()
     }
 
-    /// Returns whether a later attempt can succeed. If not, the key, the request, a value or a setting is at fault, or this node
-    /// has left the cluster. A subscriber should subscribe again after a transient error.
+    /// Returns whether a later attempt [can succeed](MessageError::is_transient). After a transient error, a
+    /// subscriber should subscribe again.
     pub fn is_transient(&self) -> bool {
-        match &self.cause {
-            MessageError::Invalid(_)
-            | MessageError::BadRequest(_)
-            | MessageError::BadReply(_)
-            | MessageError::Closed => false,
-            MessageError::Lookup(error) => error.retry_after().is_some(),
-            _ => true,
-        }
+        self.cause.is_transient()
     }
 }
 
-impl core::fmt::Display for ShardError {
+impl core::fmt::Display for RequestError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let subject = match &self.key {
             Some(key) => write!(
@@ -516,7 +556,7 @@ impl core::fmt::Display for ShardError {
             MessageError::NoHolder => write!(f, "no replica ran the {subject} within the timeout"),
             // These two also end a subscription that has had values.
             MessageError::Dropped if self.key.is_some() => {
-                f.write_str("its instance took it, and has then moved, ended or dropped the reply")
+                f.write_str("its instance took it, and has then ended, lost its lease or dropped the reply")
             }
             MessageError::Disconnected => f.write_str("the owner has disconnected"),
             MessageError::NotServed => f.write_str("its work had no inbox for the topic within the timeout"),
@@ -532,7 +572,7 @@ impl core::fmt::Display for ShardError {
     }
 }
 
-impl core::error::Error for ShardError {}
+impl core::error::Error for RequestError {}
 
 impl From<Closed> for MessageError {
     fn from(Closed: Closed) -> Self {
@@ -573,15 +613,36 @@ mod tests {
                 (refusal.to_string(), refusal.retry_after())
             );
             assert_eq!(
-                WorkError::<Infallible>::from(error).retry_after(),
+                JobError::<Infallible>::from(error).retry_after(),
                 refusal.retry_after()
             );
         }
         assert_eq!(LockError::from(Refusal::Leaving), LockError::Closed);
-        assert_eq!(
-            WorkError::<Infallible>::Lost(LostReason::Expired).retry_after(),
-            None
-        );
+        assert_eq!(WorkError::Lost(LostReason::Expired).retry_after(), None);
+    }
+
+    #[test]
+    fn only_errors_that_can_pass_are_transient() {
+        let transient = [
+            MessageError::Full,
+            MessageError::Moved,
+            MessageError::Timeout,
+            MessageError::Lookup(LockError::NotOpen),
+        ];
+        for error in transient {
+            assert!(error.is_transient(), "{error:?}");
+        }
+
+        let permanent = [
+            MessageError::Invalid(String::new()),
+            MessageError::BadRequest(String::new()),
+            MessageError::BadReply(String::new()),
+            MessageError::Lookup(LockError::NotConfigured),
+            MessageError::Closed,
+        ];
+        for error in permanent {
+            assert!(!error.is_transient(), "{error:?}");
+        }
     }
 
     #[test]
@@ -594,6 +655,7 @@ mod tests {
             Error::Panicked(text()),
             Error::BadReply(text()),
             Error::Dropped,
+            Error::Moved,
         ];
         for error in at_receiver
             .into_iter()

@@ -69,7 +69,7 @@ pub use cluster::{
     Caller, Cluster, Election, Entities, Events, Health, Inbox, Job, Leader, Leadership, Lease, LeaseState,
     LockBuilder, LockGuard, Reply, Shards, Subscribers, Subscription, Topic,
 };
-pub use error::{Closed, LockError, MessageError, ReadyError, StartError, WorkError};
+pub use error::{Closed, JobError, LockError, MessageError, ReadyError, RequestError, StartError, WorkError};
 pub use quorate_core::{
     ClusterEvent, Config, ConfigError, KeyRing, Locks, LostReason, Member, NodeId, Role, SecretKey,
 };
@@ -98,7 +98,6 @@ pub mod locks {
 /// The answers to messages and requests.
 pub mod messages {
     pub use crate::cluster::{Answer, Answers, HandlerError};
-    pub use crate::error::ShardError;
 }
 
 /// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.

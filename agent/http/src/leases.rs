@@ -11,7 +11,7 @@ use futures_lite::{Stream, StreamExt as _, future, stream};
 use http::header::CONNECTION;
 use http::{HeaderValue, Response, StatusCode};
 use quorate_driver::locks::RunOutcome;
-use quorate_driver::{Cluster, Lease, LeaseState, LockError, LockGuard, LostReason, WorkError};
+use quorate_driver::{Cluster, JobError, Lease, LeaseState, LockError, LockGuard, LostReason, WorkError};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -262,11 +262,13 @@ impl Leases {
                 guard.finish_run(RunOutcome::Interrupted).await
             }
             Some(outcome) => guard.finish_run(outcome).await,
-            None => guard.release().await.map_err(WorkError::from),
+            None => guard.release().await.map_err(JobError::from),
         };
         let confirmed = match released {
             Ok(()) => true,
-            Err(WorkError::Lost(reason) | WorkError::NotAcquired(LockError::Lost(reason))) => {
+            Err(JobError::Work(
+                WorkError::Lost(reason) | WorkError::NotAcquired(LockError::Lost(reason)),
+            )) => {
                 return Err(Problem::new(
                     StatusCode::GONE,
                     "lost",

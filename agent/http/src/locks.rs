@@ -11,7 +11,7 @@ use futures_lite::{StreamExt as _, future, stream};
 use http::{Response, StatusCode};
 use quorate_driver::config::LockMode;
 use quorate_driver::locks::{LockFilter, LockInfo, LockPages, LockRow};
-use quorate_driver::{Cluster, Job, LockBuilder, LockError, WorkError};
+use quorate_driver::{Cluster, Job, JobError, LockBuilder, LockError, WorkError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -132,8 +132,8 @@ pub(crate) async fn acquire(
                     "this run, or a later one, has succeeded",
                 ));
             }
-            Err(WorkError::NotAcquired(error)) => Err(error),
-            Err(WorkError::FailedBefore { due }) => return Err(jobs::failure(cluster, key, due).await),
+            Err(JobError::Work(WorkError::NotAcquired(error))) => Err(error),
+            Err(JobError::FailedBefore { due }) => return Err(jobs::failure(cluster, key, due).await),
             Err(error) => return Err(Problem::of_run(&error)),
         }
     } else {

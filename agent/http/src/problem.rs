@@ -5,7 +5,7 @@ use http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use quorate_core::WallTime;
 use quorate_driver::status::ConsensusProblem;
-use quorate_driver::{Closed, Cluster, LockError, NodeId, WorkError};
+use quorate_driver::{Closed, Cluster, JobError, LockError, NodeId};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -138,13 +138,13 @@ impl Problem {
     }
 
     /// Converts the reason why a run may not begin.
-    pub(crate) fn of_run(error: &WorkError) -> Self {
+    pub(crate) fn of_run(error: &JobError) -> Self {
         let (kind, detail) = match *error {
-            WorkError::TooEarly { .. } => ("too-early", error.to_string()),
-            WorkError::Replaced => ("replaced", error.to_string()),
-            WorkError::Forgotten { .. } => ("forgotten", error.to_string()),
+            JobError::TooEarly { .. } => ("too-early", error.to_string()),
+            JobError::Replaced => ("replaced", error.to_string()),
+            JobError::Forgotten { .. } => ("forgotten", error.to_string()),
             // The text of this error names a method of the library.
-            WorkError::InFuture { finished, now } => {
+            JobError::InFuture { finished, now } => {
                 let [finished, now] = [finished, now].map(WallTime::from);
                 let detail = format!(
                     "a run for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with `quorate jobs rm`"

@@ -43,7 +43,6 @@ pub enum SendRefusal {
 /// The receiver can [answer](crate::Node::answer) with each error from `Full` to `TooSlow`. Texts are cut to 1,024 bytes.
 /// The other errors arise only at the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum DeliveryError {
     /// The message has waited too long in a queue, or the queue is full. It has not run.
     Full,
@@ -63,6 +62,8 @@ pub enum DeliveryError {
     BadReply(String),
     /// The handler has taken the request, and has ended without a reply.
     Dropped,
+    /// A stream has ended because its handler is moving to another node, as planned.
+    Moved,
     /// The values of a stream have piled up, because the network or the subscriber is too slow.
     TooSlow,
     /// The receiver is silent or has departed. The message was not sent completely, so it has not run.
@@ -89,6 +90,7 @@ impl DeliveryError {
                 | Self::Panicked(_)
                 | Self::BadReply(_)
                 | Self::Dropped
+                | Self::Moved
                 | Self::TooSlow
                 | Self::Timeout
                 | Self::Disconnected

@@ -61,6 +61,7 @@ pub(super) fn encode_answer(answer: CallResult) -> (u8, Bytes) {
         Err(DeliveryError::BadReply(text)) => (8, text),
         Err(DeliveryError::TooSlow) => (10, String::new()),
         Err(DeliveryError::Disconnected) => (11, String::new()),
+        Err(DeliveryError::Moved) => (12, String::new()),
         // This includes the errors that arise only at a sender.
         Err(_) => (9, String::new()),
     };
@@ -82,6 +83,7 @@ pub(super) fn decode_answer(status: u8, payload: Bytes) -> CallResult {
         9 => DeliveryError::Dropped,
         10 => DeliveryError::TooSlow,
         11 => DeliveryError::Disconnected,
+        12 => DeliveryError::Moved,
         _ => DeliveryError::BadReply("its status is not known to this version".into()),
     })
 }

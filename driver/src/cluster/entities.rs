@@ -15,7 +15,7 @@ mod timetable;
 
 use super::topics::SAVE_WITHIN;
 use super::{HandlerError, Inbox, Shards, Subscription, Topic};
-use crate::error::{MessageError, ShardError, WorkError};
+use crate::error::{MessageError, RequestError, WorkError};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
@@ -263,7 +263,7 @@ impl<Q, R> Entities<Q, R> {
     /// While the key moves or has no owner, the request waits, within the timeout of the topic. It runs at most once.
     ///
     /// # Errors
-    /// [`ShardError::may_have_run`] shows whether it is safe to send the request again. These causes have not run:
+    /// [`RequestError::may_have_run`] shows whether it is safe to send the request again. These causes have not run:
     /// - [`MessageError::Invalid`] for a key or a size that is out of range, and [`MessageError::BadRequest`] for a value
     ///   that cannot be written or read.
     /// - [`MessageError::Lookup`], for example if the replicas have another number of shards.
@@ -281,7 +281,7 @@ impl<Q, R> Entities<Q, R> {
         &'a self,
         key: &str,
         request: &Q,
-    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<R, RequestError>> + use<'a, Q, R> {
         self.shards
             .request_by_key(key, &self.topic, self.check_key(key).map(|()| request))
     }
@@ -319,8 +319,9 @@ impl<Q, R> Entities<Q, R> {
     ///
     /// # Errors
     /// Those of `request`. The stream ends with one of these causes, at most 5 s after its owner has lost the lease or has
-    /// fallen silent. The first three are [transient](ShardError::is_transient):
-    /// - [`MessageError::Dropped`]: the instance has ended or moves, has dropped its subscribers, or has lost its lease.
+    /// fallen silent. The first four are [transient](RequestError::is_transient):
+    /// - [`MessageError::Moved`]: the key is moving to another replica, as in a rolling update.
+    /// - [`MessageError::Dropped`]: the instance has ended, has dropped its subscribers, or has lost its lease.
     /// - [`MessageError::Disconnected`]: the owner has died, or has not answered for about 3 s.
     /// - [`MessageError::TooSlow`]: the values have piled up here or at the owner.
     /// - [`MessageError::BadReply`]: a value is too large, or cannot be written or read.
@@ -337,7 +338,7 @@ impl<Q, R> Entities<Q, R> {
         &'a self,
         key: &str,
         request: &Q,
-    ) -> impl Future<Output = Result<Subscription<R>, ShardError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<Subscription<R>, RequestError>> + use<'a, Q, R> {
         self.shards
             .subscribe_by_key(key, &self.topic, self.check_key(key).map(|()| request))
     }

@@ -43,6 +43,7 @@ impl Events {
 
     /// Leaves out the joins of the members that existed before this stream.
     #[must_use]
+    #[doc(hidden)]
     pub fn without_initial_joins(self) -> Self {
         self.subscriber.skip_initial_joins();
         self
@@ -50,6 +51,7 @@ impl Events {
 
     /// Returns the last 100 events of the node, also those from before this stream, the oldest first. Each has its time on
     /// the [clock of the node](crate::Cluster::now). Use it for a page that shows what has happened before it was opened.
+    #[doc(hidden)]
     pub fn recent(&self) -> Vec<(Duration, ClusterEvent)> {
         self.handle.shared.history.to_vec()
     }

@@ -160,6 +160,7 @@ impl Cluster {
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
+    #[doc(hidden)]
     pub async fn ping_coordinator(&self, limit: Duration) -> Result<(), LockError> {
         match self.within(limit, self.lock_info("quorate/ping")).await {
             Some(answer) => answer.map(drop),

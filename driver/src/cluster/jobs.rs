@@ -8,7 +8,7 @@ use super::locks::lock_key;
 use super::locks::runs::{self, OpenRun};
 use super::work::Work;
 use super::{Cluster, Lease, LockBuilder, LockGuard, unless};
-use crate::error::{LockError, WorkError};
+use crate::error::{JobError, LockError, WorkError};
 use crate::schedule::{Schedule, before, system_time};
 use alloc::format;
 use alloc::string::String;
@@ -93,7 +93,7 @@ impl RunPlan {
         state: &RunState,
         waited: Duration,
         max_delay: Duration,
-    ) -> Result<Option<WallTime>, WorkError<E>> {
+    ) -> Result<Option<WallTime>, JobError<E>> {
         let (earliest, due, max_delay) = match self {
             Self::At(due) | Self::Ended(due) => (due.into(), due.into(), max_delay),
             Self::UnlessWithin(span) => {
@@ -107,10 +107,10 @@ impl RunPlan {
         match state.check(earliest, max_delay) {
             Ok(()) => Ok(Some(due)),
             Err(Refusal::RunFinished) if state.succeeded >= Some(earliest) => Ok(None),
-            Err(Refusal::RunFinished) => Err(WorkError::FailedBefore {
+            Err(Refusal::RunFinished) => Err(JobError::FailedBefore {
                 due: time(state.finished.unwrap_or(due)),
             }),
-            Err(refusal) => Err(WorkError::of_run(refusal)),
+            Err(refusal) => Err(JobError::of_run(refusal)),
         }
     }
 }
@@ -181,10 +181,10 @@ impl<S> Job<S> {
     }
 
     /// Removes the record of the job, so that its runs can be done again. This repairs a job after
-    /// [`WorkError::InFuture`]. Returns the time of the last finished run, or `None` if no run had finished.
+    /// [`JobError::InFuture`]. Returns the time of the last finished run, or `None` if no run had finished.
     ///
     /// The call takes the lock of the job, so it waits for a run that is in progress. Runs that fail with
-    /// [`WorkError::Forgotten`] still fail afterwards.
+    /// [`JobError::Forgotten`] still fail afterwards.
     ///
     /// # Errors
     /// Those of [`LockBuilder::acquire`]. [`LockError::Timeout`] if the cluster has not confirmed the removal before the
@@ -224,7 +224,7 @@ impl<S> Job<S> {
         guard: LockGuard,
         work: impl FnOnce(Lease) -> F,
         describe: impl FnOnce(&E) -> String,
-    ) -> Result<T, WorkError<E>>
+    ) -> Result<T, JobError<E>>
     where
         F: Future<Output = Result<T, E>>,
     {
@@ -239,15 +239,15 @@ impl<S> Job<S> {
             Ok(Some(Ok(output))) => {
                 return match guard.finish_run(RunOutcome::Succeeded).await {
                     Ok(()) => Ok(output),
-                    Err(_) => Err(WorkError::NotRecorded),
+                    Err(_) => Err(JobError::NotRecorded),
                 };
             }
-            Ok(Some(Err(error))) => (describe(&error), WorkError::Failed(error)),
+            Ok(Some(Err(error))) => (describe(&error), JobError::Failed(error)),
             Err(limit) if guard.is_held() => (
-                format!("{}", WorkError::<&str>::TimedOut(limit)),
-                WorkError::TimedOut(limit),
+                format!("{}", JobError::<&str>::TimedOut(limit)),
+                JobError::TimedOut(limit),
             ),
-            Ok(None) | Err(_) => return Err(WorkError::Lost(guard.stop_reason())),
+            Ok(None) | Err(_) => return Err(WorkError::Lost(guard.stop_reason()).into()),
         };
         // Work that stops early for a shutdown returns an error too.
         if !self.cluster.handle.shared.works.is_finishing()
@@ -315,12 +315,12 @@ impl Job {
     ///
     /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
     /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
-    /// ended or are cut off. A witness keeps the records of about 50 jobs through a full shutdown
+    /// ended or are cut off. A witness keeps the records of about 50 jobs through a shutdown of all
     /// replicas, except for the last seconds before a crash. A job for which that matters also stores `due` in its database, in the transaction of its
     /// result.
     ///
     /// # Errors
-    /// Any [`WorkError`] but `Invalid`. After each error but [`NotRecorded`](WorkError::NotRecorded), the run is not done.
+    /// Any [`JobError`]. After every error except [`NotRecorded`](JobError::NotRecorded), the run is not done.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may still be
@@ -352,14 +352,14 @@ impl Job {
         self,
         due: SystemTime,
         work: impl FnOnce(Lease) -> F,
-    ) -> Result<Option<T>, WorkError<E>>
+    ) -> Result<Option<T>, JobError<E>>
     where
         F: Future<Output = Result<T, E>>,
     {
         let (plan, began) = (RunPlan::At(due), self.cluster.instant());
         let run = self.open(plan)?;
         let acquired = unless(run.replaced(&self.cluster), self.acquire(began)).await;
-        let (guard, state) = acquired.ok_or(WorkError::Replaced)??;
+        let (guard, state) = acquired.ok_or(JobError::Replaced)??;
         let _work = Work::new(&self.cluster.handle.shared);
         let Some(due) = plan.check(&state, Duration::ZERO, self.max_delay.unwrap_or(Duration::MAX))? else {
             return Ok(None);
@@ -384,13 +384,13 @@ impl Job {
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future cancels the request, or releases the lock.
-    pub async fn begin_run(self, plan: RunPlan) -> Result<Option<(LockGuard, SystemTime)>, WorkError> {
+    pub async fn begin_run(self, plan: RunPlan) -> Result<Option<(LockGuard, SystemTime)>, JobError> {
         let (run, has_ended) = (self.open(plan)?, matches!(plan, RunPlan::Ended(_)));
         let acquired = match has_ended {
             true => Some(self.acquire_when_due(plan).await),
             false => unless(run.replaced(&self.cluster), self.acquire_when_due(plan)).await,
         };
-        let Some((guard, due)) = acquired.ok_or(WorkError::Replaced)?? else {
+        let Some((guard, due)) = acquired.ok_or(JobError::Replaced)?? else {
             return Ok(None);
         };
         run.begin(&guard, due, (!has_ended).then(|| self.cluster.instant()), 1);
@@ -407,7 +407,7 @@ impl Job {
     }
 
     /// Takes the lock when the run may start, and returns the `due` of the run. `None` if the run has succeeded.
-    async fn acquire_when_due(&self, plan: RunPlan) -> Result<Option<(LockGuard, WallTime)>, WorkError> {
+    async fn acquire_when_due(&self, plan: RunPlan) -> Result<Option<(LockGuard, WallTime)>, JobError> {
         let (cluster, began) = (&self.cluster, self.cluster.instant());
         loop {
             let (guard, state) = self.acquire(began).await?;
@@ -445,7 +445,7 @@ mod tests {
         assert_eq!(check(&state, Duration::ZERO), Ok(Some(at(13).into())));
         assert_eq!(
             check(&state, hours(2)),
-            Err(WorkError::FailedBefore { due: at(10) })
+            Err(JobError::FailedBefore { due: at(10) })
         );
         state.succeeded = state.finished;
         assert_eq!(check(&state, hours(2)), Ok(None));

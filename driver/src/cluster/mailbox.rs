@@ -296,6 +296,16 @@ impl Mailbox {
         });
     }
 
+    /// Ends a group of streams that the reader has given up.
+    pub(super) fn end_streams(&self, group: GroupId) {
+        self.all.update(|routes| {
+            let limit = routes.all_bytes();
+            routes.with_queue(self.id, |queue, ledger| {
+                ledger.send_to_streams(self.id, group, Err(queue.end_of_streams()), limit)
+            });
+        });
+    }
+
     /// Returns since when the reader waits for a request, owes no reply, and has no subscriber.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         self.with(|queue, ledger| queue.idle_since(ledger))?
@@ -401,10 +411,10 @@ impl NamedMailboxes {
             .update(|routes| routes.for_each_named(&self.lease, false, Queue::probe_reader));
     }
 
-    /// [Closes](Mailbox::close) all mailboxes, and creates no more.
-    pub(super) fn close(&self) {
+    /// [Closes](Mailbox::close) all mailboxes, and creates no more. Their streams will end with `Moved`.
+    pub(super) fn close_for_move(&self) {
         self.all
-            .update(|routes| routes.for_each_named(&self.lease, true, Queue::close));
+            .update(|routes| routes.for_each_named(&self.lease, true, Queue::close_for_move));
     }
 }
 

@@ -18,7 +18,7 @@ use super::coop::TimeSlice;
 use super::topics::Route;
 use super::work::end_of_loop;
 use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Subscription, Topic, lock};
-use crate::error::{LockError, MessageError, ShardError, WorkError};
+use crate::error::{LockError, MessageError, RequestError, WorkError};
 use crate::sync::{Event, Mutex};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -202,7 +202,7 @@ impl Shards {
         key: &str,
         topic: &'a Topic<Q, R>,
         request: Result<&Q, MessageError>,
-    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<R, RequestError>> + use<'a, Q, R> {
         let call = self.set.call(
             self.shard_of(key).to_string(),
             Some(key),
@@ -219,7 +219,7 @@ impl Shards {
         key: &str,
         topic: &'a Topic<Q, R>,
         request: Result<&Q, MessageError>,
-    ) -> impl Future<Output = Result<Subscription<R>, ShardError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<Subscription<R>, RequestError>> + use<'a, Q, R> {
         let call = self.set.call(
             self.shard_of(key).to_string(),
             Some(key),
@@ -367,7 +367,7 @@ impl<S> Shards<S> {
         shard: N,
         topic: &'a Topic<Q, R>,
         request: &Q,
-    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, S, N, Q, R> {
+    ) -> impl Future<Output = Result<R, RequestError>> + use<'a, S, N, Q, R> {
         let call = self
             .set
             .call(shard.to_string(), None, topic, MessageKind::Request, Ok(request));

@@ -6,7 +6,7 @@
 mod database;
 
 pub use database::{Database, Error};
-use quorate::{Cluster, Lease, WorkError};
+use quorate::{Cluster, JobError, Lease};
 use std::time::SystemTime;
 
 /// Everything that the job uses besides the cluster. A simulation has its own.
@@ -29,7 +29,7 @@ pub trait Outside {
 ///
 /// # Errors
 /// After any error, another call may succeed.
-pub async fn report(cluster: &Cluster, outside: &impl Outside, night: u32) -> Result<(), WorkError<Error>> {
+pub async fn report(cluster: &Cluster, outside: &impl Outside, night: u32) -> Result<(), JobError<Error>> {
     let work = |lease: Lease| async move {
         let token = lease.token();
         // After a restart of all replicas, only the database knows which nights are done.

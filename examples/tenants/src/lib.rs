@@ -1,7 +1,8 @@
 //! A service that divides the tenants of a table among its replicas. Each tenant has work that runs all the time, and a
 //! state in memory, which requests reach.
 
-use quorate::messages::{HandlerError, ShardError};
+use quorate::RequestError;
+use quorate::messages::HandlerError;
 use quorate::{Cluster, Lease, Topic};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -18,7 +19,7 @@ pub enum Event {
     Work { tenant: String, token: u64 },
     End { tenant: String },
     TableFailed(String),
-    Steps(Result<u64, ShardError>),
+    Steps(Result<u64, RequestError>),
 }
 
 /// Runs one replica until `stop` ends and its work has finished. `table` returns the names of all tenants.

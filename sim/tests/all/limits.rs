@@ -6,7 +6,7 @@
 use crate::{ms, secs};
 use bytes::Bytes;
 use quorate_core::{LockFilter, Locks, Role};
-use quorate_sim::quorate::{LockBuilder, LockError, LockGuard, MessageError, WorkError};
+use quorate_sim::quorate::{JobError, LockBuilder, LockError, LockGuard, MessageError, WorkError};
 use quorate_sim::{
     Cluster, Config, Duration, Env, FaultKind, HostSet, Idle, Link, NodeId, RELEASED_WITNESS, Sim, Task,
     config,
@@ -299,7 +299,7 @@ fn cluster_remembers_the_most_jobs() {
 
         assert_eq!(once(&second, MOST).await, Ok(Some(())));
         let oldest = once(&group.voters[0], 0).await;
-        assert!(matches!(oldest, Err(WorkError::Forgotten { .. })), "{oldest:?}");
+        assert!(matches!(oldest, Err(JobError::Forgotten { .. })), "{oldest:?}");
     });
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{VOTERS, secs};
 use quorate_core::Locks;
-use quorate_sim::quorate::{Config, Role, WorkError};
+use quorate_sim::quorate::{Config, JobError, Role, WorkError};
 use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, NodeIndex, Sim};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,8 +55,8 @@ async fn replica(cluster: Cluster, env: Env, log: Log) {
                     env.sleep(Duration::from_millis(20)).await;
                     break;
                 }
-                Err(WorkError::Failed(_)) => env.cover("failed"),
-                Err(WorkError::Lost(_) | WorkError::NotRecorded) => env.cover("lost"),
+                Err(JobError::Failed(_)) => env.cover("failed"),
+                Err(JobError::Work(WorkError::Lost(_)) | JobError::NotRecorded) => env.cover("lost"),
                 Err(error) => panic!("run {run}: {error}"),
             }
         }
@@ -166,7 +166,7 @@ impl Hosts {
     }
 
     /// Returns whether the host has done the run, or why the run may not begin.
-    fn once(&mut self, host: usize, key: &str, due: i64) -> Result<bool, WorkError> {
+    fn once(&mut self, host: usize, key: &str, due: i64) -> Result<bool, JobError> {
         let cluster = self.cluster(host);
         let once = cluster.job(key).once(after_start(due), |_| async { Ok(()) });
         self.sim.block_on(once).map(|output| output.is_some())
@@ -312,7 +312,7 @@ fn job_goes_on_when_one_clock_is_ahead() {
         hosts.set_clocks_ahead(&[wrong], 30 * DAY, secs(100));
         let result = hosts.once(wrong, "job", 3000);
         assert!(
-            matches!(result, Err(WorkError::TooEarly { .. })),
+            matches!(result, Err(JobError::TooEarly { .. })),
             "{wrong}: {result:?}"
         );
         assert_eq!(hosts.once((wrong + 1) % 3, "job", 40), Ok(true));
@@ -326,7 +326,7 @@ fn record_in_the_future_is_an_error_until_it_is_removed() {
     assert_eq!(hosts.once(3, "job", 3000), Ok(true));
     hosts.sim.run_for(secs(15));
     let result = hosts.once(0, "job", 40);
-    assert!(matches!(result, Err(WorkError::InFuture { .. })), "{result:?}");
+    assert!(matches!(result, Err(JobError::InFuture { .. })), "{result:?}");
 
     // The observer misses the removal, and later hands the removed record over to a new group.
     let cluster = hosts.cluster(0);
@@ -355,7 +355,7 @@ fn oldest_run_is_refused_when_its_record_was_dropped() {
         }
         for job in 10..30 {
             match hosts.once(1, &format!("job {job}"), due(job)) {
-                Err(WorkError::Forgotten { .. }) => assert!(job < 17, "{job}"),
+                Err(JobError::Forgotten { .. }) => assert!(job < 17, "{job}"),
                 result => assert_eq!((result, job >= 17), (Ok(false), true), "{job}"),
             }
         }
@@ -380,5 +380,5 @@ fn lateness_counts_when_the_lock_is_granted() {
             .once(after_start(40), work)
             .await
     });
-    assert!(matches!(result, Err(WorkError::TooLate { .. })), "{result:?}");
+    assert!(matches!(result, Err(JobError::TooLate { .. })), "{result:?}");
 }

@@ -140,12 +140,39 @@ fn quiet_stream_ends_when_its_owner_crashes_or_stops() {
             let cause = if crashes {
                 MessageError::Disconnected
             } else {
-                MessageError::Dropped
+                MessageError::Moved
             };
             assert_eq!(end_within(ms(3500), &mut values).await, cause);
             drop(watch(&replicas[1], "k").await);
         });
     }
+}
+
+#[test]
+fn stream_ends_as_moved_when_a_new_replica_takes_its_shard() {
+    run(async {
+        let replicas = Replicas::start(3, settings()).await;
+        let two_shards = |node| boards(node).shards(2);
+        replicas.env.spawn(two_shards(&replicas[2]).run(board));
+
+        // Enough keys to cover both shards.
+        let mut streams = Vec::new();
+        for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+            let mut values = two_shards(&replicas[1]).subscribe(key, &WATCH).await.unwrap();
+            assert_eq!(next(&mut values).await, Some(Ok(to_bytes(0))));
+            streams.push(values);
+        }
+
+        replicas.env.spawn(two_shards(&replicas[0]).run(board));
+        let mut moved = 0;
+        for values in &mut streams {
+            if let Some(end) = replicas.env.timeout(secs(5), next(values)).await {
+                assert_eq!(end, Some(Err(MessageError::Moved)));
+                moved += 1;
+            }
+        }
+        assert!(0 < moved && moved < streams.len(), "{moved} streams have moved");
+    });
 }
 
 #[test]

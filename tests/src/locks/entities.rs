@@ -5,7 +5,8 @@ use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until,
 use core::future::pending;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
-use quorate::messages::{HandlerError, ShardError};
+use quorate::RequestError;
+use quorate::messages::HandlerError;
 use quorate::status::Stats;
 use quorate::{Cluster, Entities, Inbox, Lease, LockError, MessageError};
 use smol::future::zip;
@@ -43,7 +44,7 @@ const fn ms(millis: u64) -> Duration {
 }
 
 type Counters = Entities<u64, u64>;
-type Results = async_channel::Receiver<Result<u64, ShardError>>;
+type Results = async_channel::Receiver<Result<u64, RequestError>>;
 
 fn counters(node: &Cluster) -> Counters {
     node.topic("counters").entities().shards(12).ttl(LONG)
@@ -147,7 +148,7 @@ async fn add_during<F>(
     rollout: impl Future<Output = ()>,
 ) -> u64
 where
-    F: Future<Output = Result<u64, ShardError>> + Send,
+    F: Future<Output = Result<u64, RequestError>> + Send,
 {
     let (sender, results) = async_channel::unbounded();
     let (running, stopped) = async_channel::bounded::<()>(1);

@@ -5,7 +5,7 @@ use crate::{Runtime, config, finish, shutdown, start, wait_until, wait_until_asy
 use core::cell::{Cell, RefCell};
 use core::time::Duration;
 use quorate::locks::{RunOutcome, RunPlan};
-use quorate::{Cluster, ClusterEvent, Events, Job, LockError, Schedule, WorkError};
+use quorate::{Cluster, ClusterEvent, Events, Job, JobError, LockError, Schedule, WorkError};
 use smol::future::{or, zip};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -284,7 +284,7 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
     let skipped = nodes[2].job("job").once(due, async |_| Ok::<_, ()>(()));
     assert_eq!(
         finish(rt, "a run", skipped).await,
-        Err(WorkError::FailedBefore { due })
+        Err(JobError::FailedBefore { due })
     );
     shutdown(rt, nodes).await;
 }

@@ -3,7 +3,7 @@
 use super::group;
 use crate::{Runtime, finish, shutdown};
 use core::time::Duration;
-use quorate::{Cluster, WorkError};
+use quorate::{Cluster, JobError};
 use smol::future::zip;
 use std::time::SystemTime;
 
@@ -25,7 +25,7 @@ async fn once(
     node: &Cluster,
     due: SystemTime,
     result: Result<u32, &'static str>,
-) -> Result<Option<u32>, WorkError<&'static str>> {
+) -> Result<Option<u32>, JobError<&'static str>> {
     finish(rt, "a run", node.job("job").once(due, |_| async move { result })).await
 }
 
@@ -35,7 +35,7 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     // The error shows the time of the cluster, which a simulator invents.
     let in_2100 = SystemTime::UNIX_EPOCH + Duration::from_secs(4_102_444_800);
     let refused = once(rt, &nodes[0], in_2100, Ok(0)).await;
-    let Err(WorkError::TooEarly { now, .. }) = refused else {
+    let Err(JobError::TooEarly { now, .. }) = refused else {
         panic!("{refused:?}");
     };
     let last_month = now - 30 * DAY;
@@ -49,7 +49,7 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     // An earlier run is not done after a later one.
     assert_eq!(once(rt, &nodes[1], due(4), Ok(1)).await, Ok(None));
     let failed = once(rt, &nodes[0], due(6), Err("no disk")).await;
-    assert_eq!(failed, Err(WorkError::Failed("no disk")));
+    assert_eq!(failed, Err(JobError::Failed("no disk")));
     assert_eq!(once(rt, &nodes[1], due(6), Ok(1)).await, Ok(Some(1)));
     assert_eq!(once(rt, &nodes[0], due(6), Ok(0)).await, Ok(None));
 
@@ -62,7 +62,7 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     };
     assert_eq!(finish(rt, "a finished run", within_a_day(6)).await, Ok(None));
     let late = finish(rt, "a late run", within_a_day(7)).await;
-    assert!(matches!(late, Err(WorkError::TooLate { .. })), "{late:?}");
+    assert!(matches!(late, Err(JobError::TooLate { .. })), "{late:?}");
 
     for removed in [Some(due(6)), None] {
         assert_eq!(
@@ -88,7 +88,7 @@ async fn record_has_outcome_and_duration_of_each_attempt(rt: Runtime) {
     };
     let endless = |_| core::future::pending::<Result<(), ()>>();
     let result = job.clone().timeout(time).once(due, endless).await;
-    assert_eq!(result, Err(WorkError::TimedOut(time)));
+    assert_eq!(result, Err(JobError::TimedOut(time)));
     expect_record(RunOutcome::Failed { retry: true }).await;
     for outcome in [RunOutcome::Interrupted, RunOutcome::Succeeded] {
         let run = job.clone().begin_run(RunPlan::At(due)).await;
@@ -127,7 +127,7 @@ async fn waiting_run_is_replaced_when_later_run_waits(rt: Runtime) {
     let (first, (second, third)) = zip(run(1), later).await;
     assert_eq!(
         [first, second, third],
-        [Ok(Some(1)), Err(WorkError::Replaced), Ok(Some(3))]
+        [Ok(Some(1)), Err(JobError::Replaced), Ok(Some(3))]
     );
     shutdown(rt, nodes).await;
 }

@@ -111,7 +111,7 @@ where
                 Poll::Pending
             });
             let _turn = first_of(serve, shard.prepare_move()).await;
-            shard.mailboxes.close();
+            shard.mailboxes.close_for_move();
             owner.table().stop_shard(owner.cluster().instant(), id);
             poll_fn(poll).await;
         };

@@ -8,7 +8,7 @@ use super::turn::{Facts, Progress, SHORTEST};
 use crate::cluster::locks::runs::{OpenRun, Reporter};
 use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, Lease, unless};
-use crate::error::{LockError, WorkError};
+use crate::error::{JobError, LockError, WorkError};
 use crate::schedule::Schedule;
 use alloc::format;
 use alloc::string::ToString;
@@ -55,7 +55,7 @@ impl Job<Schedule> {
     /// # Clocks
     /// The median of the voters' wall clocks decides which run is due. If it jumps forward, the runs in between are
     /// missed. This node notices a jump within two seconds if its own clock jumps too, and otherwise within ten minutes.
-    /// If the clocks are set back, no run is repeated: attempts fail with [`WorkError::InFuture`] until the time of
+    /// If the clocks are set back, no run is repeated: attempts fail with [`JobError::InFuture`] until the time of
     /// the last finished run has come again, or [`Job::remove_run`] is called.
     ///
     /// # Errors
@@ -139,10 +139,10 @@ impl Job<Schedule> {
             // The error becomes text at once, so that this future is `Send` even if the error is not.
             async move { work.await.map_err(|error| format!("{error:#}")) }
         };
-        let work = self.work(guard, work, |error| WorkError::Failed(error).to_string());
+        let work = self.work(guard, work, |error| JobError::Failed(error).to_string());
         match unless(self.watch_next(&key, state.now), work).await {
             // The node keeps sending a record that was not confirmed in time.
-            Some(Ok(()) | Err(WorkError::NotRecorded)) => progress.finish(attempt),
+            Some(Ok(()) | Err(JobError::NotRecorded)) => progress.finish(attempt),
             _ => pause.limit(progress.fail(&facts, attempt, cluster.instant())),
         }
         Ok(pause)

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::error::WorkError;
+use crate::error::JobError;
 use crate::schedule::{Schedule, before, system_time};
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -97,7 +97,7 @@ impl Progress {
 
         if self.settled < Some(due) && state.finished == Some(due) && state.succeeded < Some(due) {
             turn.events
-                .push(facts.failure(attempt, &WorkError::FailedBefore { due: planned }));
+                .push(facts.failure(attempt, &JobError::FailedBefore { due: planned }));
         }
         let permission = state.check(due, facts.max_delay);
         let is_too_late = state.now.saturating_since(due) > facts.max_delay;
@@ -124,7 +124,7 @@ impl Progress {
             Ok(()) => turn.attempt = Some(attempt),
             Err(refusal) => {
                 turn.events
-                    .push(facts.failure(attempt, &WorkError::of_run(refusal)));
+                    .push(facts.failure(attempt, &JobError::of_run(refusal)));
                 turn.pause = turn.pause.min(self.fail(facts, attempt, facts.began));
             }
         }
@@ -160,7 +160,7 @@ impl Facts<'_> {
         (retry_at - self.began).min(left.saturating_add(SHORTEST))
     }
 
-    fn failure(&self, attempt: Attempt, error: &WorkError<&str>) -> ClusterEvent {
+    fn failure(&self, attempt: Attempt, error: &JobError<&str>) -> ClusterEvent {
         ClusterEvent::RunFailed {
             key: self.key.into(),
             due: attempt.planned,

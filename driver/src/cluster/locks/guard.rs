@@ -3,7 +3,7 @@
 use super::lease::{Hold, Lease};
 use crate::cluster::command::{Command, Handle, LockCommand};
 use crate::cluster::slot::{Wake, Writer, slot};
-use crate::error::{Closed, LockError, WorkError};
+use crate::error::{Closed, JobError, LockError, WorkError};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
@@ -142,6 +142,7 @@ impl LockGuard {
     /// ended.
     ///
     /// Use this if the process holds the lock for another process. If the lock is lost already, nothing happens.
+    #[doc(hidden)]
     pub fn give_up(&self) {
         self.hold.0.give_up();
     }
@@ -171,7 +172,7 @@ impl LockGuard {
     /// # Errors
     /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
     /// - [`WorkError::Lost`] if another holder may have had the lock already.
-    /// - [`WorkError::NotRecorded`] if the group has not committed the record before the lease ended.
+    /// - [`JobError::NotRecorded`] if the group has not committed the record before the lease ended.
     ///
     /// After the last two errors, this node keeps sending the record. Another replica may repeat the run before the
     /// record arrives.
@@ -181,14 +182,14 @@ impl LockGuard {
     ///
     /// # Limits
     /// Without a quorum, the call returns when the lease ends.
-    pub async fn finish_run(self, outcome: RunOutcome) -> Result<(), WorkError> {
+    pub async fn finish_run(self, outcome: RunOutcome) -> Result<(), JobError> {
         let run = self.open_run().take();
         let mut run = run.ok_or_else(|| WorkError::Invalid("this lock is not the lock of a run".into()))?;
         run.set_outcome(outcome, "the work has failed".into());
         let held = self.hold.begin_release();
         let is_recorded = self.write_run(Some(run.to_attempt())).await;
         held.map_err(WorkError::Lost)?;
-        is_recorded.then_some(()).ok_or(WorkError::NotRecorded)
+        is_recorded.then_some(()).ok_or(JobError::NotRecorded)
     }
 
     /// Passes the lock to the driver, and returns its answer; `false` if the driver has stopped. The node keeps running

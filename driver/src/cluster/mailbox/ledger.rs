@@ -104,8 +104,8 @@ impl Ledger {
         }
     }
 
-    pub(super) fn end_streams(&mut self, queue: QueueId) {
-        self.streams.end_all(&mut self.outbox, queue);
+    pub(super) fn end_streams(&mut self, queue: QueueId, error: &DeliveryError) {
+        self.streams.end_all(&mut self.outbox, queue, error);
     }
 
     pub(super) fn report_failure(&mut self, topic: &Bytes, message: ReplyTo, error: DeliveryError) {

@@ -111,6 +111,8 @@ pub(super) struct Queue {
     is_stopped: bool,
     /// Whether more messages are refused.
     is_closed: bool,
+    /// Whether the mailbox was closed because its holder hands the lock over.
+    is_moving: bool,
 }
 
 impl Queue {
@@ -132,6 +134,7 @@ impl Queue {
             is_held_back: false,
             is_stopped: false,
             is_closed: false,
+            is_moving: false,
         }
     }
 
@@ -510,11 +513,26 @@ impl Queue {
         self.refuse_waiting(ledger, &error);
     }
 
+    /// Closes the mailbox because its holder hands the lock over.
+    pub(super) fn close_for_move(&mut self, ledger: &mut Ledger) {
+        self.is_moving = true;
+        self.close(ledger);
+    }
+
+    /// Returns the error for streams that their reader gives up.
+    pub(super) const fn end_of_streams(&self) -> DeliveryError {
+        if self.is_moving {
+            DeliveryError::Moved
+        } else {
+            DeliveryError::Dropped
+        }
+    }
+
     pub(super) fn release(&mut self, ledger: &mut Ledger) {
         while let Some(to) = self.taken.first_key() {
             self.end_taken(ledger, to, Err(DeliveryError::Dropped));
         }
-        ledger.end_streams(self.id);
+        ledger.end_streams(self.id, &self.end_of_streams());
         if !matches!(self.address, Address::Named { .. }) {
             self.close(ledger);
         }

@@ -348,7 +348,7 @@ impl Routes {
             .flat_map(Holder::queues)
             .filter(|&id| self.ledger.streams().has_any(id));
         for id in Vec::from_iter(queues) {
-            self.ledger.end_streams(id);
+            self.ledger.end_streams(id, &DeliveryError::Dropped);
             self.with_queue(id, |queue, _| queue.on_stream_ended(now));
         }
     }

@@ -99,9 +99,9 @@ impl Streams {
     }
 
     /// Ends all streams of a mailbox.
-    pub(super) fn end_all(&mut self, outbox: &mut Outbox, queue: QueueId) {
+    pub(super) fn end_all(&mut self, outbox: &mut Outbox, queue: QueueId, error: &DeliveryError) {
         while let Some(&id) = self.groups.get(&queue).and_then(|groups| groups.keys().next()) {
-            self.end(outbox, queue, id, DeliveryError::Dropped);
+            self.end(outbox, queue, id, error.clone());
         }
     }
 }

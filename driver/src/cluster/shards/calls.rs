@@ -3,7 +3,7 @@
 use super::{MAX_COUNT, ShardSet};
 use crate::cluster::topics::{Delivery, Route};
 use crate::cluster::{Subscription, Topic, lock};
-use crate::error::{MessageError, ShardError};
+use crate::error::{MessageError, RequestError};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -62,7 +62,7 @@ impl ShardSet {
 }
 
 impl ShardCall {
-    pub(super) fn into_reply<Q, R>(self, topic: &Topic<Q, R>) -> Result<R, ShardError> {
+    pub(super) fn into_reply<Q, R>(self, topic: &Topic<Q, R>) -> Result<R, RequestError> {
         let reply = match &self.delivery.result {
             Ok((reply, _)) => topic.read_reply(reply.clone()),
             Err(error) => Err(error.clone()),
@@ -70,16 +70,19 @@ impl ShardCall {
         reply.map_err(|cause| self.error(topic, cause))
     }
 
-    pub(super) fn into_subscription<Q, R>(self, topic: &Topic<Q, R>) -> Result<Subscription<R>, ShardError> {
+    pub(super) fn into_subscription<Q, R>(
+        self,
+        topic: &Topic<Q, R>,
+    ) -> Result<Subscription<R>, RequestError> {
         let error = self.error(topic, MessageError::Dropped);
         match self.delivery.result {
             Ok((first, rest)) => Ok(Subscription::new(topic, first, rest, error)),
-            Err(cause) => Err(ShardError { cause, ..error }),
+            Err(cause) => Err(RequestError { cause, ..error }),
         }
     }
 
-    fn error<Q, R>(&self, topic: &Topic<Q, R>, cause: MessageError) -> ShardError {
-        ShardError {
+    fn error<Q, R>(&self, topic: &Topic<Q, R>, cause: MessageError) -> RequestError {
+        RequestError {
             shard: self.lock.as_str().into(),
             topic: String::from_utf8_lossy(topic.name()).into(),
             key: self.entity.clone(),

@@ -34,7 +34,7 @@ use quorate_core::DeliveryError;
 /// ```
 ///
 /// All streams end with [`MessageError::Dropped`] when this value is dropped, when the instance ends, and when its lease ends or
-/// is suspended. The node ends them even if the instance is blocked. An instance with a subscriber is not idle.
+/// is suspended. If that happens because the shard is moving, they end with [`MessageError::Moved`] instead. The node ends them even if the instance is blocked. An instance with a subscriber is not idle.
 ///
 /// # Limits
 /// Each value costs one message for each subscriber. A stream ends with [`MessageError::TooSlow`] if a value is not
@@ -129,9 +129,7 @@ impl<R> Default for Subscribers<R> {
 impl<R> Drop for Subscribers<R> {
     fn drop(&mut self) {
         for group in &self.groups {
-            group
-                .mailbox
-                .send_to_streams(group.id, Err(DeliveryError::Dropped));
+            group.mailbox.end_streams(group.id);
         }
     }
 }

@@ -4,7 +4,7 @@ use super::{Format, Topic};
 use crate::cluster::Cluster;
 use crate::cluster::coop::StreamBudget;
 use crate::cluster::unread::Values;
-use crate::error::{MessageError, ShardError};
+use crate::error::{MessageError, RequestError};
 use alloc::boxed::Box;
 use bytes::Bytes;
 use core::fmt;
@@ -24,7 +24,7 @@ pub struct Subscription<R> {
     rest: Option<Values>,
     format: Format<R>,
     /// The error with which the stream ends, except for its cause.
-    error: Box<ShardError>,
+    error: Box<RequestError>,
     cluster: Cluster,
     budget: StreamBudget,
 }
@@ -34,7 +34,7 @@ impl<R> Subscription<R> {
         topic: &Topic<Q, R>,
         first: Bytes,
         rest: Option<Values>,
-        error: ShardError,
+        error: RequestError,
     ) -> Self {
         Self {
             first: Some(first),
@@ -50,7 +50,7 @@ impl<R> Subscription<R> {
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no value.
-    pub async fn next(&mut self) -> Option<Result<R, ShardError>> {
+    pub async fn next(&mut self) -> Option<Result<R, RequestError>> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
@@ -68,7 +68,7 @@ impl<R> Subscription<R> {
 }
 
 impl<R> Stream for Subscription<R> {
-    type Item = Result<R, ShardError>;
+    type Item = Result<R, RequestError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let item = ready!(self.poll_bytes(cx)).map(|value| self.format.read_reply(value?));
@@ -76,7 +76,7 @@ impl<R> Stream for Subscription<R> {
             self.rest = None;
         }
         Poll::Ready(item.map(|value| {
-            value.map_err(|cause| ShardError {
+            value.map_err(|cause| RequestError {
                 cause,
                 ..(*self.error).clone()
             })

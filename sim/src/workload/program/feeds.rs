@@ -208,6 +208,7 @@ impl User {
                 end,
                 Some(
                     MessageError::Dropped
+                        | MessageError::Moved
                         | MessageError::Disconnected
                         | MessageError::TooSlow
                         | MessageError::Closed
