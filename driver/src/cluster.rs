@@ -1,61 +1,24 @@
 //! [`Cluster`], the handle through which an application uses its node.
 
-pub(crate) mod command;
-mod concurrent;
-mod coop;
-mod elect;
-mod entities;
-mod events;
-mod health;
-mod jobs;
-pub(crate) mod locks;
-pub(crate) mod mailbox;
-mod shards;
-mod shared;
-mod slot;
-mod subscribers;
 #[cfg(test)]
-mod tests;
-mod topics;
-pub(crate) mod unread;
-pub(crate) mod watchdog;
-mod work;
+pub(crate) mod tests;
 
 use crate::error::{Closed, DriverError, ReadyError};
-use crate::schedule::system_time;
-use alloc::sync::Arc;
-use alloc::vec::Vec;
-use command::Command;
-pub(crate) use concurrent::unless;
-use core::future::poll_fn;
-use core::net::SocketAddr;
-use core::pin::pin;
-use core::task::Poll;
-pub use elect::{Election, Leader, Leaders, Leadership};
-pub use entities::{Entities, EntityList, EntityRow};
-pub use events::Events;
-pub use health::Health;
-pub use jobs::{Job, LastRun, RunPlan};
-pub use locks::{
-    Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard, LockInfo, LockPages, LockRow, LockWatch,
-};
+use crate::events::Events;
+use crate::jobs::schedule::system_time;
+use crate::mailbox::Mailboxes;
+use crate::shared::View;
+use crate::shared::command::{Command, Handle};
+use crate::shared::slot::{Reader, Wake, Writer, slot};
 use quorate_core::{
     Config, Duration, Instant, KeyRing, Member, MemberState, NodeId, Security, Stats, Status,
 };
-pub use shards::{Shards, ShardsInfo};
-use slot::{Reader, Wake, Writer, slot};
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
 use std::time::SystemTime;
-pub use topics::{Answer, Answers, Caller, HandlerError, Inbox, Reply, Subscribers, Subscription, Topic};
-
-pub(crate) use command::Handle;
-pub(crate) use health::obstacle_of;
-pub(crate) use locks::Hold;
-pub(crate) use mailbox::Mailboxes;
-pub(crate) use shared::{Extension, Shared, View};
-pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
-
-/// Pause before the work of a leader or of a shard starts again, after it has returned by itself.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// A handle to a node of a cluster.
 ///
@@ -69,8 +32,8 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// has sent its leave message. The other members then treat the node as failed.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    handle: Arc<Handle>,
-    mailboxes: Arc<Mailboxes>,
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) mailboxes: Arc<Mailboxes>,
     start_info: Arc<StartInfo>,
 }
 
@@ -138,7 +101,7 @@ impl Cluster {
     }
 
     /// Returns whether a node is this node, or a member that is not suspected.
-    fn is_alive(&self, id: NodeId) -> bool {
+    pub(crate) fn is_alive(&self, id: NodeId) -> bool {
         let is_alive = |member: &Member| member.state == MemberState::Alive;
         id == self.id()
             || self
@@ -163,7 +126,7 @@ impl Cluster {
         self.instant() - Instant::ZERO
     }
 
-    fn instant(&self) -> Instant {
+    pub(crate) fn instant(&self) -> Instant {
         self.handle.shared.now()
     }
 
@@ -218,7 +181,7 @@ impl Cluster {
     }
 
     /// Returns the output of `future`, or `None` after this time. A future that is ready at once needs no timer.
-    async fn within<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn within<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
         let (mut future, mut timer) = (pin!(future), pin!(self.sleep(time)));
         poll_fn(|cx| match future.as_mut().poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
@@ -227,7 +190,7 @@ impl Cluster {
         .await
     }
 
-    async fn call<T>(&self, command: impl FnOnce(Writer<T>) -> Command) -> Result<T, Closed> {
+    pub(crate) async fn call<T>(&self, command: impl FnOnce(Writer<T>) -> Command) -> Result<T, Closed> {
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         call.next().await.unwrap_or(Err(Closed))
     }
@@ -439,14 +402,14 @@ impl Cluster {
 
 /// A command whose outcomes are pending. Dropping it cancels the command.
 #[derive(Debug)]
-struct Call<T> {
-    reader: Reader<T>,
-    handle: Arc<Handle>,
+pub(crate) struct Call<T> {
+    pub(crate) reader: Reader<T>,
+    pub(crate) handle: Arc<Handle>,
 }
 
 impl<T> Call<T> {
     /// Sends a command to the driver. Its outcomes arrive in the returned call.
-    async fn begin(
+    pub(crate) async fn begin(
         handle: &Arc<Handle>,
         wake: Wake,
         command: impl FnOnce(Writer<T>) -> Command,
@@ -458,7 +421,7 @@ impl<T> Call<T> {
         Ok(call)
     }
 
-    async fn next(&mut self) -> Option<Result<T, Closed>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<T, Closed>> {
         poll_fn(|cx| self.reader.poll_next(cx)).await
     }
 }

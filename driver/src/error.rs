@@ -3,18 +3,16 @@
 //! Each message is complete: it contains the text of the error that caused it. So `source` returns no error whose text
 //! would appear twice in a log.
 
-use crate::schedule::system_time;
-use alloc::boxed::Box;
-use alloc::string::{String, ToString as _};
-use alloc::sync::Arc;
-use core::convert::Infallible;
-use core::net::SocketAddr;
+use crate::jobs::schedule::system_time;
 use quorate_core::LockError as Refusal;
 use quorate_core::{
     BootstrapRefusal, ConfigError, DeliveryError, Duration, LostReason, NodeId, NotReady, SendRefusal,
     WallTime,
 };
+use std::convert::Infallible;
 use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// This node has left the cluster, is leaving it, or its driver has stopped.
@@ -537,8 +535,8 @@ impl RequestError {
     }
 }
 
-impl core::fmt::Display for RequestError {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+impl std::fmt::Display for RequestError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let subject = match &self.key {
             Some(key) => write!(
                 f,
@@ -572,7 +570,7 @@ impl core::fmt::Display for RequestError {
     }
 }
 
-impl core::error::Error for RequestError {}
+impl std::error::Error for RequestError {}
 
 impl From<Closed> for MessageError {
     fn from(Closed: Closed) -> Self {

@@ -1,12 +1,11 @@
 //! A node that records its commands and outputs, in order. For simulators: their checkers need to know them.
 
-use alloc::vec::Vec;
 use bytes::Bytes;
-use core::ops::{Deref, DerefMut};
 use quorate_core::{
     DeliveryError, Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockKey,
     LockRequest, Message, MessageId, NewMessage, ReplyTo, SendRefusal, Target,
 };
+use std::ops::{Deref, DerefMut};
 
 /// A command of the application, and its immediate result.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -40,42 +40,49 @@
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
 //! - `simulation`: for simulators only. It replaces encryption by a checksum, and runs the driver step by step.
 #![forbid(unsafe_code)]
-#![warn(
-    clippy::std_instead_of_core,
-    clippy::std_instead_of_alloc,
-    clippy::alloc_instead_of_core
-)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-extern crate alloc;
-
 mod cluster;
-mod driver;
+mod election;
+mod entities;
 mod error;
+mod events;
+mod health;
 mod io;
+mod jobs;
 #[cfg(feature = "simulation")]
 pub mod journal;
+mod locking;
 mod log;
+mod mailbox;
 #[cfg(feature = "os")]
 mod os;
 pub mod runtime;
-mod schedule;
+mod shards;
+mod shared;
 mod sync;
+mod task;
 #[cfg(feature = "testing")]
 mod testing;
+mod topics;
 
 pub use bytes::Bytes;
-pub use cluster::{
-    Caller, Cluster, Election, Entities, Events, Health, Inbox, Job, Leader, Leadership, Lease, LeaseState,
-    LockBuilder, LockGuard, Reply, Shards, Subscribers, Subscription, Topic,
-};
+pub use cluster::Cluster;
+pub use election::{Election, Leader, Leadership};
+pub use entities::Entities;
 pub use error::{Closed, JobError, LockError, MessageError, ReadyError, RequestError, StartError, WorkError};
+pub use events::Events;
+pub use health::Health;
+pub use jobs::Job;
+pub use jobs::schedule::{Schedule, ScheduleError};
+pub use locking::{Lease, LeaseState, LockBuilder, LockGuard};
 pub use quorate_core::{
     ClusterEvent, Config, ConfigError, KeyRing, Locks, LostReason, Member, NodeId, Role, SecretKey,
 };
-pub use schedule::{Schedule, ScheduleError};
+pub use shards::Shards;
 #[cfg(feature = "testing")]
 pub use testing::PacketFilter;
+pub use topics::{Caller, Inbox, Reply, Subscribers, Subscription, Topic};
 
 /// The parts of a [`Config`].
 pub mod config {
@@ -89,20 +96,21 @@ pub mod witness {
 
 /// Lists and watches of locks, requests for several locks, the runs of jobs, and the state of shards.
 pub mod locks {
-    pub use crate::cluster::{
-        LastRun, Leaders, LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch, RunPlan, ShardsInfo,
-    };
+    pub use crate::election::Leaders;
+    pub use crate::jobs::{LastRun, RunPlan};
+    pub use crate::locking::{LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch};
+    pub use crate::shards::ShardsInfo;
     pub use quorate_core::{LockFilter, RunOutcome};
 }
 
 /// The answers to messages and requests.
 pub mod messages {
-    pub use crate::cluster::{Answer, Answers, HandlerError};
+    pub use crate::topics::{Answer, Answers, HandlerError};
 }
 
 /// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.
 pub mod status {
-    pub use crate::cluster::{EntityList, EntityRow};
+    pub use crate::entities::{EntityList, EntityRow};
     pub use crate::error::DriverError;
     pub use quorate_core::{
         AbandonReason, BootstrapRefusal, ConsensusProblem, CoordinatorLostReason, DropReason, Histogram,

@@ -7,12 +7,12 @@
 mod limit;
 
 use crate::error::DriverError;
-use core::net::SocketAddr;
 pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, NotReady,
     Security, WallTime, WitnessUrl,
 };
+use std::net::SocketAddr;
 use tracing::{debug, info, warn};
 
 // `docs/guide/operations.md` has a table of these targets.

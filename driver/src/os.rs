@@ -11,16 +11,11 @@ use crate::error::StartError;
 #[cfg(feature = "ring")]
 pub use aead::RingAead;
 pub use alarm::{Alarm, MAX_SLEEP, Timer};
-#[cfg(feature = "ring")]
-use alloc::boxed::Box;
-use alloc::collections::BTreeSet;
-use alloc::string::String;
-use alloc::vec::Vec;
 pub use clock::Clock;
-use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use quorate_core::{Config, LockMode, MAX_NAME};
+use std::collections::BTreeSet;
 use std::io;
-use std::net::{ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 pub use test_nodes::start_test_nodes;
 use tracing::subscriber::NoSubscriber;
 pub use udp::Udp;

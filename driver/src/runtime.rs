@@ -3,7 +3,6 @@
 //! An [`Io`] gives a node its clock, timer, socket and resolver. [`Driver::new`] takes it and returns the
 //! [`Cluster`](crate::Cluster) handle and the [`Driver`], whose future runs the node.
 
-pub use crate::driver::{Driver, Setup};
 pub use crate::io::{Io, ResolveFuture, Run, SendBatch, SteadyClock};
 #[cfg(feature = "ring")]
 pub use crate::os::RingAead;
@@ -11,6 +10,7 @@ pub use crate::os::RingAead;
 pub use crate::os::{
     Alarm, Clock, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, spawn_thread, start_test_nodes,
 };
+pub use crate::task::{Driver, Setup};
 pub use quorate_core::{
     Aead, AeadFailed, AeadProvider, Instant, MAX_DATAGRAM, Path, TransmitError, WallTime,
 };

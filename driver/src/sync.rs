@@ -7,14 +7,14 @@ mod instrumented;
 #[cfg(all(test, shuttle))]
 mod tests;
 
-pub(crate) use core::sync::atomic::Ordering;
 pub(crate) use event_listener::EventListener;
 pub(crate) use std::sync::PoisonError;
+pub(crate) use std::sync::atomic::Ordering;
 
 #[cfg(not(all(test, shuttle)))]
 pub(crate) use {
-    core::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize},
     event_listener::Event,
+    std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize},
     std::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard},
 };
 

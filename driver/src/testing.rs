@@ -1,8 +1,7 @@
 //! Simulated network faults for tests.
 
-use alloc::boxed::Box;
-use core::fmt;
-use core::net::SocketAddr;
+use std::fmt;
+use std::net::SocketAddr;
 
 type Predicate = dyn FnMut(SocketAddr, &[u8]) -> bool + Send;
 

@@ -1,21 +1,21 @@
 //! Tests of the calls from the application to the driver.
 
-use super::command::{Command, Handle, Outcome};
-use super::shared::{Shared, View};
-use super::{Call, OpKey, Wake, slot};
+use super::Call;
 use crate::io::SteadyClock;
+use crate::shared::command::{Command, Handle, Outcome};
+use crate::shared::slot::{OpKey, Wake, lock, slot};
+use crate::shared::{Shared, View};
 use crate::sync::Mutex;
-use alloc::sync::Arc;
-use alloc::vec::Vec;
 use quorate_core::Instant;
+use std::sync::Arc;
 
 /// A clock that a test sets.
 #[derive(Debug, Default)]
-pub(super) struct TestClock(pub(super) Mutex<Instant>);
+pub(crate) struct TestClock(pub(crate) Mutex<Instant>);
 
 impl SteadyClock for TestClock {
     fn now(&self) -> Instant {
-        *slot::lock(&self.0)
+        *lock(&self.0)
     }
 }
 

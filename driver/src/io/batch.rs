@@ -1,8 +1,7 @@
 //! Outgoing datagrams, grouped so that one system call can send many.
 
-use alloc::vec::Vec;
-use core::net::SocketAddr;
 use quorate_core::{Path, TransmitError};
+use std::net::SocketAddr;
 
 /// Maximum number of datagrams in a batch.
 const MAX_DATAGRAMS: usize = 64;

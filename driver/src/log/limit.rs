@@ -1,12 +1,10 @@
 //! Limits the warnings that one fault can cause by the thousand.
 
 use super::{CLUSTER, ENTITIES, LOCKS, MESSAGES, SHARDS};
-use crate::cluster::lock;
+use crate::shared::slot::lock;
 use crate::sync::Mutex;
-use alloc::collections::BTreeMap;
-use alloc::string::String;
-use alloc::vec::Vec;
 use quorate_core::{Duration, Instant, NodeId};
+use std::collections::BTreeMap;
 
 /// The log gets this many warnings with the same message and topic in each window.
 const LINES: u64 = 5;

@@ -1,9 +1,8 @@
 //! ChaCha20-Poly1305 of ring, which is several times faster than the core's portable implementation.
 
-use alloc::boxed::Box;
-use core::fmt;
 use quorate_core::{Aead, AeadFailed, AeadProvider};
 use ring::aead;
+use std::fmt;
 
 /// Encrypts and decrypts with ring.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +22,7 @@ impl Drop for RingKey {
         // `black_box` keeps the compiler from removing that write.
         if let Ok(blank) = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, &[0; 32]) {
             self.0 = aead::LessSafeKey::new(blank);
-            core::hint::black_box(&mut self.0);
+            std::hint::black_box(&mut self.0);
         }
     }
 }
@@ -72,7 +71,6 @@ impl Aead for RingKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::vec::Vec;
     use chacha20poly1305::aead::{AeadInOut as _, KeyInit as _};
     use quickcheck::quickcheck;
 

@@ -1,7 +1,7 @@
 //! A runtime's timer, set as rarely as possible.
 
-use core::task::{Context, Poll, ready};
 use quorate_core::{Duration, Instant};
+use std::task::{Context, Poll, ready};
 
 /// Maximum time for which a runtime's timer is set: one second.
 ///
@@ -56,9 +56,8 @@ impl<T: Timer> Alarm<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::vec::Vec;
-    use core::cell::Cell;
-    use core::task::Waker;
+    use std::cell::Cell;
+    use std::task::Waker;
 
     /// Fires when the test demands it, and records its settings.
     #[derive(Default)]
@@ -73,7 +72,7 @@ mod tests {
         }
 
         fn poll_expired(&mut self, _: &mut Context<'_>) -> Poll<()> {
-            if core::mem::take(&mut self.fired) {
+            if std::mem::take(&mut self.fired) {
                 Poll::Ready(())
             } else {
                 Poll::Pending

@@ -4,9 +4,6 @@ use super::{Udp, prepare};
 use crate::cluster::Cluster;
 use crate::error::StartError;
 use crate::runtime::Setup;
-use alloc::format;
-use alloc::string::ToString as _;
-use alloc::vec::Vec;
 use quorate_core::{Config, Locks, Role, SecretKey};
 use quorate_witness::Memory;
 

@@ -1,16 +1,13 @@
 //! A UDP socket that sends and receives many datagrams with one system call (GSO and GRO, if the system has them).
 
 use crate::io::SendBatch;
-use alloc::boxed::Box;
-use alloc::vec::Vec;
-use core::array;
-use core::fmt;
-use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use quinn_udp::{RecvMeta, UdpSockRef, UdpSocketState};
 use quorate_core::{Path, TransmitError};
 use socket2::{Domain, Protocol, Socket, Type};
+use std::array;
+use std::fmt;
 use std::io::{self, IoSliceMut};
-use std::net::UdpSocket;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 /// Number of buffers for one receive call.
 const BUFFERS: usize = 8;
@@ -74,7 +71,7 @@ impl Udp {
             local_addr: socket.local_addr()?,
             socket,
             state,
-            buffers: alloc::vec![0; BUFFERS * BUFFER_LEN].into_boxed_slice(),
+            buffers: vec![0; BUFFERS * BUFFER_LEN].into_boxed_slice(),
             metas: array::from_fn(|_| RecvMeta::default()),
             received: 0,
             undelivered: Vec::new(),
@@ -223,7 +220,7 @@ impl Udp {
     /// Reads the socket's queue of ICMP errors, for [`Udp::take_undelivered`]. Only Linux has such a queue. A send or
     /// a receive that meets such an error does this too.
     pub fn read_errors(&mut self) {
-        for to in core::iter::from_fn(|| next_undelivered(&self.socket)).take(MAX_ERRORS) {
+        for to in std::iter::from_fn(|| next_undelivered(&self.socket)).take(MAX_ERRORS) {
             if self.undelivered.len() < MAX_ERRORS && !self.undelivered.contains(&to) {
                 self.undelivered.push(to);
             }
@@ -339,8 +336,8 @@ fn is_route_error(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use core::net::Ipv6Addr;
-    use core::time::Duration;
+    use std::net::Ipv6Addr;
+    use std::time::Duration;
     use std::time::Instant;
 
     fn loopback() -> Udp {
@@ -379,7 +376,7 @@ mod tests {
         let (mut a, mut b) = (loopback(), loopback());
         let mut batch = SendBatch::default();
         let sent: Vec<Vec<u8>> = (0..60_u8)
-            .map(|i| alloc::vec![i; if i % 20 == 19 { 77 } else { 1200 }])
+            .map(|i| vec![i; if i % 20 == 19 { 77 } else { 1200 }])
             .collect();
         for datagram in &sent {
             batch.push(b.local_addr(), datagram);
@@ -426,7 +423,7 @@ mod tests {
                 assert_eq!(batch.take_failure(), None);
             }
             assert_eq!(receive(&mut b, 100).len(), 100);
-            let undelivered: Vec<_> = core::iter::from_fn(|| a.take_undelivered()).collect();
+            let undelivered: Vec<_> = std::iter::from_fn(|| a.take_undelivered()).collect();
             assert_eq!(undelivered, [closed.local_addr()]);
         }
     }

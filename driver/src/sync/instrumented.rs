@@ -1,7 +1,7 @@
 //! The primitives that shuttle does not provide.
 
-use core::time::Duration;
 use event_listener::EventListener;
+use std::time::Duration;
 
 /// Lets the scheduler switch to another thread.
 pub(super) fn preemption_point() {

@@ -12,11 +12,11 @@ mod scheduler;
 mod service;
 
 use crate::{Inbox, Subscribers};
-use core::time::Duration;
 use futures_util::future::join_all;
 use runtime::{Node, TaskHandle, advance_clock, random, spawn, spin, within};
 use scheduler::explore;
 use service::{GRACE, Service};
+use std::time::Duration;
 
 /// The default number of seeds for a scenario that aims at one handover.
 const FOCUSED_RUNS: u64 = 4000;

@@ -1,7 +1,7 @@
 //! Checks the promises of locks, entities and requests against what the application observes.
 
-use alloc::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

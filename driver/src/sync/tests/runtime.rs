@@ -5,18 +5,17 @@
 use crate::runtime::{Driver, Instant, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, WallTime};
 use crate::sync::instrumented::preemption_point;
 use crate::{Cluster, Config, Locks};
-use alloc::sync::Arc;
-use alloc::task::Wake;
-use core::cell::{Cell, RefCell};
-use core::future::poll_fn;
-use core::net::{Ipv4Addr, SocketAddr};
-use core::pin::pin;
-use core::sync::atomic::{AtomicBool, Ordering};
-use core::task::{Context, Poll, Waker};
-use core::time::Duration;
 use futures_util::future::{AbortHandle, abortable};
 use shuttle::rand::{Rng as _, thread_rng};
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 const START: Instant = Instant::from_millis(1000);
 /// A run that takes longer than this hangs.

@@ -1,15 +1,15 @@
 //! Runs a scenario many times, each time with another interleaving of its threads.
 
 use super::runtime;
-use core::cell::Cell;
-use core::fmt::Display;
-use core::ops::RangeInclusive;
-use core::time::Duration;
 use fastrand::Rng;
 use shuttle::scheduler::{Schedule, Scheduler, Task, TaskId};
 use shuttle::{Config, FailurePersistence, Runner};
+use std::cell::Cell;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, Thread};
+use std::time::Duration;
 use std::{env, panic, process};
 
 /// The limit in real time for one run, which normally takes milliseconds.

@@ -1,7 +1,6 @@
 //! Tests of the transfer of records to a group.
 
 use super::*;
-use crate::base::Duration;
 use crate::base::{NodeId, RaftId, WallTime};
 use crate::locks::client::RESEND_AFTER;
 use crate::locks::limits::MAX_BATCH_BYTES;

@@ -1,0 +1,187 @@
+//! A summary of the node's state, for readiness and liveness probes.
+
+use crate::cluster::Cluster;
+use crate::error::{Closed, LockError, ReadyError};
+use crate::shared::View;
+use quorate_core::{ConsensusProblem, Duration, LockMode, NodeId, NotReady, Status};
+use std::net::SocketAddr;
+
+/// The state of a node at one instant, from its own point of view. Returned by [`Cluster::health`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct Health {
+    /// Whether [`Cluster::ready`] would return `Ok` at once.
+    pub ready: bool,
+    /// Why the node is not ready, in one sentence for a log. `None` if it is ready, or if the reason is not known
+    /// yet.
+    pub not_ready: Option<NotReady>,
+    /// Why this node has found no member although its seeds name other addresses. Such a node can still be ready,
+    /// because it may be the first to start. If this lasts, the replicas may be running as separate clusters.
+    pub unreachable_seeds: Option<NotReady>,
+    /// Whether the node is leaving the cluster.
+    pub leaving: bool,
+    /// Whether the application's runtime or an entity task has made no progress for 10 s. The node does not renew
+    /// the affected locks while that lasts. If an entity is to blame, the log names it.
+    pub blocked: bool,
+    /// See [`Cluster::has_quorum`].
+    pub has_quorum: bool,
+    /// The voter that decides about all locks, if known. It is unrelated to the leader of an [election](Cluster::elect).
+    /// `None` on a node that has no copy of the log, such as an observer.
+    pub coordinator: Option<NodeId>,
+    /// The address of the coordinator, if the coordinator is a member. If this node is the coordinator, its own address, which it knows from
+    /// `advertise` or from other members.
+    pub coordinator_addr: Option<SocketAddr>,
+    /// Whether exactly two replicas vote, and the witness names the second one as the standby of the coordinator. If
+    /// either of them crashes, the other one then goes on and keeps its locks. Three or more voters need no standby.
+    pub has_standby: bool,
+    /// The most urgent problem of the group. `None` if no problem is known.
+    pub problem: Option<ConsensusProblem>,
+    /// Time until the group grants locks, while it waits for the leases of an earlier group to end.
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "quorate_core::serialize::duration")
+    )]
+    pub grace_left: Option<Duration>,
+    /// The setting for locks. With [`LockMode::BestEffort`], two holders can have the same lock when members fail or
+    /// are disconnected. With [`LockMode::Alone`], the locks hold in this process only.
+    pub lock_mode: LockMode,
+    /// Number of locks that this node holds.
+    pub own_held: usize,
+    /// Number of open lock requests of this node.
+    pub own_waiting: usize,
+}
+
+impl Health {
+    /// Returns whether the node is ready, has a quorum, and is neither leaving nor blocked. Use it for the readiness probe of a service
+    /// that cannot work without a quorum. With a witness it does not need a quorum, because messages work without.
+    pub const fn is_serving(&self) -> bool {
+        self.ready
+            && (self.has_quorum || matches!(self.lock_mode, LockMode::Witness))
+            && !self.leaving
+            && !self.blocked
+    }
+
+    /// Returns whether the group can probably grant locks to this node now.
+    ///
+    /// This is only a hint: if you need a lock, request it in any case. The node detects a lost quorum late, after
+    /// 3 s with the default timing. It takes longer if the node still receives messages, but its own messages are
+    /// lost.
+    pub const fn can_lock(&self) -> bool {
+        let is_blocked = matches!(&self.problem, Some(problem) if problem.blocks_locks());
+        !matches!(self.lock_mode, LockMode::Off) && !is_blocked && !self.leaving
+    }
+
+    fn new(cluster: &Cluster, status: &Status, ready: bool) -> Self {
+        let group = &status.consensus;
+        let addr = |id| match id == status.id {
+            true => status.addr,
+            false => cluster.member(id).map(|member| member.addr),
+        };
+        Self {
+            ready,
+            not_ready: status.not_ready.clone().filter(|_| !ready),
+            unreachable_seeds: status.unreachable_seeds.clone(),
+            leaving: status.leaving,
+            blocked: cluster.handle.shared.watchdog.is_blocked(),
+            has_quorum: status.has_quorum,
+            coordinator: group.coordinator,
+            coordinator_addr: group.coordinator.and_then(addr),
+            has_standby: group.has_standby,
+            problem: obstacle_of(status).or_else(|| group.problem.clone()),
+            grace_left: group.grace_left,
+            lock_mode: status.settings.locks,
+            own_held: group.locks.own_held,
+            own_waiting: group.locks.own_waiting,
+        }
+    }
+}
+
+/// Returns why the group cannot decide anything now.
+pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
+    // A node that receives the coordinator's messages, but whose own messages are lost, detects the problem at the members
+    // first.
+    let too_few = ConsensusProblem::NoQuorum {
+        answering: status.eligible_present,
+        needed: status.quorum_size,
+    };
+    let problem = status
+        .consensus
+        .problem
+        .clone()
+        .filter(ConsensusProblem::blocks_locks);
+    problem.or((status.eligible_present < status.quorum_size).then_some(too_few))
+}
+
+impl Cluster {
+    /// Returns a summary of the node's state. The node answers without sending anything, so this works without a
+    /// quorum.
+    ///
+    /// [`Cluster::status`] returns the full state, and [`Cluster::stats`] the counters (metrics).
+    ///
+    /// For a readiness probe, return [`Health::is_serving`]. For a liveness probe, check that this call returns, and
+    /// that [`Health::blocked`] is false.
+    /// Do not restart a process because it has no quorum: that takes another voter from the cluster.
+    ///
+    /// # Errors
+    /// [`Closed`] if the node has left the cluster.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// let health = cluster.health().await?;
+    /// let status = if health.is_serving() { 200 } else { 503 };
+    /// println!("{status}: coordinated from {:?}, {} locks held", health.coordinator_addr, health.own_held);
+    /// if !health.can_lock()
+    ///     && let Some(problem) = &health.problem
+    /// {
+    ///     println!("no locks at present: {problem}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn health(&self) -> Result<Health, Closed> {
+        let status = self.status().await?;
+        let ready = matches!(self.handle.shared.view().readiness(), Some(Ok(())));
+        Ok(Health::new(self, &status, ready))
+    }
+
+    /// Checks that the coordinator answers this node and has a quorum. Takes no lock.
+    ///
+    /// [`Health::can_lock`] relies on the messages that arrive. This call also notices that the messages of this node
+    /// are lost. It costs one round trip to the coordinator, and one from the coordinator to its quorum.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::lock_info`]: [`LockError::Timeout`] if no answer has come within `limit`, or within
+    /// `message_timeout` if that is shorter.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    #[doc(hidden)]
+    pub async fn ping_coordinator(&self, limit: Duration) -> Result<(), LockError> {
+        match self.within(limit, self.lock_info("quorate/ping")).await {
+            Some(answer) => answer.map(drop),
+            None => Err(LockError::Timeout),
+        }
+    }
+}
+
+impl View {
+    /// Returns the result of [`Cluster::ready`], or `None` while that call has to wait.
+    pub(crate) fn readiness(&self) -> Option<Result<(), ReadyError>> {
+        if self.stopped.is_some() {
+            return Some(Err(ReadyError::Closed));
+        }
+        if !self.ready {
+            return None;
+        }
+        match &self.misconfigured {
+            Some(reason) if self.members.is_empty() => Some(Err(ReadyError::Misconfigured(reason.clone()))),
+            _ => self.settled.then_some(Ok(())),
+        }
+    }
+}

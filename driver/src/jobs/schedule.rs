@@ -1,0 +1,128 @@
+//! The times for which the runs of a job are planned.
+
+#[cfg(feature = "cron")]
+mod cron;
+
+use quorate_core::{Duration, WallTime};
+use std::time::SystemTime;
+
+/// The times for which the runs of a [`Job`](crate::Job) are planned.
+///
+/// A [`Duration`] converts into a schedule. Its runs are planned for the multiples of that period since 1970-01-01 UTC,
+/// so all replicas agree on them: one hour means each full hour, and one day means midnight in UTC. A period is at least
+/// 1 ms, and counts in whole microseconds.
+///
+/// For local times and days of the calendar, there is `Schedule::cron` with the feature `cron`.
+#[derive(Clone, Debug)]
+pub struct Schedule(Kind);
+
+#[derive(Clone, Debug)]
+enum Kind {
+    Period(Duration),
+    #[cfg(feature = "cron")]
+    Cron(Box<cron::Cron>),
+}
+
+/// A schedule is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ScheduleError {
+    /// A cron expression is invalid, or matches no date.
+    #[error(
+        "the cron expression {expression:?} is invalid ({reason}); its fields are second (optional), minute, hour, day, month and weekday, as in \"30 2 * * MON-FRI\""
+    )]
+    Cron {
+        /// The expression.
+        expression: String,
+        /// The fault of the expression.
+        reason: String,
+    },
+    /// No time zone has this name.
+    #[error(
+        "the time zone {0:?} is unknown; use a name of the IANA database, such as \"Europe/Berlin\" or \"UTC\""
+    )]
+    TimeZone(String),
+}
+
+impl From<Duration> for Schedule {
+    fn from(period: Duration) -> Self {
+        Self(Kind::Period(period))
+    }
+}
+
+impl Schedule {
+    /// Returns the time of the first run after `time`. `None` if there is no such run, or the period is zero.
+    pub fn next_after(&self, time: SystemTime) -> Option<SystemTime> {
+        self.after(time.into()).and_then(system_time)
+    }
+
+    /// Returns the time of the first run after `time`.
+    pub(crate) fn after(&self, time: WallTime) -> Option<WallTime> {
+        match &self.0 {
+            Kind::Period(period) => {
+                let latest = self.latest(time)?.as_unix_micros();
+                latest
+                    .checked_add(micros(*period))
+                    .map(WallTime::from_unix_micros)
+            }
+            #[cfg(feature = "cron")]
+            Kind::Cron(cron) => cron.after(time),
+        }
+    }
+
+    /// Returns the time of the last run at or before `time`.
+    pub(crate) fn latest(&self, time: WallTime) -> Option<WallTime> {
+        match &self.0 {
+            Kind::Period(period) => {
+                let time = time.as_unix_micros();
+                Some(WallTime::from_unix_micros(
+                    time - time.checked_rem(micros(*period))?,
+                ))
+            }
+            #[cfg(feature = "cron")]
+            Kind::Cron(cron) => cron.latest(time),
+        }
+    }
+
+    pub(crate) const fn period(&self) -> Option<Duration> {
+        match self.0 {
+            Kind::Period(period) => Some(period),
+            #[cfg(feature = "cron")]
+            Kind::Cron(_) => None,
+        }
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Returns the time for the application; `None` if the system cannot represent it.
+pub(crate) fn system_time(time: WallTime) -> Option<SystemTime> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(time.as_unix_micros()))
+}
+
+/// Returns the time that is `span` before `time`, but not before 1970.
+pub(crate) fn before(time: WallTime, span: Duration) -> WallTime {
+    WallTime::from_unix_micros(time.as_unix_micros().saturating_sub(micros(span)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_are_multiples_of_period() {
+        let at = WallTime::from_unix_micros;
+        let around = |period, time| {
+            let schedule = Schedule::from(period);
+            (schedule.latest(at(time)), schedule.after(at(time)))
+        };
+        let period = Duration::from_millis(1);
+        assert_eq!(around(period, 2_999), (Some(at(2_000)), Some(at(3_000))));
+        assert_eq!(around(period, 3_000), (Some(at(3_000)), Some(at(4_000))));
+        assert_eq!(around(period, u64::MAX).1, None);
+        assert_eq!(around(Duration::ZERO, 7), (None, None));
+        assert_eq!(around(Duration::MAX, 7).0, Some(at(0)));
+    }
+}

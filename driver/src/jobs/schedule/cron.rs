@@ -1,0 +1,261 @@
+//! Schedules from cron expressions.
+
+use super::{Kind, Schedule, ScheduleError};
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
+use quorate_core::WallTime;
+
+const MICROS_PER_SECOND: u64 = 1_000_000;
+
+impl Schedule {
+    /// Returns the schedule of a cron expression in a time zone. Needs the feature `cron`.
+    ///
+    /// The fields are minute, hour, day of the month, month and weekday (0 or 7 is Sunday). An optional field before
+    /// them is the second. A field has `*`, values, names, lists, ranges or steps, as in `*/15 8-17 * * MON-FRI`. `L` is
+    /// the last day of a month, and `@daily` and its relatives work too. If both the day of the month and the weekday
+    /// are given, one of them has to match.
+    ///
+    /// Quartz counts the weekdays from 1 for Sunday. So an expression in its style, with a second or with `?`, must give
+    /// the weekdays by name.
+    ///
+    /// `time_zone` is a name of the IANA database, such as `Europe/Berlin` or `UTC`. This call reads its rules from the
+    /// system, or from a built-in copy if the system has no database. Replicas with different rules plan different runs.
+    ///
+    /// # Daylight saving time
+    /// | time of day | in a skipped hour | in a repeated hour |
+    /// |---|---|---|
+    /// | without `*` or a step, as in `30 2 * * *` | one run, at the end of the gap | one run, in the first pass |
+    /// | with `*` or a step, as in `30 * * * *` | no run | a run in each pass |
+    ///
+    /// # Errors
+    /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or has a weekday that Quartz reads
+    ///   differently.
+    /// - [`ScheduleError::TimeZone`] if the time zone is unknown.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use quorate_driver as quorate;
+    /// use std::time::{Duration, SystemTime};
+    ///
+    /// let nightly = quorate::Schedule::cron("30 2 * * *", "Europe/Berlin")?;
+    /// // Berlin was one hour ahead of UTC.
+    /// let first = SystemTime::UNIX_EPOCH + Duration::from_secs(90 * 60);
+    /// assert_eq!(nightly.next_after(SystemTime::UNIX_EPOCH), Some(first));
+    /// # Ok::<(), quorate::ScheduleError>(())
+    /// ```
+    pub fn cron(expression: &str, time_zone: &str) -> Result<Self, ScheduleError> {
+        let invalid = |reason: String| ScheduleError::Cron {
+            expression: expression.into(),
+            reason,
+        };
+        let parser = CronParser::builder()
+            .year(Year::Disallowed)
+            // With the default rule, `30 2,14 * * *` would run twice in a repeated hour.
+            .fixed_time_rule(FixedTimeRule::NoWildcard)
+            .build();
+        let cron = Cron {
+            pattern: parser
+                .parse(expression)
+                .map_err(|error| invalid(error.to_string()))?,
+            zone: TimeZone::get(time_zone).map_err(|_| ScheduleError::TimeZone(time_zone.into()))?,
+        };
+        if has_ambiguous_weekday(expression) {
+            let reason = "Quartz counts weekdays from 1 for Sunday and cron from 0, so with a second or with ?, give them by name";
+            return Err(invalid(reason.into()));
+        }
+        if cron.after(WallTime::default()).is_none() {
+            return Err(invalid("it matches no date".into()));
+        }
+        Ok(Self(Kind::Cron(Box::new(cron))))
+    }
+}
+
+/// Returns whether an expression has the style of Quartz, and a weekday as a number.
+fn has_ambiguous_weekday(expression: &str) -> bool {
+    let fields = || expression.split_whitespace();
+    let is_quartz = fields().count() > 5 || expression.contains('?');
+    // The numbers of a step and of the week in a month mean the same in both.
+    let days = fields().last().into_iter().flat_map(|field| field.split(','));
+    let mut days = days.filter_map(|days| days.split(['/', '#']).next());
+    is_quartz && days.any(|days| days.contains(|char: char| char.is_ascii_digit()))
+}
+
+/// A cron expression in a time zone.
+#[derive(Clone, Debug)]
+pub(super) struct Cron {
+    pattern: croner::Cron,
+    zone: TimeZone,
+}
+
+impl Cron {
+    pub(super) fn after(&self, time: WallTime) -> Option<WallTime> {
+        wall_time(
+            &self
+                .pattern
+                .find_next_occurrence(&self.local(time)?, false)
+                .ok()?,
+        )
+    }
+
+    pub(super) fn latest(&self, time: WallTime) -> Option<WallTime> {
+        wall_time(
+            &self
+                .pattern
+                .find_previous_occurrence(&self.local(time)?, true)
+                .ok()?,
+        )
+    }
+
+    /// Returns the local time, rounded down to a whole second as all runs are.
+    fn local(&self, time: WallTime) -> Option<ZonedDateTime> {
+        let second = i64::try_from(time.as_unix_micros() / MICROS_PER_SECOND).ok()?;
+        Some(
+            Timestamp::from_second(second)
+                .ok()?
+                .to_zoned_datetime(self.zone.clone()),
+        )
+    }
+}
+
+fn wall_time(local: &ZonedDateTime) -> Option<WallTime> {
+    let second = u64::try_from(local.timestamp().as_second()).ok()?;
+    Some(WallTime::from_unix_micros(second.checked_mul(MICROS_PER_SECOND)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::iter::successors;
+
+    /// Berlin skips 02:00 to 03:00 on the first of these days, and repeats that hour on the second day. Both changes
+    /// are at 01:00 UTC.
+    const SPRING: &str = "2025-03-30";
+    const AUTUMN: &str = "2025-10-26";
+
+    fn midnight_utc(day: &str) -> u64 {
+        let time: Timestamp = format!("{day}T00:00:00Z").parse().unwrap();
+        u64::try_from(time.as_second()).unwrap() * MICROS_PER_SECOND
+    }
+
+    fn runs_from(schedule: &Schedule, micros: u64) -> impl Iterator<Item = WallTime> {
+        let first = schedule.after(WallTime::from_unix_micros(micros - 1));
+        successors(first, |&run| schedule.after(run))
+    }
+
+    /// Returns the runs in Berlin from 00:00 UTC until before 03:00 UTC, in minutes.
+    fn minutes(expression: &str, day: &str) -> Vec<u64> {
+        let schedule = Schedule::cron(expression, "Europe/Berlin").unwrap();
+        let start = midnight_utc(day);
+        let minutes = runs_from(&schedule, start).map(|run| (run.as_unix_micros() - start) / 60_000_000);
+        minutes.take_while(|&minute| minute < 180).collect()
+    }
+
+    #[test]
+    fn weekday_is_refused_when_quartz_reads_it_differently() {
+        for expression in [
+            "0 0 12 * * 2",
+            "0 12 ? * 2-6",
+            "0 0 12 ? * 6#3",
+            "0 0 12 * * MON,3",
+        ] {
+            let error = Schedule::cron(expression, "UTC").unwrap_err().to_string();
+            assert!(error.contains("Quartz"), "{expression}: {error}");
+        }
+        for expression in ["0 12 * * 2", "0 0 12 ? * FRI#3", "0 0 12 1 * ?", "0 0 12 * * */2"] {
+            assert!(Schedule::cron(expression, "UTC").is_ok(), "{expression}");
+        }
+    }
+
+    #[test]
+    fn fixed_time_runs_at_end_of_gap_when_hour_is_skipped() {
+        for expression in ["30 2 * * *", "0 2 * * *", "15,45 2,14 * * *", "0 2,3 * * *"] {
+            assert_eq!(minutes(expression, SPRING), [60], "{expression}");
+        }
+        assert_eq!(minutes("30 1 * * *", SPRING), [30]);
+        assert_eq!(minutes("30 3 * * *", SPRING), [90]);
+    }
+
+    #[test]
+    fn fixed_time_runs_once_when_hour_is_repeated() {
+        for expression in ["30 2 * * *", "30 2,14 * * *"] {
+            assert_eq!(minutes(expression, AUTUMN), [30], "{expression}");
+        }
+        assert_eq!(minutes("0 3 * * *", AUTUMN), [120]);
+    }
+
+    #[test]
+    fn wildcard_keeps_its_interval_when_offset_changes() {
+        for day in [SPRING, AUTUMN] {
+            assert_eq!(minutes("30 * * * *", day), [30, 90, 150], "{day}");
+            assert_eq!(minutes("*/30 * * * *", day), [0, 30, 60, 90, 120, 150], "{day}");
+        }
+    }
+
+    /// A job sleeps until the result of the forward search, and then does the result of the backward search.
+    #[test]
+    fn both_searches_find_same_runs_when_offset_changes() {
+        // Lord Howe changes by half an hour, and Santiago at midnight. Each change follows within two days.
+        let changes = [
+            ("Europe/Berlin", ["2025-03-29", "2025-10-25"]),
+            ("Australia/Lord_Howe", ["2025-04-04", "2025-10-03"]),
+            ("America/Santiago", ["2025-04-05", "2025-09-06"]),
+        ];
+        let expressions = [
+            "30 2 * * *",
+            "0,15,45 0-3,23 * * *",
+            "@daily",
+            "*/20 * * * *",
+            "10 */2 * * *",
+        ];
+        for ((zone, days), expression) in changes
+            .iter()
+            .flat_map(|change| expressions.map(|text| (change, text)))
+        {
+            let schedule = Schedule::cron(expression, zone).unwrap();
+            for start in days.map(midnight_utc) {
+                let mut runs = runs_from(&schedule, start - 86_400_000_000).peekable();
+                let mut latest = None;
+                // Each full five minutes of two days, and the microsecond before.
+                for time in (1..576).flat_map(|step| [1, 0].map(|early| start + step * 300_000_000 - early)) {
+                    let time = WallTime::from_unix_micros(time);
+                    while let Some(run) = runs.next_if(|&run| run <= time) {
+                        latest = Some(run);
+                    }
+                    let found = (schedule.latest(time), schedule.after(time));
+                    assert_eq!(
+                        found,
+                        (latest, runs.peek().copied()),
+                        "{expression} in {zone} at {time}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn error_names_input_when_it_is_invalid() {
+        for expression in [
+            "",
+            "61 * * * *",
+            "* * * *",
+            "0 0 30 2 *",
+            "0 0 0 1 1 * 2030",
+            "*/0 * * * *",
+            "ä * * * *",
+        ] {
+            let error = Schedule::cron(expression, "UTC").unwrap_err().to_string();
+            assert!(error.contains(&format!("{expression:?} is invalid")), "{error}");
+        }
+        let unknown = Schedule::cron("@daily", "Europe/Atlantis").unwrap_err();
+        assert_eq!(unknown, ScheduleError::TimeZone("Europe/Atlantis".into()));
+    }
+
+    #[test]
+    fn no_run_is_found_when_time_is_beyond_calendar() {
+        let schedule = Schedule::cron("@daily", "UTC").unwrap();
+        let end = WallTime::from_unix_micros(u64::MAX);
+        assert_eq!((schedule.latest(end), schedule.after(end)), (None, None));
+    }
+}

@@ -1,0 +1,322 @@
+//! Lock requests of applications.
+
+mod all;
+mod guard;
+mod lease;
+mod list;
+pub(crate) mod log;
+mod query;
+pub(crate) mod runs;
+mod watch;
+
+use crate::cluster::{Call, Cluster};
+use crate::error::{LockError, WorkError};
+use crate::shared::command::{Command, Handle, LockCommand};
+use crate::shared::slot::Wake;
+use crate::shared::work::Work;
+pub use all::LockAllBuilder;
+pub use guard::LockGuard;
+pub use lease::{Lease, LeaseState};
+pub use list::{LockInfo, LockPages, LockRow};
+use quorate_core::{Duration, LockKey, LockRequest};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+pub use watch::LockWatch;
+
+pub(crate) use lease::Hold;
+
+/// # Locks
+///
+/// A lock has a key of 1 to 255 bytes and needs no setup. The group of voters grants it to one holder at a time, in
+/// the order of the requests. A grant is a lease: if the holder dies, the lock is free when the lease ends. Each
+/// grant of a key has a higher token than the one before.
+///
+/// With [best effort](crate::Locks::best_effort), all this holds only while the network is not split and most voters stay alive.
+/// The guide `quorate::guide::locks` explains how to use locks safely.
+///
+/// | to hold | use |
+/// |---|---|
+/// | a lock alone | [`Cluster::lock`] |
+/// | several locks, without a deadlock | [`Cluster::lock_all`] |
+/// | a lock with other readers | [`Cluster::lock_shared`] |
+/// | some units of a limited number | [`Cluster::semaphore`] |
+/// | a lock for each run of a planned job | [`Cluster::job`] |
+/// | a role, with a value that others can read | [`Cluster::elect`] |
+impl Cluster {
+    /// Prepares a request for a lock that has one holder at a time. Nothing is sent until a method of the builder is
+    /// awaited.
+    ///
+    /// Locks are not reentrant. A guard holds the lock, not a task or process: a second request waits until the first
+    /// guard is dropped.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(token: u64, bytes: &[u8]) -> std::io::Result<()> { Ok(()) }
+    /// use std::time::Duration;
+    ///
+    /// let guard = cluster
+    ///     .lock("orders/export")
+    ///     .ttl(Duration::from_secs(10))
+    ///     .wait(Duration::from_secs(30))
+    ///     .acquire()
+    ///     .await?;
+    /// store(guard.token(), b"done").await?;
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lock(&self, key: impl Into<String>) -> LockBuilder {
+        self.builder(LockRequest::new(key))
+    }
+
+    /// Prepares a request for a lock that is shared with other readers. [`Cluster::lock`] takes the same lock alone, for
+    /// example to write. A waiting writer goes before readers that request the lock later.
+    pub fn lock_shared(&self, key: impl Into<String>) -> LockBuilder {
+        self.builder(LockRequest::read(key))
+    }
+
+    /// Prepares a request for one of `capacity` units of a lock. Use [`LockBuilder::units`] for more than one. All
+    /// requests for the key must have the same capacity.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// let two_of_ten = cluster.semaphore("gpu", 10).units(2).acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn semaphore(&self, key: impl Into<String>, capacity: u32) -> LockBuilder {
+        LockBuilder {
+            divisible: true,
+            ..self.builder(LockRequest::units(key, 1, capacity))
+        }
+    }
+
+    /// Repeats a request for a lock until it succeeds, or fails with an error that another attempt cannot correct.
+    pub(crate) async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, LockError>
+    where
+        F: Future<Output = Result<T, LockError>>,
+    {
+        loop {
+            match request().await {
+                Ok(acquired) => return Ok(acquired),
+                Err(error) => self.sleep(error.retry_after().ok_or(error)?).await?,
+            }
+        }
+    }
+
+    fn builder(&self, request: LockRequest) -> LockBuilder {
+        LockBuilder {
+            handle: Arc::clone(&self.handle),
+            request: request.wait(Duration::MAX),
+            divisible: false,
+            has_units: false,
+        }
+    }
+}
+
+/// Checks the length of a key.
+pub(crate) fn lock_key(key: &str) -> Result<LockKey, LockError> {
+    LockKey::new(key).ok_or_else(|| quorate_core::LockError::Key { len: key.len() }.into())
+}
+
+/// A prepared lock request. It can be cloned and used again. It is a [handle](crate::Cluster) that keeps the node
+/// running.
+#[derive(Clone, Debug)]
+#[must_use = "no request is sent until `acquire`, `try_acquire` or `run` is awaited"]
+pub struct LockBuilder {
+    handle: Arc<Handle>,
+    pub(crate) request: LockRequest,
+    /// Whether the request can choose its number of units.
+    divisible: bool,
+    has_units: bool,
+}
+
+/// Awaiting the builder is the same as [`LockBuilder::acquire`].
+impl IntoFuture for LockBuilder {
+    type Output = Result<LockGuard, LockError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
+    }
+}
+
+impl LockBuilder {
+    /// Sets the length of the lease, from 1 s to `max_ttl`. Default: `lock_ttl` of the settings (15 s, or `max_ttl`
+    /// if that is shorter).
+    ///
+    /// If this process dies, others wait this long for the lock. If it is paused or disconnected for this long, it
+    /// loses the lock. The lease is renewed automatically, so the work can take longer.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.request = self.request.ttl(ttl);
+        self
+    }
+
+    /// Sets the maximum time to wait in the queue for the lock. By default, `acquire` waits without a limit. Zero takes
+    /// the lock only if it is free, as [`LockBuilder::try_acquire`] does.
+    ///
+    /// The first answer of the voters is awaited for `message_timeout`, also if the wait is shorter.
+    pub fn wait(mut self, at_most: Duration) -> Self {
+        self.request = self.request.wait(at_most);
+        self
+    }
+
+    /// Sets the priority. Waiters with a higher priority get the lock first, so low priorities can starve. Default 0.
+    pub fn priority(mut self, priority: u8) -> Self {
+        self.request = self.request.priority(priority);
+        self
+    }
+
+    /// Adds a name and a value that all members can read with [`Cluster::lock_info`]. A name can occur more than
+    /// once.
+    ///
+    /// # Limits
+    /// At most 16 pairs, with 1 to 255 bytes per name. All names and values together have at most 511 bytes,
+    /// including 3 extra bytes per pair.
+    pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.request = self.request.metadata(name, value);
+        self
+    }
+
+    /// Sets the number of units of a [semaphore](Cluster::semaphore), from 1 to its capacity. Default 1. All units
+    /// are granted at once.
+    ///
+    /// Other locks have no units to choose, and fail with [`LockError::Invalid`].
+    pub fn units(mut self, units: u32) -> Self {
+        self.request.units = units;
+        self.has_units = true;
+        self
+    }
+
+    /// Waits for the lock and takes it.
+    ///
+    /// # Errors
+    /// After an error, the lock is not held.
+    ///
+    /// - [`LockError::CannotStart`] if the wait ends while the voters refuse to form a cluster.
+    /// - [`LockError::Timeout`] if the time set with [`LockBuilder::wait`] has passed, or [`LockError::NoQuorum`] if
+    ///   there was no quorum to answer in that time.
+    /// - [`LockError::NotConfigured`] if the node has no setting for locks.
+    /// - [`LockError::TooManyWaiters`], [`LockError::TableFull`], [`LockError::TooManyRequests`],
+    ///   [`LockError::OtherCapacity`], or [`LockError::Invalid`]. These are returned without waiting for the
+    ///   lock.
+    /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request. If the lock was already granted, it is released.
+    ///
+    /// # Limits
+    /// Without [`LockBuilder::wait`] there is no timeout, even without a quorum. A node can have at most 1,024
+    /// open lock requests, and 512 for one lock.
+    pub async fn acquire(self) -> Result<LockGuard, LockError> {
+        if self.has_units && !self.divisible {
+            return Err(LockError::Invalid("`units` applies only to semaphores".into()));
+        }
+        // If this future is dropped after the grant, the lock is still in the slot, which releases it.
+        let span = log::lock_span(&self.request.key, self.request.wait);
+        let command = |slot| Command::Lock(LockCommand::Acquire(self.request, span, slot));
+        let mut call = Call::begin(&self.handle, Wake::End, command).await?;
+        match call.next().await {
+            Some(Ok(Ok(hold))) => Ok(LockGuard::new(hold, self.handle)),
+            Some(Ok(Err(error))) => Err(error.into()),
+            Some(Err(_)) | None => Err(LockError::Closed),
+        }
+    }
+
+    /// Takes the lock if it is free, without waiting for other holders.
+    ///
+    /// # Errors
+    /// Those of [`LockBuilder::acquire`], and:
+    ///
+    /// - [`LockError::Held`] if the lock is held, or if others already wait for it. It contains the token of the
+    ///   holder.
+    /// - [`LockError::NotOpen`] if the group does not grant locks yet.
+    /// - [`LockError::NoQuorum`] if too few voters are present: at once if the node knows it, otherwise within
+    ///   `message_timeout`.
+    /// - [`LockError::CannotStart`] if the voters still refuse to form a cluster after `message_timeout`.
+    /// - [`LockError::Timeout`] if the voters form no group and elect no coordinator within `message_timeout`.
+    ///   [`Cluster::health`] returns the reason at once.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request. If the lock was already granted, it is released.
+    ///
+    /// # Limits
+    /// Takes at most `message_timeout`.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// match cluster.lock("orders/export").try_acquire().await {
+    ///     Ok(guard) => println!("mine, under {}", guard.token()),
+    ///     Err(quorate::LockError::Held { token, .. }) => println!("held under {token}"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn try_acquire(mut self) -> Result<LockGuard, LockError> {
+        self.request.wait = None;
+        self.acquire().await
+    }
+
+    /// Waits for the lock, runs `work` while it holds the lock, and releases it.
+    ///
+    /// The work is dropped if the lock is revoked, the node [leaves](Cluster::shutdown_within), or the lease is about to
+    /// end without a renewal. After a pause of the process, this is checked before the next step of the work. The lock is released
+    /// only after the work has ended, was dropped or has panicked.
+    ///
+    /// When the work has finished, the call waits for the confirmation of the release, as [`LockGuard::release`] does.
+    /// It returns the output of the work even if the release is not confirmed.
+    ///
+    /// A future can only be dropped between two steps. Work that blocks its thread can continue after the lease has
+    /// ended, so its writes still need the token.
+    ///
+    /// # Errors
+    /// - [`WorkError::NotAcquired`] if the lock was not acquired. The work was not started.
+    /// - [`WorkError::Lost`] if the lock was lost before the work was finished.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work, then releases the lock. If the work has finished, its output is dropped.
+    ///
+    /// # Limits
+    /// The wait for the lock is limited only by [`LockBuilder::wait`]. Without a renewal, the work is dropped a tenth
+    /// of the lease before its end, at most 1 s before.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(token: u64, row: u32) {}
+    /// let lock = cluster.lock("orders/export").metadata("who", "me");
+    /// let rows = lock
+    ///     .run(|lease| async move {
+    ///         for row in 0..10 {
+    ///             store(lease.token(), row).await;
+    ///         }
+    ///         10
+    ///     })
+    ///     .await?;
+    /// assert_eq!(rows, 10);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WorkError> {
+        let shared = Arc::clone(&self.handle.shared);
+        let guard = self.acquire().await?;
+        let _work = Work::new(&shared);
+        let output = {
+            let work = pin!(work(guard.lease()));
+            guard.run(work).await
+        };
+        let Some(output) = output else {
+            // The guard is dropped without a wait, because the caller has to learn of the loss at once.
+            return Err(WorkError::Lost(guard.stop_reason()));
+        };
+        match guard.release().await {
+            Err(LockError::Lost(reason)) => Err(WorkError::Lost(reason)),
+            _ => Ok(output),
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Requests for several locks at once.
+
+use super::{LockGuard, lock_key};
+use crate::cluster::Cluster;
+use crate::error::LockError;
+use crate::shared::concurrent::unless;
+use quorate_core::Duration;
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+
+impl Cluster {
+    /// Prepares a request for the exclusive locks of all `keys`. A key that occurs several times is locked once.
+    ///
+    /// The locks are taken one after the other, in the order of the bytes of their keys. So two such requests cannot
+    /// deadlock, unless a caller already holds other locks while it waits.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(key: &str, token: u64) {}
+    /// let guards = cluster.lock_all(["accounts/bob", "accounts/alice"]).await?;
+    /// for guard in &guards {
+    ///     store(guard.key(), guard.token()).await;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lock_all(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> LockAllBuilder {
+        LockAllBuilder {
+            cluster: self.clone(),
+            keys: keys.into_iter().map(Into::into).collect(),
+            ttl: None,
+            wait: Duration::MAX,
+        }
+    }
+}
+
+/// A prepared request for several locks. It can be cloned and used again. It is a [handle](crate::Cluster) that keeps
+/// the node running.
+#[derive(Clone, Debug)]
+#[must_use = "no request is sent until the builder or `acquire` is awaited"]
+pub struct LockAllBuilder {
+    cluster: Cluster,
+    keys: BTreeSet<String>,
+    ttl: Option<Duration>,
+    wait: Duration,
+}
+
+/// Awaiting the builder is the same as [`LockAllBuilder::acquire`].
+impl IntoFuture for LockAllBuilder {
+    type Output = Result<Vec<LockGuard>, LockError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
+    }
+}
+
+impl LockAllBuilder {
+    /// Sets the length of each lease, as [`LockBuilder::ttl`](crate::LockBuilder::ttl) does.
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the maximum time to wait for all locks together. By default there is no limit. After this time, the
+    /// remaining locks are taken only if they are free. So zero waits for no other holder.
+    pub const fn wait(mut self, at_most: Duration) -> Self {
+        self.wait = at_most;
+        self
+    }
+
+    /// Waits for all locks, and returns their guards in the order of the keys. Without keys, it returns no guards.
+    ///
+    /// All locks are held when the call returns: if a lock is lost during the wait for a later lock, the call releases
+    /// the other locks and starts again. Afterwards each guard has its own token and lease, and can be lost alone.
+    ///
+    /// # Errors
+    /// After an error, the locks are released as if their guards were dropped.
+    ///
+    /// - [`LockError::Invalid`] if a key does not have 1 to 255 bytes. No lock was requested.
+    /// - [`LockError::Timeout`] if the time set with [`wait`](Self::wait) has passed, or [`LockError::Held`] if no time
+    ///   was left for a lock that is held.
+    /// - The other errors of [`LockBuilder::acquire`](crate::LockBuilder::acquire).
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request, and releases the locks that were granted.
+    ///
+    /// # Limits
+    /// Each key costs one request to the group, whose first answer is awaited for `message_timeout` even if `wait` has
+    /// passed. The earlier locks are held during the wait for a later lock.
+    pub async fn acquire(self) -> Result<Vec<LockGuard>, LockError> {
+        for key in &self.keys {
+            lock_key(key)?;
+        }
+        let began = self.cluster.instant();
+        let time_left = || {
+            self.wait
+                .saturating_sub(self.cluster.instant().saturating_since(began))
+        };
+        loop {
+            let mut guards = Vec::with_capacity(self.keys.len());
+            for key in &self.keys {
+                let mut lock = self.cluster.lock(key).wait(time_left());
+                if let Some(ttl) = self.ttl {
+                    lock = lock.ttl(ttl);
+                }
+                match unless(any_lost(&guards), lock.acquire()).await {
+                    Some(guard) => guards.push(guard?),
+                    None => break,
+                }
+            }
+            if guards.iter().all(|guard| guard.is_held()) {
+                return Ok(guards);
+            }
+            if time_left().is_zero() {
+                return Err(LockError::Timeout);
+            }
+        }
+    }
+}
+
+/// Waits until one of these locks is lost.
+async fn any_lost(guards: &[LockGuard]) {
+    let mut losses: Vec<_> = guards.iter().map(|guard| Box::pin(guard.lost())).collect();
+    poll_fn(
+        |cx| match losses.iter_mut().any(|loss| loss.as_mut().poll(cx).is_ready()) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        },
+    )
+    .await;
+}

@@ -1,0 +1,286 @@
+//! Lists of locks, and revocation.
+
+use super::lock_key;
+use super::query::Query;
+use crate::cluster::Cluster;
+use crate::error::LockError;
+use crate::shared::command::{Command, LockCommand};
+use futures_core::Stream;
+use quorate_core::{Duration, LockCursor, LockFilter, LockPage, NodeId, matches_pattern};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+impl Cluster {
+    /// Lists the holders and waiters of all locks that match a filter, page by page.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// use quorate::locks::LockFilter;
+    ///
+    /// for row in cluster.list_locks(LockFilter::new().key("jobs/*").held()).all().await? {
+    ///     println!("{}: {} since token {:?}", row.key, row.owner, row.token);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn list_locks(&self, filter: LockFilter) -> LockPages {
+        LockPages {
+            cluster: self.clone(),
+            filter,
+            owner: None,
+            next: Some(None),
+            query: Query::default(),
+        }
+    }
+
+    /// Returns the holders and waiters of a lock. A lock without both is [free](LockInfo::is_free).
+    ///
+    /// The result shows one moment during the call. With more than about ten holders and waiters, it consists of
+    /// several pages, each from its own moment.
+    ///
+    /// # Errors
+    /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
+    /// - [`LockError::Timeout`] if the group does not answer in time.
+    /// - [`LockError::TooManyRequests`] if this node already has 1,024 open lists and revocations.
+    /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    ///
+    /// # Limits
+    /// Takes at most `message_timeout` per page.
+    pub async fn lock_info(&self, key: impl Into<String>) -> Result<LockInfo, LockError> {
+        let key = key.into();
+        lock_key(&key)?;
+        let mut pages = self.list_locks(LockFilter::new().key(&key));
+        let mut info = LockInfo::default();
+        while let Some(rows) = pages.next().await {
+            // A key can contain `*` and `?`, which the filter treats as wildcards.
+            for row in rows?.into_iter().filter(|row| row.key == key) {
+                info.capacity = row.capacity;
+                if row.token.is_some() {
+                    info.holders.push(row);
+                } else {
+                    info.waiters.push(row);
+                }
+            }
+        }
+        Ok(info)
+    }
+
+    /// Revokes the lock that is held with this token. Use it for a holder that hangs, or for a leaked guard.
+    ///
+    /// The guard of the holder is lost ([`LostReason::Revoked`](quorate_core::LostReason::Revoked)). The next holder
+    /// gets the lock only when that guard is dropped, or when its lease has ended. So two holders never have the
+    /// lock at the same time.
+    ///
+    /// Returns `true` if this call or an earlier one has revoked the token. The group remembers the last 64
+    /// revocations. Returns `false` if no holder has this token.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Closed`], the lock may have
+    /// been revoked anyway.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the lock may or may not be revoked.
+    ///
+    /// # Limits
+    /// Takes at most `message_timeout`.
+    pub async fn revoke(&self, token: u64) -> Result<bool, LockError> {
+        Ok(self
+            .call(|slot| Command::Lock(LockCommand::Revoke(token, slot)))
+            .await??)
+    }
+}
+
+/// A holder or a waiter of a lock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockRow {
+    /// Key of the lock.
+    pub key: String,
+    /// Total units of the lock: those of a [semaphore](Cluster::semaphore), or `u32::MAX`.
+    pub capacity: u32,
+    /// Number of waiters for the lock.
+    pub waiting: u32,
+    /// The node that holds the lock or waits for it.
+    pub owner: NodeId,
+    /// Token of a holder; `None` for a waiter.
+    pub token: Option<u64>,
+    /// Held or requested units: 1 for a reader, and all units for an exclusive lock.
+    pub units: u32,
+    /// Length of the lease.
+    pub ttl: Duration,
+    /// Maximum remaining time of the current lease; `None` for a waiter.
+    pub left: Option<Duration>,
+    /// How long the lock has been held, or the request has waited. The age continues after a change of coordinator. It
+    /// is too low if the new coordinator has joined the cluster, or was cut off, after this time started.
+    pub age: Duration,
+    /// Whether the lock is revoked and its holder has not stopped yet.
+    pub revoked: bool,
+    /// The pairs of name and value from [`LockBuilder::metadata`](crate::LockBuilder::metadata).
+    pub metadata: Vec<(String, String)>,
+}
+
+impl LockRow {
+    fn new(row: &quorate_core::LockRow) -> Self {
+        let millis = |millis: u32| Duration::from_millis(millis.into());
+        Self {
+            key: String::from(&*row.key),
+            capacity: row.capacity,
+            waiting: row.waiting,
+            owner: row.owner.node,
+            token: row.token,
+            units: row.units,
+            ttl: millis(row.ttl_ms),
+            left: row.left_ms.map(millis),
+            age: millis(row.age_ms),
+            revoked: row.revoked,
+            metadata: row
+                .metadata()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+        }
+    }
+
+    /// Returns the first value with this name in the metadata.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        let pair = self.metadata.iter().find(|(own, _)| own == name);
+        pair.map(|(_, value)| value.as_str())
+    }
+}
+
+/// The holders and waiters of one lock.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct LockInfo {
+    /// Total number of units: that of the [`Cluster::semaphore`], or `u32::MAX`. 0 if the lock is free, because its next
+    /// holder decides.
+    pub capacity: u32,
+    /// All holders, ordered by token. Empty if the lock only has waiters: after a change of coordinator, until the new
+    /// coordinator has received a message from one of them.
+    pub holders: Vec<LockRow>,
+    /// All waiters, in the order in which they will get the lock.
+    pub waiters: Vec<LockRow>,
+}
+
+impl LockInfo {
+    /// Returns whether the lock has neither holders nor waiters.
+    pub const fn is_free(&self) -> bool {
+        self.holders.is_empty() && self.waiters.is_empty()
+    }
+}
+
+/// A stream of the pages of a list of locks.
+///
+/// Locks are ordered by key. Each lock has its holders first, ordered by token, then its waiters in the order of the
+/// queue. It is a [handle](crate::Cluster) that keeps the node running.
+///
+/// # Limits
+/// A page has about ten entries and shows one moment. It costs one round trip to the coordinator, and one from the coordinator
+/// to its quorum. Locks can change between two pages. An entry that does not change during the whole list appears
+/// exactly once.
+#[derive(Debug)]
+#[must_use = "no query is sent until `next` or `all` is awaited"]
+pub struct LockPages {
+    cluster: Cluster,
+    filter: LockFilter,
+    owner: Option<String>,
+    /// Where the next page starts: `Some(None)` before the first page, `None` after the last one.
+    next: Option<Option<LockCursor>>,
+    query: Query<Result<LockPage, LockError>>,
+}
+
+impl LockPages {
+    /// Lists only holders and waiters on members whose `name` setting matches the pattern. `*` matches any
+    /// characters, and `?` matches one.
+    ///
+    /// Departed members have no name and are left out. This node applies the pattern to each page, so its length is
+    /// not limited.
+    pub fn owner_name(mut self, pattern: impl Into<String>) -> Self {
+        self.owner = Some(pattern.into());
+        self
+    }
+
+    fn matches_owner(&self, row: &LockRow) -> bool {
+        let Some(pattern) = &self.owner else { return true };
+        let owner = row.owner;
+        if owner == self.cluster.id() {
+            return matches_pattern(pattern, &self.cluster.config().name);
+        }
+        let member = self.cluster.member(owner);
+        member.is_some_and(|member| matches_pattern(pattern, &member.name))
+    }
+
+    /// Waits for the next page. Returns `None` after the last one. A page can be empty if the filter excludes many
+    /// entries.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::lock_info`], and [`LockError::Invalid`] if a pattern of the [`LockFilter`] is too short or
+    /// too long. If the error has a [`retry_after`](LockError::retry_after), the next call requests the same page
+    /// again. Any other error is the last item.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future loses no page.
+    ///
+    /// # Limits
+    /// Takes at most `message_timeout`.
+    pub async fn next(&mut self) -> Option<Result<Vec<LockRow>, LockError>> {
+        poll_fn(|cx| self.poll(cx)).await
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Vec<LockRow>, LockError>>> {
+        let Some(cursor) = &self.next else {
+            return Poll::Ready(None);
+        };
+        let begin = || {
+            let (cluster, filter, cursor) = (self.cluster.clone(), self.filter.clone(), cursor.clone());
+            async move {
+                let page = cluster.call(|slot| Command::Lock(LockCommand::List(filter, cursor, slot)));
+                Ok(page.await??)
+            }
+        };
+        let page = ready!(self.query.poll(cx, begin));
+        Poll::Ready(Some(match page {
+            Ok(page) => {
+                self.next = page.next.map(Some);
+                let rows = page.rows.iter().map(LockRow::new);
+                Ok(rows.filter(|row| self.matches_owner(row)).collect())
+            }
+            Err(error) => {
+                if error.retry_after().is_none() {
+                    self.next = None;
+                }
+                Err(error)
+            }
+        }))
+    }
+
+    /// Collects all remaining pages.
+    ///
+    /// # Errors
+    /// Those of [`LockPages::next`]. The entries that were already collected are lost.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    ///
+    /// # Limits
+    /// The number of entries is limited only by `max_locks` and `max_waiters`.
+    pub async fn all(mut self) -> Result<Vec<LockRow>, LockError> {
+        let mut rows = Vec::new();
+        while let Some(page) = self.next().await {
+            rows.append(&mut page?);
+        }
+        Ok(rows)
+    }
+}
+
+impl Stream for LockPages {
+    type Item = Result<Vec<LockRow>, LockError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll(cx)
+    }
+}

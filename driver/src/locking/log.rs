@@ -1,0 +1,50 @@
+//! The log of locks.
+
+use super::Lease;
+use crate::log::{LOCKS, ms, warn_limited};
+use crate::shared::Shared;
+use quorate_core::{Duration, LockError, LostReason, NodeId};
+use tracing::{Span, debug, info};
+
+/// Creates the span from a lock request to its grant or refusal. It belongs to the span of the caller.
+pub(crate) fn lock_span(key: &str, wait: Option<Duration>) -> Span {
+    let wait_ms = match wait {
+        Some(Duration::MAX) => None,
+        wait => Some(ms(wait.unwrap_or_default())),
+    };
+    tracing::debug_span!(target: LOCKS, "lock", key, wait_ms)
+}
+
+pub(crate) fn lock_granted(node: NodeId, span: &Span, lease: &Lease, waited: Duration) {
+    let (key, token, waited_ms) = (lease.key(), lease.token(), ms(waited));
+    debug!(target: LOCKS, parent: span, %node, key, token, waited_ms, "a lock was granted");
+}
+
+pub(crate) fn lock_refused(node: NodeId, span: &Span, error: &LockError, waited: Duration) {
+    debug!(target: LOCKS, parent: span, %node, %error, waited_ms = ms(waited), "a lock request was refused");
+}
+
+pub(crate) fn lock_at_risk(shared: &Shared, node: NodeId, lease: &Lease, left: Duration) {
+    let (key, token, left_ms) = (lease.key(), lease.token(), ms(left));
+    warn_limited!(shared, LOCKS, "", "a lock is at risk: its renewal is late", %node, key, token, left_ms);
+}
+
+pub(crate) fn lock_suspended(shared: &Shared, node: NodeId, lease: &Lease) {
+    let (key, token) = (lease.key(), lease.token());
+    warn_limited!(shared, LOCKS, "", "a lease is suspended: its work sleeps until it is renewed or lost", %node, key, token);
+}
+
+pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: LostReason, held: Duration) {
+    let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
+    match reason {
+        LostReason::Revoked | LostReason::Leaving => {
+            info!(target: LOCKS, %node, key, token, %reason, held_ms, "a lock was taken from its holder");
+        }
+        _ => warn_limited!(shared, LOCKS, "", "a lock was lost", %node, key, token, %reason, held_ms),
+    }
+}
+
+pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
+    let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
+    debug!(target: LOCKS, %node, key, token, held_ms, "a lock was released");
+}

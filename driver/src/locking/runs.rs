@@ -1,0 +1,272 @@
+//! The runs that wait or work on this node. Each run that has started reports its end, however that end comes.
+
+use crate::cluster::Cluster;
+use crate::jobs::schedule::system_time;
+use crate::locking::Lease;
+use crate::log;
+use crate::shared::slot::lock;
+use crate::shared::{Extension, Shared};
+use crate::sync::Mutex;
+use quorate_core::{
+    Attempt, ClusterEvent, Duration, Instant, LockKey, MAX_EARLY_START, NodeId, RunOutcome, Stats, WallTime,
+};
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::mem;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Interval at which a waiting run looks for a later run. So the runs of a batch do not replace each other while the
+/// lock passes quickly from one to the next.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The key of a job, and a number for one of its open runs.
+type RunId = (LockKey, u64);
+
+/// The open runs of a node, and the counts of their outcomes.
+#[derive(Debug, Default)]
+struct Runs(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    last_number: u64,
+    /// Each entry belongs to an [`OpenRun`].
+    open: BTreeMap<RunId, Entry>,
+    finished: u64,
+    failed: u64,
+    interrupted: u64,
+    overdue: u64,
+    missed: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// A run for any of these times counts as the same run. The run is planned for the last of them.
+    times: RangeInclusive<WallTime>,
+    has_begun: bool,
+    /// Whether the run is overdue, or waits instead of an overdue run.
+    is_late: bool,
+}
+
+impl State {
+    fn of_job(&mut self, key: &LockKey) -> impl Iterator<Item = &mut Entry> {
+        let entries = self.open.range_mut((key.clone(), 0)..=(key.clone(), u64::MAX));
+        entries.map(|(_, entry)| entry)
+    }
+}
+
+impl Extension for Runs {
+    #[cfg(feature = "simulation")]
+    fn pending(&self) -> usize {
+        lock(&self.0).open.len()
+    }
+
+    fn add_to(&self, stats: &mut Stats) {
+        let state = lock(&self.0);
+        stats.runs_finished = state.finished;
+        stats.runs_failed = state.failed;
+        stats.runs_interrupted = state.interrupted;
+        stats.runs_overdue = state.overdue;
+        stats.runs_missed = state.missed;
+        stats.runs_late = state.open.values().filter(|entry| entry.is_late).count() as u64;
+    }
+}
+
+/// Writes the events of one node's jobs to its counters, its log and its subscribers.
+#[derive(Clone, Debug)]
+pub(crate) struct Reporter {
+    shared: Arc<Shared>,
+    runs: Arc<Runs>,
+    node: NodeId,
+}
+
+impl Reporter {
+    pub(crate) fn of(cluster: &Cluster) -> Self {
+        Self {
+            shared: Arc::clone(&cluster.handle.shared),
+            runs: cluster.handle.shared.extension(),
+            node: cluster.id(),
+        }
+    }
+
+    pub(crate) fn report(&self, event: &ClusterEvent) {
+        let mut state = lock(&self.runs.0);
+        match *event {
+            ClusterEvent::RunFinished { .. } => state.finished += 1,
+            ClusterEvent::RunFailed { .. } => state.failed += 1,
+            ClusterEvent::RunInterrupted { .. } => state.interrupted += 1,
+            ClusterEvent::RunOverdue { .. } => state.overdue += 1,
+            ClusterEvent::RunsMissed { count, .. } => state.missed += u64::from(count),
+            _ => {}
+        }
+        drop(state);
+        log::cluster_event(self.node, event);
+        self.shared.publish(event);
+    }
+
+    /// Reports the run of this job that works here as overdue, if it was planned before the run for `next`.
+    pub(crate) fn next_is_due(&self, key: &LockKey, next: WallTime) {
+        let mut state = lock(&self.runs.0);
+        let is_overdue = |entry: &&mut Entry| entry.has_begun && !entry.is_late && *entry.times.end() < next;
+        let Some(entry) = state.of_job(key).find(is_overdue) else {
+            return;
+        };
+        entry.is_late = true;
+        let due = *entry.times.end();
+        drop(state);
+        self.report_overdue(key, due);
+    }
+
+    fn report_overdue(&self, key: &LockKey, due: WallTime) {
+        let (key, due) = (String::from(&**key), time(due));
+        self.report(&ClusterEvent::RunOverdue { key, due });
+    }
+
+    fn is_due(&self, time: WallTime) -> bool {
+        time.saturating_since(self.shared.wall()) <= MAX_EARLY_START
+    }
+}
+
+pub(crate) fn time(time: WallTime) -> SystemTime {
+    system_time(time).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// A run that waits for the lock of its job, or works under that lock.
+#[derive(Debug)]
+pub(crate) struct OpenRun {
+    reporter: Reporter,
+    id: RunId,
+    host: Option<LockKey>,
+    due: WallTime,
+    /// When the work started. `None` while the run waits, and if the work was done under an earlier lock.
+    began: Option<Instant>,
+    /// Number of this node's attempt at the run, from 1.
+    attempt: u32,
+    outcome: RunOutcome,
+    /// Why the run has failed.
+    error: String,
+    must_report: bool,
+}
+
+impl OpenRun {
+    /// Registers a run for the last of these `times`. A run for any of them counts as the same run.
+    pub(crate) fn new(cluster: &Cluster, key: LockKey, times: RangeInclusive<WallTime>) -> Self {
+        let (reporter, due) = (Reporter::of(cluster), *times.end());
+        if reporter.is_due(*times.start()) {
+            reporter.next_is_due(&key, *times.start());
+        }
+        let mut state = lock(&reporter.runs.0);
+        state.last_number += 1;
+        let id = (key, state.last_number);
+        let entry = Entry {
+            times,
+            has_begun: false,
+            is_late: false,
+        };
+        state.open.insert(id.clone(), entry);
+        drop(state);
+        Self {
+            reporter,
+            id,
+            host: LockKey::new(&cluster.config().name),
+            due,
+            began: None,
+            attempt: 1,
+            outcome: RunOutcome::Interrupted,
+            error: String::new(),
+            must_report: false,
+        }
+    }
+
+    /// Waits until a later run of the job is due and waits on this node. Cancel safe.
+    pub(crate) async fn replaced(&self, cluster: &Cluster) {
+        while cluster.sleep(PATIENCE).await.is_ok() {
+            let mut state = lock(&self.reporter.runs.0);
+            let is_later = |entry: &&mut Entry| {
+                let first = *entry.times.start();
+                !entry.has_begun && first > self.due && self.reporter.is_due(first)
+            };
+            let later = state.of_job(&self.id.0).filter(is_later);
+            if let Some(latest) = later.max_by_key(|entry| *entry.times.end()) {
+                latest.is_late = true;
+                drop(state);
+                return self.reporter.report_overdue(&self.id.0, self.due);
+            }
+        }
+        // The request for the lock reports that the node has stopped.
+        pending().await
+    }
+
+    /// Records that the work starts under this lease. The run counts as interrupted unless it gets another outcome.
+    pub(crate) fn begin(mut self, lease: &Lease, due: WallTime, began: Option<Instant>, attempt: u32) {
+        self.due = due;
+        self.began = began;
+        self.attempt = attempt;
+        self.must_report = true;
+        if let Some(entry) = lock(&self.reporter.runs.0).open.get_mut(&self.id) {
+            *entry = Entry {
+                times: due..=due,
+                has_begun: true,
+                is_late: false,
+            };
+        }
+        *lease.open_run() = Some(self);
+    }
+
+    /// Sets the outcome. The work of a run that was reported as interrupted can still succeed or fail.
+    pub(crate) fn set_outcome(&mut self, outcome: RunOutcome, error: String) {
+        self.must_report |= outcome != self.outcome;
+        self.outcome = outcome;
+        self.error = error;
+    }
+
+    /// Ends the run without a report, because its work has not started.
+    pub(crate) fn discard(mut self) {
+        self.must_report = false;
+    }
+
+    fn took(&self) -> Option<Duration> {
+        self.began.map(|began| self.reporter.shared.now() - began)
+    }
+
+    /// Returns the attempt for the record of the job.
+    pub(crate) fn to_attempt(&self) -> Attempt {
+        Attempt {
+            due: self.due,
+            ended: Some(self.reporter.shared.wall()),
+            outcome: self.outcome,
+            host: self.host.clone(),
+            took_ms: self.took().and_then(|took| took.as_millis().try_into().ok()),
+        }
+    }
+
+    /// Reports the outcome, unless it is reported already.
+    pub(crate) fn close(&mut self) {
+        lock(&self.reporter.runs.0).open.remove(&self.id);
+        if !mem::take(&mut self.must_report) {
+            return;
+        }
+        let (key, due) = (String::from(&*self.id.0), time(self.due));
+        self.reporter.report(&match self.outcome {
+            RunOutcome::Succeeded => ClusterEvent::RunFinished {
+                key,
+                due,
+                took: self.took().unwrap_or_default(),
+            },
+            RunOutcome::Failed { .. } => ClusterEvent::RunFailed {
+                key,
+                due,
+                attempt: self.attempt,
+                error: mem::take(&mut self.error),
+            },
+            RunOutcome::Interrupted => ClusterEvent::RunInterrupted { key, due },
+        });
+    }
+}
+
+impl Drop for OpenRun {
+    fn drop(&mut self) {
+        self.close();
+    }
+}

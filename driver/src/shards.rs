@@ -1,0 +1,542 @@
+//! Shards: pieces of work that the replicas divide among themselves.
+//!
+//! The lock `NAME/SHARD` decides who works on a shard. Each replica lists those locks, and computes a plan that moves as
+//! few shards as possible. The plan only decides who requests which lock, so an outdated plan does no harm.
+
+mod calls;
+mod log;
+mod membership;
+mod overview;
+mod plan;
+mod planner;
+mod replicas;
+mod running;
+mod steps;
+
+use crate::cluster::Cluster;
+use crate::error::{LockError, MessageError, RequestError, WorkError};
+use crate::locking::{Lease, LockBuilder, LockGuard, LockInfo, LockRow};
+use crate::shared::concurrent::first_of;
+use crate::shared::coop::TimeSlice;
+use crate::shared::slot::lock;
+use crate::shared::work::end_of_loop;
+use crate::sync::{Event, Mutex};
+use crate::topics::{Route, Subscription, Topic};
+pub use overview::ShardsInfo;
+use quorate_core::{Duration, LockFilter, MessageKind, NodeId};
+use replicas::{PREFIX, ReplicaInfo, SetId};
+use running::Running;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::pin::pin;
+use std::sync::Arc;
+use steps::ShardLock;
+use twox_hash::XxHash64;
+
+/// Maximum number of shards: half of the default `max_locks`.
+const MAX_COUNT: usize = 10_000;
+/// Maximum length of the name of a set, in bytes. It leaves room for the rest of each key.
+const MAX_NAME: usize = 200;
+/// Maximum length of a key, in bytes.
+const MAX_KEY: usize = 255;
+/// The name of an application's set begins with neither of these texts.
+const RESERVED: [&str; 2] = [PREFIX, "entities:"];
+/// The name of the number of moves in the metadata of a shard's lock.
+const MOVES: &str = "moves";
+
+impl Cluster {
+    /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
+    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:` or
+    /// `entities:`. Use no other locks or shards whose keys begin with `NAME/`.
+    ///
+    /// [`Shards::shard_of`] maps any number of keys to these shards.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn next_batch(partition: usize, token: u64) {}
+    /// let work = |partition, lease: quorate_driver::Lease| async move {
+    ///     while !lease.should_finish() {
+    ///         next_batch(partition, lease.token()).await;
+    ///     }
+    /// };
+    /// cluster.shards("partitions", 16).run(work).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn shards(&self, name: impl Into<String>, count: usize) -> Shards {
+        Shards {
+            set: ShardSet::new(self, name.into(), Names::numbered(count)),
+            parse: |name| name.parse().unwrap_or_default(),
+        }
+    }
+
+    /// Prepares one shard for each of the `names`, such as tenants. [`Shards::set_names`] replaces them later, and has the
+    /// limits. Otherwise the shards are as those of [`Cluster::shards`], with the locks `NAME/SHARD`.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn serve(tenant: String, lease: quorate_driver::Lease) {}
+    /// cluster.named_shards("tenants", ["acme", "globex"]).run(serve).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn named_shards(
+        &self,
+        name: impl Into<String>,
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Shards<String> {
+        Shards {
+            set: ShardSet::new(self, name.into(), Names::new(names)),
+            parse: |name| name.into(),
+        }
+    }
+}
+
+/// Pieces of work that the replicas divide among themselves. `S` is the number or the name of a shard. It can be cloned,
+/// and is a [handle](crate::Cluster) that keeps the node running.
+///
+/// Each shard runs on at most one replica at a time, under a lock, and stays there as long as it can:
+///
+/// - A shard without an owner goes at once to the replica with the fewest shards. After the death of a replica, that is a
+///   replica that has taken part for 30 s, if there is one.
+/// - A healthy replica gives up shards only to even out the numbers, a few at a time, and only to a replica that has taken
+///   part for 30 s. If all replicas are newer than that, they even out at once.
+///
+/// So the numbers differ by at most one soon after those 30 s, and a rollout moves each shard about once. Later versions
+/// may divide the shards differently.
+#[derive(Clone, Debug)]
+#[must_use = "this node runs no shard until `run` is awaited"]
+pub struct Shards<S = usize> {
+    set: ShardSet,
+    parse: fn(&str) -> S,
+}
+
+/// The parts of [`Shards`] that are the same for numbers and names.
+#[derive(Clone, Debug)]
+struct ShardSet {
+    cluster: Cluster,
+    name: String,
+    ttl: Option<Duration>,
+    finish_within: Option<Duration>,
+    /// Whether the shards are those of entities. Their name is [`RESERVED`], and their leases are resumable.
+    has_entities: bool,
+    known: Arc<Known>,
+}
+
+/// The state that the clones of [`Shards`] share.
+#[derive(Debug)]
+struct Known {
+    names: Mutex<Arc<Names>>,
+    names_changed: Event,
+    /// The way to the owner of each shard that has got a request. It has at most [`MAX_COUNT`] entries.
+    routes: Mutex<BTreeMap<String, Arc<Route>>>,
+}
+
+/// The shards of a set.
+#[derive(Debug)]
+struct Names {
+    /// Sorted, and without duplicates.
+    list: Vec<Arc<str>>,
+    id: SetId,
+}
+
+impl Names {
+    fn new(names: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        let mut list: Vec<Arc<str>> = names.into_iter().map(|name| name.as_ref().into()).collect();
+        list.sort_unstable();
+        list.dedup();
+        let hash = list
+            .iter()
+            .fold(0, |seed, name| XxHash64::oneshot(seed, name.as_bytes()));
+        let id = SetId {
+            count: list.len(),
+            names: Some(hash),
+        };
+        Self { list, id }
+    }
+
+    fn numbered(count: usize) -> Self {
+        Self {
+            id: SetId { count, names: None },
+            ..Self::new((0..count.min(MAX_COUNT)).map(|number| number.to_string()))
+        }
+    }
+
+    fn place(&self, name: &str) -> Option<usize> {
+        self.list.binary_search_by(|known| (**known).cmp(name)).ok()
+    }
+}
+
+impl Shards {
+    /// Returns the shard of a key: XXH64 of the key with the seed 0, modulo the number of shards. The result is the same
+    /// on all platforms and in all versions.
+    ///
+    /// ```
+    /// # fn example(cluster: quorate_driver::Cluster) {
+    /// assert_eq!(cluster.shards("orders", 1000).shard_of("abc"), 249);
+    /// # }
+    /// ```
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
+        shard_of(key.as_ref(), self.set.names().id.count)
+    }
+
+    /// Allows the name that is reserved for entities, and makes the leases resumable.
+    pub(crate) const fn for_entities(mut self) -> Self {
+        self.set.has_entities = true;
+        self
+    }
+
+    /// Returns the number of shards, if it is in range.
+    pub(crate) fn checked_count(&self) -> Result<usize, LockError> {
+        let id = self.set.names().id;
+        self.set.check_set(id).map(|()| id.count)
+    }
+
+    /// Sends a request to the mailbox with the name `key`, in the shard of that key. `request` is an error if the key is not
+    /// valid.
+    pub(crate) fn request_by_key<'a, Q, R>(
+        &'a self,
+        key: &str,
+        topic: &'a Topic<Q, R>,
+        request: Result<&Q, MessageError>,
+    ) -> impl Future<Output = Result<R, RequestError>> + use<'a, Q, R> {
+        let call = self.set.call(
+            self.shard_of(key).to_string(),
+            Some(key),
+            topic,
+            MessageKind::Request,
+            request,
+        );
+        async move { call.await.into_reply(topic) }
+    }
+
+    /// Works like [`request_by_key`](Self::request_by_key), for a subscription.
+    pub(crate) fn subscribe_by_key<'a, Q, R>(
+        &'a self,
+        key: &str,
+        topic: &'a Topic<Q, R>,
+        request: Result<&Q, MessageError>,
+    ) -> impl Future<Output = Result<Subscription<R>, RequestError>> + use<'a, Q, R> {
+        let call = self.set.call(
+            self.shard_of(key).to_string(),
+            Some(key),
+            topic,
+            MessageKind::Subscription,
+            request,
+        );
+        async move { call.await.into_subscription(topic) }
+    }
+
+    /// Returns the key of the lock of a shard.
+    pub(crate) fn lock_of(&self, shard: usize) -> String {
+        self.set.key(&shard.to_string())
+    }
+
+    /// Returns a function that recognises the keys of the locks of these shards, and that of the lock of their replicas.
+    pub(crate) fn lock_filter(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+        let (prefix, replicas) = (self.set.key(""), self.set.replicas_key());
+        move |key| {
+            key == replicas
+                || key
+                    .strip_prefix(&prefix)
+                    .is_some_and(|shard| shard.parse::<usize>().is_ok())
+        }
+    }
+}
+
+pub(crate) fn shard_of(key: &[u8], count: usize) -> usize {
+    // The remainder is below `count`, so it fits.
+    XxHash64::oneshot(0, key).checked_rem(count as u64).unwrap_or(0) as usize
+}
+
+impl Shards<String> {
+    /// Replaces the names, for this value and its clones. The work of a removed shard stops as if the shard had moved.
+    ///
+    /// Each replica sets its own names, and they may differ for a while. A shard runs if any replica has its name. Only
+    /// replicas with the same names plan together. So the first replica that adds a name runs that shard, and the numbers
+    /// even out when the others have the name too.
+    ///
+    /// # Errors
+    /// [`LockError::Invalid`] for more than 10,000 names, for an empty name, and if `NAME/SHARD` has more than 255 bytes.
+    /// The earlier names stay then.
+    pub fn set_names(&self, names: impl IntoIterator<Item: AsRef<str>>) -> Result<(), LockError> {
+        let (names, known) = (Names::new(names), &self.set.known);
+        self.set.check(&names)?;
+        *lock(&known.names) = Arc::new(names);
+        known.names_changed.notify(usize::MAX);
+        Ok(())
+    }
+}
+
+impl<S> Shards<S> {
+    /// Sets the length of the leases, as [`LockBuilder::ttl`] does. If a replica dies, its shards pause this long.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.set.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets how long the work of a shard may continue when the shard moves to another replica. The work learns of the
+    /// move from [`Lease::should_finish`]. By default, the work is dropped at once, or after 10 s if it has opened an
+    /// [inbox](Topic::inbox).
+    ///
+    /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
+    pub fn finish_within(mut self, limit: Duration) -> Self {
+        self.set.finish_within = Some(limit);
+        self
+    }
+
+    /// Takes part in the division of the shards, and calls `work` for each shard that this replica gets. Returns `Ok`
+    /// when the node shuts down and all work has ended, as all [loops](WorkError#loops) do.
+    ///
+    /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
+    /// starts only after it has ended or was dropped. If it returns although the shard stays here, it starts again after
+    /// 1 s, with a new token. All work runs in the task of this future. A task that the work spawns is not stopped, so
+    /// that task has to check the lease. The work takes [requests](Self::request) from an [inbox](Topic::inbox).
+    ///
+    /// # Errors
+    /// [`WorkError::NotAcquired`] with
+    /// - [`LockError::OtherShardCount`] if earlier replicas use another number of shards. To change the number, stop all
+    ///   of them first;
+    /// - another error that no other attempt can correct, such as an invalid ttl, name or number of shards.
+    ///
+    /// # Panics
+    /// If `work` panics. The other replicas then take all shards of this replica.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
+    pub async fn run<F: Future<Output = ()>>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError> {
+        let slice = &TimeSlice::new(&self.set.cluster.handle.shared);
+        let shards = pin!(self.run_with_guards(move |shard, guard| {
+            let mut work = Box::pin(work(shard, guard.lease()));
+            async move { slice.run_member(work.as_mut()).await }
+        }));
+
+        slice.run(shards).await
+    }
+
+    /// Works like [`run`](Self::run). The lock of a shard is released only when its work has dropped all clones of the guard.
+    pub(crate) async fn run_with_guards<F: Future<Output = ()>>(
+        self,
+        work: impl Fn(S, &Arc<LockGuard>) -> F,
+    ) -> Result<(), WorkError> {
+        let Self { set, parse } = self;
+        set.check(&set.names())?;
+        let shared = &set.cluster.handle.shared;
+        let running = Running::new(Arc::clone(shared));
+        let work = move |name: &str, guard: &Arc<LockGuard>| work(parse(name), guard);
+        // The box keeps the future of the application small, which an executor may move on its stack.
+        let take_part = Box::pin(async { Err(set.take_part(&running).await) });
+        first_of(take_part, running.run(&set, &work)).await?;
+        end_of_loop(shared).await
+    }
+
+    /// Returns the replica that holds the lock of a shard, or `None` if the shard has no owner now. This node does not have
+    /// to take part itself, and need not know the name of the shard. Each call asks the coordinator.
+    ///
+    /// # Errors
+    /// [`LockError::Invalid`] if the number or name is out of range, [`LockError::OtherShardCount`], and the errors of
+    /// [`Cluster::lock_info`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub fn owner<N: Display>(
+        &self,
+        shard: N,
+    ) -> impl Future<Output = Result<Option<NodeId>, LockError>> + use<'_, S, N> {
+        let set = &self.set;
+        let shard = shard.to_string();
+        async move { set.owner(&shard).await }
+    }
+
+    /// Sends a request to the work of a shard, which may run on this node, and returns the reply from its
+    /// [inbox](Topic::inbox) for `topic`.
+    ///
+    /// While the shard moves or its inbox is not open, the request waits, within the timeout of the topic. It runs at
+    /// most once. This value and its clones remember the owners, so most requests need no query.
+    ///
+    /// # Errors
+    /// The error names the shard and the replica. Its cause is an error of [`Election::request`](crate::Election::request).
+    ///
+    /// # Cancel safety
+    /// The same as for [`Topic::request`].
+    pub fn request<'a, N: Display, Q, R>(
+        &'a self,
+        shard: N,
+        topic: &'a Topic<Q, R>,
+        request: &Q,
+    ) -> impl Future<Output = Result<R, RequestError>> + use<'a, S, N, Q, R> {
+        let call = self
+            .set
+            .call(shard.to_string(), None, topic, MessageKind::Request, Ok(request));
+        async move { call.await.into_reply(topic) }
+    }
+}
+
+impl ShardSet {
+    fn new(cluster: &Cluster, name: String, names: Names) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            name,
+            ttl: None,
+            finish_within: None,
+            has_entities: false,
+            known: Arc::new(Known {
+                names: Mutex::new(Arc::new(names)),
+                names_changed: Event::new(),
+                routes: Mutex::default(),
+            }),
+        }
+    }
+
+    fn names(&self) -> Arc<Names> {
+        Arc::clone(&lock(&self.known.names))
+    }
+
+    /// Waits until the names are not those of `set_id`. Cancel safe.
+    async fn names_differ(&self, set_id: SetId) {
+        loop {
+            let listener = self.known.names_changed.listen();
+            if self.names().id != set_id {
+                return;
+            }
+            listener.await;
+        }
+    }
+
+    /// Returns the replicas that have this replica's number of shards. The oldest replica decides that number.
+    fn replicas(&self, info: &LockInfo) -> Result<Vec<ReplicaInfo>, LockError> {
+        let (mut replicas, own) = (ReplicaInfo::all(info), self.names().id.numbered());
+        match replicas.first().map(|oldest| oldest.set_id.numbered()) {
+            Some(others) if others != own => return Err(LockError::OtherShardCount { own, others }),
+            _ => replicas.retain(|replica| replica.set_id.numbered() == own),
+        }
+        Ok(replicas)
+    }
+
+    /// Returns the lock of each of the names.
+    async fn list(&self, names: &Names) -> Result<Vec<ShardLock>, LockError> {
+        let mut locks = vec![ShardLock::default(); names.list.len()];
+        let add = |shard: &str, row: &LockRow| {
+            if let Some(place) = names.place(shard) {
+                locks[place].add(row);
+            }
+        };
+        for_each_lock(&self.cluster, &self.name, add).await?;
+        Ok(locks)
+    }
+
+    async fn owner(&self, shard: &str) -> Result<Option<NodeId>, LockError> {
+        self.check_shard(shard)?;
+        if self.names().id.names.is_none() {
+            // With another number, `shard_of` has chosen the wrong shard.
+            self.replicas(&self.cluster.lock_info(self.replicas_key()).await?)?;
+        }
+        let info = self.cluster.lock_info(self.key(shard)).await?;
+        Ok(info.holders.first().map(|holder| holder.owner))
+    }
+
+    fn check(&self, names: &Names) -> Result<(), LockError> {
+        self.check_set(names.id)?;
+        names.list.iter().try_for_each(|shard| self.check_length(shard))
+    }
+
+    fn check_set(&self, SetId { count, names }: SetId) -> Result<(), LockError> {
+        let (name, least) = (&self.name, usize::from(names.is_none()));
+        let is_reserved = !self.has_entities && RESERVED.iter().any(|prefix| name.starts_with(prefix));
+        if !(1..=MAX_NAME).contains(&name.len()) || is_reserved {
+            let allowed = format!(
+                "1 to {MAX_NAME} bytes that do not begin with {:?} or {:?}",
+                RESERVED[0], RESERVED[1]
+            );
+            return Err(LockError::Invalid(format!(
+                "the name of the shards is {name:?}; allowed: {allowed}"
+            )));
+        }
+        if !(least..=MAX_COUNT).contains(&count) {
+            let text = format!("the number of shards is {count}; allowed: {least} to {MAX_COUNT}");
+            return Err(LockError::Invalid(text));
+        }
+        Ok(())
+    }
+
+    fn check_length(&self, shard: &str) -> Result<(), LockError> {
+        let most = MAX_KEY.saturating_sub(self.name.len() + 1);
+        match shard.len() {
+            len if (1..=most).contains(&len) => Ok(()),
+            len => Err(LockError::Invalid(format!(
+                "the name of the shard {shard:?} has {len} bytes; allowed: 1 to {most}"
+            ))),
+        }
+    }
+
+    fn check_shard(&self, shard: &str) -> Result<(), LockError> {
+        let names = self.names();
+        self.check_set(names.id)?;
+        if names.id.names.is_none() && names.place(shard).is_none() {
+            let count = names.id.count;
+            return Err(LockError::Invalid(format!(
+                "there is no shard {shard}; allowed: below {count}"
+            )));
+        }
+        self.check_length(shard)
+    }
+
+    fn key(&self, shard: &str) -> String {
+        format!("{}/{shard}", self.name)
+    }
+
+    fn replicas_key(&self) -> String {
+        replicas::key(&self.name)
+    }
+
+    /// Adds the settings that all locks of these shards have.
+    fn configure(&self, mut lock: LockBuilder) -> LockBuilder {
+        lock.request.ttl = self.ttl;
+        lock.request.is_resumable = self.has_entities;
+        lock
+    }
+}
+
+/// Calls `visit` with the name of the shard for each holder and waiter of the shards `name`.
+async fn for_each_lock(
+    cluster: &Cluster,
+    name: &str,
+    mut visit: impl FnMut(&str, &LockRow),
+) -> Result<(), LockError> {
+    let prefix = format!("{name}/");
+    let mut pages = cluster.list_locks(LockFilter::new().key(&format!("{prefix}*")));
+    while let Some(rows) = pages.next().await {
+        for row in &rows? {
+            // The filter treats `*` and `?` in the name as wildcards.
+            if let Some(shard) = row.key.strip_prefix(&prefix) {
+                visit(shard, row);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The hashes are those of the reference implementation of XXH64.
+    #[test]
+    fn shard_of_key_is_the_same_in_all_versions() {
+        let vectors: [(&str, u64); 3] = [
+            ("", 0xef46_db37_51d8_e999),
+            ("a", 0xd24e_c4f1_a98c_6e5b),
+            ("abc", 0x44bc_2cf5_ad77_0999),
+        ];
+        for (key, hash) in vectors {
+            for count in [1, 16, 1000, 9973] {
+                assert_eq!(
+                    shard_of(key.as_bytes(), count) as u64,
+                    hash % count as u64,
+                    "{key}"
+                );
+            }
+        }
+        assert_eq!(shard_of(b"abc", 1000), 249);
+    }
+}

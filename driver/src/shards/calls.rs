@@ -1,0 +1,91 @@
+//! Sends requests and subscriptions to the owners of shards.
+
+use super::{MAX_COUNT, ShardSet};
+use crate::error::{MessageError, RequestError};
+use crate::shared::slot::lock;
+use crate::topics::{Delivery, Route, Subscription, Topic};
+use quorate_core::{MessageKind, NewMessage};
+use std::sync::Arc;
+
+/// The end of a request, with the names that an error needs.
+pub(super) struct ShardCall {
+    delivery: Delivery,
+    lock: String,
+    entity: Option<Box<str>>,
+}
+
+impl ShardSet {
+    pub(super) fn call<'a, Q, R>(
+        &'a self,
+        shard: String,
+        entity: Option<&str>,
+        topic: &'a Topic<Q, R>,
+        kind: MessageKind,
+        request: Result<&Q, MessageError>,
+    ) -> impl Future<Output = ShardCall> + use<'a, Q, R> {
+        let lock = self.key(&shard);
+        let request = request.and_then(|request| {
+            self.check_shard(&shard).map_err(MessageError::Lookup)?;
+            let request = topic.encode_for_holder(&lock, entity.unwrap_or_default(), request)?;
+            Ok(NewMessage { kind, ..request })
+        });
+        let entity = entity.map(Box::from);
+        async move {
+            let delivery = match request {
+                Ok(request) => {
+                    topic
+                        .request_holder(&self.route(&shard), request, || self.owner(&shard))
+                        .await
+                }
+                Err(error) => error.into(),
+            };
+            ShardCall {
+                delivery,
+                lock,
+                entity,
+            }
+        }
+    }
+
+    fn route(&self, shard: &str) -> Arc<Route> {
+        let mut routes = lock(&self.known.routes);
+        if let Some(route) = routes.get(shard) {
+            return Arc::clone(route);
+        }
+        if routes.len() >= MAX_COUNT {
+            routes.clear();
+        }
+        Arc::clone(routes.entry(shard.into()).or_default())
+    }
+}
+
+impl ShardCall {
+    pub(super) fn into_reply<Q, R>(self, topic: &Topic<Q, R>) -> Result<R, RequestError> {
+        let reply = match &self.delivery.result {
+            Ok((reply, _)) => topic.read_reply(reply.clone()),
+            Err(error) => Err(error.clone()),
+        };
+        reply.map_err(|cause| self.error(topic, cause))
+    }
+
+    pub(super) fn into_subscription<Q, R>(
+        self,
+        topic: &Topic<Q, R>,
+    ) -> Result<Subscription<R>, RequestError> {
+        let error = self.error(topic, MessageError::Dropped);
+        match self.delivery.result {
+            Ok((first, rest)) => Ok(Subscription::new(topic, first, rest, error)),
+            Err(cause) => Err(RequestError { cause, ..error }),
+        }
+    }
+
+    fn error<Q, R>(&self, topic: &Topic<Q, R>, cause: MessageError) -> RequestError {
+        RequestError {
+            shard: self.lock.as_str().into(),
+            topic: String::from_utf8_lossy(topic.name()).into(),
+            key: self.entity.clone(),
+            replica: self.delivery.replica.as_deref().map(Box::from),
+            cause,
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! The shards that this replica requests or runs.
+
+use super::{MOVES, ShardSet, log};
+use crate::error::LockError;
+use crate::locking::LockGuard;
+use crate::mailbox::Endpoint;
+use crate::shared::concurrent::{Tasks, first_of, unless};
+use crate::shared::slot::lock;
+use crate::shared::work::RESTART_PAUSE;
+use crate::shared::work::Work;
+use crate::shared::{Extension, Shared};
+use crate::sync::{AtomicU64, Event, Mutex, Ordering};
+use crate::topics::SAVE_WITHIN;
+use async_lock::Semaphore;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quorate_core::{Duration, Stats};
+use std::collections::BTreeMap;
+use std::mem;
+use std::pin::pin;
+use std::sync::Arc;
+
+/// Maximum number of open requests for the locks of all shards on a node: half of the limit of a node.
+const MAX_REQUESTS: usize = 512;
+
+/// The state that all sets of shards on a node have in common.
+#[derive(Debug)]
+struct AllShards {
+    requests: Semaphore,
+    running: AtomicU64,
+    unowned: AtomicU64,
+    moved: AtomicU64,
+    stopped: AtomicU64,
+}
+
+impl Default for AllShards {
+    fn default() -> Self {
+        Self {
+            requests: Semaphore::new(MAX_REQUESTS),
+            running: AtomicU64::new(0),
+            unowned: AtomicU64::new(0),
+            moved: AtomicU64::new(0),
+            stopped: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Extension for AllShards {
+    fn add_to(&self, stats: &mut Stats) {
+        stats.shards_running = self.running.load(Ordering::Relaxed);
+        stats.shards_unowned = self.unowned.load(Ordering::Relaxed);
+        stats.shards_moved = self.moved.load(Ordering::Relaxed);
+        stats.shards_stopped = self.stopped.load(Ordering::Relaxed);
+    }
+}
+
+/// Why a replica gives up a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StopReason {
+    EvensOut,
+    Removed,
+    /// The replica has lost the lock of the replicas, or the plan gives a shard that has not started to another replica.
+    NoShare,
+}
+
+/// How the work of a shard has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WorkEnd {
+    Returned,
+    LockLost,
+    /// The shard was given up, and the time to finish has ended.
+    Overdue,
+}
+
+#[derive(Debug)]
+struct Entry {
+    is_running: bool,
+    stop: Option<StopReason>,
+    /// How often the shard has moved, and whether it comes from another replica.
+    moves: u32,
+    is_move: bool,
+    changed: Arc<Event>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Each entry has a task, or is in `new`.
+    entries: BTreeMap<Arc<str>, Entry>,
+    new: Vec<Arc<str>>,
+    /// This set's part of [`AllShards::unowned`].
+    unowned: u64,
+}
+
+/// The shards of one call of [`Shards::run`](super::Shards::run).
+pub(super) struct Running {
+    shared: Arc<Shared>,
+    all: Arc<AllShards>,
+    state: Mutex<State>,
+    added: Event,
+}
+
+impl Running {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            all: shared.extension(),
+            shared,
+            state: Mutex::default(),
+            added: Event::new(),
+        }
+    }
+
+    /// Requests a shard, unless it is requested or runs. It has moved `moves` times, without this move.
+    pub(super) fn start(&self, name: &Arc<str>, moves: u32, is_move: bool) {
+        let mut state = lock(&self.state);
+        if !state.entries.contains_key(name) {
+            let entry = Entry {
+                is_running: false,
+                stop: None,
+                moves: moves.saturating_add(is_move.into()),
+                is_move,
+                changed: Arc::default(),
+            };
+            state.entries.insert(Arc::clone(name), entry);
+            state.new.push(Arc::clone(name));
+            self.added.notify(usize::MAX);
+        }
+    }
+
+    /// Returns whether a shard is requested or runs, and has not been given up.
+    pub(super) fn is_kept(&self, name: &str) -> bool {
+        self.with_entry(name, |entry| entry.stop.is_none()) == Some(true)
+    }
+
+    /// Gives up a shard.
+    pub(super) fn stop(&self, name: &str, reason: StopReason) {
+        self.with_entry(name, |entry| entry.stop(reason));
+    }
+
+    /// Gives up a shard whose work has not started. A list can be older than the grant of a lock.
+    pub(super) fn cancel_request(&self, name: &str) {
+        if let Some(entry) = lock(&self.state)
+            .entries
+            .get_mut(name)
+            .filter(|entry| !entry.is_running)
+        {
+            entry.stop(StopReason::NoShare);
+        }
+    }
+
+    pub(super) fn stop_unless(&self, reason: StopReason, stays: impl Fn(&str) -> bool) {
+        for (_, entry) in lock(&self.state)
+            .entries
+            .iter_mut()
+            .filter(|(name, _)| !stays(name))
+        {
+            entry.stop(reason);
+        }
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        lock(&self.state)
+            .entries
+            .values()
+            .any(|entry| !entry.is_running || entry.stop.is_some())
+    }
+
+    /// Returns the number of shards that are requested or run.
+    pub(super) fn count(&self) -> usize {
+        lock(&self.state).entries.len()
+    }
+
+    pub(super) fn count_stopping(&self) -> usize {
+        let state = lock(&self.state);
+        state
+            .entries
+            .values()
+            .filter(|entry| entry.is_running && entry.stop.is_some())
+            .count()
+    }
+
+    pub(super) fn set_unowned(&self, count: usize) {
+        let before = mem::replace(&mut lock(&self.state).unowned, count as u64);
+        // The addition wraps, so it also subtracts.
+        let change = (count as u64).wrapping_sub(before);
+        self.all.unowned.fetch_add(change, Ordering::Relaxed);
+    }
+
+    fn with_entry<T>(&self, name: &str, act: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        lock(&self.state).entries.get_mut(name).map(act)
+    }
+
+    /// Waits until a shard has to be given up. Cancel safe.
+    async fn stop_requested(&self, name: &str) -> Option<StopReason> {
+        loop {
+            match self.with_entry(name, |entry| entry.stop.ok_or_else(|| entry.changed.listen()))? {
+                Ok(reason) => return Some(reason),
+                Err(listener) => listener.await,
+            }
+        }
+    }
+
+    /// Runs the shards that are started. Returns `Ok` when the node shuts down and all work has ended.
+    pub(super) async fn run<F: Future<Output = ()>>(
+        &self,
+        set: &ShardSet,
+        work: &impl Fn(&str, &Arc<LockGuard>) -> F,
+    ) -> Result<(), LockError> {
+        let Tasks(tasks) = &mut Tasks(FuturesUnordered::new());
+        loop {
+            let added = self.added.listen();
+            let new = mem::take(&mut lock(&self.state).new);
+            tasks.extend(
+                new.into_iter()
+                    .map(|name| Box::pin(self.run_shard(set, name, work))),
+            );
+            if !tasks.is_empty() {
+                unless(added, tasks.next()).await.flatten().transpose()?;
+            } else if unless(self.shared.leaving(), added).await.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Runs a shard until it is given up, or the node shuts down.
+    async fn run_shard<F: Future<Output = ()>>(
+        &self,
+        set: &ShardSet,
+        name: Arc<str>,
+        work: &impl Fn(&str, &Arc<LockGuard>) -> F,
+    ) -> Result<(), LockError> {
+        while let Some((_work, guard)) = self.acquire(set, &name).await? {
+            let guard = Arc::new(guard);
+            if self.work_on(set, &name, &guard, work).await == WorkEnd::Returned && !guard.should_finish() {
+                // The lock stays held, because another replica would take a free shard.
+                let pause = unless(guard.finish_requested(), set.cluster.sleep(RESTART_PAUSE));
+                unless(self.stop_requested(&name), pause).await;
+            }
+            self.with_entry(&name, |entry| entry.is_running = false);
+        }
+        lock(&self.state).entries.remove(&name);
+        Ok(())
+    }
+
+    /// Waits for the lock of a shard. Returns `None` if the shard is given up before, or the node shuts down.
+    async fn acquire(&self, set: &ShardSet, name: &str) -> Result<Option<(Work, LockGuard)>, LockError> {
+        let request = async {
+            let _turn = self.all.requests.acquire().await;
+            let moves = self.with_entry(name, |entry| entry.moves).unwrap_or(0);
+            let mut request = set.configure(set.cluster.lock(set.key(name)));
+            if moves > 0 {
+                request = request.metadata(MOVES, moves.to_string());
+            }
+            set.cluster.retry(|| request.clone().acquire()).await
+        };
+        let begin = async {
+            let (work, guard) = Work::begin(&self.shared, request).await?;
+            Ok((work, guard?))
+        };
+        match unless(self.stop_requested(name), begin).await {
+            Some(Err(LockError::Closed)) => Ok(None),
+            begun => begun.transpose(),
+        }
+    }
+
+    /// Does the work of a shard under its lock.
+    async fn work_on<F: Future<Output = ()>>(
+        &self,
+        set: &ShardSet,
+        name: &str,
+        guard: &Arc<LockGuard>,
+        work: &impl Fn(&str, &Arc<LockGuard>) -> F,
+    ) -> WorkEnd {
+        let cluster = &set.cluster;
+        let mut report = Report::begin(self, set, name, guard.token());
+        let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
+        let overdue = async {
+            self.stop_requested(name).await;
+            guard.request_finish();
+            let default = if endpoint.has_inbox() {
+                SAVE_WITHIN
+            } else {
+                Duration::ZERO
+            };
+            let limit = set.finish_within.unwrap_or(default);
+            if !limit.is_zero() {
+                let _ = cluster.sleep(limit).await;
+            }
+            WorkEnd::Overdue
+        };
+        let run = async {
+            match guard.run(pin!(work(name, guard))).await {
+                Some(()) => WorkEnd::Returned,
+                None => WorkEnd::LockLost,
+            }
+        };
+        let end = first_of(overdue, run).await;
+        if endpoint.has_inbox() && end != WorkEnd::Returned {
+            log::shard_dropped(&self.shared, cluster.id(), &set.name, name);
+        }
+        report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
+            _ if self.shared.works.is_finishing() => "this replica stops",
+            _ if end == WorkEnd::LockLost => "its lock was lost",
+            Some(StopReason::EvensOut) => "it moves to a replica that has fewer shards",
+            Some(StopReason::Removed) => "its name was removed",
+            Some(StopReason::NoShare) => "this replica has lost contact with the cluster",
+            None => "the work has returned",
+        };
+        end
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.set_unowned(0);
+    }
+}
+
+impl Entry {
+    fn stop(&mut self, reason: StopReason) {
+        self.stop.get_or_insert(reason);
+        self.changed.notify(usize::MAX);
+    }
+}
+
+/// Counts and logs the work of a shard, also if the work is dropped or panics.
+struct Report<'a> {
+    running: &'a Running,
+    set: &'a ShardSet,
+    name: &'a str,
+    reason: &'static str,
+}
+
+impl<'a> Report<'a> {
+    fn begin(running: &'a Running, set: &'a ShardSet, name: &'a str, token: u64) -> Self {
+        let is_move = running.with_entry(name, |entry| {
+            entry.is_running = true;
+            mem::take(&mut entry.is_move)
+        });
+        let (counts, is_move) = (&running.all, is_move == Some(true));
+        counts.running.fetch_add(1, Ordering::Relaxed);
+        counts.moved.fetch_add(is_move.into(), Ordering::Relaxed);
+        let reason = if is_move {
+            "it has moved here"
+        } else {
+            "it had no owner"
+        };
+        log::shard_began(set.cluster.id(), &set.name, name, token, reason);
+        Self {
+            running,
+            set,
+            name,
+            reason: "the future of `run` has ended",
+        }
+    }
+}
+
+impl Drop for Report<'_> {
+    fn drop(&mut self) {
+        let counts = &self.running.all;
+        counts.running.fetch_sub(1, Ordering::Relaxed);
+        counts.stopped.fetch_add(1, Ordering::Relaxed);
+        log::shard_stopped(self.set.cluster.id(), &self.set.name, self.name, self.reason);
+    }
+}

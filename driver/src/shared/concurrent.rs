@@ -1,0 +1,91 @@
+//! Runs several futures in one task.
+
+use futures_util::FutureExt as _;
+use futures_util::stream::FuturesUnordered;
+use pin_project_lite::pin_project;
+use std::mem;
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+/// Returns the output of `future`, or `None` if `stop` ends first. `stop` is polled first.
+pub(crate) fn unless<T>(
+    stop: impl Future,
+    future: impl Future<Output = T>,
+) -> impl Future<Output = Option<T>> {
+    first_of(stop.map(|_| None), future.map(Some))
+}
+
+/// Returns the output of the future that ends first. `preferred` is polled first, and dropped last.
+pub(crate) const fn first_of<T>(
+    preferred: impl Future<Output = T>,
+    other: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    FirstOf { other, preferred }
+}
+
+pin_project! {
+    /// An async function would store each argument twice. With a few nested calls, a future then overflows the stack.
+    struct FirstOf<A, B> {
+        #[pin]
+        other: B,
+        #[pin]
+        preferred: A,
+    }
+}
+
+impl<A: Future, B: Future<Output = A::Output>> Future for FirstOf<A, B> {
+    type Output = A::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<A::Output> {
+        let this = self.project();
+        match this.preferred.poll(cx) {
+            Poll::Pending => this.other.poll(cx),
+            ready => ready,
+        }
+    }
+}
+
+/// Calls code of the application. Returns the message of its panic as the error.
+pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+    std::panic::catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        text.unwrap_or("no message").into()
+    })
+}
+
+/// A set of futures with code of the application. They are polled in the order in which they were added or woken.
+pub(crate) struct Tasks<F>(pub(crate) FuturesUnordered<Pin<Box<F>>>);
+
+impl<F> Drop for Tasks<F> {
+    fn drop(&mut self) {
+        // If the destructor of one future panics, `FuturesUnordered` leaks the other futures, whose locks would then be
+        // renewed forever. A `Vec` drops them all.
+        drop(Vec::from_iter(mem::take(&mut self.0)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::rc::Rc;
+
+    #[test]
+    fn all_futures_are_dropped_when_one_destructor_panics() {
+        struct Work(Rc<()>, bool);
+
+        impl Drop for Work {
+            fn drop(&mut self) {
+                assert!(!self.1, "a destructor panics");
+            }
+        }
+
+        let lock = Rc::new(());
+        let work = [false, true, false].map(|panics| Work(Rc::clone(&lock), panics));
+        assert_eq!(Rc::strong_count(&work[0].0), 4);
+        let tasks = Tasks(work.into_iter().map(Box::pin).collect());
+        assert!(std::panic::catch_unwind(AssertUnwindSafe(|| drop(tasks))).is_err());
+        assert_eq!(Rc::strong_count(&lock), 1);
+    }
+}

@@ -1,0 +1,132 @@
+//! The inputs of a new node.
+
+use super::entropy::EntropySource;
+use quorate_core::{AeadProvider, Config, ConfigError, Instant, Locks, WallTime, WitnessUrl};
+use quorate_witness::{AnyWitness, Witness};
+use std::{fmt, mem};
+use zeroize::Zeroizing;
+
+/// Everything that a node needs, except for an [`Io`](crate::runtime::Io).
+pub struct Setup {
+    config: Config,
+    seed: Zeroizing<[u8; 32]>,
+    pub(super) entropy: Option<EntropySource>,
+    aead: Option<Box<dyn AeadProvider>>,
+    witness: Option<AnyWitness>,
+    #[cfg(feature = "simulation")]
+    simulated: bool,
+    #[cfg(feature = "testing")]
+    filter: Option<crate::PacketFilter>,
+}
+
+impl fmt::Debug for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The seed is as secret as the keys derived from it.
+        f.debug_struct("Setup")
+            .field("config", &self.config)
+            .field("aead", &self.aead)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Setup {
+    /// Creates a setup from the settings and a random seed.
+    ///
+    /// The node's id, its keys and all other random values come from the seed, so it must be new at every start.
+    /// Outside a simulator, also set [`entropy`](Self::entropy).
+    pub fn new(config: Config, seed: [u8; 32]) -> Self {
+        Self {
+            config,
+            seed: Zeroizing::new(seed),
+            entropy: None,
+            aead: None,
+            witness: None,
+            #[cfg(feature = "simulation")]
+            simulated: false,
+            #[cfg(feature = "testing")]
+            filter: None,
+        }
+    }
+
+    /// Sets a function that fills a buffer with secret random bytes. `prepare` sets the operating system's generator.
+    ///
+    /// The driver calls it before the first handshake and then every second, so it must not block. If it fails, the
+    /// node logs a warning and keeps running. Without it, a memory dump opens all traffic recorded since the start.
+    #[must_use]
+    pub fn entropy(mut self, source: fn(&mut [u8]) -> std::io::Result<()>) -> Self {
+        self.entropy = Some(source);
+        self
+    }
+
+    /// Encrypts with this implementation of ChaCha20-Poly1305 instead of the core's own.
+    #[must_use]
+    pub fn aead(mut self, aead: Box<dyn AeadProvider>) -> Self {
+        self.aead = Some(aead);
+        self
+    }
+
+    /// Uses this witness. A URL in the setting `locks` then only names the witness, so that nodes with different
+    /// witnesses quarantine each other. Any other value of `locks` is replaced by the URL `custom:`.
+    #[must_use]
+    pub fn witness(mut self, witness: impl Witness) -> Self {
+        if self.config.locks.witness_url().is_none() {
+            self.config.locks = Locks::witness("custom:");
+        }
+        self.witness = Some(AnyWitness::new(witness));
+        self
+    }
+
+    /// Returns the witness that was set, or else opens the witness of the settings. Its URL is then replaced by the
+    /// normal form, which nodes compare, and which has no password.
+    pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
+        let url = self.config.locks.witness_url();
+        let (None, Some(url), Some(kind)) = (&self.witness, url, url.and_then(WitnessUrl::kind)) else {
+            return Ok(self.witness.take());
+        };
+        // In a URL that cannot be read, any part can be a piece of a password.
+        let refused = |error| ConfigError::one("witness", format_args!("{kind}:.."), error);
+        let witness = AnyWitness::open(url.expose()).map_err(refused)?;
+        self.config.locks = Locks::witness(WitnessUrl::from_name(witness.name()));
+        Ok(Some(witness))
+    }
+
+    /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists
+    /// only with the feature `simulation`.
+    #[cfg(feature = "simulation")]
+    #[must_use]
+    pub const fn simulated(mut self) -> Self {
+        self.simulated = true;
+        self
+    }
+
+    /// Returns the settings.
+    pub const fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Creates the node. Afterwards, this setup has neither the settings nor the cipher.
+    pub(super) fn node(&mut self, now: Instant, wall: WallTime) -> Result<quorate_core::Node, ConfigError> {
+        let config = mem::take(&mut self.config);
+        #[cfg(feature = "simulation")]
+        if self.simulated {
+            return quorate_core::Node::simulated(config, *self.seed, now, wall);
+        }
+        match self.aead.take() {
+            Some(aead) => quorate_core::Node::with_aead(config, *self.seed, now, wall, aead),
+            None => quorate_core::Node::new(config, *self.seed, now, wall),
+        }
+    }
+
+    /// Passes every outgoing datagram through a filter. Exists only with the feature `testing`.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn filter(mut self, filter: crate::PacketFilter) -> Self {
+        self.filter = Some(filter);
+        self
+    }
+
+    #[cfg(feature = "testing")]
+    pub(super) fn into_filter(self) -> Option<crate::PacketFilter> {
+        self.filter
+    }
+}

@@ -1,0 +1,99 @@
+//! Maintains the state that handles can read at any time, and notifies subscribers.
+
+use super::joins::PendingJoins;
+use crate::log;
+use crate::shared::{Shared, View};
+use quorate_core::{ClusterEvent, Duration, Instant, Node, NotReady};
+
+/// Minimum time between two copies of the members for readers. Their states change without an event.
+const COPY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Keeps the [`View`] of the handles up to date.
+#[derive(Debug)]
+pub(crate) struct ViewUpdater {
+    has_quorum: bool,
+    ready: bool,
+    settled: bool,
+    misconfigured: Option<NotReady>,
+    copied_at: Instant,
+    joins: PendingJoins,
+}
+
+impl ViewUpdater {
+    pub(crate) fn new(view: &View, now: Instant) -> Self {
+        Self {
+            has_quorum: view.has_quorum,
+            ready: view.ready,
+            settled: view.settled,
+            misconfigured: None,
+            copied_at: now,
+            joins: PendingJoins::default(),
+        }
+    }
+
+    /// Applies an event to the view and then sends it to the subscribers, so that they find the new state there.
+    pub(crate) fn apply(&mut self, node: &Node, shared: &Shared, now: Instant, event: ClusterEvent) {
+        match &event {
+            ClusterEvent::MemberJoined(member) | ClusterEvent::MemberUpdated(member) => {
+                shared.update(|view| {
+                    view.members.insert(member.id, member.clone());
+                })
+            }
+            ClusterEvent::MemberLeft { member, .. } => shared.update(|view| {
+                view.members.remove(&member.id);
+            }),
+            ClusterEvent::QuorumChanged { has_quorum, .. } => self.set_quorum(shared, *has_quorum),
+            ClusterEvent::Ready => self.set_readiness(node, shared, now, true),
+            _ => {}
+        }
+        self.joins
+            .handle_event(now, event, |event| announce(node, shared, &event));
+    }
+
+    /// Returns when [`Self::publish`] must be called next.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.joins.poll_timeout()
+    }
+
+    /// Updates the values that change without an event.
+    pub(crate) fn publish(&mut self, node: &Node, shared: &Shared, now: Instant) {
+        self.joins
+            .handle_timeout(now, |event| announce(node, shared, &event));
+        self.set_quorum(shared, node.has_quorum());
+        self.set_readiness(node, shared, now, self.ready);
+        if now.saturating_since(self.copied_at) >= COPY_INTERVAL && shared.take_view_read() {
+            self.copied_at = now;
+            shared.update(|view| view.members = node.members().map(|member| (member.id, member)).collect());
+        }
+    }
+
+    fn set_quorum(&mut self, shared: &Shared, has_quorum: bool) {
+        if self.has_quorum != has_quorum {
+            self.has_quorum = has_quorum;
+            shared.update(|view| view.has_quorum = has_quorum);
+        }
+    }
+
+    /// Updates all values that readiness depends on at once, so that a waiting call never sees only some of them.
+    fn set_readiness(&mut self, node: &Node, shared: &Shared, now: Instant, ready: bool) {
+        let settled = node.is_settled();
+        let alone = ready && shared.view().members.is_empty();
+        let reason = alone.then(|| node.not_ready(now)).flatten();
+        let misconfigured = reason.filter(NotReady::is_lasting);
+        if (self.ready, self.settled, &self.misconfigured) != (ready, settled, &misconfigured) {
+            self.ready = ready;
+            self.settled = settled;
+            self.misconfigured.clone_from(&misconfigured);
+            shared.update(|view| {
+                view.ready = ready;
+                view.settled = settled;
+                view.misconfigured = misconfigured;
+            });
+        }
+    }
+}
+
+fn announce(node: &Node, shared: &Shared, event: &ClusterEvent) {
+    log::cluster_event(node.id(), event);
+    shared.publish(event);
+}

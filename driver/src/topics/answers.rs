@@ -1,0 +1,80 @@
+//! The answers of all nodes to a message or request.
+
+use super::Format;
+use crate::cluster::Call;
+use crate::error::MessageError;
+use crate::shared::command::Outcome;
+use futures_core::Stream;
+use quorate_core::NodeId;
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// The answer of one node to a broadcast.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answer<R> {
+    /// The node that answered, or failed to answer.
+    pub from: NodeId,
+    /// The reply, or why there is none.
+    pub result: Result<R, MessageError>,
+}
+
+/// A stream of the answers to [`Topic::request_each`](crate::Topic::request_each), in the order of arrival.
+///
+/// The stream has one answer for each node, unless the driver of this node stops. It is a [handle](crate::Cluster) that
+/// keeps the node running.
+pub struct Answers<R> {
+    call: Call<Outcome>,
+    format: Format<R>,
+}
+
+impl<R> Answers<R> {
+    pub(super) const fn new(call: Call<Outcome>, format: Format<R>) -> Self {
+        Self { call, format }
+    }
+
+    /// Waits for the next answer. Returns `None` at the end.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future loses no answer.
+    pub async fn next(&mut self) -> Option<Answer<R>> {
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+
+    pub(super) async fn all(mut self) -> Result<Vec<Answer<R>>, MessageError> {
+        // The replies are read at the end, so that this future is `Send` even if they are not.
+        let mut outcomes = Vec::new();
+        while let Some(outcome) = self.call.next().await {
+            outcomes.push(outcome?);
+        }
+        Ok(outcomes
+            .into_iter()
+            .filter_map(|outcome| self.read(outcome))
+            .collect())
+    }
+
+    fn read(&self, outcome: Outcome) -> Option<Answer<R>> {
+        let Outcome::Answer(from, result) = outcome else {
+            return None;
+        };
+        let result = result.and_then(|reply| self.format.read_reply(reply));
+        Some(Answer { from, result })
+    }
+}
+
+impl<R> Stream for Answers<R> {
+    type Item = Answer<R>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Answer<R>>> {
+        let outcome = ready!(self.call.reader.poll_next(cx)).and_then(Result::ok);
+        Poll::Ready(outcome.and_then(|outcome| self.read(outcome)))
+    }
+}
+
+impl<R> fmt::Debug for Answers<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Answers").finish_non_exhaustive()
+    }
+}
