@@ -1,4 +1,4 @@
-//! Types that all other parts use: ids, time, settings, errors, and the status of a node.
+//! Types shared by the whole crate: ids, time, settings, errors and node status.
 
 mod addr;
 mod backoff;
@@ -48,5 +48,6 @@ pub(crate) use rtt::{ACK_DELAY, Rtt};
 pub(crate) use time::earliest;
 pub(crate) use timers::Timers;
 
-/// Maximum number of nodes that all exchange heartbeats or probes with each other. That is more than a group has seats.
+/// The largest cluster in which every node exchanges heartbeats or probes with every other. This exceeds the
+/// number of seats in any group.
 pub(crate) const SMALL_CLUSTER: usize = 24;

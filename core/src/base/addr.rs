@@ -1,19 +1,21 @@
-//! Compares addresses, and decides which ones members may pass on.
+//! Address normalization, and the rule for which addresses members may share.
 
 use core::net::{IpAddr, SocketAddr};
 
-/// Returns the form in which addresses are stored and compared. An IPv4 address is not mapped into IPv6. An IPv6
-/// address has no flow label and no scope, because frames do not carry them.
+/// Returns the form in which addresses are stored and compared.
+///
+/// IPv4-mapped addresses become plain IPv4. IPv6 addresses lose their flow label and scope, because frames do
+/// not carry them.
 pub(crate) const fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// Returns whether an address has the same meaning for all members. A link-local address has a meaning only together
-/// with an interface of one machine.
+/// Returns whether an address means the same to every member. A link-local address, for example, is only
+/// meaningful together with one machine's interface.
 pub(crate) fn is_shareable(ip: IpAddr) -> bool {
-    let local = match ip {
+    let is_link_scoped = match ip {
         IpAddr::V4(v4) => v4.is_broadcast(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
-    !local && !ip.is_unspecified() && !ip.is_multicast()
+    !is_link_scoped && !ip.is_unspecified() && !ip.is_multicast()
 }

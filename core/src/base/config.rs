@@ -1,4 +1,4 @@
-//! The settings of a node: all limits and intervals in one place.
+//! A node's settings: all limits and intervals in one place.
 
 #[cfg(feature = "std")]
 mod env;
@@ -32,12 +32,12 @@ pub use witness::WitnessUrl;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum Role {
-    /// May become a *voter*: one of the replicas that store each grant and elect the coordinator.
+    /// May become a *voter*: one of the replicas that store every grant and elect the coordinator.
     #[default]
     Eligible,
-    /// Never votes, and never counts for the quorum. It can send to all members, and take locks.
+    /// Never votes and never counts towards the quorum. It can still send to every member and acquire locks.
     ///
-    /// An observer without a setting for locks may join any cluster, for its members and messages.
+    /// An observer that leaves `locks` unset may join any cluster, to see its members and exchange messages.
     Observer,
 }
 
@@ -50,20 +50,20 @@ impl Display for Role {
     }
 }
 
-/// How the datagrams of the cluster are encrypted.
+/// How the cluster's datagrams are encrypted.
 #[derive(Clone, Debug, Default)]
 pub enum Security {
-    /// No choice yet. [`Config::validate`] rejects it, so that a forgotten line does not disable encryption.
+    /// Not chosen yet. [`Config::validate`] rejects this, so that a forgotten line cannot disable encryption.
     #[default]
     Unset,
     /// ChaCha20-Poly1305 with secret keys that all members share.
     Keys(KeyRing),
-    /// The same protocol with a published key: every host can read the traffic and join. Such a node never connects
-    /// to a node with secret keys.
+    /// The same protocol with a publicly known key, so any host can read the traffic and join. An insecure
+    /// node never connects to a node with secret keys.
     Insecure,
 }
 
-/// Defines the setter of a field. Setters of numbers are not generic, so that a literal needs no suffix.
+/// Defines a field's setter. Numeric setters are not generic, so that literals need no type suffix.
 macro_rules! setter {
     ($field:ident: $ty:ty, $with:expr) => {
         #[doc = concat!("Sets [`", stringify!($field), "`](#structfield.", stringify!($field), ").")]
@@ -93,10 +93,10 @@ mod tuning;
 
 macro_rules! config {
     ($($(#[doc = $doc:literal])+ $field:ident: $name:ident $(<$of:ident>)? = $default:expr,)+) => {
-        /// The settings of a node.
+        /// A node's settings.
         ///
-        /// Every field can be set directly or with the method of the same name. [`Config::validate`] reports all
-        /// invalid values at once.
+        /// Every field can be set directly or with the method of the same name. [`Config::validate`] reports
+        /// all invalid values at once.
         ///
         /// ```
         /// use quorate_core::{Config, SecretKey, Locks};
@@ -108,33 +108,36 @@ macro_rules! config {
         /// assert!(config.validate().is_ok());
         /// ```
         ///
-        /// # From variables and files
+        /// # Environment variables and files
         ///
-        /// With the feature `std`, `Config::from_env` reads the settings from environment variables.
+        /// With the `std` feature, `Config::from_env` reads the settings from environment variables.
         ///
-        /// With the feature `serde`, a config can be deserialized. Fields that are left out have their defaults, and
-        /// unknown ones are refused. Durations are text such as `500ms`, `15s`, `2m` or `1h`, and `none` stands for
-        /// `None`. `security` is no part of it, because keys do not belong into a file of settings: set it with
-        /// [`keys`](Self::keys) and [`KeyRing::parse`].
+        /// With the `serde` feature, a config can be deserialized. Missing fields get their defaults, and
+        /// unknown fields are rejected. Durations are strings such as `500ms`, `15s`, `2m` or `1h`, and
+        /// `none` means `None`. `security` is never deserialized, because keys do not belong in a settings
+        /// file. Set it with [`keys`](Self::keys) and [`KeyRing::parse`].
         #[derive(Clone, Debug)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
         #[non_exhaustive]
         pub struct Config {
-            /// Where this node looks for members: host names (`host` or `host:port`) and IP addresses,
-            /// at most 64. Default empty. Names are resolved at the start, on `refresh_seeds()` and every
-            /// `refresh_interval`. Seeds only name addresses to dial: a DNS answer neither adds nor removes a member.
+            /// Where this node looks for members: up to 64 host names (`host` or `host:port`) and IP
+            /// addresses. Empty by default.
             ///
-            /// A seed without a port uses this node's own: see [`seed_port`](Self::seed_port).
+            /// Names are resolved at startup, on `refresh_seeds()` and every `refresh_interval`. Seeds only
+            /// provide addresses to dial, so a DNS answer never adds or removes a member.
+            ///
+            /// A seed without a port uses this node's own port; see [`seed_port`](Self::seed_port).
             pub seeds: Vec<String>,
             /// How locks are granted. By default, a node has members and messages, but no locks.
             pub locks: Locks,
-            /// How the datagrams are encrypted. Must be set, except with [`Locks::alone`].
+            /// How datagrams are encrypted. Required, except with [`Locks::alone`].
             #[cfg_attr(feature = "serde", serde(skip))]
             pub security: Security,
-            /// Whether `QUORATE_INSECURE=true` was read. It conflicts with a key that is set before or afterwards.
+            /// Whether `QUORATE_INSECURE=true` was read. It conflicts with a key that is set before or
+            /// afterwards.
             #[cfg_attr(feature = "serde", serde(skip))]
             has_insecure_variable: bool,
-            /// Timers and limits for experts. In a file, they are the table `tuning`.
+            /// Advanced timers and limits. In a settings file, they go in the `tuning` table.
             pub tuning: Tuning,
             $($(#[doc = $doc])+ #[cfg_attr(feature = "serde", serde(deserialize_with = "file::setting"))]
             pub $field: $name $(<$of>)?,)+
@@ -176,61 +179,71 @@ const fn secs(secs: u64) -> Duration {
 }
 
 config! {
-    /// Local address to bind to, `ip:port`, or only a port, which stands for `[::]:port`. With port 0 the system
-    /// chooses the port. Only the runtime uses this setting. `[::]` accepts IPv4 too, and only IPv4 if the system has
-    /// no IPv6. Default `[::]:5000`.
+    /// Local address to bind to: `ip:port`, or just a port, which means `[::]:port`. Default `[::]:5000`.
+    ///
+    /// With port 0, the OS picks a port. `[::]` also accepts IPv4, and falls back to IPv4 alone on a system
+    /// without IPv6. Only the runtime uses this setting.
     bind: String = String::from("[::]:5000"),
-    /// Address at which other nodes reach this one, for example with port forwarding. A unicast address that is not
-    /// link-local, with a port of 1 to 65535. Default `None`: the address that peers observe.
+    /// Address at which other nodes reach this one, for example behind port forwarding. Must be a unicast
+    /// address that is not link-local, with a port of 1 to 65535. Default `None`, which uses the address that
+    /// peers observe.
     advertise: Option<SocketAddr> = None,
-    /// Name of the cluster, 1 to 64 bytes. Nodes refuse peers with another name, also if both have the same key.
+    /// Cluster name, 1 to 64 bytes. Nodes reject peers with a different name, even if they share a key.
     /// Default `quorate`.
     cluster_name: String = String::from("quorate"),
-    /// Name of this node in member lists and for `voters`, at most 64 bytes. Default empty, which the runtimes replace
-    /// by the host name.
+    /// This node's name in member lists and in `voters`, at most 64 bytes. Empty by default, in which case
+    /// the runtimes use the host name.
     name: String = String::new(),
-    /// Data of the application that all members receive, at most 512 bytes. Default empty.
+    /// Application data that every member receives, at most 512 bytes. Empty by default.
     metadata: Vec<u8> = Vec::new(),
     /// Whether this node may become a voter. Default [`Role::Eligible`].
     role: Role = Role::Eligible,
-    /// Whether the node runs on a thread of its own, so that a busy application cannot delay its heartbeats and renewals.
-    /// Otherwise it is a task of the application's runtime, which saves some microseconds in each call. Only the runtime
-    /// uses this setting. Default `true`.
+    /// Whether the node runs on a dedicated thread, so that a busy application cannot delay its heartbeats
+    /// and renewals. Default `true`.
+    ///
+    /// Otherwise it runs as a task on the application's runtime, which saves a few microseconds per call.
+    /// Only the runtime uses this setting.
     own_thread: bool = true,
 
-    /// Maximum number of replicas that vote about locks, with a witness or best effort, 1 to 13. The cluster keeps
-    /// an odd number of voters, and goes on at once if less than half of them fail. With a witness it also keeps two voters,
-    /// and goes on if either of them fails. The value of the coordinator counts. Default 5.
+    /// Maximum number of replicas that vote on locks, with a witness or in best-effort mode. 1 to 13, default
+    /// 5. The coordinator's value applies.
+    ///
+    /// The cluster keeps an odd number of voters, and carries on immediately if fewer than half of them fail.
+    /// With a witness it can also run with two voters, and survives the failure of either.
     max_voters: u8 = 5,
-    /// Maximum length of a lease, 1 s to 5 min. A new group may have to wait as long before it grants locks, because
-    /// leases of an earlier group may still be valid. With `voters` or `cluster_size`, all nodes need the same value.
-    /// Otherwise the coordinator shortens leases to its own value. Default 30 s.
+    /// Maximum lease duration, 1 s to 5 min. Default 30 s.
+    ///
+    /// A new group may have to wait this long before it grants locks, because an earlier group's leases may
+    /// still be valid. With `voters` or `cluster_size`, all nodes need the same value. Otherwise the
+    /// coordinator caps leases at its own value.
     max_ttl: Duration = secs(30),
-    /// Maximum error of the rate of this node's clock, in thousandths (10 is 1 %), 1 to 100. Locks are exclusive only
-    /// if the clock of each node is within its bound. Default 10.
+    /// Maximum drift of this node's clock, in thousandths (10 is 1 %). 1 to 100, default 10. Locks are
+    /// exclusive only while every node's clock stays within its bound.
     drift_permille: u16 = 10,
 
-    /// Length of a lease if the lock request sets none, 1 s to `max_ttl`. Default `None`: 15 s, or `max_ttl` if that
-    /// is shorter.
+    /// Lease duration for lock requests that do not set one, 1 s to `max_ttl`. Default `None`, which means
+    /// 15 s, or `max_ttl` if that is shorter.
     lock_ttl: Option<Duration> = None,
-    /// Silence after which a waiter loses its place in the queue. Also the maximum length of a lease that was granted
-    /// from the queue, until its holder renews it. 2 s to 1 min. The value of the coordinator counts. Default 3 s.
+    /// How long a waiter may stay silent before it loses its place in the queue. This also caps a lease
+    /// granted from the queue, until its holder renews it. 2 s to 1 min, default 3 s. The coordinator's value
+    /// applies.
     waiter_ttl: Duration = secs(3),
-    /// Maximum number of waiters for one lock, 1 to 65,536. The value of the coordinator counts. Default 4,096, so that
-    /// each member can wait.
+    /// Maximum number of waiters per lock, 1 to 65,536. Default 4,096, so that every member can wait. The
+    /// coordinator's value applies.
     max_waiters: u32 = 4096,
-    /// Maximum number of locks that are held or waited for, 1 to 65,536. The value of the coordinator counts.
-    /// Default 20,000.
+    /// Maximum number of locks that are held or waited for, 1 to 65,536. Default 20,000. The coordinator's
+    /// value applies.
     max_locks: u32 = 20_000,
-    /// Maximum size of the lock table, 4 KiB to 8 MiB. Each holder and each waiter takes its key, its metadata and
-    /// 64 bytes. Each job with planned runs takes its key and 64 bytes, and all jobs get at most a quarter of the table.
-    /// The value of the coordinator counts. Default 4 MiB.
+    /// Maximum size of the lock table, 4 KiB to 8 MiB. Default 4 MiB. The coordinator's value applies.
+    ///
+    /// Each holder or waiter counts as its key and metadata plus 64 bytes. Each job with planned runs counts
+    /// as its key plus 64 bytes, and jobs may use at most a quarter of the table.
     max_lock_bytes: u32 = 4 << 20,
 
-    /// Time after which a message or request fails if the call sets no deadline, 10 ms to 10 min. Also limits lock
-    /// requests that do not wait, and lists and revocations of locks. Default 5 s.
+    /// Timeout for messages and requests that set no deadline, 10 ms to 10 min. It also applies to lock
+    /// requests that do not wait, and to listing and revoking locks. Default 5 s.
     message_timeout: Duration = secs(5),
-    /// Maximum size of a message, 1 byte to 16 MiB, and at most `window_bytes`. Default 1 MiB.
+    /// Maximum message size, 1 byte to 16 MiB, and at most `window_bytes`. Default 1 MiB.
     max_message_size: usize = 1 << 20,
 }
 
@@ -238,7 +251,7 @@ config! {
 pub const MAX_METADATA: usize = 512;
 /// Maximum length of `name` and of `cluster_name`, in bytes.
 pub const MAX_NAME: usize = 64;
-/// Length of a lease if neither the request nor `lock_ttl` sets one, unless `max_ttl` is shorter.
+/// Lease duration if neither the request nor `lock_ttl` sets one, unless `max_ttl` is shorter.
 pub const DEFAULT_LOCK_TTL: Duration = secs(15);
 /// Maximum `cluster_size`.
 pub const MAX_CLUSTER_SIZE: u8 = 15;
@@ -266,22 +279,22 @@ impl Config {
         self.keys(KeyRing::new(key))
     }
 
-    /// Encrypts all datagrams with the first key of the ring, and accepts datagrams with any of its keys.
+    /// Encrypts all datagrams with the ring's first key, and accepts datagrams under any of its keys.
     #[must_use]
     pub fn keys(mut self, keys: KeyRing) -> Self {
         self.security = Security::Keys(keys);
         self
     }
 
-    /// Runs without a secret. The protocol is the same, but its key is published: every host can read the traffic and
-    /// join. This replaces any key that was set before, and the node logs a warning when it starts.
+    /// Runs without a secret. The protocol is the same, but its key is publicly known, so any host can read
+    /// the traffic and join. This replaces any key set earlier, and the node logs a warning at startup.
     #[must_use]
     pub fn insecure(mut self) -> Self {
         self.security = Security::Insecure;
         self
     }
 
-    /// Changes settings for experts.
+    /// Changes advanced settings.
     ///
     /// ```
     /// let config = quorate_core::Config::default().tune(|tuning| tuning.max_members(100));
@@ -293,7 +306,8 @@ impl Config {
         self
     }
 
-    /// Returns the port for seeds that have none: that of `advertise`, else that of `bind` unless it is 0, else 5000.
+    /// Returns the port for seeds that have none. This is the first nonzero port of `advertise` and `bind`,
+    /// or else 5000.
     pub fn seed_port(&self) -> u16 {
         [self.advertise, self.bind_addr().ok()]
             .into_iter()
@@ -308,15 +322,18 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] if `bind` is neither `ip:port` nor a port.
     pub fn bind_addr(&self) -> Result<SocketAddr, ConfigError> {
-        let all = |port: u16| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        let addr = self.bind.parse().or_else(|_| self.bind.parse().map(all));
-        addr.map_err(|_| {
-            let allowed = "ip:port or a port, such as [::]:5000, 10.0.0.1:5000 or 5000";
-            ConfigError::one("bind", &self.bind, allowed)
-        })
+        if let Ok(addr) = self.bind.parse() {
+            return Ok(addr);
+        }
+        if let Ok(port) = self.bind.parse::<u16>() {
+            return Ok(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)));
+        }
+
+        let allowed = "ip:port or a port, such as [::]:5000, 10.0.0.1:5000 or 5000";
+        Err(ConfigError::one("bind", &self.bind, allowed))
     }
 
-    /// Sets intervals and timeouts for a single machine or for tests, about four times as short as the defaults.
+    /// Sets intervals and timeouts for a single machine or for tests, at about a quarter of the defaults.
     #[must_use]
     pub fn local(self) -> Self {
         self.tune(|tuning| {
@@ -351,13 +368,13 @@ impl Config {
         .message_timeout(secs(10))
     }
 
-    /// Returns the maximum time that leaving takes once all locks of the node are released: `leave_wait` plus half a
-    /// second for the last acknowledgements.
+    /// Returns the longest that leaving can take once the node has released all its locks: `leave_wait`, plus
+    /// half a second for the final acknowledgements.
     pub fn max_leave_duration(&self) -> Duration {
         self.tuning.leave_wait + self.tuning.leave_timeout
     }
 
-    /// Returns how long a node may be isolated. After a longer time, its records could bring departed members back.
+    /// Returns how long a node may be isolated before its records could resurrect departed members.
     pub(crate) const fn isolation(&self) -> Duration {
         Duration::from_nanos(self.tuning.tombstone_timeout.as_nanos() as u64 / 4)
     }

@@ -1,51 +1,56 @@
 //! Congestion control for messages, log entries and snapshots: NewReno (RFC 9002, section 7).
 //!
-//! The round-trip time adds two rules:
+//! Two more rules are based on the round-trip time:
 //!
-//! - A path without a queue is not full. A few losses on it are random and leave the window alone, and the window grows
-//!   in proportion to its size (compare Baiocchi et al., "YeAH-TCP", 2007). Otherwise a loss of 1 % would limit the window
-//!   to 12 datagrams, and a distant link would need a minute to recover from one reduction.
-//! - A long queue is congestion even without a loss (as in RFC 6817). Heartbeats and renewals wait in the same queue.
+//! - A path without queueing delay is not saturated. Occasional losses on it are treated as random and leave
+//!   the window alone, and the window grows in proportion to its size (compare Baiocchi et al., "YeAH-TCP",
+//!   2007). Otherwise 1 % loss would limit the window to 12 datagrams, and a long-distance link would need a
+//!   minute to recover from a single reduction.
+//! - A long queue means congestion even without loss (as in RFC 6817), because heartbeats and renewals wait
+//!   in the same queue.
 
 use crate::base::{Duration, Instant};
 
-/// Size of a full datagram, and the windows, in bytes.
+/// Size of a full datagram in bytes. Windows are measured in bytes too.
 const DATAGRAM: usize = 1200;
 const INITIAL_WINDOW: usize = 32 * DATAGRAM;
 const MIN_WINDOW: usize = 4 * DATAGRAM;
-/// Acknowledged bytes after which the window grows by a datagram while there is no queue.
+/// While there is no queue, the window grows by one datagram each time this many bytes are acknowledged.
 const FAST_STEP: usize = 12 * DATAGRAM;
 /// Delay that timers, delayed acknowledgements and busy hosts cause without any queue in the network.
 const NOISE: Duration = Duration::from_millis(1);
-/// Maximum time that this sender lets datagrams wait in queues.
+/// The most queueing delay that this sender tolerates.
 const MAX_QUEUE: Duration = Duration::from_millis(50);
-/// Number of measurements that must all show a queue. Single ones are often late for other reasons.
+/// Number of consecutive RTT samples that must show a queue. A single sample is often late for other reasons.
 const SAMPLES: usize = 4;
-/// Scale of `loss_share`, and the share above which losses mean congestion even without a queue.
+/// The value of `loss_share` that stands for 100 % loss.
 const ALL_LOST: usize = 1 << 20;
+/// Loss rate above which losses mean congestion even without a queue.
 const MAX_RANDOM_LOSS: usize = ALL_LOST / 8;
-/// Number of bytes over which `loss_share` is a mean.
+/// Number of bytes over which `loss_share` is averaged.
 const LOSS_BYTES: usize = 128 * DATAGRAM;
-/// Time without an acknowledgement after which a window is too old for a burst (RFC 5681, section 4.1).
+/// Idle time after which the window is too stale to allow a burst (RFC 5681, section 4.1).
 const MAX_IDLE: Duration = Duration::from_secs(1);
 
-/// The bytes in flight on one path, and their limit.
+/// The congestion controller for one path. It tracks the bytes in flight and limits them.
 #[derive(Clone, Debug)]
 pub(crate) struct Congestion {
     window: usize,
     in_flight: usize,
-    /// Window up to which it doubles in each round trip (slow start).
+    /// The slow start threshold. Below it, the window doubles every round trip.
     threshold: usize,
     /// Bytes acknowledged since the window last grew above the threshold.
     acked: usize,
     acked_at: Instant,
     /// When at least half of the window was last in use. An unused window does not grow (section 7.8).
     used_at: Option<Instant>,
-    /// When the window was last reduced. Earlier transmissions neither reduce nor increase it.
+    /// When the window was last reduced. Data sent before then neither shrinks nor grows it.
     reduced_at: Option<Instant>,
+    /// Moving average of the loss rate, as a fraction of [`ALL_LOST`].
     loss_share: usize,
-    /// Round-trip time without any queue, and the latest measurements.
+    /// Round-trip time without any queueing delay.
     base_rtt: Duration,
+    /// The latest RTT samples, newest first.
     samples: [Duration; SAMPLES],
 }
 
@@ -77,9 +82,12 @@ impl Congestion {
     }
 
     pub(crate) fn on_sent(&mut self, now: Instant, bytes: usize) {
+        // After a pause, the old window says little about the path, so probe it again with slow start.
         if self.is_idle() && now - self.acked_at > MAX_IDLE {
-            (self.window, self.threshold) = (self.window.min(INITIAL_WINDOW), usize::MAX);
+            self.window = self.window.min(INITIAL_WINDOW);
+            self.threshold = usize::MAX;
         }
+
         self.in_flight += bytes;
         if self.in_flight >= self.window / 2 {
             self.used_at = Some(now);
@@ -95,15 +103,21 @@ impl Congestion {
         self.discard(bytes);
         self.acked_at = now;
         self.loss_share -= self.loss_share * bytes / LOSS_BYTES;
+
+        // Don't grow during recovery, or while the sender isn't using the window.
         if Some(sent_at) <= self.reduced_at || Some(sent_at) > self.used_at {
             return;
         }
+
+        // Slow start.
         if self.window < self.threshold {
             self.window += bytes;
             return;
         }
+
+        // Congestion avoidance. A short path always takes the normal step: its window grows fast enough
+        // anyway, and noise would hide a small queue.
         self.acked += bytes;
-        // On a short path the window grows fast enough, and a small queue is hidden by the noise.
         let step = if self.has_queue() || self.base_rtt < NOISE * 4 {
             self.window
         } else {
@@ -117,34 +131,42 @@ impl Congestion {
 
     pub(crate) fn on_lost(&mut self, now: Instant, sent_at: Instant, bytes: usize) {
         self.discard(bytes);
+
+        // React only once to the losses from one window.
         if Some(sent_at) <= self.reduced_at {
             return;
         }
+
         self.loss_share += (ALL_LOST - self.loss_share) * bytes / LOSS_BYTES;
         if self.loss_share > MAX_RANDOM_LOSS || self.has_queue() {
             self.reduce(now);
         }
     }
 
-    /// Handles a measurement of the round-trip time.
+    /// Handles an RTT sample.
     pub(crate) fn on_rtt(&mut self, now: Instant, rtt: Duration) {
         self.base_rtt = self.base_rtt.min(rtt);
+
+        // Data sent before the last reduction doesn't show its effect yet.
         if Some(now - rtt) <= self.reduced_at {
             return;
         }
+
         self.samples.rotate_right(1);
         self.samples[0] = rtt;
-        if self.queue() <= MAX_QUEUE {
+        if self.queueing_delay() <= MAX_QUEUE {
             return;
         }
-        match self.window {
-            // This sender is not the cause: the path has become longer, or other traffic fills it.
-            MIN_WINDOW => self.restart(),
-            _ => self.reduce(now),
+
+        if self.window == MIN_WINDOW {
+            // This sender is not the cause: the path has become longer, or other traffic is filling it.
+            self.restart();
+        } else {
+            self.reduce(now);
         }
     }
 
-    /// Starts again with the minimum window and no knowledge of the path (persistent congestion, section 7.6).
+    /// Starts over with the minimum window and no knowledge of the path (persistent congestion, section 7.6).
     pub(crate) fn restart(&mut self) {
         *self = Self {
             window: MIN_WINDOW,
@@ -155,16 +177,18 @@ impl Congestion {
 
     fn reduce(&mut self, now: Instant) {
         self.window = (self.window / 2).max(MIN_WINDOW);
-        (self.threshold, self.reduced_at) = (self.window, Some(now));
-        (self.acked, self.loss_share) = (0, 0);
+        self.threshold = self.window;
+        self.reduced_at = Some(now);
+        self.acked = 0;
+        self.loss_share = 0;
     }
 
     fn has_queue(&self) -> bool {
-        self.queue() > self.base_rtt / 8 + NOISE
+        self.queueing_delay() > self.base_rtt / 8 + NOISE
     }
 
-    /// Returns how long datagrams wait in queues.
-    fn queue(&self) -> Duration {
+    /// Returns the estimated queueing delay.
+    fn queueing_delay(&self) -> Duration {
         let rtt = self.samples.into_iter().min().unwrap_or_default();
         rtt.saturating_sub(self.base_rtt)
     }
@@ -174,8 +198,8 @@ impl Congestion {
 mod tests {
     use super::*;
 
-    /// Sends a full window in each round, given as its time in milliseconds and its losses. Returns the windows after
-    /// the rounds, in datagrams.
+    /// Sends a full window in each round, which is given as its RTT in milliseconds and its number of losses.
+    /// Returns the window after each round, in datagrams.
     fn windows<const N: usize>(rounds: [(u64, usize); N]) -> [usize; N] {
         let (mut congestion, mut now) = (Congestion::default(), Instant::ZERO);
         rounds.map(|(rtt, lost)| {

@@ -1,4 +1,4 @@
-//! Durations as text, in settings, on command lines and in the schedules of the simulator.
+//! Parses the durations in settings, command lines and simulator schedules.
 
 use crate::base::Duration;
 
@@ -13,41 +13,54 @@ const UNITS: [(&str, u64); 7] = [
     ("ns", 1),
 ];
 
-/// The error of [`parse_duration`].
+/// The error returned by [`parse_duration`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("write a number and a unit, such as 500ms, 1.5s, 2m or 1h, and at most 584 years")]
 pub struct ParseDurationError;
 
-/// Parses a decimal number with a unit, such as `1.5s`. The units are `h`, `m` or `min`, `s`, `ms`, `us` and `ns`.
+/// Parses a decimal number with a unit, such as `1.5s`. The units are `h`, `m` or `min`, `s`, `ms`, `us` and
+/// `ns`.
 ///
 /// # Errors
-/// The text has another form, or the duration is finer than a nanosecond or longer than 584 years.
+/// Fails if the text is malformed, or the duration is finer than a nanosecond or longer than 584 years.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseDurationError> {
     parse(text).ok_or(ParseDurationError)
 }
 
 fn parse(text: &str) -> Option<Duration> {
-    let unit_at = text.find(|c: char| c.is_ascii_alphabetic())?;
+    let unit_at = text.find(|letter: char| letter.is_ascii_alphabetic())?;
     let (number, unit) = text.split_at(unit_at);
-    let (_, size) = UNITS.into_iter().find(|&(name, _)| name == unit)?;
+    let (_, unit_nanos) = UNITS.into_iter().find(|&(name, _)| name == unit)?;
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !digits(whole) || !digits(fraction) {
+    if !is_digits(whole) || !is_digits(fraction) {
         return None;
     }
-    let fraction = fraction.trim_end_matches('0');
+
+    let fraction_nanos = fraction_to_nanos(fraction, unit_nanos)?;
+    let whole_nanos = whole.parse::<u64>().ok()?.checked_mul(unit_nanos)?;
+    whole_nanos.checked_add(fraction_nanos).map(Duration::from_nanos)
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Converts the digits after the decimal point to nanoseconds. Returns `None` unless the result is exact.
+fn fraction_to_nanos(digits: &str, unit_nanos: u64) -> Option<u64> {
     // More digits cannot give whole nanoseconds: an hour has 3.6 x 10^12 ns.
-    if fraction.len() > 13 {
+    let digits = digits.trim_end_matches('0');
+    if digits.len() > 13 {
         return None;
     }
-    let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    let part = fraction.parse().unwrap_or(0_u128) * u128::from(size);
-    if !part.is_multiple_of(scale) {
+
+    // If all digits were zeros, nothing is left to parse.
+    let scale = 10_u128.pow(u32::try_from(digits.len()).ok()?);
+    let scaled = digits.parse().unwrap_or(0_u128) * u128::from(unit_nanos);
+    if !scaled.is_multiple_of(scale) {
         return None;
     }
-    let part = u64::try_from(part / scale).ok()?;
-    let nanos = whole.parse::<u64>().ok()?.checked_mul(size)?.checked_add(part)?;
-    Some(Duration::from_nanos(nanos))
+    u64::try_from(scaled / scale).ok()
 }
 
 #[cfg(test)]

@@ -1,19 +1,19 @@
-//! Errors of messages and requests.
+//! Errors for messages and requests.
 
 use crate::base::NodeId;
 use alloc::string::String;
 
-/// Reason why a message or request was refused at once. Nothing was queued.
+/// Why a message or request was rejected immediately. Nothing was queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendRefusal {
-    /// The name of the topic is out of range.
+    /// The topic name is empty or too long.
     #[error("the name of the topic has {len} bytes; allowed: 1 to 255")]
     Topic {
         /// Length of the name in bytes.
         len: usize,
     },
-    /// The key is too long, or the message must not have a key.
+    /// The key is too long, or this kind of message cannot have a key.
     #[error("the key has {len} bytes; allowed: up to 511 in a request for one node, and otherwise 0")]
     Key {
         /// Length of the key in bytes.
@@ -38,51 +38,51 @@ pub enum SendRefusal {
     Leaving,
 }
 
-/// Reason why a message was not queued at its receiver, or why a request has no reply.
+/// Why a message was not queued at its receiver, or why a request got no reply.
 ///
-/// The receiver can [answer](crate::Node::answer) with each error from `Full` to `TooSlow`. Texts are cut to 1,024 bytes.
-/// The other errors arise only at the sender.
+/// The receiver can [answer](crate::Node::answer) with any error from `Full` to `TooSlow`. Error strings are
+/// truncated to 1,024 bytes. The remaining errors arise only at the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DeliveryError {
-    /// The message has waited too long in a queue, or the queue is full. It has not run.
+    /// The message waited too long in a queue, or the queue is full. It did not run.
     Full,
     /// The receiver does not serve the topic.
     NotServed,
-    /// The receiver is not responsible for the key, or has announced that it leaves.
+    /// The receiver is not responsible for the key, or has announced that it is leaving.
     NoHolder,
-    /// The receiver cannot read the request.
+    /// The receiver could not decode the request.
     BadRequest(String),
     /// The handler for the key could not be started.
     StartFailed(String),
-    /// The handler has returned an error.
+    /// The handler returned an error.
     Failed(String),
-    /// The handler has panicked.
+    /// The handler panicked.
     Panicked(String),
-    /// The handler has finished, but its reply cannot be written or sent.
+    /// The handler finished, but its reply could not be encoded or sent.
     BadReply(String),
-    /// The handler has taken the request, and has ended without a reply.
+    /// The handler took the request, but ended without replying.
     Dropped,
-    /// A stream has ended because its handler is moving to another node, as planned.
+    /// A stream ended because its handler is moving to another node, as planned.
     Moved,
-    /// The values of a stream have piled up, because the network or the subscriber is too slow.
+    /// A stream's values piled up, because the network or the subscriber is too slow.
     TooSlow,
-    /// The receiver is silent or has departed. The message was not sent completely, so it has not run.
+    /// The receiver is silent or has departed. The message was not sent in full, so it did not run.
     Unreachable,
-    /// The message is larger than the `max_message_size` of the receiver. It has not run.
+    /// The message is larger than the receiver's `max_message_size`. It did not run.
     TooLarge,
-    /// No quorum was present before the deadline of a broadcast. Nothing was sent.
+    /// No quorum was present before the broadcast's deadline. Nothing was sent.
     NoQuorum,
-    /// The message was sent, and no answer has arrived before the deadline.
+    /// The message was sent, but no answer arrived before the deadline.
     Timeout,
-    /// The message was sent, and the receiver has then departed or has lost its state for this node. A stream also ends
-    /// in this way after about 3 s of silence.
+    /// The message was sent, but the receiver then departed or lost its state for this node. A stream also
+    /// ends with this error after about 3 s of silence.
     Disconnected,
-    /// This node has begun to leave the cluster. The receiver may have the message.
+    /// This node has started to leave the cluster. The message may have reached the receiver.
     Leaving,
 }
 
 impl DeliveryError {
-    /// Returns whether a handler may have begun to work on the message. If not, the message can safely be sent again.
+    /// Returns whether a handler may have started working on the message. If not, it is safe to retry.
     pub const fn may_have_run(&self) -> bool {
         matches!(
             self,

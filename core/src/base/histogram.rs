@@ -2,7 +2,7 @@
 
 use super::Duration;
 
-/// Upper limits of the buckets, in microseconds. They cover a round trip on one machine as well as a long wait.
+/// The buckets' upper bounds, in microseconds. They range from a loopback round trip to a long wait.
 const LIMITS: [u64; 20] = [
     100,
     250,
@@ -26,20 +26,21 @@ const LIMITS: [u64; 20] = [
     1_800_000_000,
 ];
 
-/// Counts durations by length, from 100 µs to 30 min in 20 buckets.
+/// A histogram of durations, with 20 buckets from 100 µs to 30 min.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Histogram {
-    /// Number of durations in each bucket, and beyond the last one.
+    /// The count for each bucket, followed by the count of durations beyond the last one.
     counts: [u64; LIMITS.len() + 1],
     sum: Duration,
 }
 
 impl Histogram {
-    /// Adds a duration.
+    /// Records a duration.
     pub fn record(&mut self, duration: Duration) {
+        // The index is at most `LIMITS.len()`, which is the overflow bucket.
         let bucket = LIMITS.partition_point(|&limit| Duration::from_micros(limit) < duration);
-        self.counts[bucket] += 1; // at most `LIMITS.len()`, the last element
+        self.counts[bucket] += 1;
         self.sum = self.sum.saturating_add(duration);
     }
 
@@ -60,8 +61,8 @@ impl Histogram {
         self.sum
     }
 
-    /// Returns each limit with the number of durations up to it, as Prometheus counts them. Longer durations than the
-    /// last limit are only part of [`count`](Self::count).
+    /// Returns each bucket's upper bound with its cumulative count, as Prometheus expects. Durations beyond
+    /// the last bound appear only in [`count`](Self::count).
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> + '_ {
         let counts = self.counts.iter().scan(0, |total, &count| {
             *total += count;

@@ -3,7 +3,8 @@
 use core::fmt;
 use core::str::FromStr;
 
-/// Id of a process: 128 random bits, drawn at its start. A restarted process is a new node with a new id.
+/// Identifies a process with 128 random bits drawn at startup. A restarted process is a new node with a new
+/// id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u128);
 
@@ -18,13 +19,15 @@ impl NodeId {
         self.0.to_be_bytes()
     }
 
-    /// Returns the first 32 bits. They do not identify a node, because two nodes can have the same ones.
+    /// Returns the first 32 bits. They are not unique, so they do not identify a node.
     pub const fn short(self) -> u32 {
         (self.0 >> 96) as u32
     }
 
-    /// Returns the position of the node's name in the sorted setting `voters`. It has a meaning only for the voters of a
-    /// cluster with that setting. Their ids end with it, so that the others can tell their names.
+    /// Returns the index of the node's name in the sorted `voters` setting.
+    ///
+    /// This is only meaningful for the voters of a cluster with that setting. Their ids end in the index, so
+    /// that other nodes can tell their names.
     pub const fn voter_index(self) -> u8 {
         self.0 as u8
     }
@@ -50,7 +53,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The text does not consist of 32 hexadecimal digits.
+/// The error returned when a node id is not 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a node id is 32 hexadecimal digits")]
 pub struct ParseNodeIdError;
@@ -59,7 +62,7 @@ impl FromStr for NodeId {
     type Err = ParseNodeIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+        if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(ParseNodeIdError);
         }
         u128::from_str_radix(text, 16)
@@ -87,8 +90,8 @@ mod tests {
 
 /// The id under which a process takes part in Raft.
 ///
-/// A process that abandons its group forgets its log and its votes, and continues with the next generation. A process
-/// that restarts has a new [`NodeId`]. So no id votes after its log was lost.
+/// A process that abandons its group forgets its log and its votes, and continues as the next generation. A
+/// process that restarts gets a new [`NodeId`]. Either way, an id never votes again after losing its log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RaftId {
     /// The process.
@@ -98,7 +101,7 @@ pub struct RaftId {
 }
 
 impl RaftId {
-    /// Returns the first id of a process.
+    /// Returns a process's first id.
     pub const fn first(node: NodeId) -> Self {
         Self { node, generation: 0 }
     }
@@ -116,12 +119,12 @@ impl fmt::Display for RaftId {
     }
 }
 
-/// One replicated log, from its bootstrap to its end. Terms count inside a group.
+/// Identifies one replicated log, from its bootstrap to its end. Each group counts its own terms.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId {
     /// The voter that created the group.
     pub creator: RaftId,
-    /// Number of groups that the creator has tried to create, this one included.
+    /// Number of groups that the creator has tried to create, including this one.
     pub attempt: u64,
 }
 

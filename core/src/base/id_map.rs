@@ -1,13 +1,13 @@
-//! A map for lookups that every datagram needs: constant time, and iteration in the order of the keys.
+//! A map for per-datagram lookups, with constant-time access and iteration in key order.
 
 use crate::base::NodeId;
 use alloc::vec::Vec;
 use hashbrown::HashTable;
 
-/// A key that was drawn at random, so that its own bits serve as a hash.
+/// A randomly drawn key, whose own bits can serve as its hash.
 ///
-/// Each process draws its own id. A peer that has a key of the cluster could choose ids that make lookups slow, but
-/// it could do much greater harm anyway.
+/// Each process draws its own id. A peer with a cluster key could choose ids that make lookups slow, but such
+/// a peer could do far more harm anyway.
 pub(crate) trait Id: Copy + Ord {
     /// Returns 64 bits that depend on the whole id.
     fn bits(self) -> u64;
@@ -16,9 +16,8 @@ pub(crate) trait Id: Copy + Ord {
 impl Id for NodeId {
     fn bits(self) -> u64 {
         let bytes = self.to_bytes();
-        bytes
-            .as_chunks()
-            .0
+        let (halves, _) = bytes.as_chunks();
+        halves
             .iter()
             .fold(0, |bits, &half| bits ^ u64::from_be_bytes(half))
     }
@@ -30,20 +29,20 @@ impl Id for u32 {
     }
 }
 
-/// Spreads the bits of an id. The table uses the low bits as the position, and compares the high bits before the
-/// keys.
+/// Mixes an id's bits. The table picks a bucket by the low bits, and compares the high bits before it
+/// compares keys.
 fn hash<K: Id>(key: K) -> u64 {
     let product = u128::from(key.bits() ^ 0x9e37_79b9_7f4a_7c15) * 0xd6e8_feb8_6659_fd93;
     (product >> 64) as u64 ^ product as u64
 }
 
-/// Values by id.
+/// A hash map keyed by id that iterates in key order.
 ///
-/// A lookup in a tree touches several cache lines. With a hundred peers, none of them is still in the cache when the
-/// next datagram needs it. Here, a lookup touches only the hash table and the value.
+/// A tree lookup touches several cache lines, and with a hundred peers none of them is still cached when the
+/// next datagram arrives. A lookup in this map touches only the hash table and the value.
 #[derive(Debug)]
 pub(crate) struct IdMap<K, V> {
-    /// Without gaps, in no particular order.
+    /// The entries, densely packed in no particular order.
     entries: Vec<Entry<K, V>>,
     /// Positions in `entries`, by the hash of the key. Never iterated.
     index: HashTable<u32>,
@@ -92,7 +91,7 @@ impl<K: Id, V> IdMap<K, V> {
         self.find(key).map(|place| &mut self.entries[place].value)
     }
 
-    /// Returns the position of a key in `order`, or the position where it belongs.
+    /// Returns a key's index in `order`, or the index at which to insert it.
     fn rank(&self, key: &K) -> Result<usize, usize> {
         self.order
             .binary_search_by_key(key, |&place| self.entries[place as usize].key)
@@ -102,9 +101,11 @@ impl<K: Id, V> IdMap<K, V> {
     fn add(&mut self, key: K, value: V) -> usize {
         let place = self.entries.len();
         let rank = self.rank(&key).unwrap_or_else(|rank| rank);
+
         // The config limits every map to far fewer than 2^32 entries.
         self.order.insert(rank, place as u32);
         self.entries.push(Entry { key, value });
+
         let rehash = |&place: &u32| hash(self.entries[place as usize].key);
         self.index.insert_unique(hash(key), place as u32, rehash);
         place
@@ -119,32 +120,40 @@ impl<K: Id, V> IdMap<K, V> {
         None
     }
 
-    /// Returns the value of a key, and creates it if there is none. A new key takes linear time.
+    /// Returns the value for a key, inserting one if there is none. A new key takes linear time.
     pub(crate) fn get_or_insert_with(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
-        let place = self.find(&key).unwrap_or_else(|| self.add(key, make()));
+        let place = match self.find(&key) {
+            Some(place) => place,
+            None => self.add(key, make()),
+        };
         &mut self.entries[place].value
     }
 
     /// Removes the values for which `keep` returns `false`, each in linear time.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&mut V) -> bool) {
-        let removed = self
-            .entries
-            .iter_mut()
-            .filter_map(|entry| (!keep(&mut entry.value)).then_some(entry.key));
-        for key in removed.collect::<Vec<K>>() {
+        let mut removed = Vec::new();
+        for entry in &mut self.entries {
+            if !keep(&mut entry.value) {
+                removed.push(entry.key);
+            }
+        }
+
+        for key in removed {
             self.remove(&key);
         }
     }
 
     /// Removes a value, in linear time.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        let place = self.order.remove(self.rank(key).ok()?);
+        let rank = self.rank(key).ok()?;
+        let place = self.order.remove(rank);
         if let Ok(found) = self.index.find_entry(hash(*key), |&other| other == place) {
             found.remove();
         }
+
+        // `swap_remove` moves the last entry into the gap, so point both indexes at its new position.
         let last = (self.entries.len() - 1) as u32;
         if place != last {
-            // The last entry moves to the free position.
             let moved = self.entries[last as usize].key;
             if let Ok(rank) = self.rank(&moved) {
                 self.order[rank] = place;
@@ -153,10 +162,11 @@ impl<K: Id, V> IdMap<K, V> {
                 *found = place;
             }
         }
+
         Some(self.entries.swap_remove(place as usize).value)
     }
 
-    /// Iterates in the order of the keys.
+    /// Iterates in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let entries = self.order.iter().map(|&place| &self.entries[place as usize]);
         entries.map(|Entry { key, value }| (key, value))
@@ -187,7 +197,8 @@ mod tests {
     use quickcheck::quickcheck;
 
     quickcheck! {
-        /// Uses only 64 keys, so that they repeat. Their bits are similar, so that they share positions in the table.
+        /// Uses only 64 keys, so that they repeat. Their bits are similar, so that they share positions in
+        /// the table.
         fn id_map_matches_btree_map(steps: Vec<(u8, u8, u16)>) -> bool {
             let (mut map, mut tree) = (IdMap::default(), BTreeMap::new());
             steps.into_iter().all(|(step, key, value)| {

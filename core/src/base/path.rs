@@ -1,16 +1,16 @@
-//! The remote and the local address of a datagram.
+//! A datagram's remote and local addresses.
 
 use core::net::{IpAddr, SocketAddr};
 
 /// The addresses between which a datagram travels.
 ///
-/// A machine with several addresses must answer from the address that received the datagram. The peer and any
-/// firewall on the way do not accept an answer from another address.
+/// A multihomed machine must reply from the address on which it received the datagram. Neither the peer nor
+/// any firewall along the way accepts a reply from another address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Path {
-    /// Address of the peer.
+    /// The peer's address.
     pub remote: SocketAddr,
-    /// Address of this machine. `None` if it is unknown, or if the system should choose it.
+    /// This machine's address, or `None` if it is unknown or the OS should choose it.
     pub local: Option<IpAddr>,
 }
 

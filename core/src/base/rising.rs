@@ -1,22 +1,23 @@
-//! An ordered map and an ordered set for keys that mostly rise, such as tokens, request numbers and deadlines.
+//! An ordered map and an ordered set for keys that mostly rise, such as tokens, request numbers and
+//! deadlines.
 #![expect(missing_docs, reason = "the methods are those of the standard collections")]
 
 use alloc::collections::{BTreeMap, VecDeque};
 use core::fmt;
 use core::hash::{Hash, Hasher};
 
-/// Maximum number of entries outside the tree. It bounds the bytes that one change moves. With the entry
-/// that is being added, the queue needs a capacity of 128.
+/// Maximum number of entries outside the tree, which bounds how many bytes one change can move. Counting the
+/// entry being inserted, the queue needs a capacity of 128.
 const MAX_RECENT: usize = 127;
 
-/// An ordered map that is fast if new keys are the highest, and if the lowest keys are removed first.
+/// An ordered map optimized for inserting the highest keys and removing the lowest.
 ///
-/// Each lock adds and removes an entry in about twenty maps. In that order, a B-tree moves and rebalances its entries
-/// all the time. So the highest keys stay in a sorted queue, and only the others go into a tree. In any order, an
-/// operation costs O(log n). The methods have the same results as those of [`BTreeMap`].
+/// Each lock adds and removes an entry in about twenty maps. With that access pattern a B-tree constantly
+/// moves and rebalances its entries, so this map keeps the highest keys in a sorted queue and only the rest
+/// in a tree. Every operation is O(log n) in any order, and returns the same result as on a [`BTreeMap`].
 #[derive(Clone)]
 pub struct RisingMap<K, V> {
-    /// All its keys are below those in `recent`.
+    /// Every key here is lower than every key in `recent`.
     older: BTreeMap<K, V>,
     /// Sorted by key.
     recent: VecDeque<(K, V)>,
@@ -33,8 +34,9 @@ impl<K, V> Default for RisingMap<K, V> {
 
 // `position` returns only positions within `recent`, so indexing does not fail.
 impl<K: Copy + Ord, V> RisingMap<K, V> {
-    /// Returns the position of a key in `recent`, or the position where it belongs.
+    /// Returns a key's index in `recent`, or the index at which to insert it.
     fn position(&self, key: &K) -> Result<usize, usize> {
+        // Most operations touch one of the ends, so check those before searching.
         match (self.recent.front(), self.recent.back()) {
             (Some((first, _)), _) if first == key => Ok(0),
             (_, Some((last, _))) if last == key => Ok(self.recent.len() - 1),
@@ -72,8 +74,11 @@ impl<K: Copy + Ord, V> RisingMap<K, V> {
             Err(position) if position == self.recent.len() => self.recent.push_back((key, value)),
             Err(position) => self.recent.insert(position, (key, value)),
         }
-        if self.recent.len() > MAX_RECENT {
-            self.older.extend(self.recent.pop_front());
+
+        if self.recent.len() > MAX_RECENT
+            && let Some((lowest, value)) = self.recent.pop_front()
+        {
+            self.older.insert(lowest, value);
         }
         None
     }
@@ -139,7 +144,8 @@ impl<K: Copy + Ord, V> FromIterator<(K, V)> for RisingMap<K, V> {
     }
 }
 
-// Equal entries make equal maps, whichever part has them. The exhaustive search relies on that.
+// Maps with equal entries are equal, however those are split between the tree and the queue. The exhaustive
+// search relies on this.
 impl<K: Copy + Ord, V: PartialEq> PartialEq for RisingMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
@@ -151,7 +157,9 @@ impl<K: Copy + Ord, V: Eq> Eq for RisingMap<K, V> {}
 impl<K: Copy + Ord + Hash, V: Hash> Hash for RisingMap<K, V> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.len().hash(state);
-        self.iter().for_each(|entry| entry.hash(state));
+        for entry in self.iter() {
+            entry.hash(state);
+        }
     }
 }
 
@@ -161,7 +169,7 @@ impl<K: Copy + Ord + fmt::Debug, V: fmt::Debug> fmt::Debug for RisingMap<K, V> {
     }
 }
 
-/// The keys of a [`RisingMap`], without values.
+/// An ordered set backed by a [`RisingMap`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RisingSet<K: Copy + Ord>(RisingMap<K, ()>);
 
@@ -185,7 +193,9 @@ impl<K: Copy + Ord> RisingSet<K> {
     }
 
     pub fn pop_first(&mut self) -> Option<K> {
-        self.first().inspect(|first| self.remove(first))
+        let first = self.first()?;
+        self.remove(&first);
+        Some(first)
     }
 
     pub fn len(&self) -> usize {
@@ -208,9 +218,12 @@ mod tests {
     use core::hash::BuildHasher as _;
     use std::hash::RandomState;
 
-    /// The map begins with more keys than `recent` can have, so the steps change both parts and empty each of them.
+    /// The map starts with more keys than `recent` can hold, so the steps change both parts and empty each of
+    /// them.
     fn agrees_with_tree(steps: Vec<(u8, u16, u8)>) -> bool {
-        let (mut map, mut tree) = (RisingMap::default(), BTreeMap::new());
+        let mut map = RisingMap::default();
+        let mut tree = BTreeMap::new();
+
         let start = (0, 0, MAX_RECENT as u8 + 50);
         for (number, (step, first, count)) in [start].into_iter().chain(steps).enumerate() {
             let first = first % 300;
@@ -222,6 +235,7 @@ mod tests {
                 }
                 assert_eq!(map.get(&(key + 1)), tree.get(&(key + 1)));
             }
+
             assert!(map.iter().eq(&tree) && map.iter_from(first).eq(tree.range(first..)));
             assert_eq!(
                 (map.len(), map.first_key()),
@@ -229,8 +243,10 @@ mod tests {
             );
             assert!(map.recent.len() <= MAX_RECENT);
         }
+
         assert!(map.iter_mut().eq(&mut tree));
-        let (collected, hasher): (RisingMap<_, _>, _) = (tree.into_iter().collect(), RandomState::new());
+        let collected: RisingMap<_, _> = tree.into_iter().collect();
+        let hasher = RandomState::new();
         map == collected && hasher.hash_one(&map) == hasher.hash_one(&collected)
     }
 

@@ -2,81 +2,102 @@
 
 use crate::base::Duration;
 
-/// Maximum delay of an acknowledgement that could share a datagram with other frames.
+/// How long an acknowledgement may be delayed so that it can share a datagram with other frames.
 pub(crate) const ACK_DELAY: Duration = Duration::from_micros(500);
-/// Timeout before the first measurement, and maximum timeout.
+/// Timeout before the first sample.
 const INITIAL: Duration = Duration::from_millis(250);
+/// Maximum timeout.
 const MAX: Duration = Duration::from_secs(2);
-/// Minimum margin above the smoothed round-trip time, in nanoseconds. The timers of runtimes are not more precise
-/// (RFC 9002, section 6.1.2).
+/// Minimum margin above the smoothed RTT, in nanoseconds. Runtime timers are no more precise than this (RFC
+/// 9002, section 6.1.2).
 const MARGIN: u64 = 500_000;
-/// Minimum time to wait for a transmission that was overtaken, in nanoseconds. A coarse clock measures round trips of 0.
+/// Minimum time to wait for a reordered transmission, in nanoseconds. A coarse clock can measure an RTT of 0.
 const MIN_REORDERING: u64 = 50_000;
-/// Minimum step by which the shortest round-trip time can rise, in nanoseconds. Timeouts can reduce that time to 0.
+/// Minimum step by which the shortest RTT can rise, in nanoseconds. It needs one because timeouts can reduce
+/// it to 0.
 const MIN_RISE: u64 = 1_000;
 
+/// Estimates a path's round-trip time (RTT).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Rtt {
-    /// Smoothed round-trip time and its variation in nanoseconds, once measured.
-    measured: Option<(u64, u64)>,
-    /// Shortest round-trip time of about the last hundred samples, in nanoseconds.
+    /// `None` until the first sample.
+    measured: Option<Estimate>,
+    /// Shortest RTT over roughly the last hundred samples, in nanoseconds.
     shortest: u64,
 }
 
+/// The smoothed RTT and its variation, in nanoseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Estimate {
+    smoothed: u64,
+    variation: u64,
+}
+
 impl Rtt {
-    /// Adds a measurement (RFC 6298, sections 2.2 and 2.3).
+    /// Adds a sample (RFC 6298, sections 2.2 and 2.3).
     pub(crate) fn sample(&mut self, rtt: Duration) {
-        // A value above the maximum timeout has the same effect as the maximum. The limit also prevents an overflow
-        // below.
+        // Anything above the maximum timeout has the same effect as the maximum. Clamping also prevents
+        // overflow below.
         let rtt = u64::try_from(rtt.min(MAX).as_nanos()).unwrap_or(u64::MAX / 8);
-        // Rises by 1/128 with each sample, so that it follows a path that has become slower.
-        self.shortest = match self.measured {
-            None => rtt,
-            Some(_) => rtt.min(self.shortest + (self.shortest / 128).max(MIN_RISE)),
+
+        let Some(Estimate { smoothed, variation }) = self.measured else {
+            self.shortest = rtt;
+            self.measured = Some(Estimate {
+                smoothed: rtt,
+                variation: rtt / 2,
+            });
+            return;
         };
-        self.measured = Some(match self.measured {
-            None => (rtt, rtt / 2),
-            Some((smoothed, variation)) => (
-                (smoothed * 7 + rtt) / 8,
-                (variation * 3 + smoothed.abs_diff(rtt)) / 4,
-            ),
+
+        // Let the minimum rise by 1/128 per sample, so that it follows a path that has become slower.
+        let rise = (self.shortest / 128).max(MIN_RISE);
+        self.shortest = rtt.min(self.shortest + rise);
+
+        self.measured = Some(Estimate {
+            smoothed: (smoothed * 7 + rtt) / 8,
+            variation: (variation * 3 + smoothed.abs_diff(rtt)) / 4,
         });
     }
 
-    /// Handles a timeout. The last samples may all have waited in a queue that is empty now. If the shortest time
-    /// stayed as long, each answer to a retransmission would be taken for an answer to the original.
+    /// Handles a timeout by halving the shortest RTT.
+    ///
+    /// The recent samples may all have waited in a queue that has since drained. If the shortest RTT stayed
+    /// that high, every answer to a retransmission would be mistaken for an answer to the original.
     pub(crate) const fn on_timeout(&mut self) {
         self.shortest /= 2;
     }
 
-    /// Returns the shortest time after which the acknowledgement of a transmission can be expected.
+    /// Returns how soon after a transmission its acknowledgement can be expected at the earliest.
     pub(crate) const fn shortest(&self) -> Duration {
         Duration::from_nanos(self.shortest)
     }
 
     pub(crate) fn smoothed(&self) -> Duration {
         self.measured
-            .map_or(INITIAL, |(smoothed, _)| Duration::from_nanos(smoothed))
+            .map_or(INITIAL, |estimate| Duration::from_nanos(estimate.smoothed))
     }
 
     pub(crate) const fn is_measured(&self) -> bool {
         self.measured.is_some()
     }
 
-    /// Returns the age at which a transmission counts as lost if a later one was acknowledged (RFC 9002, section
-    /// 6.1.2).
+    /// Returns the age at which a transmission counts as lost if a later one was acknowledged (RFC 9002,
+    /// section 6.1.2).
     pub(crate) fn loss_delay(&self) -> Duration {
-        self.measured.map_or(INITIAL, |(smoothed, variation)| {
-            Duration::from_nanos(smoothed + (smoothed / 8).max(variation * 4).max(MIN_REORDERING))
-        })
+        let Some(Estimate { smoothed, variation }) = self.measured else {
+            return INITIAL;
+        };
+
+        let reordering = (smoothed / 8).max(variation * 4).max(MIN_REORDERING);
+        Duration::from_nanos(smoothed + reordering)
     }
 
-    /// Returns the timeout after `backoff` timeouts in a row. The peer may delay its acknowledgement, so this delay
-    /// is added (RFC 9002, section 6.2.1).
+    /// Returns the timeout after `backoff` consecutive timeouts. It includes the time by which the peer may
+    /// delay its acknowledgement (RFC 9002, section 6.2.1).
     pub(crate) fn timeout(&self, backoff: u32) -> Duration {
         let base = match self.measured {
             None => INITIAL,
-            Some((smoothed, variation)) => {
+            Some(Estimate { smoothed, variation }) => {
                 Duration::from_nanos(smoothed + MARGIN.max(variation * 4)) + ACK_DELAY
             }
         };

@@ -1,4 +1,4 @@
-//! How ids, durations and other types look when serde writes them.
+//! Serde representations of ids, durations and other types.
 
 use crate::base::{Duration, GroupId, KeyId, NodeId, RaftId, WallTime};
 use alloc::string::String;
@@ -17,27 +17,28 @@ macro_rules! as_text {
 
 as_text!(NodeId, RaftId, GroupId, KeyId, WallTime);
 
-/// Writes a value as text. Tokens need it too: many readers of JSON round numbers above 2^53.
+/// Serializes a value as a string. Tokens need this too, because many JSON parsers round numbers above 2^53.
 ///
 /// # Errors
-/// The errors of the serializer.
+/// Any error from the serializer.
 pub fn text<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(value)
 }
 
-/// Writes a date and time as text.
+/// Serializes a date and time as a string.
 ///
 /// # Errors
-/// The errors of the serializer.
+/// Any error from the serializer.
 #[cfg(feature = "std")]
 pub fn time<S: Serializer>(value: &std::time::SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
     text(&WallTime::from(*value), serializer)
 }
 
-/// Writes a duration in the form of a setting, such as `15s` or `1500ms`. Fractions of a millisecond are cut off.
+/// Serializes a duration as it is written in settings, such as `15s` or `1500ms`, truncated to whole
+/// milliseconds.
 ///
 /// # Errors
-/// The errors of the serializer.
+/// Any error from the serializer.
 pub fn duration<S: Serializer>(
     value: &(impl Copy + Into<Option<Duration>>),
     serializer: S,
@@ -49,7 +50,7 @@ pub fn duration<S: Serializer>(
     }
 }
 
-/// Writes metadata as text. Bytes that are not UTF-8 become U+FFFD.
+/// Serializes metadata as a string. Invalid UTF-8 becomes U+FFFD.
 pub(crate) fn metadata<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     text(&String::from_utf8_lossy(value), serializer)
 }

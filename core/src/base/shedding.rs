@@ -1,42 +1,52 @@
-//! How long a request may wait in a queue, at its sender or at its receiver.
+//! Load shedding: how long a request may wait in a queue, at its sender or its receiver.
 //!
-//! Under overload, a plain queue grows until each request times out shortly after its handler has taken it. Then all work
-//! is wasted. So a request is refused while its caller can still learn that it has not run. The limit is long at first,
-//! which lets a burst through, and short while the overload lasts (Maurer, "Fail at Scale", ACM Queue 13(8), 2015).
+//! Under overload, a plain queue grows until every request times out shortly after its handler takes it, and
+//! all the work is wasted. We therefore refuse a request while its caller can still be told that it has not
+//! run. The limit starts out long, to let bursts through, and is short while the overload lasts (Maurer,
+//! "Fail at Scale", ACM Queue 13(8), 2015).
 
 use crate::base::{Duration, Instant};
 use crate::log::debug;
 
 /// Minimum time for which a queue counts as overloaded after a request has failed in it.
 const MEMORY: Duration = Duration::from_secs(5);
-/// A slow handler causes few refusals. So the overload also lasts for this many times the duration of the latest request.
+/// An overload also lasts this many times as long as the latest request took, because a slow handler causes
+/// few refusals.
 const MEMORY_STEPS: u32 = 10;
 
-/// The recent history of one queue.
+/// The load shedding state of one queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shedding {
+    /// When a failure last started or prolonged an overload.
     failed_at: Option<Instant>,
-    /// The most time that a request had which has failed in the present overload.
-    failed_time: Duration,
-    /// The time that the handler has needed for its latest request.
+    /// The largest time budget among the requests that have failed in the current overload.
+    failed_budget: Duration,
+    /// How long the handler took for its latest request.
     step: Duration,
 }
 
 impl Shedding {
     /// Returns when to check a waiting request again, or `None` if it has to be refused now.
     ///
-    /// The request may wait for four fifths of the time that it had left when it `entered` the queue, or for a quarter
-    /// while the queue is overloaded. An overload counts only for requests with at most twice the time of a failed request,
-    /// so that an impatient caller harms no other.
+    /// A request's budget is the time that it had left when it `entered` the queue. It may wait for four
+    /// fifths of that, or for a quarter while the queue is overloaded. An overload only affects requests with
+    /// at most twice the budget of a failed one, so that an impatient caller cannot harm the others.
     pub fn next_check(&self, now: Instant, entered: Instant, deadline: Instant) -> Option<Instant> {
-        let time = (deadline - entered).as_nanos() as u64; // an `Instant` has 64 bits
-        let short_limit = entered + Duration::from_nanos(time / 4);
-        let long_limit = deadline - Duration::from_nanos(time / 5);
+        let budget = deadline - entered;
+        // The cast is lossless, because an `Instant` has 64 bits.
+        let budget_nanos = budget.as_nanos() as u64;
+
+        let short_limit = entered + Duration::from_nanos(budget_nanos / 4);
         if now < short_limit {
             return Some(short_limit);
         }
-        let is_strict = self.is_overloaded(now) && (deadline - entered) / 2 <= self.failed_time;
-        (now < long_limit && !is_strict).then_some(long_limit)
+
+        if self.is_overloaded(now) && budget / 2 <= self.failed_budget {
+            return None;
+        }
+
+        let long_limit = deadline - Duration::from_nanos(budget_nanos / 5);
+        (now < long_limit).then_some(long_limit)
     }
 
     fn is_overloaded(&self, now: Instant) -> bool {
@@ -44,19 +54,22 @@ impl Shedding {
         self.failed_at.is_some_and(|at| now < at + memory)
     }
 
-    /// Records that a request was refused for its age, or has timed out. It had this `time` left when it entered the queue.
+    /// Records that a request timed out, or was refused for waiting too long. `time` is what it had left when
+    /// it entered the queue.
     pub fn on_failure(&mut self, now: Instant, time: Duration) {
         if !self.is_overloaded(now) {
             debug!("messaging", timeout = ?time, "starting to shed requests");
-            self.failed_time = time;
+            self.failed_budget = time;
         }
-        if self.failed_time / 2 <= time {
+
+        // A much more impatient request does not prolong the overload.
+        if self.failed_budget / 2 <= time {
             self.failed_at = Some(now);
-            self.failed_time = self.failed_time.max(time);
+            self.failed_budget = self.failed_budget.max(time);
         }
     }
 
-    /// Records the time that the handler has needed for a request.
+    /// Records how long the handler took for a request.
     pub fn on_step(&mut self, now: Instant, step: Duration) {
         // A slow step must not revive an overload that has ended.
         if !self.is_overloaded(now - step) {

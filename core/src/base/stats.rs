@@ -1,4 +1,7 @@
-//! Counters. Everything that a node drops is counted here, by reason.
+//! Counters and gauges. Everything that a node drops is counted here, by reason.
+//!
+//! The doc comments passed to `drop_reasons!` and `stats!` are also output: they become the `Display` text
+//! and the metrics' help text.
 
 use super::Histogram;
 use crate::log::trace;
@@ -9,7 +12,7 @@ use core::fmt;
 
 macro_rules! drop_reasons {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// Reason why something was dropped.
+        /// Why something was dropped.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
         #[non_exhaustive]
@@ -18,10 +21,10 @@ macro_rules! drop_reasons {
         }
 
         impl DropReason {
-            /// All reasons, in the order of their declaration.
+            /// All reasons, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$name,)+];
 
-            /// Returns the name of the reason, for example `Replayed`.
+            /// Returns the reason's name, for example `Replayed`.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($name),)+
@@ -29,7 +32,7 @@ macro_rules! drop_reasons {
             }
         }
 
-        /// Describes what was dropped, with the text of the documentation.
+        /// Describes what was dropped, using the variant's documentation.
         impl fmt::Display for DropReason {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 let text = match self {
@@ -76,7 +79,8 @@ drop_reasons! {
     UnknownFrame,
     /// A frame whose body does not fit its type, or that is cut off by the end of its datagram.
     MalformedFrame,
-    /// A message with a number that no correct member can have reached, such as a term, a token or an incarnation.
+    /// A message with a number that no correct member can have reached, such as a term, a token or an
+    /// incarnation.
     ImplausibleNumber,
     /// A frame from a quarantined process, or a process beyond the 64 that can be in quarantine.
     Quarantined,
@@ -133,7 +137,7 @@ macro_rules! stats {
         ;
         $($(#[doc = $topic_doc:literal])+ $topic_name:ident: $topic_kind:ident in $topic_unit:ident,)+
     ) => {
-        /// The part of the [`Stats`] that belongs to the entities of one topic.
+        /// The [`Stats`] for one topic's entities.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize))]
         #[non_exhaustive]
@@ -141,39 +145,44 @@ macro_rules! stats {
             $($(#[doc = $topic_doc])+ pub $topic_name: stats!(@type $topic_kind),)+
         }
 
-        /// Counters since the start of the node, and some present values.
+        /// A node's counters since it started, and some gauges.
         ///
-        /// `Cluster::stats` of the async API sets the gauges, the counters of runs, shards and entities, `lock_waits` and `lock_holds`. They
-        /// stay empty in a [`Node`](crate::Node) that another program drives. [`Status`](crate::Status) has the present
-        /// values there.
+        /// The async API's `Cluster::stats` fills in the gauges, the counters for runs, shards and entities,
+        /// `lock_waits` and `lock_holds`. They stay empty if you drive a [`Node`](crate::Node) yourself. In
+        /// that case, get the current values from [`Status`](crate::Status).
         ///
-        /// `Display` prints all values in the text format of Prometheus, as the answer to `GET /metrics`.
+        /// `Display` prints all values in the Prometheus text format, ready to serve at `GET /metrics`.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize))]
         #[non_exhaustive]
         pub struct Stats {
             $($(#[doc = $doc])+ pub $name: stats!(@type $kind),)+
             $($(#[doc = $topic_doc])+ pub $topic_name: stats!(@type $topic_kind),)+
-            /// The values of entities for each topic that this node has run. The fields above have their sums. All topics
-            /// after the first 256 share the empty name.
+            /// Entity statistics for each topic that this node has run. The fields above hold their sums.
+            /// Topics beyond the first 256 share the empty name.
             pub topics: BTreeMap<String, TopicStats>,
-            /// When each job last succeeded, as far as this node knows, in seconds since 1970. 0 stands for never. It
-            /// has the first 256 jobs by key, and is not a part of [`iter`](Self::iter). `Display` prints it as
-            /// `quorate_job_last_success_timestamp_seconds`. Clear it first if the reader must not learn the keys.
+            /// When each job last succeeded as far as this node knows, in seconds since 1970, or 0 if it
+            /// never has.
+            ///
+            /// This covers the first 256 jobs by key, and is not included in [`iter`](Self::iter). `Display`
+            /// prints it as `quorate_job_last_success_timestamp_seconds`, so clear it first if the reader
+            /// must not see the keys.
             pub job_successes: BTreeMap<String, u64>,
             drops: Drops,
         }
 
         impl Stats {
-            /// Returns all values, for an exporter of metrics. No name depends on a peer or on a lock.
+            /// Returns all values, for a metrics exporter. Metric names never depend on a peer or a lock.
             ///
-            /// The values of entities occur once for each of the [`topics`](Self::topics), or once without a topic if there is
-            /// none. One counter for each [`DropReason`] follows at the end. All of them are called `drops`.
+            /// Entity metrics appear once for each of the [`topics`](Self::topics), or once without a topic
+            /// if there are none. They are followed by one counter per [`DropReason`], all named `drops`.
             pub fn iter(&self) -> impl Iterator<Item = Metric<'_>> {
                 let mut fields = alloc::vec![$(stats!(@metric $($doc)+, $name: $kind in $unit, self),)+];
                 $(
                     let sum = stats!(@metric $($topic_doc)+, $topic_name: $topic_kind in $topic_unit, self);
-                    fields.extend(self.topics.is_empty().then_some(sum));
+                    if self.topics.is_empty() {
+                        fields.push(sum);
+                    }
                     fields.extend(self.topics.iter().enumerate().map(|(place, (topic, part))| Metric {
                         topic: Some(topic),
                         value: stats!(@value $topic_kind, part.$topic_name),
@@ -181,6 +190,7 @@ macro_rules! stats {
                         ..sum
                     }));
                 )+
+
                 let drops = DropReason::ALL.iter().map(|&reason| Metric {
                     name: "drops",
                     unit: "drops",
@@ -193,7 +203,7 @@ macro_rules! stats {
                 fields.into_iter().chain(drops)
             }
 
-            /// Adds the values of a topic. It is public for the driver.
+            /// Adds a topic's values. Public only for the driver.
             #[doc(hidden)]
             pub fn add_topic(&mut self, topic: String, part: TopicStats) {
                 $(stats!(@add $topic_kind, self.$topic_name, part.$topic_name);)+
@@ -222,8 +232,8 @@ stats! {
     messages_sent: Counter in messages,
     /// Messages, requests and replies that were received completely.
     messages_received: Counter in messages,
-    /// Messages, requests and replies that this node has not sent, and casts that have failed. A broadcast counts once for
-    /// each receiver that misses it, or once if it has not departed.
+    /// Messages, requests and replies that this node has not sent, and casts that have failed. A broadcast
+    /// counts once for each receiver that misses it, or once if it has not departed.
     messages_refused: Counter in messages,
     /// Parts of messages that were sent again.
     retransmits: Counter in parts,
@@ -255,15 +265,15 @@ stats! {
     locks_renewed: Counter in leases,
     /// Locks that this node released.
     locks_released: Counter in locks,
-    /// Locks that this node lost, because the lease ended, the lock was revoked or the group ended. Also counts the
-    /// locks whose work was stopped shortly before the end of the lease.
+    /// Locks that this node lost, because the lease ended, the lock was revoked or the group ended. Also
+    /// counts the locks whose work was stopped shortly before the end of the lease.
     locks_lost: Counter in locks,
     /// Times that a lease was not renewed for two thirds of its length.
     locks_at_risk: Counter in locks,
     /// Times that the lease of a shard of entities, or of their replica, ran out and was suspended.
     locks_suspended: Counter in locks,
-    /// Lock requests that were refused, timed out or were cancelled. Also counts lists and revocations of locks that
-    /// timed out or were cancelled.
+    /// Lock requests that were refused, timed out or were cancelled. Also counts lists and revocations of
+    /// locks that timed out or were cancelled.
     lock_requests_failed: Counter in requests,
     /// Runs of jobs that have succeeded on this node.
     runs_finished: Counter in runs,
@@ -279,13 +289,13 @@ stats! {
     shards_moved: Counter in shards,
     /// Shards whose work has ended on this node, for any reason.
     shards_stopped: Counter in shards,
-    /// Messages and requests that this node has refused: because they had waited too long, for lack of room, because they
-    /// could not be read, or because their instance failed to start.
+    /// Messages and requests that this node has refused: because they had waited too long, for lack of room,
+    /// because they could not be read, or because their instance failed to start.
     requests_refused: Counter in requests,
     /// Streams that this node has ended, because their values had piled up here, unacknowledged or unread.
     subscribers_too_slow: Counter in streams,
-    /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
-    /// not count.
+    /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent
+    /// again do not count.
     round_trips: Histogram in seconds,
     /// Times from a lock request to its grant.
     lock_waits: Histogram in seconds,
@@ -301,11 +311,14 @@ stats! {
     has_quorum: Gauge in boolean,
     /// 1 if this node can probably get locks now, as `Health::can_lock` reports it. Otherwise 0.
     can_lock: Gauge in boolean,
-    /// 1 if the cluster has two voters and the witness names a standby, so that either voter may crash. Otherwise 0.
+    /// 1 if the cluster has two voters and the witness names a standby, so that either voter may crash.
+    /// Otherwise 0.
     has_standby: Gauge in boolean,
-    /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks. Otherwise 0.
+    /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks.
+    /// Otherwise 0.
     lacks_standby: Gauge in boolean,
-    /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
+    /// Number of live voters above the number that the settings allow, once there have been too many for a
+    /// minute.
     surplus_voters: Gauge in members,
     /// 1 if the witness fails for this node or for the coordinator, otherwise 0.
     witness_fails: Gauge in boolean,
@@ -342,7 +355,8 @@ stats! {
     entities_returned: Counter in instances,
     /// Instances that have returned an error, or have panicked.
     entities_failed: Counter in instances,
-    /// Instances that were dropped without a save: they were stuck, or their lease or their time to save had ended.
+    /// Instances that were dropped without a save: they were stuck, or their lease or their time to save had
+    /// ended.
     entities_dropped: Counter in instances,
     /// Instances that were found stuck: a request has waited in vain, and they have taken none meanwhile.
     entities_found_stuck: Counter in instances,
@@ -360,13 +374,14 @@ stats! {
     entities_stuck: Gauge in instances,
     /// Number of requests in the inboxes of instances.
     entity_requests_waiting: Gauge in requests,
-    /// Whole seconds by which the oldest row in the last query for alarms was overdue, whichever replica owns it.
+    /// Whole seconds by which the oldest row in the last query for alarms was overdue, whichever replica owns
+    /// it.
     alarm_delay: Gauge in seconds,
     /// Number of shards of entities whose leases are suspended, so that their instances sleep.
     shards_suspended: Gauge in shards,
 }
 
-/// One value of [`Stats::iter`].
+/// One value from [`Stats::iter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Metric<'a> {
@@ -374,19 +389,19 @@ pub struct Metric<'a> {
     pub name: &'static str,
     /// Unit of the value, for example `bytes`.
     pub unit: &'static str,
-    /// Meaning of the value, in one line.
+    /// A one-line description of the value.
     pub help: &'static str,
-    /// Reason of the drops that are counted. `None` for all other values.
+    /// The reason, for a `drops` counter. `None` for all other values.
     pub reason: Option<DropReason>,
-    /// The topic of the entities that are counted. `None` for all other values.
+    /// The topic, for an entity metric. `None` for all other values.
     pub topic: Option<&'a str>,
     /// The value.
     pub value: MetricValue<'a>,
-    /// All values with one name are a family, which has one header.
+    /// Whether this is the first value with its name. Those form a metric family, which has a single header.
     begins_family: bool,
 }
 
-/// Prints the value in the text format of Prometheus, without a line break at the end.
+/// Prints the value in the Prometheus text format, without a trailing newline.
 impl fmt::Display for Metric<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name;
@@ -399,19 +414,24 @@ impl fmt::Display for Metric<'_> {
             writeln!(f, "# HELP quorate_{name}{suffix} {}", self.help)?;
             writeln!(f, "# TYPE quorate_{name}{suffix} {kind}")?;
         }
+
         let label = match (self.reason, self.topic) {
             (Some(reason), _) => format!("reason=\"{}\"", reason.name()),
             (_, Some(topic)) => format!("topic=\"{}\"", escape(topic)),
             (None, None) => String::new(),
         };
-        let (labels, before_limit) = match label.is_empty() {
-            true => (String::new(), String::new()),
-            false => (format!("{{{label}}}"), format!("{label},")),
+        let labels = if label.is_empty() {
+            String::new()
+        } else {
+            format!("{{{label}}}")
         };
+
         match self.value {
             MetricValue::Counter(count) => write!(f, "quorate_{name}_total{labels} {count}"),
             MetricValue::Gauge(value) => write!(f, "quorate_{name}{labels} {value}"),
             MetricValue::Histogram(times) => {
+                // Each bucket adds its `le` label to the metric's own.
+                let before_limit = if label.is_empty() { label } else { label + "," };
                 for (limit, count) in times.buckets() {
                     let limit = limit.as_secs_f64();
                     writeln!(
@@ -419,7 +439,9 @@ impl fmt::Display for Metric<'_> {
                         "quorate_{name}_seconds_bucket{{{before_limit}le=\"{limit}\"}} {count}"
                     )?;
                 }
-                let (sum, count) = (times.sum().as_secs_f64(), times.count());
+
+                let sum = times.sum().as_secs_f64();
+                let count = times.count();
                 writeln!(
                     f,
                     "quorate_{name}_seconds_bucket{{{before_limit}le=\"+Inf\"}} {count}"
@@ -431,21 +453,21 @@ impl fmt::Display for Metric<'_> {
     }
 }
 
-/// Returns a text as the value of a label.
+/// Escapes text for use as a label value.
 fn escape(text: &str) -> String {
     text.replace('\\', r"\\")
         .replace('"', "\\\"")
         .replace('\n', r"\n")
 }
 
-/// Value of a [`Metric`].
+/// The value of a [`Metric`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricValue<'a> {
     /// A number that never decreases.
     Counter(u64),
-    /// A present value.
+    /// A current value, which can go up or down.
     Gauge(u64),
-    /// Durations, counted by length.
+    /// A distribution of durations.
     Histogram(&'a Histogram),
 }
 
@@ -458,7 +480,7 @@ impl Default for Drops {
     }
 }
 
-/// All reasons with their counts, also those that have not occurred, so that every report has the same fields.
+/// Serializes every reason, even those with a count of zero, so that every report has the same fields.
 #[cfg(feature = "serde")]
 impl serde::Serialize for Drops {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -492,15 +514,20 @@ impl Stats {
 impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const NAME: &str = "quorate_job_last_success_timestamp_seconds";
-        self.iter().try_for_each(|metric| writeln!(f, "{metric}"))?;
+
+        for metric in self.iter() {
+            writeln!(f, "{metric}")?;
+        }
+
         if !self.job_successes.is_empty() {
             let help = "When the job last succeeded, as far as this node knows. 0 stands for never.";
             writeln!(f, "# HELP {NAME} {help}\n# TYPE {NAME} gauge")?;
         }
-        self.job_successes.iter().try_for_each(|(key, time)| {
+        for (key, time) in &self.job_successes {
             let key = escape(key);
-            writeln!(f, "{NAME}{{key=\"{key}\"}} {time}")
-        })
+            writeln!(f, "{NAME}{{key=\"{key}\"}} {time}")?;
+        }
+        Ok(())
     }
 }
 
@@ -535,6 +562,7 @@ mod tests {
         };
         stats.round_trips.record(Duration::from_millis(3));
         stats.drop(DropReason::Replayed);
+
         let find = |name, reason| {
             let mut found = stats
                 .iter()
@@ -551,6 +579,7 @@ mod tests {
         assert_eq!(find("drops", replayed), ("drops", MetricValue::Counter(1)));
         assert!(!stats.to_string().contains("job_last_success"));
         assert!(stats.to_string().contains("\nquorate_entities_dropped_total 0\n"));
+
         for topic in ["a", "b"] {
             let mut part = TopicStats {
                 entities_dropped: 2,
@@ -569,6 +598,7 @@ mod tests {
         ] {
             assert!(stats.to_string().contains(lines), "{lines}");
         }
+
         stats.job_successes.insert("a\"b".into(), 9);
         let text = stats.to_string();
         for line in [

@@ -1,4 +1,4 @@
-//! The status of a node, for operators and for decisions of the application.
+//! A node's status, for operators and for applications that act on it.
 
 #[cfg(feature = "serde")]
 use super::serialize;
@@ -10,13 +10,13 @@ use bytes::Bytes;
 use core::fmt;
 use core::net::SocketAddr;
 
-/// Whether a member answers, as far as this node knows.
+/// Whether a member is responding, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum MemberState {
-    /// The member answers.
+    /// The member is responding.
     Alive,
-    /// The member does not answer at present. It is still a member.
+    /// The member is not responding at the moment, but is still a member.
     Suspect,
 }
 
@@ -34,23 +34,25 @@ impl fmt::Display for MemberState {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Member {
-    /// Id of the process.
+    /// The process's id.
     pub id: NodeId,
-    /// Address at which the member is reached.
+    /// Address at which the member can be reached.
     pub addr: SocketAddr,
-    /// Display name; empty until it is known.
+    /// Display name. Empty until it is known.
     pub name: String,
-    /// Data of the application; empty until it is known.
+    /// Application data. Empty until it is known.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::metadata"))]
     pub metadata: Bytes,
-    /// Whether the member counts for quorums.
+    /// Whether the member counts towards quorums.
     pub role: Role,
     /// Newest protocol version that the member supports.
     pub version: u8,
-    /// The release of quorate that the member runs, such as `0.1.0`. Empty until the member has sent it to this node.
-    /// In a cluster of more than 24 members, only members that connect to this node do that.
+    /// The quorate release that the member runs, such as `0.1.0`.
+    ///
+    /// Empty until the member has sent it to this node. In a cluster of more than 24 members, only those that
+    /// connect to this node do so.
     pub release: String,
-    /// Whether the member answers.
+    /// Whether the member is responding.
     pub state: MemberState,
     /// SWIM incarnation. The member raises it to refute a suspicion, and when its address changes.
     pub incarnation: u32,
@@ -63,12 +65,12 @@ pub struct Member {
 pub struct Settings {
     /// The setting for locks.
     pub locks: LockMode,
-    /// The fixed number of voters: `cluster_size`, or the length of `voters`. 0 without both.
+    /// The fixed number of voters: `cluster_size`, or the length of `voters`. 0 if neither is set.
     pub cluster_size: u8,
-    /// Maximum length of a lease. It has to agree only if the number of voters is fixed.
+    /// Maximum lease duration. It only has to match if the number of voters is fixed.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub max_ttl: Duration,
-    /// Hash of the sorted `voters`, or of the name of the witness.
+    /// Hash of the sorted `voters`, or of the witness's name.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) digest: [u8; 8],
 }
@@ -78,14 +80,10 @@ impl Settings {
     pub(crate) fn of(config: &Config) -> Self {
         let mut names = config.locks.voter_names().to_vec();
         names.sort_unstable();
-        names.push(
-            config
-                .locks
-                .witness_url()
-                .map(WitnessUrl::name)
-                .unwrap_or_default(),
-        );
+        let witness = config.locks.witness_url().map(WitnessUrl::name);
+        names.push(witness.unwrap_or_default());
         let hash = hash128("quorate v1 settings", names.join("\n").as_bytes());
+
         Self {
             locks: config.locks.mode(),
             cluster_size: config.locks.fixed_voters() as u8,
@@ -95,37 +93,37 @@ impl Settings {
     }
 }
 
-/// A difference that keeps two processes of one cluster apart.
+/// A mismatch that keeps two processes of the same cluster apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum QuarantineReason {
     /// The two processes use different settings for locks.
     LockMode {
-        /// The setting of this node.
+        /// This node's setting.
         ours: LockMode,
-        /// The setting of the other process.
+        /// The other process's setting.
         theirs: LockMode,
     },
-    /// The names in `voters`, or the name of the `witness`, are different. Only their hashes are compared.
+    /// The names in `voters` differ, or the name of the `witness` does. Only their hashes are compared.
     Names {
         /// Name of the setting.
         setting: &'static str,
     },
-    /// A number in the settings is different.
+    /// A numeric setting differs.
     Setting {
         /// Name of the setting.
         name: &'static str,
-        /// Value of this node. Durations are in milliseconds.
+        /// This node's value. Durations are in milliseconds.
         ours: u64,
-        /// Value of the other process.
+        /// The other process's value.
         theirs: u64,
     },
     /// There is no common protocol version.
     Version {
-        /// Oldest and newest version of this node.
+        /// The oldest and newest versions that this node supports.
         ours: (u8, u8),
-        /// Oldest and newest version of the other process.
+        /// The oldest and newest versions that the other process supports.
         theirs: (u8, u8),
     },
 }
@@ -154,20 +152,20 @@ impl fmt::Display for QuarantineReason {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Quarantined {
-    /// Id of the process.
+    /// The process's id.
     pub id: NodeId,
-    /// Address of the process.
+    /// The process's address.
     pub addr: SocketAddr,
     /// The differences.
     pub reasons: Vec<QuarantineReason>,
 }
 
-/// Number of peers that use a key.
+/// How many peers use a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct KeyUsage {
-    /// Id of the key.
+    /// The key's id.
     pub key: KeyId,
     /// Whether this node encrypts with the key.
     pub sealing: bool,
@@ -175,71 +173,71 @@ pub struct KeyUsage {
     pub peers: usize,
 }
 
-/// Reason why a node is not ready, as one sentence for operators.
+/// Why a node is not ready. It displays as one sentence for operators.
 ///
-/// It can be based on datagrams that are not authenticated. So it is a hint where to look, and no reason to change a
-/// key.
+/// The diagnosis may be based on unauthenticated datagrams. Treat it as a hint about where to look, not as a
+/// reason to change a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum NotReady {
-    /// The name of a seed was not resolved, or has no address.
+    /// A seed's name could not be resolved, or has no addresses.
     #[error("the seed {host} was not resolved")]
     NotResolved {
         /// Host name, without the port.
         host: String,
     },
-    /// No process answers at the address of a seed.
+    /// Nothing answers at a seed's address.
     #[error("no answer from {addr}{}: no node with this key runs there, or a firewall drops UDP", and_others(*.others))]
     NoAnswer {
-        /// Address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
         /// Number of other seed addresses that do not answer.
         others: usize,
     },
-    /// The answers of a seed come from another address, so they are ignored.
+    /// A seed answers from a different address, so its answers are ignored.
     #[error(
         "{addr} answers from another address, {from}: use that one as the seed, or bind the node there to {addr}"
     )]
     OtherAddress {
-        /// Address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
         /// Address from which the answer came.
         from: SocketAddr,
     },
-    /// A seed uses a key that this node does not have. This is known only if the seed dials this node too, because a
-    /// datagram with an unknown key gets no answer.
+    /// A seed uses a key that this node does not have. This is only detected if the seed also dials this
+    /// node, because datagrams with an unknown key get no answer.
     #[error("{addr} uses the unknown key {key}: give all nodes the same keys")]
     UnknownKey {
-        /// Address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
-        /// Id of its key.
+        /// The id of the seed's key.
         key: KeyId,
     },
-    /// The seed has an IPv6 address, but the socket of this node supports only IPv4.
+    /// The seed has an IPv6 address, but this node's socket supports only IPv4.
     #[error("{addr} is an IPv6 address, and this node is bound to IPv4 only: set bind to [::] and a port")]
     AddressFamily {
-        /// Address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
     },
-    /// The operating system refuses to send to the address of a seed.
+    /// The operating system refuses to send to a seed's address.
     #[error("this machine cannot send to {addr}: it has no route, or a firewall forbids it")]
     NoRoute {
-        /// Address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
     },
     /// A seed refused this node.
     #[error("{addr} refused this node: {reason}")]
     Rejected {
-        /// Address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
-        /// Reason of the refusal.
+        /// Why it refused.
         reason: RejectReason,
     },
     /// A process of this cluster answers, but its settings or protocol versions do not match.
     #[error("{addr} has other settings ({reason}): give all nodes the same settings")]
     OtherSettings {
-        /// Address of the process.
+        /// The process's address.
         addr: SocketAddr,
         /// The first difference.
         reason: QuarantineReason,
@@ -250,16 +248,17 @@ pub enum NotReady {
         /// An address of this node.
         addr: SocketAddr,
     },
-    /// The node has not yet checked its right to write to the witness, or has not yet heard the coordinator.
+    /// The node has not yet verified that it may write to the witness, or has not yet heard from the
+    /// coordinator.
     #[error("this node waits for an answer of the witness, or of the coordinator that its record names")]
     AwaitsWitness,
-    /// The seeds were reached, but the group is not ready to decide.
+    /// The seeds were reached, but the group cannot make decisions yet.
     #[error(transparent)]
     Undecided(#[from] ConsensusProblem),
 }
 
 impl NotReady {
-    /// Returns whether the problem stays until a setting is changed, here or at the seed.
+    /// Returns whether the problem will persist until a setting is changed, here or at the seed.
     pub const fn is_lasting(&self) -> bool {
         match self {
             Self::Rejected { reason, .. } => matches!(reason, RejectReason::Full),
@@ -275,39 +274,41 @@ fn and_others(others: usize) -> String {
     }
 }
 
-/// State of a node at one instant.
+/// A snapshot of a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Status {
-    /// Id of this process.
+    /// This process's id.
     pub id: NodeId,
     /// Name of the cluster.
     pub cluster_name: String,
     /// Whether datagrams are encrypted with a secret key.
     pub secured: bool,
-    /// Whether this node counts for quorums.
+    /// Whether this node counts towards quorums.
     pub role: Role,
-    /// Address at which other nodes reach this one; `None` until it is known.
+    /// Address at which other nodes reach this one, or `None` until it is known.
     pub addr: Option<SocketAddr>,
     /// The settings that this node shares with the others.
     pub settings: Settings,
-    /// Whether all seeds were tried; see [`ClusterEvent::Ready`](crate::ClusterEvent::Ready).
+    /// Whether all seeds have been tried; see [`ClusterEvent::Ready`](crate::ClusterEvent::Ready).
     pub ready: bool,
-    /// Reason why this node is not ready. `None` if it is ready, or while no reason is known yet.
+    /// Why this node is not ready. `None` if it is ready, or if no reason is known yet.
     pub not_ready: Option<NotReady>,
-    /// Why this node has found no member although its seeds name other addresses. Such a node can still be ready,
-    /// because it may be the first to start. If this lasts, the replicas may be running as separate clusters.
+    /// Why this node has found no members even though its seeds name other addresses.
+    ///
+    /// Such a node can still be ready, because it may be the first to start. If this persists, the replicas
+    /// may be running as separate clusters.
     pub unreachable_seeds: Option<NotReady>,
     /// Whether [`Node::leave`](crate::Node::leave) was called.
     pub leaving: bool,
-    /// Number of other members that answer.
+    /// Number of other members that are responding.
     pub members_alive: usize,
-    /// Number of other members that do not answer at present.
+    /// Number of other members that are not responding at the moment.
     pub members_suspect: usize,
-    /// Number of [eligible](Role::Eligible) members, suspects included. This node counts if it is eligible.
+    /// Number of [eligible](Role::Eligible) members, including suspects, and this node if it is eligible.
     pub eligible_present: usize,
-    /// Number of voters in a quorum; 0 without `cluster_size` and `voters`.
+    /// Number of voters in a quorum, or 0 if neither `cluster_size` nor `voters` is set.
     pub quorum_size: usize,
     /// See [`Node::has_quorum`](crate::Node::has_quorum).
     pub has_quorum: bool,
@@ -319,38 +320,40 @@ pub struct Status {
     pub key_usage: Vec<KeyUsage>,
     /// Addresses that used an unknown key in the last minute, with the id of that key.
     pub unknown_keys: Vec<(SocketAddr, KeyId)>,
-    /// Seed addresses that lead to changing nodes, see [`ClusterEvent::VirtualSeed`](crate::ClusterEvent::VirtualSeed).
+    /// Seed addresses that lead to varying nodes; see
+    /// [`ClusterEvent::VirtualSeed`](crate::ClusterEvent::VirtualSeed).
     pub virtual_seeds: Vec<SocketAddr>,
-    /// Addresses of voters whose path loses datagrams of full size, see
+    /// Addresses of voters whose path drops full-size datagrams; see
     /// [`ClusterEvent::LargeDatagramsLost`](crate::ClusterEvent::LargeDatagramsLost).
     pub narrow_paths: Vec<SocketAddr>,
-    /// Ids and addresses of living members that do not answer this node, see
+    /// Ids and addresses of live members that do not answer this node; see
     /// [`ClusterEvent::MemberUnreachable`](crate::ClusterEvent::MemberUnreachable).
     pub unreachable: Vec<(NodeId, SocketAddr)>,
-    /// Local health of this node (Lifeguard), from 0 (good) to 8 (worst). Its probes wait 1 + `health` times as long.
+    /// This node's local health (Lifeguard), from 0 (good) to 8 (worst). Its probe timeouts are multiplied by
+    /// 1 + `health`.
     pub health: u8,
-    /// SWIM incarnation of this node.
+    /// This node's SWIM incarnation.
     pub incarnation: u32,
-    /// State of the group that decides about locks. It appears when the status is serialized or printed, and may change
-    /// in any version.
+    /// State of the group that grants locks. It is included when the status is serialized or printed, and may
+    /// change in any version.
     #[doc(hidden)]
     pub consensus: ConsensusStatus,
 }
 
-/// Role of a node in its group.
+/// A node's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ConsensusRole {
-    /// Belongs to no group: an observer, or an eligible node that looks for a group.
+    /// Belongs to no group. The node is an observer, or is eligible and still looking for one.
     None,
-    /// Belongs to no group, and collects votes to bootstrap one.
+    /// Belongs to no group, and is collecting votes to bootstrap one.
     BootstrapCandidate,
     /// Follows the coordinator without a vote.
     Learner,
-    /// Is a voter and follows the coordinator.
+    /// A voter that follows the coordinator.
     Follower,
-    /// Is a voter and stands for election.
+    /// A voter that is standing for election.
     Candidate,
     /// Coordinates the group.
     Coordinator,
@@ -369,85 +372,86 @@ impl fmt::Display for ConsensusRole {
     }
 }
 
-/// Replication of the log to one peer, as the coordinator knows it.
+/// The coordinator's view of log replication to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Replication {
-    /// Id of the peer in Raft.
+    /// The peer's Raft id.
     pub raft_id: RaftId,
     /// Whether the peer is a voter.
     pub is_voter: bool,
     /// Index of the last entry that the peer is known to have.
     pub matched: u64,
-    /// Time since the last answer of the peer.
+    /// Time since the peer last answered.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub silent_for: Duration,
 }
 
-/// State of the group that decides about locks, as this node knows it.
+/// This node's view of the group that grants locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ConsensusStatus {
-    /// Current id of this node in Raft.
+    /// This node's current Raft id.
     pub raft_id: RaftId,
-    /// Role of this node in the group.
+    /// This node's role in the group.
     pub role: ConsensusRole,
-    /// The group; `None` if this node belongs to none.
+    /// The group, or `None` if this node belongs to none.
     pub group: Option<GroupId>,
-    /// Current term; 0 without a group.
+    /// The current term, or 0 without a group.
     pub term: u64,
     /// The coordinator, if it is known.
     pub coordinator: Option<NodeId>,
     /// Index of the last entry in the log.
     pub last: u64,
-    /// Index of the last entry that is known to be committed.
+    /// Index of the last entry known to be committed.
     pub commit: u64,
-    /// Index of the last entry that is applied.
+    /// Index of the last applied entry.
     pub applied: u64,
     /// The voters. The core calls their places *seats*.
     pub voters: Vec<RaftId>,
-    /// The coordinator that other nodes have lately announced. `None` if this node belongs to a group, because it then
-    /// has [`coordinator`](Self::coordinator).
+    /// The coordinator that other nodes have recently announced. `None` if this node belongs to a group; use
+    /// [`coordinator`](Self::coordinator) then.
     pub announced_coordinator: Option<NodeId>,
-    /// The voters in the group of `announced_coordinator`. Empty if no node of that group has lately announced them to
-    /// this node, which is usual in a cluster of more than 24 members.
+    /// The voters in `announced_coordinator`'s group. Empty if no node of that group has recently announced
+    /// them to this node, which is normal in a cluster of more than 24 members.
     pub announced_voters: Vec<RaftId>,
-    /// Whether the record of the witness names a standby that can use the witness. A group with two voters survives
-    /// the crash of its coordinator only then.
+    /// Whether the witness record names a standby that can use the witness. Without one, a group with two
+    /// voters does not survive its coordinator's crash.
     pub has_standby: bool,
-    /// Whether the cluster has a witness and exactly two voters, `max_voters` allows a standby, and the coordinator has
-    /// named none.
+    /// Whether the coordinator has named no standby, even though the cluster has a witness and exactly two
+    /// voters, and `max_voters` allows one.
     pub lacks_standby: bool,
-    /// Whether the coordinator has more jobs than fit into the record of the witness.
+    /// Whether the coordinator has more jobs than fit in the witness record.
     pub is_witness_full: bool,
     /// Whether the group grants locks.
     pub open: bool,
-    /// Time until the group grants locks, while it waits for the leases of another group to end.
+    /// Time until the group grants locks, while it waits for another group's leases to expire.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub grace_left: Option<Duration>,
-    /// Time for which this node may still grant and renew locks without another write to the witness. `None` unless
-    /// this node coordinates a group with a witness.
+    /// How long this node may keep granting and renewing locks without another write to the witness. `None`
+    /// unless it coordinates a group with a witness.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub mandate_left: Option<Duration>,
     /// Replication to each peer. Empty unless this node is the coordinator.
     pub peers: Vec<Replication>,
-    /// Whether the group counts as lost: it had no coordinator with a quorum for `max_ttl`, or too few of its voters are
-    /// left for a quorum. This node is then ready to bootstrap another group.
+    /// Whether the group is considered lost, because it has had no coordinator with a quorum for `max_ttl`,
+    /// or has too few voters left for a quorum. This node is then ready to bootstrap another group.
     pub group_lost: bool,
-    /// Numbers of locks, according to the entries that are applied here.
+    /// Lock counts, based on the entries applied on this node.
     pub locks: LockCounts,
-    /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
-    /// Otherwise 0.
+    /// Number of live voters beyond what the settings allow, once the surplus has lasted a minute. Otherwise
+    /// 0.
     pub surplus_voters: usize,
-    /// The most urgent problem of the group; `None` if this node knows of no problem.
+    /// The group's most urgent problem, or `None` if this node knows of none.
     pub problem: Option<ConsensusProblem>,
 }
 
-/// Numbers of locks in the table of the group, and of this node.
+/// Lock counts for the group's table and for this node.
 ///
-/// The voters, and a few other nodes, have a copy of the table. On all other nodes, only the numbers of this node are set.
+/// Only the voters and a few other nodes have a copy of the table. Everywhere else, only this node's own
+/// counts are set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -456,19 +460,20 @@ pub struct LockCounts {
     pub locks: usize,
     /// Number of holders. Each has its own token.
     pub held: usize,
-    /// Number of requests that wait for a lock.
+    /// Number of requests waiting for a lock.
     pub waiting: usize,
     /// Size of the table in bytes: the key, the metadata and 64 bytes for each holder and each waiter.
     pub bytes: usize,
     /// Number of locks that this node holds.
     pub own_held: usize,
-    /// Number of open lock requests of this node.
+    /// Number of this node's lock requests that are in flight.
     pub own_waiting: usize,
-    /// Number of these requests that the group has not put into a queue within a second.
+    /// How many of those requests the group has not queued within a second.
     pub own_unanswered: usize,
 }
 
-/// A problem of the group. [`blocks_locks`](Self::blocks_locks) returns whether the group still grants locks.
+/// A problem with the group. [`blocks_locks`](Self::blocks_locks) tells whether it stops the group from
+/// granting locks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -478,7 +483,7 @@ pub enum ConsensusProblem {
         "too few eligible nodes are ready to form a group ({ready} of {needed}): start more, or check that they reach each other"
     )]
     TooFewVoters {
-        /// Number of voters that are ready, this node included.
+        /// Number of voters that are ready, including this node.
         ready: usize,
         /// Number of voters that a bootstrap needs.
         needed: usize,
@@ -489,40 +494,41 @@ pub enum ConsensusProblem {
     /// A bootstrap or an election is in progress.
     #[error("an election is under way")]
     InProgress,
-    /// Too few voters answer. The health of a node also reports this if too few eligible nodes are members.
+    /// Too few voters are responding. A node's health also reports this if too few eligible nodes are
+    /// members.
     #[error(
         "too few voters answer for a quorum ({answering}, and {needed} are needed): start the others, or repair the network between them"
     )]
     NoQuorum {
-        /// Number of voters that answered lately, this node included.
+        /// Number of voters that have responded recently, including this node.
         answering: usize,
         /// Number of voters in a quorum.
         needed: usize,
     },
-    /// The group waits until all leases of another group have ended.
+    /// The group is waiting for all of another group's leases to expire.
     #[error(
         "earlier leases may still be valid: locks are granted when all of them have ended. A restart can start this wait again"
     )]
     Grace,
-    /// The witness is very slow, does not answer, refuses a call, or has a record that is of no use.
+    /// The witness is very slow, does not respond, rejects a call, or holds an unusable record.
     #[error("the witness fails ({error}): {}", effect_on_locks(*.locks_lost_in))]
     WitnessFails {
-        /// The error of the witness.
+        /// The witness's error.
         error: String,
-        /// Time until all locks are lost, unless the coordinator writes to the witness before. Zero if no locks are granted
-        /// now. `None` if the coordinator has no problem with the witness.
+        /// Time until all locks are lost, unless the coordinator writes to the witness first. Zero if no
+        /// locks are being granted now, and `None` if the witness works for the coordinator.
         #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
         locks_lost_in: Option<Duration>,
     },
-    /// A coordinator keeps rewriting the record of the witness, but this node does not hear of that coordinator.
+    /// A coordinator keeps rewriting the witness record, but this node has not heard of it otherwise.
     #[error(
         "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the same key, let UDP pass in both directions, and behind NAT set advertise or seeds. If it belongs to another service, give each service a record of its own"
     )]
     CoordinatorUnreachable {
-        /// The `name` and the address of the coordinator, from the record.
+        /// The coordinator's `name` and address, from the record.
         coordinator: String,
     },
-    /// A coordinator with another `cluster_name` keeps rewriting the record of the witness.
+    /// A coordinator with a different `cluster_name` keeps rewriting the witness record.
     #[error(
         "the cluster {cluster_name:?} uses the record of the witness: give each service a record of its own, such as ?row=NAME in Postgres. To change cluster_name, stop all replicas"
     )]
@@ -530,7 +536,7 @@ pub enum ConsensusProblem {
         /// The `cluster_name` in the record.
         cluster_name: String,
     },
-    /// The record of another process is a copy of the record of this node. The group still grants locks.
+    /// Another process's witness record is a copy of this node's. The group still grants locks.
     #[error(
         "the record of the process at {addr} is a copy of the one that this service writes. For another service, use another key. After a move of the database, stop the old replicas"
     )]
@@ -538,16 +544,16 @@ pub enum ConsensusProblem {
         /// The address of that process.
         addr: SocketAddr,
     },
-    /// Other members hear the coordinator, but its datagrams do not reach this node.
+    /// Other members hear from the coordinator, but its datagrams do not reach this node.
     #[error(
         "this node does not hear the coordinator {coordinator}, although other members do: let UDP pass from there to this node"
     )]
     CoordinatorNotHeard {
-        /// The `name` and the address of the coordinator, or its id if it is not a member.
+        /// The coordinator's `name` and address, or its id if it is not a member.
         coordinator: String,
     },
-    /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`, or two
-    /// with the same name in `voters`. The group still grants locks.
+    /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`,
+    /// or two with the same name in `voters`. The group still grants locks.
     #[error(
         "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: a network failure can give one lock to two holders. Stop the surplus nodes"
     )]
@@ -560,7 +566,7 @@ pub enum ConsensusProblem {
 }
 
 impl ConsensusProblem {
-    /// Returns whether the group grants no locks while it has this problem.
+    /// Returns whether this problem stops the group from granting locks.
     pub const fn blocks_locks(&self) -> bool {
         match self {
             Self::SurplusVoters { .. } | Self::WitnessCopied { .. } => false,
@@ -581,17 +587,18 @@ fn effect_on_locks(lost_in: Option<Duration>) -> String {
     }
 }
 
-/// Reason why a node must not bootstrap a group.
+/// Why a node must not bootstrap a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum BootstrapRefusal {
-    /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two groups could be created side by side.
+    /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two groups could be created
+    /// side by side.
     #[error(
         "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones"
     )]
     TooManyVoters {
-        /// Number of live voters, this node included.
+        /// Number of live voters, including this node.
         seen: usize,
         /// Maximum number of live voters.
         allowed: usize,
@@ -601,15 +608,15 @@ pub enum BootstrapRefusal {
         "node {id} has other settings, or no protocol version in common: give all eligible nodes the same ones"
     )]
     OtherSettings {
-        /// Id of the voter.
+        /// The voter's id.
         id: NodeId,
     },
-    /// The wall clock, or a token of an earlier group, is too far in the future: tokens could run out.
+    /// The wall clock, or a token from an earlier group, is so far in the future that tokens could run out.
     #[error("the wall clock, or a token of an earlier group, is too far in the future: correct the clock")]
     TokensExhausted,
 }
 
-/// Reason why a process refused this node after an authentic handshake.
+/// Why a process refused this node after an authenticated handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -623,11 +630,11 @@ pub enum RejectReason {
     /// It is leaving the cluster.
     #[error("it is leaving the cluster")]
     Leaving,
-    /// It has dialled another process, or cannot tell yet that both use the same record. This is routine, and is not
-    /// reported.
+    /// It dialled a different process, or cannot tell yet that both use the same witness record. This is
+    /// routine and is not reported.
     #[error("it has expected another process")]
     NotExpected,
-    /// Its record is a copy of the record of this node. This is reported as
+    /// Its witness record is a copy of this node's. This is reported as
     /// [`ClusterEvent::WitnessCopied`](crate::ClusterEvent::WitnessCopied).
     #[error("its record is a copy")]
     CopiedRecord,

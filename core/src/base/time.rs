@@ -1,4 +1,4 @@
-//! Time in the core. The caller passes all times; the core never reads a clock.
+//! The core's time types. The caller supplies every timestamp, so the core never reads a clock.
 
 use core::fmt;
 use core::ops::{Add, AddAssign, Sub};
@@ -6,8 +6,8 @@ pub use core::time::Duration;
 
 /// A point on a monotonic clock: nanoseconds since an origin that the adapter chooses once per process.
 ///
-/// Arithmetic saturates. The clock must continue while the machine is suspended (on Linux `CLOCK_BOOTTIME`).
-/// Otherwise a holder would still rely on its lease after the deadline.
+/// Arithmetic saturates. The clock must keep running while the machine is suspended (`CLOCK_BOOTTIME` on
+/// Linux), or a holder could keep relying on an expired lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(u64);
 
@@ -44,10 +44,8 @@ impl Add<Duration> for Instant {
 
     #[inline]
     fn add(self, rhs: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_add(u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX)),
-        )
+        let nanos = u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(nanos))
     }
 }
 
@@ -63,10 +61,8 @@ impl Sub<Duration> for Instant {
 
     #[inline]
     fn sub(self, rhs: Duration) -> Self {
-        Self(
-            self.0
-                .saturating_sub(u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX)),
-        )
+        let nanos = u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_sub(nanos))
     }
 }
 
@@ -85,13 +81,15 @@ impl fmt::Debug for Instant {
     }
 }
 
-/// The wall clock, in microseconds since 1970-01-01 UTC. It is used for tokens, for planned runs and for display,
-/// never for a decision about safety.
+/// A wall-clock time, in microseconds since 1970-01-01 UTC.
+///
+/// It is used for tokens, planned runs and display. Safety never depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WallTime(u64);
 
 impl WallTime {
-    /// Creates a wall time from microseconds since 1970-01-01 UTC. Use 0 for a clock that is set to an earlier time.
+    /// Creates a wall time from microseconds since 1970-01-01 UTC. Use 0 for a clock that is set to an
+    /// earlier time.
     pub const fn from_unix_micros(micros: u64) -> Self {
         Self(micros)
     }
@@ -112,7 +110,7 @@ impl WallTime {
     }
 }
 
-/// Times before 1970 become the start of 1970.
+/// Times before 1970 are clamped to the start of 1970.
 #[cfg(feature = "std")]
 impl From<std::time::SystemTime> for WallTime {
     fn from(time: std::time::SystemTime) -> Self {
@@ -124,8 +122,11 @@ impl From<std::time::SystemTime> for WallTime {
 impl fmt::Display for WallTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0 / 1_000_000;
-        let (year, month, day) = date(seconds / 86_400);
-        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        let Date { year, month, day } = Date::from_unix_days(seconds / 86_400);
+        let hour = seconds / 3600 % 24;
+        let minute = seconds / 60 % 60;
+        let second = seconds % 60;
+
         write!(
             f,
             "{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC"
@@ -133,31 +134,45 @@ impl fmt::Display for WallTime {
     }
 }
 
-/// Returns the year, the month and the day of the Gregorian calendar that is this number of days after 1970-01-01.
-fn date(days: u64) -> (u64, u64, u64) {
-    // The calendar repeats every 400 years.
-    const CYCLE_DAYS: u64 = 400 * 365 + 97;
-    let mut year = 1970 + days / CYCLE_DAYS * 400;
-    let mut days = days % CYCLE_DAYS;
-    loop {
-        let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let february = if is_leap { 29 } else { 28 };
-        for (month, length) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
-            if days < length {
-                return (year, month, days + 1);
+/// A date in the Gregorian calendar.
+struct Date {
+    year: u64,
+    month: u64,
+    day: u64,
+}
+
+impl Date {
+    /// Returns the date that is this many days after 1970-01-01.
+    fn from_unix_days(days: u64) -> Self {
+        // The calendar repeats every 400 years, so skip whole cycles first.
+        const CYCLE_DAYS: u64 = 400 * 365 + 97;
+        let mut year = 1970 + days / CYCLE_DAYS * 400;
+        let mut days = days % CYCLE_DAYS;
+
+        loop {
+            let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+            let february = if is_leap { 29 } else { 28 };
+            for (month, length) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
+                if days < length {
+                    return Self {
+                        year,
+                        month,
+                        day: days + 1,
+                    };
+                }
+                days -= length;
             }
-            days -= length;
+            year += 1;
         }
-        year += 1;
     }
 }
 
 /// Returns the earlier of two optional instants.
 #[inline]
-pub(crate) fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
+pub(crate) fn earliest(left: Option<Instant>, right: Option<Instant>) -> Option<Instant> {
+    match (left, right) {
+        (Some(left), Some(right)) => Some(left.min(right)),
+        _ => left.or(right),
     }
 }
 

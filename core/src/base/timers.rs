@@ -1,13 +1,13 @@
-//! Deadlines by their purpose.
+//! A table of deadlines, keyed by purpose.
 
 use crate::base::{Instant, RisingMap, RisingSet};
 
-/// At most one deadline for each key. Each change costs O(log n).
+/// A set of timers with at most one deadline per key. Each change is O(log n).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Timers<K: Copy + Ord> {
     order: RisingSet<(Instant, K)>,
     at: RisingMap<K, Instant>,
-    /// The first instant of `order`. It is needed after every datagram.
+    /// The earliest deadline in `order`, cached because it is needed after every datagram.
     next: Option<Instant>,
 }
 
@@ -22,7 +22,7 @@ impl<K: Copy + Ord> Default for Timers<K> {
 }
 
 impl<K: Copy + Ord> Timers<K> {
-    /// Sets or moves the deadline of a key.
+    /// Sets or moves a key's deadline.
     pub(crate) fn set(&mut self, key: K, at: Instant) {
         if let Some(old) = self.at.insert(key, at) {
             if old == at {
@@ -30,6 +30,7 @@ impl<K: Copy + Ord> Timers<K> {
             }
             self.order.remove(&(old, key));
         }
+
         self.order.insert((at, key));
         self.update_next();
     }
@@ -56,10 +57,12 @@ impl<K: Copy + Ord> Timers<K> {
         self.next
     }
 
-    /// Removes the earliest deadline if it is due, and returns its key. At the same instant, the smallest key comes
-    /// first.
+    /// Removes the earliest deadline if it is due, and returns its key. Ties go to the smallest key.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<K> {
-        self.next.filter(|&at| at <= now)?;
+        if self.next? > now {
+            return None;
+        }
+
         let (_, key) = self.order.pop_first()?;
         self.at.remove(&key);
         self.update_next();
@@ -84,9 +87,12 @@ mod tests {
 
     quickcheck! {
         fn timers_match_map_model(steps: Vec<(u8, u8, u8)>) -> bool {
-            let (mut timers, mut model) = (Timers::default(), BTreeMap::new());
+            let mut timers = Timers::default();
+            let mut model = BTreeMap::new();
+
             steps.into_iter().all(|(step, at, key)| {
-                let (at, key) = (Instant::from_millis(u64::from(at % 8)), key % 4);
+                let at = Instant::from_millis(u64::from(at % 8));
+                let key = key % 4;
                 match step % 4 {
                     0 => {
                         timers.set(key, at);
@@ -103,12 +109,15 @@ mod tests {
                     _ => {
                         let first = model.iter().map(|(&key, &at)| (at, key)).min();
                         let due = first.filter(|&(first, _)| first <= at).map(|(_, key)| key);
-                        due.map(|key| model.remove(&key));
+                        if let Some(key) = due {
+                            model.remove(&key);
+                        }
                         if timers.pop_due(at) != due {
                             return false;
                         }
                     }
                 }
+
                 timers.len() == model.len()
                     && timers.get(key) == model.get(&key).copied()
                     && timers.next() == model.values().min().copied()

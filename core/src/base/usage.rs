@@ -1,20 +1,20 @@
-//! Compares what a node stores with the limits in its config. For simulators.
+//! Lets simulators compare what a node stores with its configured limits.
 
 use alloc::vec::Vec;
 
 /// One kind of data that a node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageRow {
-    /// Name of the data. The amounts are numbers of items, or bytes if the name says so. A name that begins with
-    /// "worst" stands for the peer with the highest amount.
+    /// What is stored. Amounts count items, or bytes if the name says so. A name that starts with "worst"
+    /// refers to the peer with the highest amount.
     pub name: &'static str,
     /// Current amount.
     pub used: usize,
-    /// Maximum amount, from the config and the constants of the protocol.
+    /// Maximum amount, derived from the config and the protocol's constants.
     pub limit: usize,
 }
 
-/// Everything that a node stores and limits; see `Node::usage`.
+/// The current size and limit of everything that a node stores; see `Node::usage`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     rows: Vec<UsageRow>,
@@ -30,7 +30,7 @@ impl Usage {
         &self.rows
     }
 
-    /// Returns the rows above their limit. There are none, unless the node has a bug.
+    /// Returns the rows that exceed their limit. Any such row is a bug in the node.
     pub fn exceeded(&self) -> impl Iterator<Item = &UsageRow> {
         self.rows.iter().filter(|row| row.used > row.limit)
     }

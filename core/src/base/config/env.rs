@@ -11,10 +11,12 @@ use zeroize::Zeroizing;
 const KEY: &str = "QUORATE_KEY";
 const KEY_FILE: &str = "QUORATE_KEY_FILE";
 const INSECURE: &str = "QUORATE_INSECURE";
-/// Stands for a secret value in an error.
+/// Replaces a secret value in error messages.
 const HIDDEN: &str = "(hidden)";
+/// Length of the shortest text that could be a key: base64 without padding.
+const MIN_KEY_TEXT: usize = 43;
 
-/// Names the variable of a field, for example `QUORATE_MAX_TTL` for `max_ttl`.
+/// Expands to the name of a field's variable, for example `QUORATE_MAX_TTL` for `max_ttl`.
 macro_rules! variable {
     ($field:ident) => {{
         const LOWER: &str = concat!("QUORATE_", stringify!($field));
@@ -38,9 +40,9 @@ pub(super) const fn upper<const N: usize>(text: &str) -> [u8; N] {
 impl Config {
     /// Reads the settings from environment variables.
     ///
-    /// Each field has a variable with its name in capitals, such as `QUORATE_SEEDS` or `QUORATE_MAX_TTL`. A
-    /// field without a variable has its default. Other variables are ignored, because Kubernetes sets some with the
-    /// same prefix for a service with the name `quorate`.
+    /// Each field has a variable named after it in upper case, such as `QUORATE_SEEDS` or `QUORATE_MAX_TTL`.
+    /// A field whose variable is unset keeps its default. Unknown variables are ignored, because Kubernetes
+    /// sets some with the same prefix for a service named `quorate`.
     ///
     /// | setting | form |
     /// |---|---|
@@ -49,28 +51,30 @@ impl Config {
     /// | durations | a whole number of `ms`, `s`, `m` or `h`: `500ms`, `15s` |
     /// | optional values | `none` for `None` |
     ///
-    /// [`Locks`] lists the variables of `locks`. At most one of them may be set.
+    /// [`Locks`] lists the variables for `locks`. At most one of them may be set.
     ///
-    /// At most one of these variables may be set:
+    /// Likewise, at most one of these may be set:
     ///
-    /// - `QUORATE_KEY_FILE` names a file with the keys, see [`KeyRing::parse`].
-    /// - `QUORATE_KEY` has the key itself, or several keys separated by commas. The first key encrypts. Prefer the file,
-    ///   because child processes inherit a variable, and crash reports often contain it. No error shows its value.
-    /// - `QUORATE_INSECURE=true` chooses [`Config::insecure`]. It never replaces a key: if the program also sets one,
-    ///   before or after this call, [`Config::validate`] fails and the node does not start.
+    /// - `QUORATE_KEY_FILE` names a key file; see [`KeyRing::parse`].
+    /// - `QUORATE_KEY` holds the key itself, or several keys separated by commas, of which the first
+    ///   encrypts. Prefer the file, because child processes inherit variables and crash reports often include
+    ///   them. Errors never show the value.
+    /// - `QUORATE_INSECURE=true` selects [`Config::insecure`]. It never overrides a key: if the program also
+    ///   sets one, before or after this call, [`Config::validate`] fails and the node does not start.
     ///
     /// # Errors
-    /// [`ConfigError`] with all faults, if a value has the wrong form or the key file cannot be read. If only bounds
-    /// are exceeded, [`Config::validate`] reports it, so that the application can change settings before.
+    /// [`ConfigError`] with all faults, if a value is malformed or the key file cannot be read. Values that
+    /// are merely out of range are left to [`Config::validate`], so that the application can adjust them
+    /// first.
     pub fn from_env() -> Result<Self, ConfigError> {
         Self::default().with_env()
     }
 
-    /// Replaces the settings that have an environment variable, as [`Config::from_env`] describes. The others stay, for
-    /// example those from a file.
+    /// Overrides the settings whose environment variable is set, as described in [`Config::from_env`]. The
+    /// rest keep their values, for example those from a file.
     ///
     /// # Errors
-    /// Those of [`Config::from_env`].
+    /// The same as [`Config::from_env`].
     pub fn with_env(self) -> Result<Self, ConfigError> {
         self.with_variables(std::env::vars_os())
     }
@@ -86,6 +90,7 @@ impl Config {
         };
         let mut config = self;
         config.read_variables(&mut variables);
+
         if let Some(locks) = variables.locks() {
             // Otherwise one forgotten variable would let each replica of a service hold every lock.
             if locks == Locks::alone() && ![Locks::default(), Locks::alone()].contains(&config.locks) {
@@ -97,10 +102,12 @@ impl Config {
             }
             config.locks = locks;
         }
+
         match variables.security() {
             Security::Unset => {}
             Security::Insecure => {
-                // A forgotten variable must not open the cluster. Keep the key, and let `validate` report the conflict.
+                // A forgotten variable must not open the cluster. Keep the key, and let `validate` report the
+                // conflict.
                 config.has_insecure_variable = true;
                 if matches!(config.security, Security::Unset) {
                     config.security = Security::Insecure;
@@ -108,28 +115,47 @@ impl Config {
             }
             security => config.security = security,
         }
+
         let Variables {
             found, mut faults, ..
         } = variables;
         if faults.is_empty() {
             return Ok(config);
         }
-        // The operator has to correct the variables anyway. So this also reports exceeded bounds.
-        for fault in config.validate().err().into_iter().flat_map(|error| error.faults) {
-            if let Some(&(_, name)) = found.iter().find(|(field, _)| *field == fault.field) {
-                faults.push(ConfigFault { field: name, ..fault });
+
+        // The operator has to fix the variables anyway, so report out-of-range values as well.
+        if let Err(error) = config.validate() {
+            for fault in error.faults {
+                if let Some(variable) = found.iter().find(|variable| variable.field == fault.field) {
+                    faults.push(ConfigFault {
+                        field: variable.name,
+                        ..fault
+                    });
+                }
             }
         }
         Err(ConfigError { faults })
     }
 }
 
-/// The environment variables, with the fields and the faults found in them.
+/// The environment variables, and what reading them has turned up so far.
 pub(super) struct Variables {
     values: BTreeMap<OsString, OsString>,
-    /// Fields that were set, with the names of their variables.
-    found: Vec<(&'static str, &'static str)>,
+    /// The variables that were read successfully.
+    found: Vec<FoundVariable>,
     faults: Vec<ConfigFault>,
+}
+
+/// A variable that has set a field.
+struct FoundVariable {
+    field: &'static str,
+    name: &'static str,
+}
+
+/// A setting for locks, and the variable that selected it.
+struct LocksChoice {
+    variable: &'static str,
+    locks: Locks,
 }
 
 impl Variables {
@@ -138,13 +164,14 @@ impl Variables {
         let Some(value) = self.values.get(OsStr::new(name)) else {
             return;
         };
+
         match value.to_str().and_then(T::read) {
             Some(value) => {
                 *setting = value;
-                self.found.push((field, name));
+                self.found.push(FoundVariable { field, name });
             }
             None => {
-                // The URL of a witness may contain a password.
+                // A witness URL may contain a password.
                 let value = match field {
                     "witness" => String::from(HIDDEN),
                     _ => value.to_string_lossy().into_owned(),
@@ -154,7 +181,8 @@ impl Variables {
         }
     }
 
-    /// Returns the setting for locks, if a variable chooses it. A variable that is empty or `false` chooses nothing.
+    /// Returns the setting for locks, if a variable selects one. Variables that are empty or `false` are
+    /// ignored.
     fn locks(&mut self) -> Option<Locks> {
         let switch = |locks: Locks| move |is_on: bool| is_on.then_some(locks);
         let choices = [
@@ -174,38 +202,59 @@ impl Variables {
             ),
             self.choice("locks", variable!(alone), switch(Locks::alone())),
         ];
+
         let mut choices = choices.into_iter().flatten();
-        let (first, locks) = choices.next()?;
-        for (other, _) in choices {
+        let LocksChoice {
+            variable: first,
+            locks,
+        } = choices.next()?;
+        for other in choices {
             let allowed = alloc::format!("unset if {first} is set, because a node has one setting for locks");
-            self.fault(other, "(set)", allowed);
+            self.fault(other.variable, "(set)", allowed);
         }
         Some(locks)
     }
 
+    /// Reads one of the variables for locks. Returns `None` if it is unset, empty or malformed, or if
+    /// `choose` declines its value.
     fn choice<T: Text + Default>(
         &mut self,
         field: &'static str,
         name: &'static str,
         choose: impl FnOnce(T) -> Option<Locks>,
-    ) -> Option<(&'static str, Locks)> {
+    ) -> Option<LocksChoice> {
         if self.values.get(OsStr::new(name))?.is_empty() {
             return None;
         }
-        let (mut value, faults) = (T::default(), self.faults.len());
+
+        let earlier_faults = self.faults.len();
+        let mut value = T::default();
         self.read(field, name, &mut value);
-        let is_valid = self.faults.len() == faults;
-        Some((name, is_valid.then(|| choose(value))??))
+        if self.faults.len() != earlier_faults {
+            return None;
+        }
+
+        let locks = choose(value)?;
+        Some(LocksChoice {
+            variable: name,
+            locks,
+        })
     }
 
-    /// Returns the security that a variable chooses. An empty `QUORATE_KEY` chooses nothing.
+    /// Returns the security setting that the variables select. An empty `QUORATE_KEY` counts as unset.
     fn security(&mut self) -> Security {
         let mut insecure = false;
         self.read("insecure", INSECURE, &mut insecure);
+
+        // Take the key out of the map, so that this copy is wiped after use.
         let path = self.values.remove(OsStr::new(KEY_FILE));
-        let text = self.values.remove(OsStr::new(KEY));
-        let text = text.map(|text| Zeroizing::new(text.into_encoded_bytes()));
-        match (path, text.filter(|text| !text.is_empty())) {
+        let text = self
+            .values
+            .remove(OsStr::new(KEY))
+            .map(|text| Zeroizing::new(text.into_encoded_bytes()))
+            .filter(|text| !text.is_empty());
+
+        match (path, text) {
             (None, None) if insecure => return Security::Insecure,
             (None, None) => {}
             _ if insecure => {
@@ -234,11 +283,13 @@ impl Variables {
         let keys = std::fs::read_to_string(path)
             .map_err(|error| error.to_string())
             .and_then(|text| KeyRing::parse(&Zeroizing::new(text)).map_err(|error| error.to_string()));
+
         match keys {
             Ok(keys) => Security::Keys(keys),
             Err(error) => {
-                // Someone may have put the key itself there. It has at least 43 characters, as base64 without padding.
-                let shown = if path.len() < 43 || std::path::Path::new(path).exists() {
+                // Someone may have put the key itself in this variable, so a long value is only shown if the
+                // file exists.
+                let shown = if path.len() < MIN_KEY_TEXT || std::path::Path::new(path).exists() {
                     path.to_string_lossy().into_owned()
                 } else {
                     String::from("(hidden, it could be a key)")
@@ -279,7 +330,7 @@ mod tests {
             .collect()
     }
 
-    /// Writes a file that is removed at the end of the test.
+    /// A file that is removed at the end of the test.
     struct KeyFile(std::path::PathBuf);
 
     impl KeyFile {
@@ -315,6 +366,7 @@ mod tests {
             ("QUORATE_INSECURE", "true"),
         ])
         .unwrap();
+
         assert_eq!(config.validate(), Ok(()));
         assert_eq!(config.seeds, ["a.example:5000", "b.example"]);
         assert_eq!(config.bind_addr(), Ok("[::]:7000".parse().unwrap()));
@@ -410,21 +462,26 @@ mod tests {
             ("QUORATE_KEY_FILE", "/nowhere".into()),
             ("QUORATE_MAX_LOCKS", "0".into()),
         ];
+
         let mut found = faults(&variables);
         found.sort_by_key(|(name, _)| expected.iter().position(|(other, _)| other == name));
         assert_eq!(found, expected);
+
         let text = read(&variables).unwrap_err().to_string();
         assert!(
             text.contains("QUORATE_MAX_TTL = 15: must be a duration such as 500ms, 15s"),
             "{text}"
         );
-        // An exceeded bound alone is left to `validate`, because the application can still change the config.
+
+        // An out-of-range value alone is left to `validate`, because the application can still change the
+        // config.
         assert!(read(&[("QUORATE_MAX_LOCKS", "0")]).is_ok());
     }
 
     #[test]
     fn keys_come_from_a_file_and_are_never_shown() {
-        let (old, new) = (SecretKey::from_bytes([1; 32]), SecretKey::from_bytes([2; 32]));
+        let old = SecretKey::from_bytes([1; 32]);
+        let new = SecretKey::from_bytes([2; 32]);
         let text = [new.to_text().as_ref(), old.to_text().as_ref()].concat();
         let file = KeyFile::new("ring", &text);
         let config = read(&[("QUORATE_KEY_FILE", file.path()), ("QUORATE_INSECURE", "false")]).unwrap();
@@ -449,7 +506,8 @@ mod tests {
 
     #[test]
     fn keys_come_from_a_variable_and_are_never_shown() {
-        let (old, new) = ("ab".repeat(32), "cd".repeat(32));
+        let old = "ab".repeat(32);
+        let new = "cd".repeat(32);
         let config = read(&[("QUORATE_KEY", &alloc::format!("{new}, {old}"))]).unwrap();
         assert!(!alloc::format!("{config:?}").contains("cdcd"));
         let Security::Keys(keys) = config.security else {

@@ -1,4 +1,4 @@
-//! Reads settings from files, with serde.
+//! Deserializes settings from files with serde.
 
 use super::text::Text;
 use alloc::string::{String, ToString as _};
@@ -7,8 +7,8 @@ use core::fmt;
 use core::marker::PhantomData;
 use serde::de::{Deserializer, Error, SeqAccess, Unexpected, Visitor};
 
-/// Reads the value of a setting. It has the same form as in an environment variable; numbers and switches may also
-/// have their own types.
+/// Deserializes one setting. It takes the same form as in an environment variable, except that numbers and
+/// booleans may also use the format's native types.
 pub(super) fn setting<'de, T: Text, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     deserializer.deserialize_any(Setting(PhantomData))
 }
@@ -52,7 +52,7 @@ impl<'de, T: Text> Visitor<'de> for Setting<T> {
         T::from_list(items).ok_or_else(|| Error::invalid_type(Unexpected::Seq, &self))
     }
 
-    /// JSON has `null` for a value that is not set.
+    /// JSON uses `null` for an unset value.
     fn visit_unit<E: Error>(self) -> Result<T, E> {
         self.read("none", Unexpected::Unit)
     }

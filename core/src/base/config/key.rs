@@ -7,12 +7,13 @@ use core::fmt;
 use core::str::FromStr;
 use zeroize::Zeroize as _;
 
-/// A 32-byte secret key that all members of a cluster share. It is wiped when it is dropped. `Debug` shows only its
-/// id.
+/// A 32-byte secret key shared by all members of a cluster.
+///
+/// It is wiped on drop, and `Debug` shows only its id.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretKey([u8; 32]);
 
-/// Id of a key: the first 8 bytes of its hash. It reveals nothing about the key.
+/// A key's id: the first 8 bytes of its hash. It reveals nothing about the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; 8]);
 
@@ -28,7 +29,7 @@ impl fmt::Display for KeyId {
     }
 }
 
-/// Error in a key or a key file. It never contains any part of the text.
+/// An invalid key or key file. The error never contains any of the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
@@ -38,28 +39,28 @@ pub enum KeyError {
     /// The text is neither 64 hexadecimal digits nor 44 characters of base64.
     #[error("key (line {line}): must be 64 hexadecimal digits or 44 characters of base64")]
     Text {
-        /// Line in the key file, from 1.
+        /// Line number in the key file, starting at 1.
         line: usize,
     },
-    /// There is no key.
+    /// No key was given.
     #[error("keys: none given, at least one is needed")]
     Empty,
-    /// There are this many different keys. A ring has at most 8.
+    /// This many distinct keys were given, but a ring holds at most 8.
     #[error("keys: {0} given, at most 8 are allowed")]
     TooMany(usize),
 }
 
 impl SecretKey {
-    /// Creates a key from 32 secret bytes. Take them from the random generator of the operating system, never from a
-    /// password.
+    /// Creates a key from 32 secret bytes. Get them from the operating system's random number generator,
+    /// never from a password.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Creates a new key from 32 random bytes of the operating system.
+    /// Generates a key with the operating system's random number generator.
     ///
     /// # Errors
-    /// The system has no random generator, or does not permit its use.
+    /// Fails if the system has no random number generator, or does not permit its use.
     #[cfg(feature = "std")]
     pub fn generate() -> std::io::Result<Self> {
         let mut key = Self([0; 32]);
@@ -70,7 +71,7 @@ impl SecretKey {
     /// Creates a key from a slice.
     ///
     /// # Errors
-    /// [`KeyError::Length`] if the slice does not have exactly 32 bytes.
+    /// [`KeyError::Length`] if the slice is not exactly 32 bytes long.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, KeyError> {
         bytes
             .try_into()
@@ -78,21 +79,23 @@ impl SecretKey {
             .map_err(|_| KeyError::Length(bytes.len()))
     }
 
-    /// Parses 64 hexadecimal digits, or 44 characters of base64 (standard or URL-safe). White space around the text
-    /// is ignored.
+    /// Parses 64 hexadecimal digits, or 44 characters of base64 (standard or URL-safe). Surrounding
+    /// whitespace is ignored.
     ///
     /// # Errors
     /// [`KeyError::Text`] if the text is neither.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let text = text.trim();
         let mut key = Self([0; 32]);
-        // These decoders use no tables, so their time does not reveal the digits of the key.
+
+        // These decoders use no lookup tables, so their timing does not leak the key.
         let len = match text.len() {
             64 => base16ct::mixed::decode(text, &mut key.0).ok().map(<[u8]>::len),
             44 if text.contains(['-', '_']) => Base64Url::decode(text, &mut key.0).ok().map(<[u8]>::len),
             44 => Base64::decode(text, &mut key.0).ok().map(<[u8]>::len),
             _ => None,
         };
+
         if len == Some(32) {
             Ok(key)
         } else {
@@ -116,11 +119,12 @@ impl SecretKey {
         text
     }
 
-    /// Returns the id of this key.
+    /// Returns this key's id.
     pub fn id(&self) -> KeyId {
         let mut hash = blake2::Blake2s256::default();
         hash.update(b"quorate key id v1");
         hash.update(self.0);
+
         let mut id = [0; 8];
         id.copy_from_slice(&hash.finalize()[..8]);
         KeyId(id)
@@ -151,10 +155,10 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// A key as text: 64 hexadecimal digits and a line feed. It is wiped when it is dropped.
+/// A key as text: 64 hexadecimal digits and a line feed. It is wiped on drop.
 ///
-/// Only `as_ref()` returns the text. `Debug` hides it, and there is no `Display`, so that it cannot get into a log by
-/// accident.
+/// The text is only available through `as_ref()`. `Debug` hides it and there is no `Display`, so it cannot
+/// end up in a log by accident.
 pub struct KeyText([u8; 65]);
 
 impl AsRef<[u8]> for KeyText {
@@ -188,7 +192,8 @@ impl KeyRing {
     /// Creates a ring. The first key encrypts. Duplicate keys are dropped.
     ///
     /// # Errors
-    /// [`KeyError::Empty`] without a key, [`KeyError::TooMany`] with more than 8 different keys.
+    /// [`KeyError::Empty`] if there are no keys, or [`KeyError::TooMany`] if there are more than 8 distinct
+    /// ones.
     pub fn from_keys(keys: impl IntoIterator<Item = SecretKey>) -> Result<Self, KeyError> {
         let mut ring: Vec<SecretKey> = Vec::new();
         for key in keys {
@@ -196,23 +201,32 @@ impl KeyRing {
                 ring.push(key);
             }
         }
+
         match ring.len() {
             0 => Err(KeyError::Empty),
             1..=8 => Ok(Self(ring)),
-            n => Err(KeyError::TooMany(n)),
+            count => Err(KeyError::TooMany(count)),
         }
     }
 
-    /// Parses a key file with one key per line. The first key encrypts. Empty lines and lines that begin with `#` are
-    /// skipped.
+    /// Parses a key file with one key per line. The first key encrypts. Blank lines and lines that start with
+    /// `#` are skipped.
     ///
     /// # Errors
-    /// [`KeyError::Text`] with the number of the first invalid line, and the errors of [`KeyRing::from_keys`].
+    /// [`KeyError::Text`] with the number of the first invalid line, or any error from
+    /// [`KeyRing::from_keys`].
     pub fn parse(text: &str) -> Result<Self, KeyError> {
-        let lines = text.lines().enumerate().map(|(i, line)| (i + 1, line.trim()));
-        let keys = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-        let keys = keys.map(|(line, text)| SecretKey::parse(text).map_err(|_| KeyError::Text { line }));
-        Self::from_keys(keys.collect::<Result<Vec<_>, _>>()?)
+        let mut keys = Vec::new();
+        for (index, line) in text.lines().enumerate() {
+            let line = line.trim();
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+
+            let key = SecretKey::parse(line).map_err(|_| KeyError::Text { line: index + 1 })?;
+            keys.push(key);
+        }
+        Self::from_keys(keys)
     }
 
     /// Returns all keys. The first one encrypts.

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// How a cluster makes sure that a lock has one holder. All replicas of a service have the same value.
+/// How a cluster ensures that a lock has only one holder. All replicas of a service must use the same value.
 ///
 /// | setting | for | your promise | variable |
 /// |---|---|---|---|
@@ -16,9 +16,9 @@ use core::fmt;
 /// | [`best_effort`](Self::best_effort) | caches | none, and a lock can have two holders | `QUORATE_BEST_EFFORT_LOCKS=true` |
 /// | [`alone`](Self::alone) | development and tests | no other process needs the locks | `QUORATE_ALONE=true` |
 ///
-/// With the default, a node has members and messages, and its lock requests fail.
+/// By default, a node has members and messages, but its lock requests fail.
 ///
-/// In a file of settings, the value is `{ witness = "URL" }`, `{ voters = ["a", "b", "c"] }`, `{ cluster_size = 3 }`,
+/// In a settings file, write `{ witness = "URL" }`, `{ voters = ["a", "b", "c"] }`, `{ cluster_size = 3 }`,
 /// `"best_effort"` or `"alone"`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(transparent))]
@@ -55,7 +55,7 @@ pub enum LockMode {
     Witness,
     /// [`Locks::best_effort`].
     BestEffort,
-    /// [`Locks::alone`]: the locks hold in this process only.
+    /// [`Locks::alone`]: locks are exclusive only within this process.
     Alone,
 }
 
@@ -73,42 +73,49 @@ impl fmt::Display for LockMode {
 }
 
 impl Locks {
-    /// Uses a witness: a small record in another system, which makes locks safe with any number of replicas.
-    /// [`WitnessUrl`] lists the forms of the URL.
+    /// Uses a witness: a small record in another system that makes locks safe with any number of replicas.
+    /// [`WitnessUrl`] lists the URL formats.
     ///
-    /// The coordinator rewrites the record ten times in each `max_ttl`. The record has the address of the coordinator,
-    /// so `seeds` are optional. **All locks are lost** if the witness is away for longer than 0.9 times `max_ttl`, or
-    /// while the coordinator crashes.
+    /// The coordinator rewrites the record ten times per `max_ttl`. The record includes the coordinator's
+    /// address, so `seeds` are optional.
+    ///
+    /// **All locks are lost** if a witness outage lasts longer than 0.9 times `max_ttl`, or if the
+    /// coordinator crashes during an outage.
     pub fn witness(url: impl Into<WitnessUrl>) -> Self {
         Self(Choice::Witness(url.into()))
     }
 
-    /// Lets the processes with these names vote: 1 to 15 different values of the setting `name`. All other processes
-    /// are observers. Broadcasts and locks need a majority of the names. After a start of that majority, locks wait for
-    /// `max_ttl`.
+    /// Lets the processes with these names vote: 1 to 15 distinct values of the `name` setting. All other
+    /// processes are observers.
     ///
-    /// Never run two processes with one of these names at the same time, paused ones included: two groups could then
-    /// grant the same lock.
+    /// Broadcasts and locks need a majority of the named processes. After that majority starts, locks wait
+    /// for `max_ttl`.
+    ///
+    /// Never run two processes with the same one of these names at once, even if one is paused. Two groups
+    /// could then grant the same lock.
     pub fn voters(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self(Choice::Voters(names.into_iter().map(Into::into).collect()))
     }
 
     /// Works like [`voters`](Self::voters) without names: the cluster has `size` voters, 1 to 15.
     ///
-    /// Never run more voters at the same time, paused ones included: two groups could then grant the same lock.
+    /// Never run more voters than that at once, counting paused ones. Two groups could then grant the same
+    /// lock.
     pub const fn cluster_size(size: u8) -> Self {
         Self(Choice::ClusterSize(size))
     }
 
-    /// Grants locks with any number of replicas, and without a witness. A lock can have two holders after a network
-    /// failure, or after half of the replicas that vote have failed.
+    /// Grants locks with any number of replicas and no witness. A lock can have two holders after a network
+    /// failure, or after half of the voters have failed.
     pub const fn best_effort() -> Self {
         Self(Choice::BestEffort)
     }
 
-    /// Runs a node without a cluster, which grants locks at once. **Its locks hold in this process only.**
+    /// Runs a standalone node that grants locks immediately. **Its locks are exclusive only within this
+    /// process.**
     ///
-    /// The node needs no key, ignores `bind`, and receives nothing from other processes. It must have no `seeds`.
+    /// The node needs no key, ignores `bind`, and receives nothing from other processes. It must have no
+    /// `seeds`.
     pub const fn alone() -> Self {
         Self(Choice::Alone)
     }
@@ -125,7 +132,7 @@ impl Locks {
         }
     }
 
-    /// Returns the URL of the witness, if there is a witness.
+    /// Returns the witness URL, if there is one.
     pub const fn witness_url(&self) -> Option<&WitnessUrl> {
         match &self.0 {
             Choice::Witness(url) => Some(url),
@@ -133,7 +140,7 @@ impl Locks {
         }
     }
 
-    /// Returns the names of [`voters`](Self::voters). The list is empty with any other setting.
+    /// Returns the names passed to [`voters`](Self::voters), or an empty list with any other setting.
     pub fn voter_names(&self) -> &[String] {
         match &self.0 {
             Choice::Voters(names) => names,
@@ -141,7 +148,8 @@ impl Locks {
         }
     }
 
-    /// Returns the number of voters with [`voters`](Self::voters) or [`cluster_size`](Self::cluster_size), else 0.
+    /// Returns the number of voters set by [`voters`](Self::voters) or [`cluster_size`](Self::cluster_size),
+    /// or 0 with any other setting.
     pub fn fixed_voters(&self) -> usize {
         match self.0 {
             Choice::ClusterSize(size) => size.into(),
@@ -157,11 +165,15 @@ impl Locks {
         }
     }
 
-    /// Returns the position of `name` among the sorted voters; `None` if it is not one of them.
+    /// Returns the index of `name` among the sorted voters, or `None` if it is not one of them.
     pub(crate) fn voter_index(&self, name: &str) -> Option<u8> {
-        let names = || self.voter_names().iter().map(String::as_str);
-        let before = names().filter(|&voter| voter < name).count();
-        names().any(|voter| voter == name).then_some(before as u8)
+        let voters = self.voter_names();
+        if !voters.iter().any(|voter| voter == name) {
+            return None;
+        }
+
+        let index = voters.iter().filter(|voter| voter.as_str() < name).count();
+        Some(index as u8)
     }
 
     pub(super) fn check(&self, faults: &mut Faults) {
@@ -175,6 +187,7 @@ impl Locks {
                 if !(1..=MAX_CLUSTER_SIZE.into()).contains(&names.len()) {
                     faults.add("voters", names.len(), format!("1 to {MAX_CLUSTER_SIZE} names"));
                 }
+
                 for (index, name) in names.iter().enumerate() {
                     if !(1..=MAX_NAME).contains(&name.len()) || names[..index].contains(name) {
                         faults.add(

@@ -4,7 +4,7 @@ use crate::base::{canonical, is_shareable};
 use alloc::string::String;
 use core::net::{IpAddr, SocketAddr};
 
-/// The port of a seed without one, if neither `advertise` nor `bind` has a port.
+/// The port for seeds that have none, if neither `advertise` nor `bind` provides one.
 pub const DEFAULT_PORT: u16 = 5000;
 
 /// A parsed entry of `Config::seeds`.
@@ -21,7 +21,7 @@ pub enum Seed {
     },
 }
 
-/// The text is not a valid seed.
+/// The error returned when text is not a valid seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "must be host, host:port, a unicast address, or [IPv6]:port, not link-local, with a port of 1 to 65535"
@@ -29,52 +29,55 @@ pub enum Seed {
 pub struct SeedError;
 
 impl Seed {
-    /// Parses `host`, `host:port`, an IPv4 or IPv6 address, `ipv4:port` or `[ipv6]:port`. A seed without a port
-    /// gets `default_port`, which is normally [`Config::seed_port`](crate::Config::seed_port).
+    /// Parses `host`, `host:port`, an IPv4 or IPv6 address, `ipv4:port` or `[ipv6]:port`. A seed without a
+    /// port gets `default_port`, which is normally [`Config::seed_port`](crate::Config::seed_port).
     ///
     /// # Errors
-    /// [`SeedError`] if the text is none of these, if the port is not 1 to 65535, or if the address is link-local or
-    /// not unicast.
+    /// [`SeedError`] if the text is none of these, if the port is not 1 to 65535, or if the address is
+    /// link-local or not unicast.
     pub fn parse(text: &str, default_port: u16) -> Result<Self, SeedError> {
-        let addr = |addr: SocketAddr| {
-            let addr = canonical(addr);
-            if addr.port() != 0 && is_shareable(addr.ip()) {
-                Ok(Self::Addr(addr))
-            } else {
-                Err(SeedError)
-            }
-        };
-        if let Ok(found) = text.parse() {
-            return addr(found);
+        if let Ok(addr) = text.parse() {
+            return Self::from_addr(addr);
         }
-        if let Ok(ip) = text
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .parse::<IpAddr>()
-        {
-            return addr(SocketAddr::new(ip, default_port));
+        let unbracketed = text.trim_start_matches('[').trim_end_matches(']');
+        if let Ok(ip) = unbracketed.parse::<IpAddr>() {
+            return Self::from_addr(SocketAddr::new(ip, default_port));
         }
+
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) => (host, port.parse().map_err(|_| SeedError)?),
             None => (text, default_port),
         };
-        let label = |l: &str| {
-            !l.is_empty()
-                && l.len() <= 63
-                && l.bytes()
-                    .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-        };
-        let name = host.strip_suffix('.').unwrap_or(host);
-        if port == 0 || name.len() > 253 || !name.split('.').all(label) {
+        if port == 0 || !is_host_name(host) {
             return Err(SeedError);
         }
-        // Only digits and dots: a mistyped IPv4 address, which could never be resolved.
-        if name.bytes().all(|b| b.is_ascii_digit() || b == b'.') {
-            return Err(SeedError);
-        }
+
         Ok(Self::Name {
             host: String::from(host),
             port,
         })
     }
+
+    fn from_addr(addr: SocketAddr) -> Result<Self, SeedError> {
+        let addr = canonical(addr);
+        if addr.port() == 0 || !is_shareable(addr.ip()) {
+            return Err(SeedError);
+        }
+        Ok(Self::Addr(addr))
+    }
+}
+
+fn is_host_name(host: &str) -> bool {
+    let name = host.strip_suffix('.').unwrap_or(host);
+    if name.len() > 253 || !name.split('.').all(is_label) {
+        return false;
+    }
+
+    // A name of only digits and dots is a mistyped IPv4 address, which would never resolve.
+    !name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+}
+
+fn is_label(label: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    (1..=63).contains(&label.len()) && label.bytes().all(is_allowed)
 }

@@ -31,6 +31,7 @@ fn validate_reports_all_faults_with_range() {
         .metadata(alloc::vec![0; 513])
         .tune(|tuning| tuning.window_bytes(5_usize))
         .bind("nowhere".to_string());
+
     let error = config.validate().unwrap_err();
     let fields: Vec<_> = error.faults.iter().map(|f| f.field).collect();
     let expected = [
@@ -44,6 +45,7 @@ fn validate_reports_all_faults_with_range() {
         "window_bytes",
     ];
     assert_eq!(fields, expected);
+
     let text = error.to_string();
     for part in [
         "cluster_size = 16: must be 1 to 15",
@@ -95,6 +97,7 @@ fn seeds_are_parsed_in_all_forms() {
     assert_eq!(Seed::parse("[::1]", 5000), addr("[::1]:5000"));
     assert_eq!(Seed::parse("[::1]:9", 5000), addr("[::1]:9"));
     assert_eq!(Seed::parse("[::ffff:10.0.0.1]:9", 5000), addr("10.0.0.1:9"));
+
     let name = |host: &str, port| {
         Ok(Seed::Name {
             host: host.to_string(),
@@ -103,6 +106,7 @@ fn seeds_are_parsed_in_all_forms() {
     };
     assert_eq!(Seed::parse("a_b.local.", 5000), name("a_b.local.", 5000));
     assert_eq!(Seed::parse("a-b:65535", 5000), name("a-b", 65535));
+
     for bad in [
         "",
         ":1",
@@ -223,13 +227,24 @@ quickcheck! {
 
 #[test]
 fn lock_settings_out_of_range_are_rejected() {
-    let (secs, ms) = (Duration::from_secs, Duration::from_millis);
-    let min = valid().max_ttl(secs(1)).drift_permille(1).lock_ttl(secs(1));
-    let min = min.waiter_ttl(secs(2)).max_waiters(1).max_locks(1);
-    let max = valid().max_ttl(secs(300)).drift_permille(100).lock_ttl(secs(300));
-    let max = max.waiter_ttl(secs(60)).max_waiters(1 << 16).max_locks(1 << 16);
-    let (min, max) = (min.max_lock_bytes(4 << 10), max.max_lock_bytes(8 << 20));
+    let min = valid()
+        .max_ttl(secs(1))
+        .drift_permille(1)
+        .lock_ttl(secs(1))
+        .waiter_ttl(secs(2))
+        .max_waiters(1)
+        .max_locks(1)
+        .max_lock_bytes(4 << 10);
+    let max = valid()
+        .max_ttl(secs(300))
+        .drift_permille(100)
+        .lock_ttl(secs(300))
+        .waiter_ttl(secs(60))
+        .max_waiters(1 << 16)
+        .max_locks(1 << 16)
+        .max_lock_bytes(8 << 20);
     assert_eq!((min.validate(), max.validate()), (Ok(()), Ok(())));
+
     for (config, field) in [
         (valid().max_ttl(ms(999)), "max_ttl"),
         (valid().max_ttl(ms(300_001)), "max_ttl"),

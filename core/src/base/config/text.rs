@@ -1,4 +1,4 @@
-//! How people write the values of settings, in environment variables and in files.
+//! The text form of settings, as written in environment variables and files.
 
 use super::{Role, WitnessUrl};
 use crate::base::{Duration, parse_duration};
@@ -6,15 +6,15 @@ use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
-/// The type of a setting.
+/// A type that a setting can have.
 pub(super) trait Text: Sized {
-    /// The allowed form, for errors.
+    /// Describes the expected format, for error messages.
     const FORM: &'static str;
 
-    /// Reads a value. Returns `None` if the text has another form.
+    /// Parses a value. Returns `None` if the text is malformed.
     fn read(text: &str) -> Option<Self>;
 
-    /// Takes a list from a file. Returns `None` if the setting is not a list.
+    /// Converts a list from a settings file. Returns `None` if the setting is not a list.
     #[cfg(feature = "serde")]
     fn from_list(_: Vec<String>) -> Option<Self> {
         None
@@ -25,9 +25,13 @@ impl Text for Vec<String> {
     const FORM: &'static str = "a list, separated by commas";
 
     fn read(text: &str) -> Option<Self> {
-        let entries = text.split(',').map(str::trim);
-        let entries = entries.filter(|entry| !entry.is_empty());
-        Some(entries.map(String::from).collect())
+        let entries = text
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty())
+            .map(String::from)
+            .collect();
+        Some(entries)
     }
 
     #[cfg(feature = "serde")]
@@ -76,6 +80,7 @@ fn duration(text: &str) -> Option<Duration> {
     parse_duration(text).ok()
 }
 
+/// Parses `none`, or a value that `read` accepts. As in [`Text::read`], the outer `None` means malformed.
 fn optional<T>(text: &str, read: fn(&str) -> Option<T>) -> Option<Option<T>> {
     match text {
         "none" => Some(None),

@@ -1,4 +1,4 @@
-//! Validates a config. All faults are reported at once, each with the field, its value and the allowed range.
+//! Config validation. All faults are reported at once, each with its field, value and allowed range.
 
 use super::{
     Config, DRIFT_PERMILLE, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Role, Security,
@@ -28,17 +28,17 @@ impl Display for ConfigFault {
     }
 }
 
-/// All faults of a config.
+/// The error returned for an invalid config. It lists every fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConfigError {
-    /// The faults; at least one.
+    /// The faults. There is always at least one.
     pub faults: Vec<ConfigFault>,
 }
 
 impl ConfigError {
-    /// Creates an error with one fault. It is meant for checks that only an adapter can do, for example whether an
-    /// address can be bound.
+    /// Creates an error with a single fault. Use it for checks that only an adapter can make, such as whether
+    /// an address can be bound.
     pub fn one(field: &'static str, value: impl Display, allowed: impl Display) -> Self {
         let fault = ConfigFault {
             field,
@@ -54,8 +54,9 @@ impl ConfigError {
 impl Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("invalid configuration")?;
-        for (i, fault) in self.faults.iter().enumerate() {
-            write!(f, "{} {fault}", if i == 0 { ":" } else { ";" })?;
+        for (index, fault) in self.faults.iter().enumerate() {
+            let separator = if index == 0 { ":" } else { ";" };
+            write!(f, "{separator} {fault}")?;
         }
         Ok(())
     }
@@ -63,6 +64,7 @@ impl Display for ConfigError {
 
 impl core::error::Error for ConfigError {}
 
+/// Collects the faults that validation finds.
 pub(super) struct Faults(Vec<ConfigFault>);
 
 impl Faults {
@@ -92,16 +94,22 @@ impl Faults {
 }
 
 impl Config {
-    /// Checks all fields, and the rules between them.
+    /// Checks every field, and the constraints between fields.
     ///
     /// # Errors
     /// [`ConfigError`] with all faults.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut faults = Faults(Vec::new());
-        self.check_names(&mut faults);
+        self.check_seeds(&mut faults);
+        self.check_security(&mut faults);
+        self.check_identity(&mut faults);
         self.check_cluster(&mut faults);
-        self.check_timing(&mut faults);
-        self.check_bounds(&mut faults);
+        self.check_membership_timing(&mut faults);
+        self.check_consensus(&mut faults);
+        self.check_locks(&mut faults);
+        self.check_messaging(&mut faults);
+        self.check_limits(&mut faults);
+
         if faults.0.is_empty() {
             Ok(())
         } else {
@@ -109,13 +117,14 @@ impl Config {
         }
     }
 
-    fn check_names(&self, faults: &mut Faults) {
+    fn check_seeds(&self, faults: &mut Faults) {
         if self.seeds.len() > 64 {
             faults.add("seeds", self.seeds.len(), "at most 64 entries");
         }
+
         for seed in &self.seeds {
             if let Err(error) = Seed::parse(seed, self.seed_port()) {
-                // The URL of a witness may have been put here by mistake.
+                // Someone may have put a witness URL here by mistake, along with its password.
                 let seed = if seed.contains(['@', '=']) {
                     "(hidden)"
                 } else {
@@ -124,6 +133,9 @@ impl Config {
                 faults.add("seeds", seed, error.to_string().trim_start_matches("must be "));
             }
         }
+    }
+
+    fn check_security(&self, faults: &mut Faults) {
         if matches!(self.security, Security::Unset) && self.locks.mode() != LockMode::Alone {
             faults.add(
                 "security",
@@ -131,6 +143,7 @@ impl Config {
                 "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first try on a laptop needs only QUORATE_ALONE=true, unless the program itself sets `locks`",
             );
         }
+
         if self.has_insecure_variable && matches!(self.security, Security::Keys(_)) {
             faults.add(
                 "QUORATE_INSECURE",
@@ -138,9 +151,13 @@ impl Config {
                 "false, or unset, because the program sets a key",
             );
         }
-        faults
-            .0
-            .extend(self.bind_addr().err().into_iter().flat_map(|error| error.faults));
+    }
+
+    /// Checks the node's addresses, names and metadata.
+    fn check_identity(&self, faults: &mut Faults) {
+        if let Err(error) = self.bind_addr() {
+            faults.0.extend(error.faults);
+        }
         if let Some(addr) = self.advertise
             && (addr.port() == 0 || !is_shareable(addr.ip()))
         {
@@ -150,6 +167,7 @@ impl Config {
                 "a unicast address, not link-local, with a port of 1 to 65535",
             );
         }
+
         faults.length("cluster_name", self.cluster_name.len(), 1, MAX_NAME);
         faults.length("name", self.name.len(), 0, MAX_NAME);
         faults.length("metadata", self.metadata.len(), 0, MAX_METADATA);
@@ -170,7 +188,8 @@ impl Config {
                 );
             }
         }
-        // A group has one or two more seats while it replaces some.
+
+        // A group has one or two extra seats while it is replacing some.
         faults.range("max_voters", self.max_voters, 1, MAX_CLUSTER_SIZE - 2);
         faults.range("max_ttl", self.max_ttl, *MAX_TTL.start(), *MAX_TTL.end());
         let drift = self.drift_permille;
@@ -182,7 +201,7 @@ impl Config {
         );
     }
 
-    fn check_timing(&self, faults: &mut Faults) {
+    fn check_membership_timing(&self, faults: &mut Faults) {
         let interval = self.tuning.heartbeat_interval;
         faults.range("heartbeat_interval", interval, ms(50), secs(10));
         if self.tuning.suspect_timeout < interval.saturating_mul(2)
@@ -200,13 +219,16 @@ impl Config {
             ms(150),
             secs(600),
         );
+
         faults.range("probe_timeout", self.tuning.probe_timeout, ms(10), secs(10));
         faults.range("gossip_interval", self.tuning.gossip_interval, ms(20), secs(10));
         faults.range("gossip_fanout", self.tuning.gossip_fanout, 1, 16);
+
         if let Some(refresh) = self.tuning.refresh_interval {
             faults.range("refresh_interval", refresh, secs(1), Duration::from_secs(86_400));
         }
         faults.range("heal_interval", self.tuning.heal_interval, ms(100), secs(600));
+
         faults.range(
             "tombstone_timeout",
             self.tuning.tombstone_timeout,
@@ -220,9 +242,8 @@ impl Config {
                 "at least six times heartbeat_timeout",
             );
         }
+
         faults.range("leave_timeout", self.tuning.leave_timeout, ms(0), secs(10));
-        self.check_consensus(faults);
-        faults.range("message_timeout", self.message_timeout, ms(10), secs(600));
     }
 
     fn check_consensus(&self, faults: &mut Faults) {
@@ -234,10 +255,10 @@ impl Config {
             heartbeat.saturating_mul(4).min(secs(60)),
             secs(60),
         );
+
         faults.range("bootstrap_delay", self.tuning.bootstrap_delay, ms(200), secs(60));
         faults.range("bootstrap_wait", self.tuning.bootstrap_wait, ms(0), secs(60));
         faults.range("leave_wait", self.tuning.leave_wait, ms(0), secs(600));
-        self.check_locks(faults);
     }
 
     fn check_locks(&self, faults: &mut Faults) {
@@ -250,7 +271,8 @@ impl Config {
         faults.range("max_lock_bytes", self.max_lock_bytes, 4 << 10, 8 << 20);
     }
 
-    fn check_bounds(&self, faults: &mut Faults) {
+    fn check_messaging(&self, faults: &mut Faults) {
+        faults.range("message_timeout", self.message_timeout, ms(10), secs(600));
         faults.range("max_message_size", self.max_message_size, 1, 16 << 20);
         faults.range("message_queue_size", self.tuning.message_queue_size, 1, 1 << 16);
         faults.range("window_messages", self.tuning.window_messages, 1, 1024);
@@ -260,8 +282,12 @@ impl Config {
             self.max_message_size.min(16 << 20),
             64 << 20,
         );
+    }
+
+    fn check_limits(&self, faults: &mut Faults) {
         faults.range("max_members", self.tuning.max_members, 2, 1 << 16);
         faults.range("max_sessions", self.tuning.max_sessions, 64, 1 << 16);
+
         faults.range("max_half_open", self.tuning.max_half_open, 8, 4096);
         faults.range("max_dials", self.tuning.max_dials, 1, 1024);
         faults.range("dials_per_second", self.tuning.dials_per_second, 1, 10_000);
@@ -271,6 +297,7 @@ impl Config {
             1,
             1_000_000,
         );
+
         faults.range("max_candidates", self.tuning.max_candidates, 8, 1 << 16);
         faults.range("max_tombstones", self.tuning.max_tombstones, 16, 1 << 16);
         faults.range("outbox_bytes", self.tuning.outbox_bytes, 4 << 10, 16 << 20);

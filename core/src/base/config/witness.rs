@@ -5,16 +5,16 @@ use alloc::string::String;
 use core::fmt;
 use zeroize::Zeroizing;
 
-/// Where the witness of a cluster is. It may contain a password, which `Debug` and `Display` leave out.
+/// The location of a cluster's witness. It may contain a password, which `Debug` and `Display` omit.
 ///
 /// | form | witness |
 /// |---|---|
-/// | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | a Lease, by default in the namespace of the pod |
-/// | `postgres://USER:PASSWORD@HOST/DATABASE?row=NAME` | a row of the table `quorate_witness`. Add `&schema=NAME` for another schema than `quorate` |
+/// | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | a Lease, by default in the pod's namespace |
+/// | `postgres://USER:PASSWORD@HOST/DATABASE?row=NAME` | a row in the `quorate_witness` table. Add `&schema=NAME` to use a schema other than `quorate` |
 /// | `file:PATH` | a file, for replicas on one machine |
 ///
-/// The first two need the feature of their name. The core accepts any `KIND:PLACE`, because it only compares
-/// the [`name`](Self::name) with that of other nodes.
+/// The first two need the Cargo feature of the same name. The core accepts any `KIND:PLACE`, because it only
+/// compares the [`name`](Self::name) with that of other nodes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct WitnessUrl {
     url: Zeroizing<String>,
@@ -23,8 +23,10 @@ pub struct WitnessUrl {
 }
 
 impl WitnessUrl {
-    /// Creates a URL that has no credentials, and so is its own [`name`](Self::name). A runtime replaces the setting by
-    /// its normal form in this way, so that nodes compare exactly the parts that choose the record.
+    /// Creates a URL that has no credentials, and is therefore its own [`name`](Self::name).
+    ///
+    /// A runtime uses this to replace the setting with its normalized form, so that nodes compare exactly the
+    /// parts that select the record.
     #[doc(hidden)]
     pub fn from_name(name: &str) -> Self {
         Self {
@@ -38,7 +40,7 @@ impl WitnessUrl {
         &self.url
     }
 
-    /// Returns the part before the first colon; `None` if that part is not the scheme of a URL.
+    /// Returns the part before the first colon, or `None` if that is not a URL scheme.
     pub fn kind(&self) -> Option<&str> {
         let (kind, _) = self.url.split_once(':')?;
         let is_scheme = !kind.is_empty()
@@ -48,8 +50,10 @@ impl WitnessUrl {
         is_scheme.then_some(kind)
     }
 
-    /// Returns the URL without user and password, and without parameters except `schema` and `row`. Nodes with
-    /// different names quarantine each other, so a password can change in a rolling update, but the host cannot.
+    /// Returns the URL without its user, its password and any parameters other than `schema` and `row`.
+    ///
+    /// Nodes with different names quarantine each other, so a rolling update can change the password but not
+    /// the host.
     pub fn name(&self) -> String {
         let Some(kind) = self.kind() else {
             return String::from(if self.url.is_empty() { "" } else { "(hidden)" });
@@ -57,6 +61,8 @@ impl WitnessUrl {
         if self.is_name {
             return String::clone(&self.url);
         }
+
+        // Strip the credentials.
         let rest = &self.url[kind.len() + 1..];
         let (slashes, rest) = rest.split_at(if rest.starts_with("//") { 2 } else { 0 });
         let place = match rest.rsplit_once('@') {
@@ -67,28 +73,47 @@ impl WitnessUrl {
         };
         let (place, parameters) = place.split_once('?').unwrap_or((place, ""));
         let place = place.split(' ').next().unwrap_or_default();
-        // In a mistyped URL, a password can look like a part of the path, or like a port.
-        let hosts = place.split('/').next().filter(|_| !slashes.is_empty());
-        let has_wrong_port = |host: &str| {
-            let port = host.strip_prefix('[').and_then(|rest| rest.rsplit(']').next());
-            let port = port.unwrap_or(host).split_once(':');
-            port.is_some_and(|(_, port)| port.parse::<u16>().is_err())
-        };
-        let is_suspect = place.contains('=')
-            || place.contains("%40")
-            || hosts.is_some_and(|hosts| hosts.split(',').any(has_wrong_port));
+
+        // In a mistyped URL, a password can look like part of the path, or like a port.
         let mut name = format!("{kind}:{slashes}");
-        if !is_suspect {
-            name.push_str(place);
-            // Text after a password may be a part of that password.
-            let parameters = parameters.split("password=").next().unwrap_or_default();
-            let chooses_record = |it: &&str| matches!(it.split_once('='), Some(("schema" | "row", value)) if !value.contains('='));
-            for (index, parameter) in parameters.split('&').filter(chooses_record).enumerate() {
-                name.push(if index == 0 { '?' } else { '&' });
+        if place.contains('=') || place.contains("%40") {
+            return name;
+        }
+        let hosts = place.split('/').next().unwrap_or_default();
+        if !slashes.is_empty() && hosts.split(',').any(has_invalid_port) {
+            return name;
+        }
+        name.push_str(place);
+
+        // Anything that follows a password may be part of it.
+        let parameters = parameters.split("password=").next().unwrap_or_default();
+        let mut separator = '?';
+        for parameter in parameters.split('&') {
+            if selects_record(parameter) {
+                name.push(separator);
                 name.push_str(parameter);
+                separator = '&';
             }
         }
         name
+    }
+}
+
+/// Returns whether a host is followed by a colon and something other than a port number.
+fn has_invalid_port(host: &str) -> bool {
+    // Skip the colons inside a bracketed IPv6 address.
+    let after_brackets = host.strip_prefix('[').and_then(|rest| rest.rsplit(']').next());
+    match after_brackets.unwrap_or(host).split_once(':') {
+        Some((_, port)) => port.parse::<u16>().is_err(),
+        None => false,
+    }
+}
+
+/// Returns whether a `key=value` parameter selects the record, and so belongs in the name.
+fn selects_record(parameter: &str) -> bool {
+    match parameter.split_once('=') {
+        Some(("schema" | "row", value)) => !value.contains('='),
+        _ => false,
     }
 }
 
