@@ -1,4 +1,4 @@
-//! The cryptography of a node: encryption of datagrams, the Noise handshake, key derivation and randomness.
+//! A node's cryptography: datagram encryption, the Noise handshake, key derivation and randomness.
 
 mod derive;
 mod noise;
@@ -14,6 +14,7 @@ use crate::wire::ProtocolFlavor;
 use alloc::boxed::Box;
 use chacha20poly1305::{AeadInOut as _, ChaCha20Poly1305, KeyInit as _};
 use core::fmt::{self, Debug};
+use noise::Side;
 
 pub(crate) use derive::{constant_time_eq, derive, hash128, mac128};
 pub(crate) use noise::{EPHEMERAL_LEN, MESSAGE_OVERHEAD, Noise, SplitKeys};
@@ -23,22 +24,24 @@ pub use simulated::SimulatedAead;
 #[cfg(feature = "simulation")]
 pub(crate) use simulated::retag;
 
-/// The text was altered, or encrypted with another key, counter or header.
+/// The ciphertext was tampered with, or was encrypted with a different key, counter or header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("authentication failed")]
 pub struct AeadFailed;
 
-/// One key of an AEAD cipher (RFC 5116) that encrypts and decrypts in place.
+/// An AEAD cipher (RFC 5116) with a fixed key, which encrypts and decrypts in place.
 ///
-/// An implementation should wipe its key when it is dropped. Otherwise a memory dump can open old sessions.
+/// Implementations should wipe the key on drop. Otherwise a memory dump could be used to decrypt old
+/// sessions.
 pub trait Aead: Send + Sync {
-    /// Encrypts `text` and returns the tag, which also authenticates `aad`. The caller never uses a counter twice.
+    /// Encrypts `text` and returns the tag, which also authenticates `aad`. The caller never reuses a
+    /// counter.
     fn seal_in_place(&self, counter: u64, aad: &[u8], text: &mut [u8]) -> [u8; 16];
 
     /// Decrypts `text` if the tag is correct.
     ///
     /// # Errors
-    /// [`AeadFailed`] if it is not. The content of `text` is unspecified then.
+    /// [`AeadFailed`] if the tag is wrong, in which case the contents of `text` are unspecified.
     fn open_in_place(
         &self,
         counter: u64,
@@ -48,17 +51,21 @@ pub trait Aead: Send + Sync {
     ) -> Result<(), AeadFailed>;
 }
 
-/// Creates ciphers from keys. All providers in a cluster must compute the same function: ChaCha20-Poly1305 (RFC 8439)
-/// with the nonce of [`aead_nonce`].
+/// Creates ciphers from keys.
+///
+/// All providers in a cluster must compute the same function: ChaCha20-Poly1305 (RFC 8439) with the nonce
+/// from [`aead_nonce`].
 pub trait AeadProvider: Send + Sync + Debug {
-    /// Creates the cipher of one key.
+    /// Creates a cipher with this key.
     fn create(&self, key: &[u8; 32]) -> Box<dyn Aead>;
 }
 
-/// Returns the nonce of a counter: 4 zero bytes, then the counter in big-endian order.
+/// Returns the nonce for a counter: 4 zero bytes, then the counter in big-endian order.
 pub const fn aead_nonce(counter: u64) -> [u8; 12] {
-    let c = counter.to_be_bytes();
-    [0, 0, 0, 0, c[0], c[1], c[2], c[3], c[4], c[5], c[6], c[7]]
+    let mut nonce = [0; 12];
+    let (_, tail) = nonce.split_at_mut(4);
+    tail.copy_from_slice(&counter.to_be_bytes());
+    nonce
 }
 
 /// ChaCha20-Poly1305 in pure Rust, for all platforms. Runtimes use a faster implementation.
@@ -73,8 +80,8 @@ impl AeadProvider for PureAead {
 
 impl Aead for ChaCha20Poly1305 {
     fn seal_in_place(&self, counter: u64, aad: &[u8], text: &mut [u8]) -> [u8; 16] {
-        // Fails only for a text above 256 GiB; a datagram has at most 1,200 bytes. The peer would reject a tag of
-        // zeros.
+        // Encryption only fails above 256 GiB, and a datagram is at most 1,200 bytes. Even then, the peer
+        // would just reject the all-zero tag.
         self.encrypt_inout_detached(&aead_nonce(counter).into(), aad, text.into())
             .map_or([0; 16], Into::into)
     }
@@ -91,16 +98,17 @@ impl Aead for ChaCha20Poly1305 {
     }
 }
 
-/// The primitives of the handshake.
+/// The primitives that the handshake uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Primitives {
     /// X25519, ChaCha20-Poly1305, BLAKE2s.
     Real,
-    /// Replacements without any strength, for the simulator.
+    /// Insecure stand-ins for the simulator.
     #[cfg(feature = "simulation")]
     Simulated,
 }
 
+/// A node's cipher suite: the datagram cipher and the handshake primitives.
 pub(crate) struct Crypto {
     aead: Box<dyn AeadProvider>,
     primitives: Primitives,
@@ -119,7 +127,7 @@ impl Default for Crypto {
 }
 
 impl Crypto {
-    /// Creates the real cryptography. The provider encrypts the datagrams.
+    /// Creates the real cipher suite, with `aead` to encrypt datagrams.
     pub(crate) fn with_aead(aead: Box<dyn AeadProvider>) -> Self {
         Self {
             aead,
@@ -127,7 +135,7 @@ impl Crypto {
         }
     }
 
-    /// Creates the cryptography of the simulator. It is fast and has no strength, but gives the same outcomes.
+    /// Creates the simulator's cipher suite. It is fast and insecure, but produces the same outcomes.
     #[cfg(feature = "simulation")]
     pub(crate) fn simulated() -> Self {
         Self {
@@ -142,7 +150,8 @@ impl Crypto {
             #[cfg(feature = "simulation")]
             (Primitives::Simulated, _) => ProtocolFlavor::Simulated,
             (Primitives::Real, Security::Keys(_)) => ProtocolFlavor::Secured,
-            // `validate` rejects `Unset`. If it got here anyway, the node must not look like one with secret keys.
+            // `validate` rejects `Unset`. If it gets here anyway, the node must not pass for one with secret
+            // keys.
             (Primitives::Real, Security::Insecure | Security::Unset) => ProtocolFlavor::Insecure,
         }
     }
@@ -154,11 +163,12 @@ impl Crypto {
 
     /// Starts a handshake. `secret` is the ephemeral private key: 32 fresh bytes that are never used again.
     pub(crate) fn initiator(&self, secret: [u8; 32], psk: &[u8; 32], prologue: &[u8]) -> Option<Noise> {
-        Noise::new(self.primitives, true, secret, psk, prologue)
+        Noise::new(self.primitives, Side::Initiator, secret, psk, prologue)
     }
 
-    /// Starts the other side of a handshake. `secret` is as in `initiator`.
+    /// Starts the responder's side of a handshake. `secret` is the same as for
+    /// [`initiator`](Self::initiator).
     pub(crate) fn responder(&self, secret: [u8; 32], psk: &[u8; 32], prologue: &[u8]) -> Option<Noise> {
-        Noise::new(self.primitives, false, secret, psk, prologue)
+        Noise::new(self.primitives, Side::Responder, secret, psk, prologue)
     }
 }

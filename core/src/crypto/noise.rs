@@ -1,5 +1,5 @@
-//! The handshake: Noise `NNpsk0` (Perrin, "The Noise Protocol Framework", revision 34, section 9). The library snow
-//! computes it with the primitives of this crate.
+//! The Noise `NNpsk0` handshake (Perrin, "The Noise Protocol Framework", revision 34, section 9). It is run
+//! by `snow`, with this crate's primitives.
 
 use super::{Primitives, primitives};
 use alloc::boxed::Box;
@@ -16,6 +16,13 @@ pub(crate) const EPHEMERAL_LEN: usize = 32;
 /// Length of a message without its payload: the ephemeral public key and the tag.
 pub(crate) const MESSAGE_OVERHEAD: usize = EPHEMERAL_LEN + 16;
 
+/// The part that a node plays in a handshake.
+#[derive(Clone, Copy)]
+pub(super) enum Side {
+    Initiator,
+    Responder,
+}
+
 /// A handshake in progress.
 pub(crate) struct Noise {
     /// Always one element. Unlike a `Box`, a `Vec` lets safe code overwrite the memory of a dropped value.
@@ -24,19 +31,19 @@ pub(crate) struct Noise {
 
 impl Drop for Noise {
     fn drop(&mut self) {
-        // snow does not wipe its chaining key, from which both session keys follow.
+        // snow does not wipe its chaining key, from which both session keys can be derived.
         self.state.clear();
         self.state.spare_capacity_mut().zeroize();
     }
 }
 
-/// The result of a complete handshake. The keys are wiped when they are dropped.
+/// The result of a completed handshake. The keys are wiped on drop.
 pub(crate) struct SplitKeys {
-    /// Encrypts the datagrams of the initiator.
+    /// Encrypts the initiator's datagrams.
     pub(crate) initiator: Zeroizing<[u8; 32]>,
-    /// Encrypts the datagrams of the responder.
+    /// Encrypts the responder's datagrams.
     pub(crate) responder: Zeroizing<[u8; 32]>,
-    /// Identifies the handshake: equal on both sides, and different for each handshake.
+    /// Identifies the handshake. It is the same on both sides, and unique to each handshake.
     pub(crate) hash: [u8; 32],
 }
 
@@ -49,7 +56,7 @@ impl fmt::Debug for Noise {
 impl Noise {
     pub(super) fn new(
         primitives: Primitives,
-        initiator: bool,
+        side: Side,
         mut secret: [u8; 32],
         psk: &[u8; 32],
         prologue: &[u8],
@@ -60,17 +67,18 @@ impl Noise {
             Primitives::Simulated => Box::new(super::simulated::Resolver::new(&secret)),
         };
         secret.zeroize();
+
         let params: NoiseParams = NAME.parse().ok()?;
         let builder = Builder::with_resolver(params, resolver)
             .psk(0, psk)
             .ok()?
             .prologue(prologue)
             .ok()?;
-        let state = if initiator {
-            builder.build_initiator()
-        } else {
-            builder.build_responder()
+        let state = match side {
+            Side::Initiator => builder.build_initiator(),
+            Side::Responder => builder.build_responder(),
         };
+
         Some(Self {
             state: alloc::vec![state.ok()?],
         })
@@ -86,33 +94,37 @@ impl Noise {
         out.resize(start + payload.len() + MESSAGE_OVERHEAD, 0);
         let written = self.state().write_message(payload, &mut out[start..]);
         self.wipe_psk();
+
         if written.is_err() {
             out.truncate(start);
+            return None;
         }
-        written.ok().map(|_| ())
+        Some(())
     }
 
-    /// Reads the next message into `payload`, which must have exactly the length of the payload.
+    /// Reads the next message into `payload`, which must be exactly as long as the message's payload.
     pub(crate) fn read(&mut self, message: &[u8], payload: &mut [u8]) -> Option<()> {
         if message.len() != payload.len() + MESSAGE_OVERHEAD {
             return None;
         }
+
         let read = self.state().read_message(message, payload).ok()?;
         self.wipe_psk();
         (read == payload.len()).then_some(())
     }
 
-    /// Overwrites the copy of the shared key in snow. Only the first message of the pattern needs it.
+    /// Overwrites snow's copy of the pre-shared key, which only the pattern's first message needs.
     fn wipe_psk(&mut self) {
         // Fails only if the length is not 32.
         let _ = self.state().set_psk(0, &[0; 32]);
     }
 
-    /// Returns the keys if both messages were exchanged.
+    /// Returns the session keys, or `None` unless both messages have been exchanged.
     pub(crate) fn split(mut self) -> Option<SplitKeys> {
         if !self.state().is_handshake_finished() {
             return None;
         }
+
         let hash = self.state().get_handshake_hash().try_into().ok()?;
         let (initiator, responder) = self.state().dangerously_get_raw_split();
         Some(SplitKeys {

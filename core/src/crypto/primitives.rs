@@ -1,4 +1,4 @@
-//! X25519, ChaCha20-Poly1305 and BLAKE2s for the library snow. Each wipes its secrets.
+//! X25519, ChaCha20-Poly1305 and BLAKE2s for `snow`. Each wipes its secrets.
 
 use alloc::boxed::Box;
 use blake2::{Blake2s256, Digest as _};
@@ -10,7 +10,7 @@ use snow::types::{Cipher, Dh, Hash, Random};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize as _, Zeroizing};
 
-/// Provides the primitives to snow, and 32 random bytes once.
+/// Supplies snow with the primitives, and with 32 random bytes that it can draw once.
 pub(super) struct Resolver(Zeroizing<[u8; 32]>);
 
 impl Resolver {
@@ -25,19 +25,29 @@ impl CryptoResolver for Resolver {
     }
 
     fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
-        matches!(choice, DHChoice::Curve25519).then(|| Box::<X25519>::default() as Box<dyn Dh>)
+        if !matches!(choice, DHChoice::Curve25519) {
+            return None;
+        }
+        Some(Box::<X25519>::default())
     }
 
     fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
-        matches!(choice, HashChoice::Blake2s).then(|| Box::<Blake2s>::default() as Box<dyn Hash>)
+        if !matches!(choice, HashChoice::Blake2s) {
+            return None;
+        }
+        Some(Box::<Blake2s>::default())
     }
 
     fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
-        matches!(choice, CipherChoice::ChaChaPoly).then(|| Box::<ChaChaPoly>::default() as Box<dyn Cipher>)
+        if !matches!(choice, CipherChoice::ChaChaPoly) {
+            return None;
+        }
+        Some(Box::<ChaChaPoly>::default())
     }
 }
 
-/// The randomness of one handshake: one ephemeral key. A second draw fails, because it would repeat the first one.
+/// The randomness for one handshake, which is a single ephemeral key. A second draw fails instead of
+/// repeating the first.
 pub(super) struct OneTimeRng {
     secret: Zeroizing<[u8; 32]>,
     drawn: bool,
@@ -54,9 +64,11 @@ impl OneTimeRng {
 
 impl Random for OneTimeRng {
     fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Error> {
-        if core::mem::replace(&mut self.drawn, true) || dest.len() != self.secret.len() {
+        let was_drawn = core::mem::replace(&mut self.drawn, true);
+        if was_drawn || dest.len() != self.secret.len() {
             return Err(Error::Rng);
         }
+
         dest.copy_from_slice(&*self.secret);
         self.secret.zeroize();
         Ok(())
@@ -112,15 +124,14 @@ impl Dh for X25519 {
     }
 
     fn dh(&self, pubkey: &[u8], out: &mut [u8]) -> Result<(), Error> {
-        let theirs: [u8; 32] = pubkey
-            .get(..32)
-            .and_then(|p| p.try_into().ok())
-            .ok_or(Error::Dh)?;
+        let theirs: [u8; 32] = *pubkey.first_chunk().ok_or(Error::Dh)?;
         let shared = StaticSecret::from(*self.private).diffie_hellman(&PublicKey::from(theirs));
-        // With a point of small order, the result would not depend on the private key (RFC 7748, section 6.1).
+
+        // A small-order point makes the result independent of the private key (RFC 7748, section 6.1).
         if !shared.was_contributory() {
             return Err(Error::Dh);
         }
+
         out.get_mut(..32)
             .ok_or(Error::Dh)?
             .copy_from_slice(shared.as_bytes());
@@ -128,7 +139,7 @@ impl Dh for X25519 {
     }
 }
 
-/// The cipher for the payloads of the handshake. Noise defines its nonce: 4 zero bytes, then the counter in
+/// The cipher for handshake payloads. Noise defines its nonce as 4 zero bytes followed by the counter in
 /// little-endian order.
 #[derive(Default)]
 struct ChaChaPoly(Option<ChaCha20Poly1305>);
@@ -149,12 +160,19 @@ impl Cipher for ChaChaPoly {
     }
 
     fn encrypt(&self, nonce: u64, authtext: &[u8], plaintext: &[u8], out: &mut [u8]) -> usize {
-        let (Some(cipher), Some((text, rest))) = (&self.0, out.split_at_mut_checked(plaintext.len())) else {
+        let Some(cipher) = &self.0 else {
             return 0;
         };
+        let Some((text, rest)) = out.split_at_mut_checked(plaintext.len()) else {
+            return 0;
+        };
+
         text.copy_from_slice(plaintext);
-        let tag = cipher.encrypt_inout_detached(&noise_nonce(nonce).into(), authtext, text.into());
-        let (Ok(tag), Some(tag_out)) = (tag, rest.get_mut(..16)) else {
+        let Ok(tag) = cipher.encrypt_inout_detached(&noise_nonce(nonce).into(), authtext, text.into()) else {
+            return 0;
+        };
+
+        let Some(tag_out) = rest.get_mut(..16) else {
             return 0;
         };
         tag_out.copy_from_slice(&tag);
@@ -171,11 +189,12 @@ impl Cipher for ChaChaPoly {
         let cipher = self.0.as_ref().ok_or(Error::Decrypt)?;
         let (text, tag) = ciphertext.split_last_chunk::<16>().ok_or(Error::Decrypt)?;
         let out = out.get_mut(..text.len()).ok_or(Error::Decrypt)?;
+
         out.copy_from_slice(text);
         cipher
             .decrypt_inout_detached(&noise_nonce(nonce).into(), authtext, out.into(), tag.into())
-            .map(|()| text.len())
-            .map_err(|_| Error::Decrypt)
+            .map_err(|_| Error::Decrypt)?;
+        Ok(text.len())
     }
 }
 

@@ -1,8 +1,8 @@
-//! Randomness. Everything is derived from the 32 bytes that `Node::new` receives. Ephemeral keys also depend on the
-//! bytes passed to `Node::add_entropy`.
+//! Randomness. Everything is derived from the 32 bytes that `Node::new` receives. Ephemeral keys also depend
+//! on the bytes passed to `Node::add_entropy`.
 //!
-//! No generator stores these bytes. Each one starts with a key that is derived from them one-way. So the memory of a
-//! generator reveals nothing about the other ones, above all nothing about ephemeral keys.
+//! No generator stores those bytes. Each starts from a key derived from them by a one-way function, so one
+//! generator's memory reveals nothing about the others, and in particular nothing about ephemeral keys.
 
 use crate::base::Duration;
 use crate::crypto::derive;
@@ -10,8 +10,8 @@ use chacha20::{ChaCha8Rng, ChaCha20Rng};
 use rand_core::{Rng as _, SeedableRng as _};
 use zeroize::Zeroize as _;
 
-/// The parts that draw random numbers. Each has its own stream, so that a new draw in one part does not change the
-/// numbers of another one.
+/// The components that draw random numbers. Each has its own stream, so that adding a draw to one does not
+/// change the numbers that the others get.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Stream {
     Identity = 1,
@@ -22,25 +22,22 @@ pub(crate) enum Stream {
     Consensus = 6,
 }
 
-/// Spreads a number over 64 bits (the finalizer of SplitMix64: Steele, Lea, Flood 2014). The result is neither random
-/// nor secret.
-pub(crate) const fn scramble(mut z: u64) -> u64 {
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+/// Spreads a number over 64 bits (the finalizer of SplitMix64: Steele, Lea, Flood 2014). The result is
+/// neither random nor secret.
+pub(crate) const fn scramble(mut bits: u64) -> u64 {
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
 }
 
-/// Random numbers that may become known after their use: jitter, shuffles, indexes, epochs.
+/// A generator for numbers that need not stay secret after use: jitter, shuffles, indexes and epochs.
 #[derive(Debug)]
 pub(crate) struct Rng(ChaCha8Rng);
 
 impl Rng {
     pub(crate) fn new(seed: &[u8; 32], stream: Stream) -> Self {
-        Self(ChaCha8Rng::from_seed(derive(
-            seed,
-            "quorate v1 stream",
-            &[stream as u8],
-        )))
+        let key = derive(seed, "quorate v1 stream", &[stream as u8]);
+        Self(ChaCha8Rng::from_seed(key))
     }
 
     pub(crate) fn u32(&mut self) -> u32 {
@@ -51,15 +48,18 @@ impl Rng {
         self.0.next_u64()
     }
 
-    /// Draws uniformly from `0..bound`; 0 if `bound` is 0. This is the method of Lemire (2019) without its rejection
-    /// step: the bias is below 2^-32 for every bound used here.
+    /// Draws uniformly from `0..bound`, or returns 0 if `bound` is 0.
+    ///
+    /// This is Lemire's method (2019) without the rejection step. The bias is below 2^-32 for every bound
+    /// used here.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.u64()) * u128::from(bound)) >> 64) as u64
     }
 
     /// Draws a duration below `bound`.
     pub(crate) fn duration_below(&mut self, bound: Duration) -> Duration {
-        Duration::from_nanos(self.below(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX)))
+        let bound = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);
+        Duration::from_nanos(self.below(bound))
     }
 
     pub(crate) fn bytes<const N: usize>(&mut self) -> [u8; N] {
@@ -68,17 +68,17 @@ impl Rng {
         out
     }
 
-    /// Shuffles in place (Fisher and Yates, in Durstenfeld's form).
+    /// Shuffles in place (Durstenfeld's version of Fisher-Yates).
     pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
-        for i in (1..items.len()).rev() {
-            let j = self.below(i as u64 + 1) as usize;
-            items.swap(i, j);
+        for last in (1..items.len()).rev() {
+            let chosen = self.below(last as u64 + 1) as usize;
+            items.swap(last, chosen);
         }
     }
 }
 
-/// The generator of ephemeral keys. It replaces its own key after every draw, so its memory does not reveal earlier
-/// keys (Bernstein, "Fast-key-erasure random-number generators", 2017).
+/// The generator for ephemeral keys. It replaces its own key after every draw, so its memory does not reveal
+/// earlier keys (Bernstein, "Fast-key-erasure random-number generators", 2017).
 pub(crate) struct KeyRng([u8; 32]);
 
 impl KeyRng {
@@ -86,17 +86,19 @@ impl KeyRng {
         Self(derive(seed, "quorate v1 ephemeral keys", &[]))
     }
 
-    /// Mixes fresh randomness into the key, so that copies of the seed or of an earlier key cannot predict later draws.
-    /// Such copies are unavoidable: each move of a value leaves its old bytes behind.
+    /// Mixes fresh randomness into the key, so that copies of the seed or of an earlier key cannot predict
+    /// later draws. Such copies are unavoidable: each move of a value leaves its old bytes behind.
     pub(crate) fn add_entropy(&mut self, entropy: &[u8; 32]) {
         self.0 = derive(&self.0, "quorate v1 entropy", entropy);
     }
 
     /// Draws 32 secret bytes.
     pub(crate) fn draw(&mut self) -> [u8; 32] {
+        // The first 32 bytes of the stream become the next key, and are never handed out.
         let mut rng = ChaCha20Rng::from_seed(self.0);
         self.0.zeroize();
         rng.fill_bytes(&mut self.0);
+
         let mut out = [0; 32];
         rng.fill_bytes(&mut out);
         out

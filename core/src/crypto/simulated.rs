@@ -1,6 +1,6 @@
-//! Fast replacements of the primitives, for the simulator. They protect nothing.
+//! Fast stand-ins for the primitives, for the simulator. They protect nothing.
 //!
-//! They accept and reject the same messages as the real primitives, except for messages that are forged on purpose.
+//! They accept and reject the same messages as the real primitives, except for deliberate forgeries.
 
 use super::primitives::OneTimeRng;
 use super::{Aead, AeadFailed, AeadProvider};
@@ -19,11 +19,12 @@ const PI: [u64; 4] = [
 ];
 
 /// Multiplies to 128 bits and folds the product, so that every bit of the result depends on both factors.
-const fn mix(a: u64, b: u64) -> u64 {
-    let product = a as u128 * b as u128;
+const fn mix(left: u64, right: u64) -> u64 {
+    let product = left as u128 * right as u128;
     (product >> 64) as u64 ^ product as u64
 }
 
+/// Returns up to 8 bytes as a little-endian number.
 fn word(bytes: &[u8]) -> u64 {
     let mut word = [0; 8];
     for (to, from) in word.iter_mut().zip(bytes) {
@@ -36,7 +37,7 @@ fn word(bytes: &[u8]) -> u64 {
 fn word_at(bytes: &[u8], at: usize) -> u64 {
     bytes
         .get(at..at + 8)
-        .and_then(|b| b.try_into().ok())
+        .and_then(|word| word.try_into().ok())
         .map_or(0, u64::from_le_bytes)
 }
 
@@ -45,19 +46,23 @@ fn checksum(key: &[u64; 4], bytes: &[u8]) -> u64 {
     let mut lanes = *key;
     let mut chunks = bytes.chunks_exact(64);
     for chunk in &mut chunks {
-        for (i, lane) in lanes.iter_mut().enumerate() {
-            *lane = mix(word_at(chunk, i * 16) ^ *lane, word_at(chunk, i * 16 + 8) ^ PI[i]);
+        for (index, lane) in lanes.iter_mut().enumerate() {
+            let at = index * 16;
+            *lane = mix(word_at(chunk, at) ^ *lane, word_at(chunk, at + 8) ^ PI[index]);
         }
     }
+
+    // Fold the lanes into one sum, then absorb the remaining whole pairs of words.
     let mut pairs = chunks.remainder().chunks_exact(16);
     let mut sum = mix(lanes[0] ^ lanes[1], lanes[2] ^ lanes[3].rotate_left(17)) ^ bytes.len() as u64;
     for pair in &mut pairs {
         sum = mix(word_at(pair, 0) ^ sum, word_at(pair, 8) ^ PI[1]);
     }
+
     let rest = pairs.remainder();
     let (head, tail) = rest.split_at(rest.len().min(8));
-    // Keys are combined with the same constants. Without the rotation, equal constants would cancel out, and a factor
-    // of zero would hide the whole input.
+    // Keys are XORed with the same constants. Without the rotation those could cancel out, and a zero factor
+    // would hide the whole input.
     mix(
         word(head) ^ sum ^ PI[2],
         word(tail) ^ key[3].rotate_left(23) ^ PI[0],
@@ -65,10 +70,10 @@ fn checksum(key: &[u64; 4], bytes: &[u8]) -> u64 {
 }
 
 fn key_words(key: &[u8; 32]) -> [u64; 4] {
-    core::array::from_fn(|i| word_at(key, i * 8) ^ PI[i])
+    core::array::from_fn(|index| word_at(key, index * 8) ^ PI[index])
 }
 
-/// The cipher of the simulator: a keyed checksum without encryption.
+/// The simulator's cipher: a keyed checksum without encryption.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimulatedAead;
 
@@ -82,14 +87,15 @@ impl AeadProvider for SimulatedAead {
 
 impl Checksum {
     fn tag(&self, counter: u64, aad: &[u8], text: &[u8]) -> [u8; 16] {
-        let [a, b, c, d] = self.0;
-        let sum = checksum(&[a ^ counter, b, c, d], aad);
-        let keyed = u128::from(sum) << 64 | u128::from(mix(sum ^ c, d ^ counter ^ PI[0]));
+        let key = self.0;
+        let sum = checksum(&[key[0] ^ counter, key[1], key[2], key[3]], aad);
+        let keyed = u128::from(sum) << 64 | u128::from(mix(sum ^ key[2], key[3] ^ counter ^ PI[0]));
         (keyed ^ text_sum(text)).to_le_bytes()
     }
 }
 
-/// Returns the part of a tag that depends on the text. It needs no key, so that the network can remove frames.
+/// Returns the part of a tag that depends on the text. It is unkeyed, so that the simulated network can
+/// remove frames.
 fn text_sum(text: &[u8]) -> u128 {
     checksum(&key_words(&[0x5a; 32]), text).into()
 }
@@ -119,7 +125,7 @@ impl Aead for Checksum {
     }
 }
 
-/// Provides the replacements to snow, under the names of the real primitives.
+/// Supplies snow with the stand-ins, under the names of the real primitives.
 pub(super) struct Resolver([u8; 32]);
 
 impl Resolver {
@@ -146,8 +152,8 @@ impl CryptoResolver for Resolver {
     }
 }
 
-/// The public key is the scrambled private key. The shared secret is the sum of both public keys, so both sides
-/// compute the same.
+/// A stand-in for X25519. The public key is the scrambled private key, and the shared secret is the sum of
+/// both public keys, so both sides get the same result.
 #[derive(Default)]
 struct NoCurve {
     private: [u8; 32],
@@ -158,8 +164,8 @@ impl NoCurve {
     fn set_private(&mut self, private: &[u8; 32]) {
         self.private = *private;
         let words = key_words(private);
-        for (i, chunk) in self.public.chunks_exact_mut(8).enumerate() {
-            chunk.copy_from_slice(&mix(words[i], PI[i]).to_le_bytes());
+        for (index, chunk) in self.public.chunks_exact_mut(8).enumerate() {
+            chunk.copy_from_slice(&mix(words[index], PI[index]).to_le_bytes());
         }
     }
 }
@@ -201,13 +207,14 @@ impl Dh for NoCurve {
     fn dh(&self, pubkey: &[u8], out: &mut [u8]) -> Result<(), Error> {
         let theirs = pubkey.get(..32).ok_or(Error::Dh)?;
         let out = out.get_mut(..32).ok_or(Error::Dh)?;
-        for ((to, a), b) in out.iter_mut().zip(&self.public).zip(theirs) {
-            *to = a.wrapping_add(*b);
+        for ((to, ours), theirs) in out.iter_mut().zip(&self.public).zip(theirs) {
+            *to = ours.wrapping_add(*theirs);
         }
         Ok(())
     }
 }
 
+/// A stand-in for the handshake's cipher, which appends a checksum to the plaintext.
 struct NoCipher(Checksum);
 
 impl Cipher for NoCipher {
@@ -227,6 +234,7 @@ impl Cipher for NoCipher {
         let Some(tag_out) = rest.get_mut(..16) else {
             return 0;
         };
+
         text.copy_from_slice(plaintext);
         tag_out.copy_from_slice(&tag);
         plaintext.len() + 16
@@ -244,13 +252,14 @@ impl Cipher for NoCipher {
         if self.0.tag(nonce, authtext, text) != *tag {
             return Err(Error::Decrypt);
         }
+
         out.copy_from_slice(text);
         Ok(text.len())
     }
 }
 
-/// The result depends on the order of the inputs and on their boundaries. Both sides of a handshake have the same
-/// inputs.
+/// A stand-in for BLAKE2s. Its result depends on how the input is split into calls as well as on its order,
+/// which is fine because both sides of a handshake make the same calls.
 #[derive(Default)]
 struct NoHash(u64);
 
@@ -276,8 +285,8 @@ impl Hash for NoHash {
     }
 
     fn result(&mut self, out: &mut [u8]) {
-        for (i, chunk) in out.chunks_mut(8).take(4).enumerate() {
-            let word = mix(self.0 ^ PI[i], PI[3 - i] ^ i as u64).to_le_bytes();
+        for (index, chunk) in out.chunks_mut(8).take(4).enumerate() {
+            let word = mix(self.0 ^ PI[index], PI[3 - index] ^ index as u64).to_le_bytes();
             for (to, from) in chunk.iter_mut().zip(word) {
                 *to = from;
             }

@@ -79,7 +79,7 @@ fn public_key_of_zeros_is_rejected() {
     assert_eq!(curve.dh(&[0; 32], &mut [0; 32]), Err(snow::Error::Dh));
 }
 
-/// The test vector of RFC 8439, section 2.8.2. Its nonce begins with 7, and not with the zeros of `aead_nonce`. So
+/// The test vector from RFC 8439, section 2.8.2. Its nonce starts with 7 instead of `aead_nonce`'s zeros, so
 /// this tests the cipher alone.
 #[test]
 fn cipher_matches_rfc_test_vector() {
@@ -94,9 +94,11 @@ fn cipher_matches_rfc_test_vector() {
     let mut text =
         *b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip for the future, \
                       sunscreen would be it.";
+
     let tag = ChaCha20Poly1305::new(&key.into())
         .encrypt_inout_detached(&nonce.into(), &aad, text.as_mut_slice().into())
         .unwrap();
+
     let sealed = [
         0xd3, 0x1a, 0x8d, 0x34, 0x64, 0x8e, 0x60, 0xdb, 0x7b, 0x86, 0xaf, 0xbc, 0x53, 0xef, 0x7e, 0xc2,
     ];
@@ -108,7 +110,8 @@ fn cipher_matches_rfc_test_vector() {
     assert_eq!(<[u8; 16]>::from(tag), expected);
 }
 
-/// The vectors of `docs/design/wire.md`. Other implementations have computed them, among them Python's hashlib.
+/// Checks the vectors in `docs/design/wire.md`. They were computed by other implementations, including
+/// Python's hashlib.
 #[test]
 fn documented_vectors_match_crypto_code() {
     let key = [1; 32];
@@ -135,7 +138,10 @@ fn documented_vectors_match_crypto_code() {
             ),
         ],
     );
-    let (key, head, mut text) = ([3; 32], b"head", *b"text");
+
+    let key = [3; 32];
+    let head = b"head";
+    let mut text = *b"text";
     let tag = PureAead.create(&key).seal_in_place(0x0102, head, &mut text);
     check(
         "aead",
