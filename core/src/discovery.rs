@@ -1,33 +1,35 @@
 //! Resolves the seeds and decides which of their addresses to dial.
 //!
-//! A DNS answer is only a hint: it adds no member, and a missing answer removes none. Answers may be empty or outdated,
-//! and may contain duplicates, hundreds of addresses or the address of this node. This module only dials seeds;
-//! `membership` reconnects to members that failed.
+//! A DNS answer is only a hint: it never adds a member, and a missing answer never removes one. Answers may
+//! be empty or stale, and may contain duplicates, hundreds of addresses or this node's own address. This
+//! module only dials seeds. Reconnecting to failed members is up to `membership`.
 
 #[cfg(test)]
 mod tests;
 mod virtual_seeds;
 
 use crate::base::{
-    Config, Duration, Instant, LockMode, NodeId, NotReady, Seed, Usage, canonical, earliest, is_shareable,
+    Backoff, Config, Duration, Instant, LockMode, NodeId, NotReady, Seed, Usage, canonical, earliest,
+    is_shareable,
 };
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
 use crate::outbox::Context;
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::{BTreeMap, VecDeque, btree_map::Entry};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 use virtual_seeds::VirtualSeeds;
 
 /// Maximum number of addresses used from one answer.
 const MAX_ANSWER: usize = 256;
-/// Minimum time from the start until the node is ready, so that the first answers of slow peers still count.
+/// Minimum time from startup until the node is ready, so that slow peers' first answers still count.
 const READY_DELAY: Duration = Duration::from_millis(200);
-/// Time from the start after which the node becomes ready even if a full exchange with a peer has not ended.
+/// Time from startup after which the node becomes ready even if a full exchange with a peer is still running.
 const READY_LIMIT: Duration = Duration::from_secs(10);
-/// Time after which a resolution without an answer has failed.
+/// Timeout for a DNS lookup.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// While the node has no members: interval between dials, and first interval between DNS lookups. The latter doubles.
+/// While the node has no members, the interval between dials and the initial interval between DNS lookups.
+/// The lookup interval doubles from there.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an address is assumed to belong to the process that answered there.
 const ANSWER_TTL: Duration = Duration::from_secs(600);
@@ -38,34 +40,65 @@ const OWN_TTL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 struct Source {
     seed: Seed,
-    /// Addresses from the newest answer that had any. A failed resolution does not change them.
+    /// Addresses from the latest non-empty answer. A failed lookup leaves them unchanged.
     addrs: Vec<SocketAddr>,
-    /// The resolution in progress and when it was requested.
-    pending: Option<(ResolveId, Instant)>,
-    /// Whether the first resolution has ended, successfully or not.
+    /// The lookup in flight, if any.
+    pending: Option<Lookup>,
+    /// Whether the first lookup has finished, successfully or not.
     tried: bool,
 }
 
+impl Source {
+    fn new(seed: Seed) -> Self {
+        // A literal address needs no lookup.
+        let addrs = match seed {
+            Seed::Addr(addr) => alloc::vec![addr],
+            Seed::Name { .. } => Vec::new(),
+        };
+
+        Self {
+            tried: !addrs.is_empty(),
+            seed,
+            addrs,
+            pending: None,
+        }
+    }
+}
+
+/// A DNS lookup that the adapter has yet to answer.
+#[derive(Clone, Copy, Debug)]
+struct Lookup {
+    id: ResolveId,
+    deadline: Instant,
+}
+
+/// Returns whether a seed currently resolves to this address.
 fn is_named(sources: &[Source], addr: &SocketAddr) -> bool {
     sources.iter().any(|source| source.addrs.contains(addr))
 }
 
-/// State of an address that a seed names.
+/// What we know about one seed address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Contact {
     /// Dialled for the first time, without a result yet.
     Dialing,
-    /// This process answered. While it is a member, even at another address, this address is not dialled before
-    /// `until`. Otherwise, each dial would move the member from one of its addresses to the other.
+    /// This process answered. While it is a member, even at another address, this address is not redialled
+    /// before `until`. Otherwise every dial would move the member from one of its addresses to the other.
     Reached { peer: NodeId, until: Instant },
-    /// No session was established. `backoff` is the present interval between dials.
+    /// No session was established. `backoff` holds the current interval between dials.
     Silent {
         retry_at: Instant,
-        backoff: Duration,
+        backoff: Backoff,
         reason: NotReady,
     },
-    /// An address of this node itself. Assumed until this time.
+    /// One of this node's own addresses, or so we assume until this time.
     Own(Instant),
+}
+
+/// Returns the initial backoff for redialling a silent address.
+fn dial_backoff(config: &Config) -> Backoff {
+    let heal_interval = config.tuning.heal_interval;
+    Backoff::new(heal_interval.min(ALONE_INTERVAL), heal_interval * 6)
 }
 
 /// Seeds, their addresses, and when to resolve and dial them.
@@ -79,7 +112,7 @@ pub(crate) struct Discovery {
     next_resolve: u64,
     refresh_at: Option<Instant>,
     heal_at: Instant,
-    /// Present interval between DNS lookups.
+    /// Current interval between DNS lookups.
     lookup_interval: Duration,
     /// Wakes the node at the earliest time at which it can become ready.
     ready_at: Option<Instant>,
@@ -97,20 +130,16 @@ impl Discovery {
             .collect();
         seeds.sort();
         seeds.dedup();
-        let source = |seed: Seed| {
-            let (addrs, tried) = match &seed {
-                Seed::Addr(addr) => (alloc::vec![*addr], true),
-                Seed::Name { .. } => (Vec::new(), false),
-            };
-            Source {
-                seed,
-                addrs,
-                pending: None,
-                tried,
-            }
+
+        // A standalone node has no peers to wait for.
+        let ready_at = if config.locks.mode() == LockMode::Alone {
+            None
+        } else {
+            Some(now + READY_DELAY)
         };
+
         let mut this = Self {
-            sources: seeds.into_iter().map(source).collect(),
+            sources: seeds.into_iter().map(Source::new).collect(),
             virtual_seeds: VirtualSeeds::default(),
             contacts: BTreeMap::new(),
             requests: VecDeque::new(),
@@ -119,7 +148,7 @@ impl Discovery {
             refresh_at: None,
             heal_at: now + ALONE_INTERVAL,
             lookup_interval: ALONE_INTERVAL,
-            ready_at: (config.locks.mode() != LockMode::Alone).then_some(now + READY_DELAY),
+            ready_at,
             started: now,
             ready: false,
             rng,
@@ -134,10 +163,14 @@ impl Discovery {
             let Seed::Name { host, port } = &source.seed else {
                 continue;
             };
+
             if source.pending.is_none() {
                 let id = ResolveId(self.next_resolve);
                 self.next_resolve += 1;
-                source.pending = Some((id, now));
+                source.pending = Some(Lookup {
+                    id,
+                    deadline: now + RESOLVE_TIMEOUT,
+                });
                 self.requests.push_back(ResolveRequest {
                     id,
                     host: host.clone(),
@@ -145,6 +178,7 @@ impl Discovery {
                 });
             }
         }
+
         self.refresh_at = config
             .tuning
             .refresh_interval
@@ -152,26 +186,19 @@ impl Discovery {
         self.dial_new(config, now);
     }
 
-    /// Handles the answer to a request. An answer without usable addresses is a failure.
+    /// Handles the answer to a lookup. An answer without usable addresses counts as a failure.
     pub(crate) fn resolved(&mut self, cx: &mut Context<'_>, id: ResolveId, addrs: &[SocketAddr]) {
-        let matches = |source: &&mut Source| source.pending.is_some_and(|(pending, _)| pending == id);
-        let Some(source) = self.sources.iter_mut().find(matches) else {
+        let is_waiting = |source: &&mut Source| source.pending.is_some_and(|lookup| lookup.id == id);
+        let Some(source) = self.sources.iter_mut().find(is_waiting) else {
             return;
         };
         source.pending = None;
         source.tried = true;
+
         let Seed::Name { host, port } = &source.seed else {
             return;
         };
-        let mut usable: Vec<SocketAddr> = addrs
-            .iter()
-            .map(|addr| SocketAddr::new(addr.ip(), if addr.port() == 0 { *port } else { addr.port() }))
-            .map(canonical)
-            .filter(|addr| is_shareable(addr.ip()))
-            .collect();
-        usable.sort_unstable();
-        usable.dedup();
-        usable.truncate(MAX_ANSWER);
+        let usable = usable_addrs(addrs, *port);
         if usable.is_empty() {
             cx.emit(ClusterEvent::ResolveFailed { host: host.clone() });
         } else {
@@ -180,21 +207,24 @@ impl Discovery {
         }
     }
 
-    /// Dials every address of a seed that was not dialled before.
+    /// Dials every seed address that has not been dialled yet.
     fn dial_new(&mut self, config: &Config, now: Instant) {
         // Drop addresses that are no longer in an answer. This bounds the map by the size of the answers.
         let named = |addr: &SocketAddr| is_named(&self.sources, addr);
-        self.contacts
-            .retain(|addr, contact| named(addr) && !matches!(contact, Contact::Own(until) if *until <= now));
+        self.contacts.retain(|addr, contact| {
+            let has_expired = matches!(contact, Contact::Own(until) if *until <= now);
+            named(addr) && !has_expired
+        });
         self.virtual_seeds.retain(named);
+
         for addr in self.sources.iter().flat_map(|source| &source.addrs) {
             if self.contacts.len() >= config.tuning.max_candidates {
                 break;
             }
-            self.contacts.entry(*addr).or_insert_with(|| {
+            if let Entry::Vacant(entry) = self.contacts.entry(*addr) {
                 self.dials.push_back(*addr);
-                Contact::Dialing
-            });
+                entry.insert(Contact::Dialing);
+            }
         }
     }
 
@@ -213,11 +243,13 @@ impl Discovery {
         }
     }
 
-    /// Reports the seed addresses that lead to several living processes.
+    /// Reports the seed addresses that lead to several live processes.
     pub(crate) fn report_virtual_seeds(&mut self, cx: &mut Context<'_>, is_alive: impl Fn(NodeId) -> bool) {
         if self.heal_at > cx.now {
             return;
         }
+
+        // Allow enough time for a process that was merely restarted to be declared failed.
         let wait = cx.config.tuning.heartbeat_timeout * 2;
         for addr in self.virtual_seeds.check(cx.now, wait, is_alive) {
             cx.emit(ClusterEvent::VirtualSeed { addr });
@@ -228,19 +260,26 @@ impl Discovery {
         self.virtual_seeds.addrs()
     }
 
-    /// Schedules the next dial after a dial to this address led to no session.
+    /// Schedules a retry after a dial to this address failed to open a session.
     pub(crate) fn dial_failed(&mut self, cx: &mut Context<'_>, addr: SocketAddr, reason: NotReady) {
         let Some(contact) = self.contacts.get_mut(&addr) else {
             return;
         };
+
         let backoff = match *contact {
-            Contact::Silent { backoff, .. } => (backoff * 2).min(cx.config.tuning.heal_interval * 6),
-            _ => cx.config.tuning.heal_interval.min(ALONE_INTERVAL),
+            Contact::Silent { mut backoff, .. } => {
+                backoff.advance();
+                backoff
+            }
+            _ => dial_backoff(cx.config),
         };
-        // Up to 25 % of jitter: nodes that lost each other at the same time would otherwise dial at the same time.
-        let jitter = Duration::from_nanos(self.rng.below(backoff.as_nanos() as u64 / 4 + 1));
+
+        // Add up to 25 % of jitter. Nodes that lost each other at the same time would otherwise dial in
+        // lockstep.
+        let delay = backoff.delay();
+        let jitter = Duration::from_nanos(self.rng.below(delay.as_nanos() as u64 / 4 + 1));
         *contact = Contact::Silent {
-            retry_at: cx.now + backoff + jitter,
+            retry_at: cx.now + delay + jitter,
             backoff,
             reason,
         };
@@ -253,8 +292,10 @@ impl Discovery {
         }
     }
 
-    /// Handles deadlines that are due. `alone` is set if the node has no other members. `is_live` returns whether
-    /// the given process is a member, or any member has the given address.
+    /// Handles the deadlines that are due.
+    ///
+    /// `alone` is set if there are no other members. `is_live` returns whether the given process is a member,
+    /// or whether any member has the given address.
     pub(crate) fn handle_timeout(
         &mut self,
         cx: &mut Context<'_>,
@@ -263,34 +304,33 @@ impl Discovery {
     ) {
         self.ready_at = self.ready_at.filter(|&at| at > cx.now);
         self.expire_resolutions(cx);
+
+        // Frequent lookups are only needed while the node is looking for its first member.
         if !alone {
-            self.lookup_interval = cx
-                .config
-                .tuning
-                .refresh_interval
-                .unwrap_or(Duration::MAX)
-                .max(ALONE_INTERVAL);
+            let interval = cx.config.tuning.refresh_interval.unwrap_or(Duration::MAX);
+            self.lookup_interval = interval.max(ALONE_INTERVAL);
         }
+
         if self.refresh_at.is_some_and(|at| at <= cx.now) {
-            self.lookup_interval = if alone {
-                self.next_lookup_interval(cx.config)
-            } else {
-                self.lookup_interval
-            };
+            if alone {
+                self.lookup_interval = self.next_lookup_interval(cx.config);
+            }
             self.refresh(cx.config, cx.now);
         }
+
         if self.heal_at <= cx.now {
             self.heal(cx, alone, is_live);
-            self.heal_at = cx.now
-                + if alone {
-                    ALONE_INTERVAL
-                } else {
-                    cx.config.tuning.heal_interval
-                };
+
+            let interval = if alone {
+                ALONE_INTERVAL
+            } else {
+                cx.config.tuning.heal_interval
+            };
+            self.heal_at = cx.now + interval;
         }
     }
 
-    /// Restarts frequent lookups and dials after the last member was lost.
+    /// Goes back to frequent lookups and dials after the last member is lost.
     pub(crate) fn on_last_member_lost(&mut self, config: &Config, now: Instant) {
         self.lookup_interval = ALONE_INTERVAL;
         self.heal_at = self.heal_at.min(now + ALONE_INTERVAL);
@@ -300,15 +340,13 @@ impl Discovery {
     }
 
     fn next_lookup_interval(&self, config: &Config) -> Duration {
-        (self.lookup_interval * 2).min(config.tuning.refresh_interval.unwrap_or(self.lookup_interval))
+        let max = config.tuning.refresh_interval.unwrap_or(self.lookup_interval);
+        (self.lookup_interval * 2).min(max)
     }
 
     fn expire_resolutions(&mut self, cx: &mut Context<'_>) {
         for source in &mut self.sources {
-            if source
-                .pending
-                .is_some_and(|(_, started)| started + RESOLVE_TIMEOUT <= cx.now)
-            {
+            if source.pending.is_some_and(|lookup| lookup.deadline <= cx.now) {
                 source.pending = None;
                 source.tried = true;
                 if let Seed::Name { host, .. } = &source.seed {
@@ -318,44 +356,62 @@ impl Discovery {
         }
     }
 
-    /// Dials the seed address that has been due for the longest time, if no live member has it. A node without members
-    /// also dials its own address: another process may have that address now, and this node a new one.
+    /// Dials the most overdue seed address that no live member has.
+    ///
+    /// A node without members also dials its own address, because its address may have changed and another
+    /// process may have the old one.
     fn heal(&mut self, cx: &Context<'_>, alone: bool, is_live: impl Fn(Option<NodeId>, SocketAddr) -> bool) {
         let mut due: Option<(Instant, SocketAddr)> = None;
         for (&addr, contact) in &mut self.contacts {
-            if let Contact::Reached { peer, until } = *contact
-                && !is_live(Some(peer).filter(|_| cx.now < until), addr)
-            {
-                // The process is no longer a member, or `until` has passed and no member has this address. Dial it now.
-                *contact = Contact::Silent {
-                    retry_at: cx.now,
-                    backoff: cx.config.tuning.heal_interval.min(ALONE_INTERVAL),
-                    reason: NotReady::NoAnswer { addr, others: 0 },
-                };
+            if let Contact::Reached { peer, until } = *contact {
+                // Once `until` has passed, only a member at this very address keeps us from dialling it.
+                let assumed_peer = (cx.now < until).then_some(peer);
+                if !is_live(assumed_peer, addr) {
+                    *contact = Contact::Silent {
+                        retry_at: cx.now,
+                        backoff: dial_backoff(cx.config),
+                        reason: NotReady::NoAnswer { addr, others: 0 },
+                    };
+                }
             }
+
             let retry_at = match *contact {
                 Contact::Silent { retry_at, .. } if !is_live(None, addr) => retry_at,
                 Contact::Own(until) if alone => until,
                 _ => continue,
             };
-            if retry_at <= cx.now {
-                due = Some(due.map_or((retry_at, addr), |first| first.min((retry_at, addr))));
+
+            // Contacts are ordered by address, so the lowest address wins a tie.
+            if retry_at <= cx.now && due.is_none_or(|(first, _)| retry_at < first) {
+                due = Some((retry_at, addr));
             }
         }
+
         if let Some((_, addr)) = due {
             self.dials.push_back(addr);
         }
     }
 
-    /// Returns `true` once: when every seed was tried and no full exchange with a peer is in progress.
+    /// Returns `true` exactly once, when every seed has been tried and no full exchange with a peer is in
+    /// progress.
     pub(crate) fn check_ready(&mut self, now: Instant, exchanging: bool) -> bool {
-        let done = !self.ready
-            && self.ready_at.is_none_or(|at| at <= now)
-            && self.sources.iter().all(|source| source.tried)
-            && !self.contacts.values().any(|contact| *contact == Contact::Dialing)
-            && (!exchanging || now >= self.started + READY_LIMIT);
-        self.ready |= done;
-        done
+        if self.ready || self.ready_at.is_some_and(|at| at > now) {
+            return false;
+        }
+
+        let is_resolving = self.sources.iter().any(|source| !source.tried);
+        let is_dialing = self.contacts.values().any(|contact| *contact == Contact::Dialing);
+        if is_resolving || is_dialing {
+            return false;
+        }
+
+        // An exchange that never finishes must not hold the node back forever.
+        if exchanging && now < self.started + READY_LIMIT {
+            return false;
+        }
+
+        self.ready = true;
+        true
     }
 
     pub(crate) const fn is_ready(&self) -> bool {
@@ -364,52 +420,72 @@ impl Discovery {
 
     /// Returns whether the seeds name an address at which no node answers.
     pub(crate) fn has_silent_seed(&self) -> bool {
-        let mut contacts = self.contacts.values();
-        contacts.any(|contact| matches!(contact, Contact::Silent { .. }))
+        self.silent_reasons().next().is_some()
     }
 
     /// Returns why the seeds lead to no member, if a reason is known.
     ///
-    /// Faults that an administrator has to fix come first, then seeds that may only be late. Addresses without a route
-    /// or of an unsupported family come last, because a name often has one address of each family.
+    /// Faults that an administrator has to fix come first, then seeds that may just be late. Addresses that
+    /// have no route or an unsupported family come last, because a name often has one address of each family.
     pub(crate) fn problem(&self) -> Option<NotReady> {
-        let silent = self.contacts.values().filter_map(|contact| match contact {
-            Contact::Silent { reason, .. } => Some(reason),
-            _ => None,
-        });
-        let unresolved = self.sources.iter().find_map(|source| match &source.seed {
-            Seed::Name { host, .. } if source.tried && source.addrs.is_empty() => Some(host.clone()),
-            _ => None,
-        });
         let is_unroutable =
             |reason: &NotReady| matches!(reason, NotReady::NoRoute { .. } | NotReady::AddressFamily { .. });
-        let is_unanswered = |reason: &&NotReady| matches!(reason, NotReady::NoAnswer { .. });
-        let faults = silent
-            .clone()
-            .filter(|reason| !is_unroutable(reason) && !is_unanswered(reason));
-        if let Some(reason) = faults.min_by_key(|reason| !reason.is_lasting()) {
+        let is_unanswered = |reason: &NotReady| matches!(reason, NotReady::NoAnswer { .. });
+
+        // Among the faults, prefer one that will not go away by itself.
+        let fault = self
+            .silent_reasons()
+            .filter(|reason| !is_unroutable(reason) && !is_unanswered(reason))
+            .min_by_key(|reason| !reason.is_lasting());
+        if let Some(reason) = fault {
             return Some(reason.clone());
         }
-        if let Some(host) = unresolved {
-            return Some(NotReady::NotResolved { host });
+
+        for source in &self.sources {
+            if let Seed::Name { host, .. } = &source.seed
+                && source.tried
+                && source.addrs.is_empty()
+            {
+                return Some(NotReady::NotResolved { host: host.clone() });
+            }
         }
-        if let Some(&NotReady::NoAnswer { addr, .. }) = silent.clone().find(is_unanswered) {
-            let others = silent.filter(is_unanswered).count() - 1;
+
+        let mut unanswered = self.silent_reasons().filter(|reason| is_unanswered(reason));
+        if let Some(&NotReady::NoAnswer { addr, .. }) = unanswered.next() {
+            let others = unanswered.count();
             return Some(NotReady::NoAnswer { addr, others });
         }
-        if silent.clone().count() == self.contacts.len() {
-            return silent.min_by_key(|reason| reason.is_lasting()).cloned();
+
+        // Only unroutable addresses are left, and they matter only if there is no other address.
+        if self.silent_reasons().count() == self.contacts.len() {
+            return self
+                .silent_reasons()
+                .min_by_key(|reason| reason.is_lasting())
+                .cloned();
         }
-        let own = self
-            .contacts
-            .iter()
-            .find(|(_, contact)| matches!(contact, Contact::Own(_)));
-        let others = self
-            .contacts
-            .values()
-            .any(|contact| matches!(contact, Contact::Dialing | Contact::Reached { .. }));
-        own.filter(|_| !others)
-            .map(|(&addr, _)| NotReady::OnlyItself { addr })
+
+        self.only_own_addr().map(|addr| NotReady::OnlyItself { addr })
+    }
+
+    /// Returns why each silent address is silent.
+    fn silent_reasons(&self) -> impl Iterator<Item = &NotReady> {
+        self.contacts.values().filter_map(|contact| match contact {
+            Contact::Silent { reason, .. } => Some(reason),
+            _ => None,
+        })
+    }
+
+    /// Returns this node's first seed address, unless another address has answered or is still being dialled.
+    fn only_own_addr(&self) -> Option<SocketAddr> {
+        let mut own = None;
+        for (&addr, contact) in &self.contacts {
+            match contact {
+                Contact::Dialing | Contact::Reached { .. } => return None,
+                Contact::Own(_) => own = own.or(Some(addr)),
+                Contact::Silent { .. } => {}
+            }
+        }
+        own
     }
 
     /// Returns whether a seed names this address.
@@ -436,9 +512,31 @@ impl Discovery {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let pending = self.sources.iter().filter_map(|source| source.pending);
-        let resolve = pending.map(|(_, started)| started + RESOLVE_TIMEOUT).min();
+        let resolve = self
+            .sources
+            .iter()
+            .filter_map(|source| source.pending)
+            .map(|lookup| lookup.deadline)
+            .min();
         let heal = (!self.contacts.is_empty()).then_some(self.heal_at);
+
         earliest(earliest(resolve, self.ready_at), earliest(self.refresh_at, heal))
     }
+}
+
+/// Returns the distinct addresses in a DNS answer that can be dialled, up to [`MAX_ANSWER`].
+fn usable_addrs(answer: &[SocketAddr], seed_port: u16) -> Vec<SocketAddr> {
+    let mut usable = Vec::new();
+    for addr in answer {
+        let port = if addr.port() == 0 { seed_port } else { addr.port() };
+        let addr = canonical(SocketAddr::new(addr.ip(), port));
+        if is_shareable(addr.ip()) {
+            usable.push(addr);
+        }
+    }
+
+    usable.sort_unstable();
+    usable.dedup();
+    usable.truncate(MAX_ANSWER);
+    usable
 }

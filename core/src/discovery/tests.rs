@@ -142,6 +142,7 @@ fn only_silent_seeds_are_redialled_with_backoff() {
     rig.dials();
     rig.discovery.reached(at(1), addr(2), NodeId::MIN);
     rig.with(at(1_500), |d, cx| d.dial_failed(cx, addr(1), silent(addr(1))));
+
     let mut dialled = vec![];
     let mut now = at(1_500);
     while now < at(200_000) {
@@ -153,6 +154,7 @@ fn only_silent_seeds_are_redialled_with_backoff() {
             rig.with(now, |d, cx| d.dial_failed(cx, target, silent(target)));
         }
     }
+
     assert!(dialled.len() >= 4, "{dialled:?}");
     let pauses: Vec<_> = dialled.windows(2).map(|w| w[1] - w[0]).collect();
     assert!(pauses.last() > pauses.first(), "{pauses:?}");
@@ -160,7 +162,8 @@ fn only_silent_seeds_are_redialled_with_backoff() {
 
 #[test]
 fn configuration_faults_are_reported_before_timeouts() {
-    let (late, moved) = (addr(2), addr(3));
+    let late = addr(2);
+    let moved = addr(3);
     let mut rig = Rig::new(
         Config::new("10.0.0.1")
             .seed("10.0.0.2")
@@ -169,17 +172,20 @@ fn configuration_faults_are_reported_before_timeouts() {
     );
     rig.discovery.dialed_self(at(1), addr(1));
     assert_eq!(rig.discovery.problem(), None, "three are being dialled");
+
     let mut fail = |addr, reason| {
         rig.with(at(1_500), |d, cx| d.dial_failed(cx, addr, reason));
         rig.discovery.problem()
     };
     fail(addr(4), NotReady::NoRoute { addr: addr(4) });
     assert_eq!(fail(late, silent(late)), Some(silent(late)));
+
     let others = Some(NotReady::NoAnswer {
         addr: late,
         others: 1,
     });
     assert_eq!(fail(moved, silent(moved)), others);
+
     let elsewhere = NotReady::OtherAddress {
         addr: moved,
         from: addr(9),

@@ -1,4 +1,4 @@
-//! Finds seed addresses that lead to changing nodes, such as the ClusterIP of a Kubernetes Service.
+//! Detects seed addresses that lead to varying nodes, such as the ClusterIP of a Kubernetes Service.
 //!
 //! Each node reaches only one other node through such an address, so the replicas can form several clusters.
 
@@ -11,11 +11,17 @@ use core::net::SocketAddr;
 #[derive(Debug)]
 struct Found {
     last: NodeId,
-    /// The process before, and when `last` was found in its place.
-    former: Option<(NodeId, Instant)>,
+    former: Option<Former>,
 }
 
-/// The processes at the addresses of the seeds.
+/// The process that was found at an address before the current one.
+#[derive(Clone, Copy, Debug)]
+struct Former {
+    node: NodeId,
+    replaced_at: Instant,
+}
+
+/// Tracks which processes answer at each seed address.
 #[derive(Debug, Default)]
 pub(super) struct VirtualSeeds {
     found: BTreeMap<SocketAddr, Found>,
@@ -30,7 +36,10 @@ impl VirtualSeeds {
             former: None,
         });
         if found.last != node {
-            found.former = Some((found.last, now));
+            found.former = Some(Former {
+                node: found.last,
+                replaced_at: now,
+            });
             found.last = node;
         }
     }
@@ -40,8 +49,9 @@ impl VirtualSeeds {
         self.reported.retain(is_seed);
     }
 
-    /// Returns the addresses that have newly turned out to be virtual: both of their processes are alive `wait` after
-    /// the change. After a restart at a real address, the former process has failed by then.
+    /// Returns the addresses that have just turned out to be virtual, because both of their processes are
+    /// still alive `wait` after the change. Had a process restarted at a real address, the former one would
+    /// have failed by then.
     pub(super) fn check(
         &mut self,
         now: Instant,
@@ -50,11 +60,17 @@ impl VirtualSeeds {
     ) -> Vec<SocketAddr> {
         let mut new = Vec::new();
         for (&addr, found) in &mut self.found {
-            if let Some((former, _)) = found.former.take_if(|(_, changed)| now - *changed >= wait)
-                && is_alive(former)
-                && is_alive(found.last)
-                && self.reported.insert(addr)
-            {
+            let Some(former) = found.former else {
+                continue;
+            };
+            if now - former.replaced_at < wait {
+                continue;
+            }
+
+            // Judge each change only once, and report each address only once.
+            found.former = None;
+            if is_alive(former.node) && is_alive(found.last) && !self.reported.contains(&addr) {
+                self.reported.insert(addr);
                 new.push(addr);
             }
         }
