@@ -10,7 +10,7 @@ use bytes::Bytes;
 pub use cluster::{AbandonReason, ClusterEvent, CoordinatorLostReason, LeaveReason};
 pub use message::{Message, MessageId, MessageKind, NewMessage, ReplyTo, Target};
 
-/// Id of a name resolution from [`Node::poll_resolve`](crate::Node::poll_resolve).
+/// Identifies a name lookup from [`Node::poll_resolve`](crate::Node::poll_resolve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResolveId(pub(crate) u64);
 
@@ -26,7 +26,7 @@ pub struct ResolveRequest {
     pub port: u16,
 }
 
-/// Id of a call from [`Node::poll_witness`](crate::Node::poll_witness).
+/// Identifies a call from [`Node::poll_witness`](crate::Node::poll_witness).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WitnessCallId(pub(crate) u64);
 
@@ -35,11 +35,11 @@ pub struct WitnessCallId(pub(crate) u64);
 pub enum WitnessCall {
     /// Reads the record. The result may be stale.
     Read,
-    /// Checks that this node has the right to write, and changes nothing.
+    /// Checks that this node has permission to write, without changing anything.
     Check,
-    /// Stores `new` only if the record is `old`, in one atomic step. The call must not be repeated.
+    /// Atomically stores `new` if the record is `old` (compare-and-swap). This call must not be retried.
     Swap {
-        /// The expected record. `None` stands for no record.
+        /// The expected record, or `None` to expect no record.
         old: Option<String>,
         /// The new record: one line of text, without a line break.
         new: String,
@@ -51,51 +51,56 @@ pub enum WitnessCall {
 pub enum WitnessAnswer {
     /// The record, or `None` if there is no record.
     Read(Option<String>),
-    /// This node has the right to write.
+    /// This node has permission to write.
     Checked,
-    /// Whether the new record was stored for good.
+    /// Whether the new record was stored durably.
     Swapped(bool),
-    /// The call has failed for this reason, which appears in logs. A swap may still take effect.
+    /// The call failed for this reason, which appears in logs. A failed swap may still take effect.
     Failed(String),
 }
 
-/// An event of a node, from [`Node::poll_event`](crate::Node::poll_event).
+/// An event from [`Node::poll_event`](crate::Node::poll_event).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Event {
     /// An event in the cluster, or a warning about this node.
     Cluster(ClusterEvent),
-    /// A cast or a broadcast is on its way: the node keeps it for each receiver, and it can no longer be cancelled.
+    /// A cast or broadcast is on its way. The node keeps it for each receiver, and it can no longer be
+    /// cancelled.
     Departed(MessageId),
-    /// The outcome of a message at one receiver. Each receiver has exactly one, unless the message is cancelled.
+    /// The outcome of a message at one receiver. Each receiver has exactly one, unless the message is
+    /// cancelled.
     Outcome {
-        /// Id of the message.
+        /// The message's id.
         id: MessageId,
         /// The receiver.
         from: NodeId,
-        /// The reply to a request. It is empty for a message, which the receiver has queued.
+        /// The reply to a request. For a plain message, an empty reply means that the receiver has queued it.
         result: Result<Bytes, DeliveryError>,
     },
-    /// The next value of a [subscription](MessageKind::Subscription). The values arrive in order, each once and without a gap,
-    /// until the [`Outcome`](Self::Outcome). The application has to [cancel](crate::Node::cancel) a subscription whose values
-    /// it cannot keep.
+    /// The next value of a [subscription](MessageKind::Subscription).
+    ///
+    /// Values arrive in order, without duplicates or gaps, until the [`Outcome`](Self::Outcome). If the
+    /// application cannot buffer them, it has to [cancel](crate::Node::cancel) the subscription.
     Value {
-        /// Id of the subscription.
+        /// The subscription's id.
         id: MessageId,
         /// The value.
         value: Bytes,
     },
-    /// The last event of a message.
+    /// The last event for a message.
     Finished {
-        /// Id of the message.
+        /// The message's id.
         id: MessageId,
-        /// An error if a broadcast has not departed. It then has no [`Outcome`](Self::Outcome).
+        /// An error if a broadcast never departed, in which case it has no [`Outcome`](Self::Outcome).
         result: Result<(), DeliveryError>,
     },
-    /// The sender of a delivered request no longer waits. The request still needs its answer, but it need not run. If it
-    /// has got a value, its stream has ended, and it needs no answer.
+    /// The sender of a delivered request has stopped waiting.
+    ///
+    /// The request need not run, but must still be answered. The exception is a subscription that has been
+    /// sent a value: its stream has ended, and it needs no answer.
     Cancelled(ReplyTo),
-    /// An event about a lock of this node, or about a lock request.
+    /// An event about one of this node's locks or lock requests.
     Lock(LockEvent),
     /// [`Node::leave`](crate::Node::leave) is complete. The node does nothing more.
     LeaveDone,

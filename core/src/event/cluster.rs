@@ -1,4 +1,4 @@
-//! Events in the cluster, and their reasons.
+//! Cluster events and their reasons.
 
 use crate::LostReason;
 use crate::base::{
@@ -14,58 +14,59 @@ use {crate::base::WallTime, std::time::SystemTime};
 
 /// An event in the cluster, or a warning about this node.
 ///
-/// `LockAtRisk`, `LockLost`, `Lagged` and the events of runs occur only in the streams of `Cluster::events`. A sans-IO
-/// node reports its locks as `Event::Lock`, and never drops an event.
+/// `LockAtRisk`, `LockLost`, `Lagged` and the run events occur only in streams from `Cluster::events`. A
+/// sans-IO node reports on its locks with `Event::Lock`, and never drops an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ClusterEvent {
     /// A process became a member. For each id, `MemberJoined` and `MemberLeft` strictly alternate.
     MemberJoined(Member),
-    /// The address of a member changed, or this node has learned its name, metadata or release.
+    /// A member's address changed, or this node learned its name, metadata or release.
     MemberUpdated(Member),
     /// A process is no longer a member.
     MemberLeft {
-        /// The last known state of the member.
+        /// The member's last known state.
         member: Member,
         /// Why the process is no longer a member.
         reason: LeaveReason,
     },
-    /// A quorum was reached or lost, see [`Node::has_quorum`](crate::Node::has_quorum).
+    /// A quorum was reached or lost; see [`Node::has_quorum`](crate::Node::has_quorum).
     QuorumChanged {
         /// Whether a quorum is present now.
         has_quorum: bool,
         /// Number of live voters, including this node if it is a voter.
         present: usize,
     },
-    /// All seeds were tried, and those that answered have sent their member lists. The node waits for these lists
-    /// until 10 s after its start. Reported once per node.
+    /// All seeds have been tried, and those that answered have sent their member lists. The node waits for
+    /// those lists until 10 s after startup. Reported once per node.
     Ready,
-    /// Messages from a member to this node were lost, or may have been. Reload all data that messages keep up to
-    /// date.
+    /// Messages from a member to this node were lost, or may have been. Reload any data that you keep up to
+    /// date through messages.
     ///
-    /// Possible causes: this process was paused, was disconnected, or reads its messages too slowly. Later messages
-    /// arrive, or their loss is reported in the same way.
+    /// This can happen if this process was paused, was disconnected, or reads its messages too slowly. Later
+    /// messages either arrive or are reported lost in the same way.
     MessagesLost {
         /// The sender.
         from: NodeId,
     },
-    /// A seed name could not be resolved, or has no address. The node tries again after `refresh_interval`.
+    /// A seed name could not be resolved, or has no addresses. The node retries after `refresh_interval`.
     ResolveFailed {
-        /// The host name, without port.
+        /// The host name, without the port.
         host: String,
     },
-    /// A seed address leads to changing nodes, as the ClusterIP of a Kubernetes Service does. Each node reaches only one
-    /// other node through it, so the replicas may form several clusters. Reported once for each address.
+    /// A seed address leads to varying nodes, like the ClusterIP of a Kubernetes Service. Each node reaches
+    /// only one other node through it, so the replicas may form several clusters. Reported once per address.
     VirtualSeed {
-        /// The address of the seed.
+        /// The seed's address.
         addr: SocketAddr,
     },
-    /// A process of this cluster is excluded because its settings or protocol versions differ. It is not a member.
+    /// A process of this cluster is excluded because its settings or protocol versions differ. It is not a
+    /// member.
     Quarantined {
         /// The process.
         id: NodeId,
-        /// The address of the process.
+        /// The process's address.
         addr: SocketAddr,
         /// All differences.
         reasons: Vec<QuarantineReason>,
@@ -75,24 +76,25 @@ pub enum ClusterEvent {
         /// The process.
         id: NodeId,
     },
-    /// A process at this address encrypts with a key that this node does not have. One of the two missed a key
-    /// rotation. Reported at most once in 10 s for each address.
+    /// A process at this address encrypts with a key that this node does not have, so one of the two missed a
+    /// key rotation. Reported at most once every 10 s per address.
     UnknownKey {
-        /// The address of the process.
+        /// The process's address.
         addr: SocketAddr,
-        /// The id of the key.
+        /// The key's id.
         key: KeyId,
     },
-    /// This node is not ready 5 s after its start, for the given reason. Repeated every 30 s until the node is ready.
+    /// This node is still not ready 5 s after startup, for the given reason. Repeated every 30 s until it is
+    /// ready.
     NotReady(NotReady),
-    /// A process refused the connection of this node.
+    /// A process refused this node's connection.
     Rejected {
-        /// The address of the process.
+        /// The process's address.
         addr: SocketAddr,
         /// Why it refused.
         reason: RejectReason,
     },
-    /// The coordinator of the group changed, or is no longer known.
+    /// The group's coordinator changed, or is no longer known.
     CoordinatorChanged {
         /// The coordinator, which can be this node. `None` if no coordinator is known.
         coordinator: Option<NodeId>,
@@ -101,15 +103,16 @@ pub enum ClusterEvent {
         /// Why no coordinator is known. `None` if there is a coordinator.
         reason: Option<CoordinatorLostReason>,
     },
-    /// This node was the standby in a group of two, and has replaced its coordinator through the witness. All locks stay.
+    /// This node was the standby in a group of two, and has replaced its coordinator through the witness. All
+    /// locks are kept.
     Promoted {
         /// The term in which this node coordinates the group.
         term: u64,
-        /// Why it has replaced the coordinator.
+        /// Why it replaced the coordinator.
         reason: CoordinatorLostReason,
     },
-    /// A node has become a voter, or is no longer a voter. Not reported for the voters that the cluster has when this node
-    /// joins it: `status` returns all voters.
+    /// A node became a voter, or stopped being one. Not reported for the voters that already exist when this
+    /// node joins; `status` lists all voters.
     VoterChanged {
         /// The node.
         #[doc(hidden)]
@@ -117,9 +120,9 @@ pub enum ClusterEvent {
         /// Whether it is a voter now.
         is_voter: bool,
     },
-    /// This node left its group and deleted the state of that group. Next, it joins another group or bootstraps one.
+    /// This node left its group and deleted that group's state. It will join another group or bootstrap one.
     ///
-    /// All holders of this node have to stop.
+    /// All lock holders on this node have to stop.
     GroupAbandoned {
         /// The abandoned group.
         #[doc(hidden)]
@@ -129,61 +132,62 @@ pub enum ClusterEvent {
     },
     /// Two groups of this cluster met, and both have a quorum. One of them yields.
     ///
-    /// At some time, more voters were alive than `cluster_size` or `voters` allows. With `best_effort_locks`, the
-    /// network was split.
+    /// At some point, more voters were alive than `cluster_size` or `voters` allows. With
+    /// `best_effort_locks`, it means that the network was partitioned.
     ConflictDetected {
-        /// The group of this node.
+        /// This node's group.
         #[doc(hidden)]
         ours: GroupId,
         /// The other group.
         #[doc(hidden)]
         theirs: GroupId,
     },
-    /// This node is ready to bootstrap a group, but must not. Reported once per reason, until that reason no longer
-    /// applies.
+    /// This node is ready to bootstrap a group, but must not. Reported once per reason, until that reason no
+    /// longer applies.
     BootstrapRefused {
         /// Why the node must not bootstrap a group.
         reason: BootstrapRefusal,
     },
-    /// For a minute, more voters have been alive than `cluster_size` or `voters` allows. A network failure can give one
-    /// lock to two holders then. Reported again only if the surplus ends and returns.
+    /// More voters have been alive for a minute than `cluster_size` or `voters` allows, so a network failure
+    /// could give a lock two holders. Reported again only if the surplus goes away and comes back.
     SurplusVoters {
         /// Number of live voters.
         seen: usize,
         /// Maximum number of live voters.
         allowed: usize,
     },
-    /// The witness has begun to fail, for this node or for the coordinator. The problem is
-    /// [`ConsensusProblem::WitnessFails`]. Reported again when its effect on locks changes.
+    /// The witness has started failing, for this node or for the coordinator. The problem is always
+    /// [`ConsensusProblem::WitnessFails`]. Reported again when the effect on locks changes.
     WitnessFailed(ConsensusProblem),
-    /// The witness works again.
+    /// The witness is working again.
     WitnessRecovered,
-    /// The cluster has more jobs than fit into the record of the witness. A full shutdown forgets the jobs with
-    /// the oldest runs. Only the coordinator reports this.
+    /// The cluster has more jobs than fit in the witness record, so a full shutdown would forget the jobs
+    /// with the oldest runs. Only the coordinator reports this.
     WitnessFull,
-    /// The record of another process is a copy of the record of this node, see [`ConsensusProblem::WitnessCopied`].
+    /// Another process's witness record is a copy of this node's; see [`ConsensusProblem::WitnessCopied`].
     WitnessCopied {
         /// The address of that process.
         addr: SocketAddr,
     },
-    /// A voter answers small datagrams, but those of full size are lost on the way there or back. Large messages and
-    /// the log of locks then do not arrive.
+    /// A voter answers small datagrams, but full-size ones are lost in at least one direction. Large messages
+    /// and the lock log cannot get through.
     LargeDatagramsLost {
-        /// The address of the voter.
+        /// The voter's address.
         addr: SocketAddr,
     },
-    /// A member is alive, but has not acknowledged the messages of this node for 5 s. Messages and requests between the
-    /// two nodes fail, because they are not relayed. Reported again only if the path works and then breaks again.
+    /// A member is alive, but has not acknowledged this node's messages for 5 s. Messages and requests
+    /// between the two nodes fail, because they are not relayed. Reported again only if the path recovers and
+    /// then breaks again.
     MemberUnreachable {
         /// The member.
         id: NodeId,
-        /// The address of the member.
+        /// The member's address.
         addr: SocketAddr,
     },
-    /// The wall clock of a peer differs from the clock of this node by more than an hour.
+    /// A peer's wall clock differs from this node's by more than an hour.
     ///
-    /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
-    /// one to restart has the clock that is behind.
+    /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and
+    /// the first to restart is the one whose clock is behind.
     ClockSkewed {
         /// The peer.
         id: NodeId,
@@ -191,87 +195,87 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         by: Duration,
     },
-    /// A lock of this node is at risk: no renewal was answered for two thirds of its lease.
+    /// One of this node's locks is at risk, because no renewal was answered for two thirds of its lease.
     LockAtRisk {
-        /// The key of the lock.
+        /// The lock's key.
         key: String,
-        /// The token of the lock.
+        /// The lock's fencing token.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::text"))]
         token: u64,
-        /// Time until the lock is lost, unless a renewal is answered before.
+        /// Time until the lock is lost, unless a renewal is answered first.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         left: Duration,
     },
-    /// This node lost a lock that it did not release. Unless the lease has expired, the next holder gets the lock
-    /// only when the guard is dropped or the lease has ended.
+    /// This node lost a lock without releasing it. If the lease is still running, the next holder gets the
+    /// lock only once the guard is dropped or the lease expires.
     LockLost {
-        /// The key of the lock.
+        /// The lock's key.
         key: String,
-        /// The token of the lock.
+        /// The lock's fencing token.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::text"))]
         token: u64,
         /// Why the lock was lost.
         reason: LostReason,
     },
-    /// A run of a job has succeeded on this node.
+    /// A job's run succeeded on this node.
     #[cfg(feature = "std")]
     RunFinished {
-        /// The key of the job.
+        /// The job's key.
         key: String,
-        /// When the run was planned.
+        /// When the run was due.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
-        /// Time from the begin of the work until the cluster had recorded the run.
+        /// Time from the start of the work until the cluster recorded the run.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         took: Duration,
     },
-    /// An attempt of this node at a run has failed: the work returned an error or exceeded its timeout. A schedule
-    /// also reports that the record of the job forbids the run.
+    /// This node's attempt at a run failed, because the work returned an error or timed out. A schedule also
+    /// reports this when the job's record forbids the run.
     #[cfg(feature = "std")]
     RunFailed {
-        /// The key of the job.
+        /// The job's key.
         key: String,
-        /// When the run was planned.
+        /// When the run was due.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
-        /// Number of this node's attempt at this run, from 1.
+        /// Which of this node's attempts at the run this was, starting at 1.
         attempt: u32,
-        /// The text of the error.
+        /// The error message.
         error: String,
     },
-    /// An attempt of this node at a run was interrupted: its lock was lost, or its process had to stop. Another replica
-    /// can repeat the run.
+    /// This node's attempt at a run was interrupted, because it lost the lock or the process had to stop.
+    /// Another replica can retry the run.
     #[cfg(feature = "std")]
     RunInterrupted {
-        /// The key of the job.
+        /// The job's key.
         key: String,
-        /// When the run was planned.
+        /// When the run was due.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
     },
-    /// A run still works or waits on this node, although a later run of its job is due.
+    /// A run is still working or waiting on this node, even though a later run of the same job is due.
     #[cfg(feature = "std")]
     RunOverdue {
-        /// The key of the job.
+        /// The job's key.
         key: String,
-        /// When the run was planned.
+        /// When the run was due.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
     },
-    /// No replica has finished these runs of a schedule, and it is too late to begin them. Several replicas can
+    /// No replica finished these scheduled runs, and it is too late to start them. Several replicas may
     /// report the same run.
     #[cfg(feature = "std")]
     RunsMissed {
-        /// The key of the job.
+        /// The job's key.
         key: String,
-        /// When the last of these runs was planned.
+        /// When the last of these runs was due.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         last: SystemTime,
         /// Number of runs. Counting stops at 1,000.
         count: u32,
     },
-    /// This subscriber read too slowly, and this number of events was lost before the next one.
-    /// `Cluster::members` returns the current members.
+    /// This subscriber read too slowly and missed this many events before the next one. Call
+    /// `Cluster::members` to get the current members.
     Lagged(u64),
 }
 
@@ -320,8 +324,9 @@ impl fmt::Display for ClusterEvent {
             ),
             Self::Quarantined { id, addr, reasons } => {
                 write!(f, "{id} at {addr} cannot be a member")?;
-                for (i, reason) in reasons.iter().enumerate() {
-                    write!(f, "{} {reason}", if i == 0 { ":" } else { ";" })?;
+                for (index, reason) in reasons.iter().enumerate() {
+                    let separator = if index == 0 { ":" } else { ";" };
+                    write!(f, "{separator} {reason}")?;
                 }
                 Ok(())
             }
@@ -341,7 +346,10 @@ impl fmt::Display for ClusterEvent {
             } => write!(f, "{coordinator} coordinates the group in term {term}"),
             Self::CoordinatorChanged { term, reason, .. } => {
                 write!(f, "the group has no known coordinator in term {term}")?;
-                reason.map_or(Ok(()), |reason| write!(f, ": {reason}"))
+                if let Some(reason) = reason {
+                    write!(f, ": {reason}")?;
+                }
+                Ok(())
             }
             Self::Promoted { term, reason } => {
                 write!(
@@ -435,7 +443,7 @@ impl fmt::Display for ClusterEvent {
     }
 }
 
-/// Reason why a process is no longer a member.
+/// Why a process is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -446,8 +454,8 @@ pub enum LeaveReason {
     Failed,
     /// Another process answers at its address, or at an earlier address under which a member still listed it.
     Replaced,
-    /// It became a member because other members had reported it, but its settings or protocol versions do not match.
-    /// [`ClusterEvent::Quarantined`] has the details. It can become a member again when they match.
+    /// It was admitted on other members' reports, but its settings or protocol versions turned out not to
+    /// match. [`ClusterEvent::Quarantined`] has the details. It can become a member again once they match.
     Quarantined,
 }
 
@@ -469,22 +477,23 @@ impl LeaveReason {
     }
 }
 
-/// Reason why a node no longer knows the coordinator of its group.
+/// Why a node no longer knows its group's coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum CoordinatorLostReason {
-    /// The coordinator has left the cluster, or has handed over because it leaves or cannot reach the witness.
+    /// The coordinator left the cluster, or handed over because it is leaving or cannot reach the witness.
     Left,
     /// The coordinator sent nothing for one to two `election_timeout`s.
     Silent,
     /// This node was the coordinator, and no quorum answered it for two `election_timeout`s.
     NoQuorum,
-    /// Another voter has begun an election.
+    /// Another voter started an election.
     Election,
-    /// This node has abandoned the group, see [`ClusterEvent::GroupAbandoned`].
+    /// This node abandoned the group; see [`ClusterEvent::GroupAbandoned`].
     Abandoned,
-    /// The coordinator answers, but cannot renew locks: it does not hear its standby, or cannot write to the witness.
+    /// The coordinator responds but cannot renew locks, because it does not hear from its standby or cannot
+    /// write to the witness.
     Stalled,
 }
 
@@ -501,19 +510,19 @@ impl fmt::Display for CoordinatorLostReason {
     }
 }
 
-/// Reason why a node abandoned its group.
+/// Why a node abandoned its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum AbandonReason {
-    /// The bootstrap of the group was not completed in time.
+    /// The group's bootstrap did not complete in time.
     NotBootstrapped,
     /// The group has lost its quorum or its witness for good, and a new group replaces it.
     QuorumLost,
     /// Another group has taken over from this group.
     Superseded,
-    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, this node has
-    /// heard of a newer group that its record does not name; see [`ClusterEvent::WitnessFailed`].
+    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, this
+    /// node has heard of a newer group that its record does not name; see [`ClusterEvent::WitnessFailed`].
     Conflict,
 }
 

@@ -3,7 +3,8 @@
 use crate::base::{Instant, NodeId};
 use bytes::Bytes;
 
-/// Id of a message that was passed to [`Node::send`](crate::Node::send). It rises from message to message of a process.
+/// Identifies a message passed to [`Node::send`](crate::Node::send). Within a process, ids increase with each
+/// message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId(pub(crate) u64);
 
@@ -12,24 +13,24 @@ pub struct MessageId(pub(crate) u64);
 pub enum Target {
     /// One member, or this node.
     Node(NodeId),
-    /// A broadcast to all members and to this node. With `cluster_size` or `voters`, it waits for a quorum, and goes to
-    /// the members at that time.
+    /// A broadcast to all members, including this node. With `cluster_size` or `voters`, it waits for a
+    /// quorum and then goes to whoever is a member at that time.
     All,
-    /// The same without this node.
+    /// Like [`All`](Self::All), but without this node.
     Others,
 }
 
-/// The answer that the sender of a message waits for.
+/// The kind of a message, which determines the answer that its sender waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MessageKind {
     /// A message whose deadline applies only until it [departs](crate::Event::Departed).
     Cast,
-    /// A message, which the receiver answers when it has queued it.
+    /// A message that the receiver answers once it has queued it.
     Message,
-    /// A request, which the receiver answers when it has handled it.
+    /// A request that the receiver answers once it has handled it.
     Request,
-    /// A request for one node, which can [send values](crate::Node::send_value) before its answer. The deadline applies only
-    /// until the first value.
+    /// A request to a single node, which can [send values](crate::Node::send_value) before it answers. The
+    /// deadline applies only until the first value.
     Subscription,
 }
 
@@ -45,27 +46,30 @@ impl MessageKind {
 pub struct NewMessage {
     /// The answer that the sender waits for.
     pub kind: MessageKind,
-    /// The name of the topic, 1 to 255 bytes.
+    /// The topic name, 1 to 255 bytes.
     pub topic: Bytes,
-    /// Names one of many handlers of the topic, in up to 511 bytes. Usually empty. Only a request for one node can have a
-    /// key. Such a request never waits for an earlier answer, so its receiver has to admit or refuse it at once.
+    /// Selects one of the topic's many handlers. At most 511 bytes, and usually empty.
+    ///
+    /// Only a request to a single node can have a key. Such a request never waits for an earlier answer, so
+    /// its receiver has to admit or refuse it immediately.
     pub key: Bytes,
     /// The payload.
     pub payload: Bytes,
-    /// When the sender gives up. `None` stands for `message_timeout` from now.
+    /// When the sender gives up. `None` means `message_timeout` from now.
     pub deadline: Option<Instant>,
 }
 
 impl NewMessage {
-    /// The bytes that a waiting message counts in a queue or a window, beside its size. So tiny messages are bounded too.
+    /// Bytes charged to a queue or window for each waiting message, on top of its size. This bounds the
+    /// number of tiny messages too.
     pub const OVERHEAD: usize = 256;
-    /// The same for a value of a stream.
+    /// Like [`OVERHEAD`](Self::OVERHEAD), for each value of a stream.
     pub const VALUE_OVERHEAD: usize = 64;
-    /// The bytes for the timeout, and for the lengths of the topic and the key.
+    /// Encoded size of the timeout and of the topic and key lengths.
     pub(crate) const FIELDS: usize = 7;
     pub(crate) const MAX_KEY: usize = 511;
 
-    /// Creates a message without a key, and with the default deadline.
+    /// Creates a message with no key and the default deadline.
     pub fn new(kind: MessageKind, topic: impl Into<Bytes>, payload: impl Into<Bytes>) -> Self {
         Self {
             kind,
@@ -82,10 +86,10 @@ impl NewMessage {
     }
 }
 
-/// Identifies a received message or request, for its answer. The values are ordered by the time of their delivery.
+/// Identifies a received message or request, so that it can be answered. Values are ordered by delivery time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
-    /// Counts the deliveries of this node. So the value is unique even if a faulty sender repeats an id.
+    /// Counts this node's deliveries, which keeps the value unique even if a faulty sender reuses an id.
     pub(crate) delivery: u64,
     pub(crate) sender: NodeId,
     pub(crate) id: MessageId,
@@ -97,21 +101,22 @@ impl ReplyTo {
         self.sender
     }
 
-    /// Returns the id that the message has at its sender.
+    /// Returns the id that the sender gave the message.
     pub const fn id(self) -> MessageId {
         self.id
     }
 }
 
-/// A received message or request, which needs one [answer](crate::Node::answer). Those of one sender and one topic arrive
-/// in the order in which they were sent, if they have no key.
+/// A received message or request, which needs exactly one [answer](crate::Node::answer).
+///
+/// Messages without a key arrive in the order in which they were sent, per sender and topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {
-    /// The sender, and the way back.
+    /// Identifies the sender, and where the answer goes.
     pub reply_to: ReplyTo,
     /// Whether the sender waits for the handler. Otherwise it only waits until the message is queued.
     pub is_request: bool,
-    /// The name of the topic.
+    /// The topic name.
     pub topic: Bytes,
     /// The [key](NewMessage::key), which is usually empty.
     pub key: Bytes,
