@@ -1,4 +1,4 @@
-//! One declaration for the encoding and the decoding of a type.
+//! Derives a type's encoder and decoder from a single declaration.
 
 use super::Reader;
 use crate::base::{NodeId, RaftId, Role, WallTime, canonical};
@@ -10,19 +10,22 @@ use core::net::{IpAddr, SocketAddr};
 pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut impl Output);
 
-    /// Reads a value. `None` if it is malformed.
+    /// Reads a value. Returns `None` if it is malformed.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 
-    /// Decodes a value. Additional bytes at the end are ignored. `None` if it is malformed.
+    /// Decodes a value, ignoring trailing bytes. Returns `None` if it is malformed.
     fn decode(bytes: &[u8]) -> Option<Self> {
         Self::read(&mut Reader::new(bytes))
     }
 
-    /// Decodes the body of a frame that never has additional bytes at the end.
+    /// Decodes a frame body that must not have trailing bytes.
     fn decode_exact(body: &[u8]) -> Result<Self, BadFrame> {
         let mut reader = Reader::new(body);
-        let value = Self::read(&mut reader);
-        value.filter(|_| reader.is_empty()).ok_or(BadFrame)
+        let value = Self::read(&mut reader).ok_or(BadFrame)?;
+        if !reader.is_empty() {
+            return Err(BadFrame);
+        }
+        Ok(value)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -39,19 +42,19 @@ pub(crate) trait Wire: Sized {
     }
 }
 
-/// An enum with numbered variants. The number can serve as the type of a frame.
+/// An enum whose variants are numbered by a tag, which can double as a frame type.
 pub(crate) trait Tagged: Sized {
-    /// Returns the number of the variant.
+    /// Returns the variant's tag.
     fn tag(&self) -> u8;
 
-    /// Writes the fields, without the number of the variant.
+    /// Writes the variant's fields, without its tag.
     fn put_fields(&self, out: &mut impl Output);
 
-    /// Reads the fields of the variant with this number.
+    /// Reads the fields of the variant with this tag.
     fn read_fields(tag: u8, reader: &mut Reader<'_>) -> Option<Self>;
 }
 
-/// Takes encoded bytes, or only counts them.
+/// A sink for encoded bytes. A `Vec` stores them, and a `usize` only counts them.
 pub(crate) trait Output {
     fn bytes(&mut self, bytes: &[u8]);
 }
@@ -68,9 +71,11 @@ impl Output for usize {
     }
 }
 
-/// Implements [`Wire`] for a struct or an enum: its fields in this order. An enum begins with the number of its variant.
-/// The functions `put` and `read` of the module after a colon replace those of the field's type. Fields after a
-/// semicolon share one byte of flags.
+/// Implements [`Wire`] for a struct or an enum.
+///
+/// Fields are encoded in the order listed, and an enum starts with its variant's tag. `field: module` uses
+/// that module's `put` and `read` instead of those of the field's type. Fields after a semicolon are packed
+/// into one byte of flags.
 macro_rules! wire {
     (struct $name:ident { $($field:tt $(: $codec:ident)?),+ $(,)? }) => {
         impl $crate::wire::Wire for $name {
@@ -135,7 +140,7 @@ macro_rules! wire {
     (read $reader:ident, $codec:ident) => { $codec::read($reader)? };
 }
 
-/// Writes up to eight flags into one byte, the first one into the lowest bit.
+/// Packs up to eight flags into one byte, starting at the lowest bit.
 pub(crate) fn put_flags<const N: usize>(flags: [bool; N], out: &mut impl Output) {
     let bits = flags
         .iter()
@@ -144,24 +149,27 @@ pub(crate) fn put_flags<const N: usize>(flags: [bool; N], out: &mut impl Output)
     out.bytes(&[bits]);
 }
 
-/// Reads flags. `None` if another bit is set.
+/// Reads a byte of flags. Returns `None` if an unknown bit is set.
 pub(crate) fn read_flags<const N: usize>(reader: &mut Reader<'_>) -> Option<[bool; N]> {
-    let bits = reader.u8().filter(|&bits| u32::from(bits) >> N == 0)?;
+    let bits = reader.u8()?;
+    if u32::from(bits) >> N != 0 {
+        return None;
+    }
     Some(known_flags(bits))
 }
 
-/// Returns the lowest bits of a byte of flags, and ignores the others.
+/// Unpacks the lowest `N` bits of a byte of flags, ignoring the rest.
 pub(crate) fn known_flags<const N: usize>(bits: u8) -> [bool; N] {
     core::array::from_fn(|bit| bits >> bit & 1 != 0)
 }
 
 pub(crate) use wire;
 
-/// A term, an index, a sequence number or the like.
+/// The codec for terms, indexes, sequence numbers and the like.
 pub(crate) mod number {
     use super::{Output, Reader, Wire as _};
 
-    /// Exclusive upper bound. It is so high that no counter reaches it, and so low that no sum overflows.
+    /// Exclusive upper bound: high enough that no counter reaches it, and low enough that no sum overflows.
     pub(crate) const MAX: u64 = 1 << 62;
 
     pub(crate) fn put(number: &u64, out: &mut impl Output) {
@@ -214,7 +222,7 @@ impl<const N: usize> Wire for [u8; N] {
     }
 }
 
-/// An IPv6 address and the port. IPv4 is mapped, and `read` returns it as IPv4 again.
+/// An IPv6 address and a port. IPv4 addresses are written IPv4-mapped, and read back as IPv4.
 impl Wire for SocketAddr {
     fn put(&self, out: &mut impl Output) {
         let ip = match self.ip() {
@@ -253,7 +261,7 @@ impl Wire for WallTime {
 wire! { struct RaftId { node, generation } }
 wire! { enum Role { 0 = Eligible, 1 = Observer } }
 
-/// A `bool`, and the value after 1.
+/// A `bool`, followed by the value if it is `true`.
 impl<T: Wire> Wire for Option<T> {
     fn put(&self, out: &mut impl Output) {
         self.is_some().put(out);
@@ -263,10 +271,11 @@ impl<T: Wire> Wire for Option<T> {
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        match bool::read(reader)? {
-            true => T::read(reader).map(Some),
-            false => Some(None),
+        let is_some = bool::read(reader)?;
+        if !is_some {
+            return Some(None);
         }
+        T::read(reader).map(Some)
     }
 }
 

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* pub(crate) const $name:ident: u8 = $kind:literal;)+) => {
-        /// The frame types. A new type takes a free number next to related types. Frames of an unknown type are skipped
-        /// and counted.
+        /// The frame types. A new type takes a free number next to related types. Frames of an unknown type
+        /// are skipped and counted.
         pub(crate) mod kind {
             $($(#[$doc])* pub(crate) const $name: u8 = $kind;)+
         }
@@ -82,7 +82,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// Iterates over the frames of a decrypted datagram. If a length points beyond the end, the iteration stops and
+/// Iterates over the frames of a decrypted datagram. If a frame runs past the end, iteration stops and
 /// `malformed` is set.
 #[derive(Clone, Debug)]
 pub(crate) struct Frames<'a> {
@@ -101,6 +101,12 @@ impl<'a> Frames<'a> {
     pub(crate) const fn malformed(&self) -> bool {
         self.malformed
     }
+
+    fn read_frame(&mut self) -> Option<Frame<'a>> {
+        let kind = self.reader.u8()?;
+        let body = self.reader.long_bytes()?;
+        Some(Frame { kind, body })
+    }
 }
 
 impl<'a> Iterator for Frames<'a> {
@@ -110,13 +116,8 @@ impl<'a> Iterator for Frames<'a> {
         if self.malformed || self.reader.is_empty() {
             return None;
         }
-        let mut read = || {
-            Some(Frame {
-                kind: self.reader.u8()?,
-                body: self.reader.long_bytes()?,
-            })
-        };
-        let frame = read();
+
+        let frame = self.read_frame();
         self.malformed = frame.is_none();
         frame
     }
@@ -135,12 +136,12 @@ impl<'a> FrameWriter<'a> {
         Self { buf, limit }
     }
 
-    /// Returns the maximum length of the next body; `None` if not even an empty frame fits.
+    /// Returns the maximum length of the next body, or `None` if not even an empty frame fits.
     pub(crate) fn room(&self) -> Option<usize> {
         self.limit.checked_sub(self.buf.len() + FRAME_HEADER_LEN)
     }
 
-    /// Appends one frame, whose body `write` appends to the buffer. If the frame does not fit, removes it again and
+    /// Appends one frame, calling `write` to append its body. If the frame does not fit, rolls it back and
     /// returns `false`.
     pub(crate) fn frame(&mut self, kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let start = self.buf.len();
@@ -167,8 +168,9 @@ pub(crate) fn put_frame(buf: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec
     buf.extend_from_slice(&[kind, 0, 0]);
     let start = buf.len();
     write(buf);
-    // All bodies are far shorter than 64 KiB. A longer one would not fit into a datagram, so the caller would remove
-    // it.
+
+    // Fill in the length. Bodies are far shorter than 64 KiB, and a longer one would not fit in a datagram,
+    // so the caller would remove it anyway.
     let len = u16::try_from(buf.len() - start).unwrap_or(u16::MAX);
     buf[start - 2..start].copy_from_slice(&len.to_be_bytes());
 }

@@ -1,16 +1,16 @@
-//! The unencrypted beginning of every datagram.
+//! The unencrypted header of every datagram.
 
 use super::HEADER_LEN;
 
-/// How the datagrams of a cluster are encrypted. This is the first byte of each datagram, so that a node drops
-/// datagrams of another flavor before any other check.
+/// How a cluster's datagrams are encrypted. This is the first byte of every datagram, so that a node can drop
+/// other flavors before any other check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProtocolFlavor {
     /// ChaCha20-Poly1305 with a secret shared key.
     Secured = 0x71,
-    /// ChaCha20-Poly1305 with a published key, so that every host can read the datagrams.
+    /// ChaCha20-Poly1305 with a publicly known key, so any host can read the datagrams.
     Insecure = 0x70,
-    /// The checksum of the simulator.
+    /// The simulator's checksum.
     #[cfg(feature = "simulation")]
     Simulated = 0x7f,
 }
@@ -38,8 +38,8 @@ impl Kind {
     }
 }
 
-/// The 14 bytes before the encrypted frames: flavor, kind, session index of the receiver, and counter of the sender.
-/// All of them are authenticated.
+/// The 14 bytes before the encrypted frames: flavor, kind, the receiver's session index and the sender's
+/// counter. All of them are authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) receiver: u32,

@@ -47,19 +47,19 @@ impl<'a> Reader<'a> {
         self.array().map(NodeId::from_bytes)
     }
 
-    /// Reads an 8-bit length and as many bytes.
+    /// Reads bytes with an 8-bit length prefix.
     pub(crate) fn short_bytes(&mut self) -> Option<&'a [u8]> {
         let len = self.u8()?;
         self.take(usize::from(len))
     }
 
-    /// Reads a 16-bit length and as many bytes.
+    /// Reads bytes with a 16-bit length prefix.
     pub(crate) fn long_bytes(&mut self) -> Option<&'a [u8]> {
         let len = self.u16()?;
         self.take(usize::from(len))
     }
 
-    /// Returns the bytes that were not read yet.
+    /// Returns the unread bytes.
     pub(crate) const fn rest(self) -> &'a [u8] {
         self.0
     }

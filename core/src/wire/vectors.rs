@@ -1,4 +1,5 @@
-//! The test vectors of `docs/design/wire.md`. They are read from the document itself, so that it always matches the code.
+//! The test vectors in `docs/design/wire.md`. They are read from the document itself, so it cannot drift from
+//! the code.
 //!
 //! This module is compiled only for tests: the published package has no `docs/`, and must build without it.
 
@@ -8,9 +9,9 @@ use alloc::vec::Vec;
 use core::fmt::Write as _;
 
 const DOCUMENT: &str = include_str!("../../../docs/design/wire.md");
-/// For each version: its vectors, and a record of its witness.
+/// Each released version's vectors and a sample witness record.
 const RELEASED: [&str; 1] = [include_str!("released/0.1.md")];
-/// The first parts of the names of the vectors. Each family has one test that checks all of its vectors.
+/// The prefixes of the vectors' names. Each family has one test that checks all of its vectors.
 const FAMILIES: [&str; 9] = [
     "kdf",
     "aead",
@@ -23,13 +24,14 @@ const FAMILIES: [&str; 9] = [
     "relay",
 ];
 
-/// Reads all vectors from the blocks that begin with `# vectors`. A line is `name = hex`, or begins with a space and
-/// continues the previous line.
+/// Reads all vectors from the blocks that begin with `# vectors`. A line is `name = hex`, or begins with a
+/// space and continues the previous line.
 fn parse(text: &str) -> BTreeMap<&str, Vec<u8>> {
     let mut all = BTreeMap::new();
     for block in text.split("```text\n# vectors\n").skip(1) {
         let block = block.split("```").next().unwrap();
         let mut name = "";
+
         for line in block.lines() {
             let digits = match line.split_once(" =") {
                 Some((new, digits)) => {
@@ -39,6 +41,7 @@ fn parse(text: &str) -> BTreeMap<&str, Vec<u8>> {
                 }
                 None => line,
             };
+
             let digits = digits.trim().as_bytes();
             assert!(digits.len().is_multiple_of(2), "{name}: half a byte in a line");
             let bytes = digits.chunks(2).map(|pair| {
@@ -51,7 +54,7 @@ fn parse(text: &str) -> BTreeMap<&str, Vec<u8>> {
     all
 }
 
-/// Checks that the document has exactly these vectors of a family.
+/// Checks that these are exactly the document's vectors for a family.
 pub(crate) fn check(family: &str, computed: &[(&str, Vec<u8>)]) {
     assert!(FAMILIES.contains(&family));
     let mut documented = parse(DOCUMENT);
@@ -97,7 +100,7 @@ fn documented_vectors_have_known_family() {
     }
 }
 
-/// The tests of the families prove that the code writes and reads the vectors of the document.
+/// The per-family tests prove that the code reads and writes the documented vectors.
 #[test]
 fn vectors_of_released_versions_are_still_documented() {
     let documented = parse(DOCUMENT);
