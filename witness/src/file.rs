@@ -5,27 +5,29 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
-/// Maximum number of bytes that are read. A longer file is not a record.
+/// Maximum number of bytes to read. A longer file is not a record.
 const MAX_LEN: u64 = 16_384;
 
 type Job = Box<dyn FnOnce(&Path) + Send>;
 
-/// A witness in a file, for replicas on one machine and for tests. It needs no runtime, because a thread of its own
-/// does the work.
+/// A witness in a file, for replicas on one machine and for tests. It does its work on a dedicated thread, so
+/// it needs no runtime.
 ///
-/// The directory has to exist, and its file system has to support `flock`. Two more files appear beside the record,
-/// with the endings `.lock` and `.new`. A process that is paused in the middle of a write keeps the lock, so the witness
-/// is away for all replicas until that process continues or ends.
+/// The directory must exist, and its file system must support `flock`. Two more files appear next to the
+/// record, with the suffixes `.lock` and `.new`.
+///
+/// A process that is paused in the middle of a write keeps the lock, so the witness is unavailable to all
+/// replicas until that process resumes or exits.
 #[derive(Debug)]
 pub struct File {
     jobs: async_channel::Sender<Job>,
 }
 
 impl File {
-    /// Creates the witness with its record at this path.
+    /// Creates a witness that keeps its record at this path.
     ///
     /// # Errors
-    /// If the path is not absolute or names no file, or if the system refuses a thread.
+    /// Fails if the path is not absolute or does not name a file, or if the thread cannot be spawned.
     pub fn new(path: impl Into<PathBuf>) -> Result<Self, Error> {
         let path: PathBuf = path.into();
         // Replicas with different working directories would use different files under one name.
@@ -34,17 +36,22 @@ impl File {
                 "the absolute path of a file, such as file:/run/orders/witness",
             ));
         }
+
         let (jobs, queue) = async_channel::bounded::<Job>(1);
         let work = move || {
             while let Ok(job) = queue.recv_blocking() {
                 job(&path);
             }
         };
-        let spawned = thread::Builder::new().name("quorate-witness".into()).spawn(work);
-        spawned.map_err(|error| Error::new(format_args!("usable, but no thread can be started: {error}")))?;
+        thread::Builder::new()
+            .name("quorate-witness".into())
+            .spawn(work)
+            .map_err(|error| Error::new(format_args!("usable, but no thread can be started: {error}")))?;
+
         Ok(Self { jobs })
     }
 
+    /// Runs blocking work on the witness's thread.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
@@ -57,6 +64,7 @@ impl File {
                 let _ = sender.try_send(work(path).map_err(described));
             }
         };
+
         let ended = || Error::new("the thread for the file has ended");
         self.jobs.send(Box::new(job)).await.map_err(|_| ended())?;
         result.recv().await.map_err(|_| ended())?
@@ -69,7 +77,8 @@ impl Witness for File {
     }
 
     async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
-        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        let old = old.map(str::to_owned);
+        let new = new.to_owned();
         self.run(move |path| swap(path, old.as_deref(), &new)).await
     }
 
@@ -79,57 +88,72 @@ impl Witness for File {
 }
 
 fn read(path: &Path) -> io::Result<Option<String>> {
-    let mut bytes = Vec::new();
-    match fs::File::open(path) {
-        Ok(file) => file.take(MAX_LEN).read_to_end(&mut bytes)?,
+    let file = match fs::File::open(path) {
+        Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return match path.parent().is_some_and(Path::is_dir) {
-                true => Ok(None),
-                false => Err(io::Error::other("its directory does not exist")),
-            };
+            if !path.parent().is_some_and(Path::is_dir) {
+                return Err(io::Error::other("its directory does not exist"));
+            }
+            return Ok(None);
         }
         Err(error) => return Err(error),
     };
+
+    let mut bytes = Vec::new();
+    file.take(MAX_LEN).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(Some(text.strip_suffix('\n').unwrap_or(&text).to_owned()))
 }
 
-fn with_ending(path: &Path, ending: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(ending);
+    name.push(suffix);
     name.into()
 }
 
-/// Leaves no file behind: a lock file of the administrator would lock the replicas out.
+/// Checks that this process may write the record.
+///
+/// This leaves no file behind, because a lock file owned by the administrator would lock the replicas out.
 fn check(path: &Path) -> io::Result<()> {
     let unless_missing = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => Ok(()),
         _ => Err(error),
     };
-    let lock = fs::File::options().append(true).open(with_ending(path, ".lock"));
-    lock.map(drop).or_else(unless_missing)?;
-    let probe = with_ending(path, &format!(".check-{}", std::process::id()));
+
+    let lock_path = with_suffix(path, ".lock");
+    if let Err(error) = fs::File::options().append(true).open(lock_path) {
+        unless_missing(error)?;
+    }
+
+    let probe = with_suffix(path, &format!(".check-{}", std::process::id()));
     fs::File::create(&probe)?;
-    // Another node of this process may have removed it.
+    // Another node in this process may have removed it already.
     fs::remove_file(probe).or_else(unless_missing)
 }
 
 fn swap(path: &Path, old: Option<&str>, new: &str) -> io::Result<bool> {
-    let beside = |ending| with_ending(path, ending);
+    let beside = |suffix| with_suffix(path, suffix);
+
+    // The lock serializes writers, and is held until this function returns.
     let lock = fs::File::options()
         .create(true)
         .append(true)
         .read(true)
         .open(beside(".lock"))?;
     lock.lock()?;
+
     if read(path)?.as_deref() != old {
         return Ok(false);
     }
-    // Readers take no lock, and a crash must not leave half a record. So the new file replaces the old one as a whole.
+
+    // Readers take no lock, and a crash must not leave half a record, so write a new file and rename it over
+    // the old one.
     let mut file = fs::File::create(beside(".new"))?;
     writeln!(file, "{new}")?;
     file.sync_all()?;
     fs::rename(beside(".new"), path)?;
+
+    // The rename is only durable once the directory is synced.
     if cfg!(unix)
         && let Some(directory) = path.parent()
     {

@@ -14,9 +14,10 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// The annotation of the Lease that has the record.
+/// The Lease annotation that holds the record.
 const ANNOTATION: &str = "quorate/record";
-/// Silence after which the client gives a connection up. It is longer than the time between two writes.
+/// How long a connection may stay silent before the client gives up on it. This is longer than the time
+/// between two writes.
 const MAX_SILENCE: Duration = Duration::from_secs(45);
 
 /// Creates the witness for the Lease `NAME` or `NAMESPACE/NAME`.
@@ -30,6 +31,7 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
             "kubernetes:NAME or kubernetes:NAMESPACE/NAME, with names of 1 to 253 characters of a-z, 0-9, - and .",
         ));
     }
+
     let kubernetes = Kubernetes {
         namespace: namespace.map(str::to_owned),
         name: name.to_owned(),
@@ -43,17 +45,24 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
 
 #[derive(Clone)]
 struct Kubernetes {
-    /// `None` for the namespace of the pod or of the kubeconfig.
+    /// `None` for the pod's or the kubeconfig's namespace.
     namespace: Option<String>,
     name: String,
-    /// The server and the namespace of the first client. A change of the kubeconfig must not lead to another record.
-    place: Arc<OnceLock<(String, String)>>,
+    /// Where the first client connected. A change to the kubeconfig must not switch us to a different record.
+    place: Arc<OnceLock<Place>>,
+}
+
+/// The API server and the namespace that hold the Lease.
+#[derive(Clone, PartialEq, Eq)]
+struct Place {
+    server: String,
+    namespace: String,
 }
 
 impl Connector for Kubernetes {
     type Connection = LeaseClient;
 
-    /// A new client can run a program for its credentials, which often takes a second.
+    /// A new client may run a credential plugin, which often takes a second.
     const REPLACE_AFTER: Duration = Duration::from_secs(300);
 
     async fn connect(&self, _: Reason) -> Result<LeaseClient, Error> {
@@ -67,48 +76,72 @@ impl Connector for Kubernetes {
     }
 }
 
-/// A client for one Lease. It opens its connection with its first request.
+/// A client for one Lease. It connects on its first request.
 struct LeaseClient {
     api: Api<Lease>,
     name: String,
     server: Option<IpAddr>,
-    /// The Lease in the last answer, so that a swap is one request. The inner `None` stands for no Lease.
-    last: Mutex<Option<Option<Lease>>>,
-    /// Whether the server has refused the credentials. The next client reads them again.
+    /// The last answer, cached so that a swap takes a single request.
+    last: Mutex<Cached>,
+    /// Whether the server has rejected the credentials. The next client reloads them.
     is_refused: AtomicBool,
 }
 
+/// What the last answer said about the Lease.
+#[derive(Clone)]
+enum Cached {
+    Unknown,
+    Absent,
+    Present(Box<Lease>),
+}
+
+impl Cached {
+    fn new(lease: Option<&Lease>) -> Self {
+        match lease {
+            Some(lease) => Self::Present(Box::new(lease.clone())),
+            None => Self::Absent,
+        }
+    }
+}
+
 impl LeaseClient {
-    /// Creates the client. It blocks, because it reads files and may run a program for the credentials.
-    fn new(
-        Kubernetes {
+    /// Creates the client. This blocks, because it reads files and may run a credential plugin.
+    fn new(kubernetes: Kubernetes) -> Result<Self, Error> {
+        let Kubernetes {
             namespace,
             name,
             place,
-        }: Kubernetes,
-    ) -> Result<Self, Error> {
-        // The text of that error can quote a line of the kubeconfig.
+        } = kubernetes;
+
+        // Discard the original error, which can quote a line of the kubeconfig.
         let mut config = Handle::current().block_on(Config::infer()).map_err(|_| {
             Error::new("this is no pod with the token of a service account, and there is no valid kubeconfig")
         })?;
-        // A write that is sent twice could bring a deleted record back.
+
+        // Resending a write could resurrect a deleted record.
         config.default_retry = false;
         config.read_timeout = Some(MAX_SILENCE);
+
         let host = config.cluster_url.host().unwrap_or_default();
         let addrs = (host.trim_matches(['[', ']']), 0).to_socket_addrs();
         let server = addrs.ok().and_then(|mut addrs| addrs.next());
+
         let namespace = namespace.unwrap_or_else(|| config.default_namespace.clone());
-        let present = (config.cluster_url.to_string(), namespace.clone());
-        if *place.get_or_init(|| present.clone()) != present {
+        let current = Place {
+            server: config.cluster_url.to_string(),
+            namespace: namespace.clone(),
+        };
+        if *place.get_or_init(|| current.clone()) != current {
             return Err(Error::new(
                 "the kubeconfig now names another server or namespace: change it back, or restart all replicas",
             ));
         }
+
         Ok(Self {
             api: Api::namespaced(Client::try_from(config).map_err(describe)?, &namespace),
             name,
             server: server.map(|addr| addr.ip()),
-            last: Mutex::new(None),
+            last: Mutex::new(Cached::Unknown),
             is_refused: AtomicBool::new(false),
         })
     }
@@ -118,24 +151,25 @@ impl LeaseClient {
         let is_refused = matches!(&lease, Err(kube::Error::Api(status)) if status.code == 401);
         self.is_refused.store(is_refused, Relaxed);
         let lease = lease.map_err(describe)?;
-        let is_foreign = |lease: &Lease| {
-            let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
-            record(lease).is_none() && holder.is_some_and(|holder| !holder.is_empty())
-        };
+
         if lease.as_ref().is_some_and(is_foreign) {
             return Err(Error::new("another program uses this Lease: choose another name"));
         }
-        *self.last.lock().await = Some(lease.clone());
+
+        *self.last.lock().await = Cached::new(lease.as_ref());
         Ok(lease)
     }
 
-    /// Returns the Lease in the last answer if it fits, or else the present Lease.
+    /// Returns the cached Lease if `fits` accepts it, and otherwise fetches the current one.
     async fn last_or_get(&self, fits: impl Fn(&Option<Lease>) -> bool) -> Result<Option<Lease>, Error> {
         let last = self.last.lock().await.clone();
-        match last.filter(fits) {
-            Some(lease) => Ok(lease),
-            None => self.get().await,
-        }
+        let lease = match last {
+            Cached::Unknown => return self.get().await,
+            Cached::Absent => None,
+            Cached::Present(lease) => Some(*lease),
+        };
+
+        if fits(&lease) { Ok(lease) } else { self.get().await }
     }
 }
 
@@ -150,21 +184,29 @@ impl Witness for LeaseClient {
         if !has_old(&present) {
             return Ok(false);
         }
+
+        // The update carries the `resourceVersion` and the `uid` of the Lease that we read. With the version
+        // alone, it would recreate a deleted Lease.
         let exists = present.is_some();
-        // The update has the `resourceVersion` and the `uid` of the Lease that was read. With the version alone, it
-        // would create a deleted Lease again.
         let mut lease = present.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
         lease.annotations_mut().insert(ANNOTATION.into(), new.into());
         lease.spec.get_or_insert_default().holder_identity = leader(new).map(str::to_owned);
+
         let params = PostParams::default();
-        let result = match exists {
-            true => self.api.replace(&self.name, &params, &lease).await,
-            false => self.api.create(&params, &lease).await,
+        let result = if exists {
+            self.api.replace(&self.name, &params, &lease).await
+        } else {
+            self.api.create(&params, &lease).await
         };
-        *self.last.lock().await = result.as_ref().ok().cloned().map(Some);
+        *self.last.lock().await = match &result {
+            Ok(stored) => Cached::new(Some(stored)),
+            Err(_) => Cached::Unknown,
+        };
+
         match result {
             Ok(_) => Ok(true),
+            // Someone else has changed, created or deleted the Lease.
             Err(kube::Error::Api(status)) if status.code == 409 || (exists && status.code == 404) => {
                 Ok(false)
             }
@@ -172,7 +214,8 @@ impl Witness for LeaseClient {
         }
     }
 
-    /// Sends an update as a dry run. For a Lease that does not exist, the server also checks the right to create it.
+    /// Sends an update as a dry run. If the Lease does not exist, the server also checks for permission to
+    /// create it.
     async fn check(&self) -> Result<(), Error> {
         let mut lease = self.last_or_get(|_| true).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
@@ -180,10 +223,12 @@ impl Witness for LeaseClient {
             dry_run: true,
             ..PostParams::default()
         };
+
         match self.api.replace(&self.name, &params, &lease).await {
-            // The server checks the rights before it finds that the Lease has changed.
+            // The server checks permissions before it notices that the Lease has changed.
             Err(kube::Error::Api(status)) if matches!(status.code, 409 | 422) => Ok(()),
-            result => result.map(drop).map_err(describe),
+            Err(error) => Err(describe(error)),
+            Ok(_) => Ok(()),
         }
     }
 
@@ -201,7 +246,7 @@ impl Connection for LeaseClient {
 fn describe(error: kube::Error) -> Error {
     match error {
         kube::Error::Api(status) => Error::new(format_args!("{} ({})", status.message, status.code)),
-        // The text can contain the output of a program that prints credentials.
+        // The original error can contain the output of a program that prints credentials.
         kube::Error::Auth(_) => Error::new("the credentials for Kubernetes cannot be obtained"),
         error => with_causes(&error),
     }
@@ -211,15 +256,22 @@ fn record(lease: &Lease) -> Option<&str> {
     lease.annotations().get(ANNOTATION).map(String::as_str)
 }
 
-/// Returns the name of the leader in a record; `None` if the record has no group, or is released.
+/// Returns whether another program uses this Lease: it has a holder, but no record.
+fn is_foreign(lease: &Lease) -> bool {
+    let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
+    record(lease).is_none() && holder.is_some_and(|holder| !holder.is_empty())
+}
+
+/// Returns the leader's name from a record, or `None` if the record has no group or is released.
 fn leader(record: &str) -> Option<&str> {
-    let mut fields = record.split(' ');
-    let is_free = fields
-        .clone()
+    let is_free = record
+        .split(' ')
         .any(|field| matches!(field, "group=none" | "hold_ms=0"));
-    fields
-        .find_map(|field| field.strip_prefix("leader="))
-        .filter(|_| !is_free)
+    if is_free {
+        return None;
+    }
+
+    record.split(' ').find_map(|field| field.strip_prefix("leader="))
 }
 
 fn is_name(name: &str) -> bool {

@@ -1,11 +1,11 @@
 //! Witnesses for quorate.
 //!
-//! A witness is one small record in a system that you already have. With it, the locks of a service are safe with any
-//! number of replicas. The witness never sees a lock: the coordinator rewrites the record ten times in each `max_ttl`,
-//! however many locks there are.
+//! A witness is one small record in a system that you already run. It makes a service's locks safe with any
+//! number of replicas. The witness never sees individual locks: the coordinator rewrites the record ten times
+//! per `max_ttl`, however many locks there are.
 //!
-//! An application names its witness in `Config::witness` or `QUORATE_WITNESS`, and needs this crate only to implement
-//! [`Witness`] for another system.
+//! An application names its witness in `Locks::witness` or `QUORATE_WITNESS`, and needs this crate only to
+//! implement [`Witness`] for another system.
 //!
 //! | URL | feature | needs |
 //! |---|---|---|
@@ -13,8 +13,8 @@
 //! | `postgres://USER:PASSWORD@HOST/DATABASE?row=NAME` | `postgres` | `select`, `insert` and `update` on the table `quorate.quorate_witness`, or the right to create it |
 //! | `file:PATH` | `file` | a local directory that all replicas share |
 //!
-//! Each of them works on a thread of its own, so it runs on any executor. `docs/guide/witnesses.md` in the repository
-//! describes them.
+//! Each of these runs on a dedicated thread, so it works with any executor. They are described in the
+//! repository's `docs/guide/witnesses.md`.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "file")]
@@ -40,60 +40,71 @@ use std::sync::Arc;
 /// Text that is never a record, because no node writes it.
 const NO_RECORD: &str = "quorate/1 check";
 
-/// A record that all replicas of a service can read and replace: one line of ASCII, of at most 8,192 bytes.
+/// A record that all replicas of a service can read and replace. It is one line of ASCII, up to 8,192 bytes
+/// long.
 ///
-/// Locks are exclusive only if `swap` is atomic, and a confirmed write is never undone. Reads may be stale, calls may
-/// fail or hang, and the clock of the witness is not used. The feature `suite` has tests for an implementation.
+/// Locks are exclusive only if `swap` is atomic and a confirmed write is never undone. Reads may be stale,
+/// calls may fail or hang, and the witness's clock is not used. The `suite` feature provides tests for
+/// implementations.
 ///
 /// The node polls the futures in its own task, so they must not block.
 ///
 /// # Cancel safety
-/// The node drops a future that takes longer than a third of `max_ttl`, and goes on with the next call. The swap may
-/// still take effect later. Make sure that such calls do not pile up in the other system.
+/// The node drops a future that takes longer than a third of `max_ttl`, and moves on to the next call. A
+/// dropped swap may still take effect later. Make sure that abandoned calls do not pile up in the other
+/// system.
 pub trait Witness: Send + Sync + 'static {
     /// Returns the record, or `None` if there is no record.
     fn read(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send;
 
-    /// Stores `new` only if the record is `old`, and returns whether it did. `None` stands for no record.
+    /// Stores `new` only if the record is `old`, and returns whether it did. `None` means no record.
     ///
-    /// Returns `Ok(true)` only when the write is durable. Never sends the write a second time: the record may have
-    /// been deleted meanwhile. If the outcome is unknown, returns an error.
+    /// Return `Ok(true)` only once the write is durable, and return an error if the outcome is unknown. Never
+    /// resend the write, because the record may have been deleted in the meantime.
     fn swap(&self, old: Option<&str>, new: &str) -> impl Future<Output = Result<bool, Error>> + Send;
 
-    /// Returns an error if this client lacks the right to write, and changes nothing. A new replica is not ready before
-    /// this call has succeeded. The default is a swap from a record that never exists.
+    /// Checks that this client has permission to write, without changing anything.
+    ///
+    /// A new replica is not ready until this call has succeeded. The default implementation swaps from a
+    /// record that never exists.
     fn check(&self) -> impl Future<Output = Result<(), Error>> + Send {
-        async { self.swap(Some(NO_RECORD), NO_RECORD).await.map(drop) }
+        async {
+            self.swap(Some(NO_RECORD), NO_RECORD).await?;
+            Ok(())
+        }
     }
 
     /// Returns the IP address of the other system, if it is known. It must not block.
     ///
-    /// A node that is bound to all addresses of its machine writes some of them into the record, and first the address
-    /// from which it reaches the other system. With the default, `None`, the address of its default route comes first.
+    /// A node that is bound to all of its machine's addresses writes some of them into the record, starting
+    /// with the one from which it reaches the other system. With the default of `None`, the address of its
+    /// default route comes first.
     fn server(&self) -> Option<IpAddr> {
         None
     }
 
-    /// Returns a sentence for each risk that an operator should know of. Only `quorate doctor` calls it.
+    /// Returns a sentence for each risk that an operator should know about. Only `quorate doctor` calls this.
     #[doc(hidden)]
     fn warnings(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send {
         async { Ok(Vec::new()) }
     }
 }
 
-/// A record that says that no process holds a lock. Put it into a *new* witness, such as a fresh file of a test, and the
-/// first replicas grant locks at once. On an empty witness they wait for `max_ttl`.
+/// A record stating that no process holds a lock.
 ///
-/// Never write it over the record of a cluster: a lock could then have two holders.
+/// Put it in a *new* witness, such as a test's fresh file, and the first replicas grant locks immediately.
+/// With an empty witness, they wait for `max_ttl`.
+///
+/// Never overwrite a cluster's record with it, or a lock could have two holders.
 pub const RELEASED: &str = "quorate/1 group=none term=0 write=0 hold_ms=0 ceiling=0 leader=";
 
-/// The reason why a call to a witness has failed. The text appears in logs, so it must not contain credentials.
+/// Why a call to a witness failed. The message appears in logs, so it must not contain credentials.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(String);
 
 impl Error {
-    /// Creates an error with this text.
+    /// Creates an error with this message.
     pub fn new(text: impl fmt::Display) -> Self {
         Self(text.to_string())
     }
@@ -132,7 +143,7 @@ impl<W: Witness> Boxed for W {
     }
 }
 
-/// A witness of any type. Its clones share the witness.
+/// A type-erased witness. Clones share the same witness.
 #[derive(Clone)]
 pub struct AnyWitness {
     witness: Arc<dyn Boxed>,
@@ -150,11 +161,12 @@ impl AnyWitness {
         Self { witness, name }
     }
 
-    /// Creates the witness that a URL names; the [crate documentation](crate) lists the forms. Nothing is read or
-    /// connected before the first call.
+    /// Creates the witness that a URL names; the [crate documentation](crate) lists the formats. It does not
+    /// connect or read anything until the first call.
     ///
     /// # Errors
-    /// The URL is not valid. The text follows the words "must be", and does not repeat the URL.
+    /// Fails if the URL is invalid. The message is written to follow the words "must be", and never includes
+    /// the URL.
     pub fn open(url: &str) -> Result<Self, Error> {
         match url.split_once(':') {
             #[cfg(feature = "file")]
@@ -173,7 +185,7 @@ impl AnyWitness {
         }
     }
 
-    /// Returns the URL in its normal form, which nodes compare. It names the record, and has no credentials.
+    /// Returns the normalized URL, which nodes compare. It identifies the record and contains no credentials.
     pub fn name(&self) -> &str {
         &self.name
     }

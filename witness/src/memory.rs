@@ -3,7 +3,7 @@
 use crate::{Error, RELEASED, Witness};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A witness in memory, for nodes in one process. Its clones share the record.
+/// An in-memory witness, for nodes in one process. Clones share the record.
 ///
 /// The default is empty, so its first group waits for `max_ttl`.
 #[derive(Clone, Debug, Default)]

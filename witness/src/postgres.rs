@@ -1,7 +1,8 @@
-//! A witness in a row of a Postgres table: the statements. `docs/guide/witnesses.md` describes it for users.
+//! A witness in a row of a Postgres table. This module has the SQL statements, and `docs/guide/witnesses.md`
+//! describes the witness for users.
 //!
-//! Each request is one message with one transaction. So it takes one round trip, works through a connection pooler, and
-//! leaves no open transaction behind when the network fails.
+//! Each request is a single message with a single transaction. It therefore takes one round trip, works
+//! through a connection pooler, and leaves no transaction open when the network fails.
 
 mod connect;
 mod passfile;
@@ -19,13 +20,17 @@ use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 use url::Url;
 
-/// Seconds after which the server ends a wait for a lock, and a statement. Neither limit ends a wait for a standby. But
-/// such a commit keeps the row locked, so only one session waits for the standby.
+/// Server-side timeout for lock waits, in seconds.
+///
+/// Neither this nor the statement timeout ends a wait for a standby. But such a commit keeps the row locked,
+/// so only one session at a time waits for the standby.
 const LOCK_TIMEOUT: u64 = 6;
+/// Server-side timeout for statements, in seconds.
 const STATEMENT_TIMEOUT: u64 = 8;
 const _: () = assert!(STATEMENT_TIMEOUT < STALLED.as_secs());
 
-/// Makes the commit wait for the disk and for synchronous standbys, and lets the server report a cancelled wait.
+/// Makes the commit wait for the disk and for synchronous standbys, and lets the server report a cancelled
+/// wait.
 const DURABLY: &str = "set local client_min_messages = warning; \
     select set_config('synchronous_commit', 'on', true) where current_setting('synchronous_commit') in ('off', 'local')";
 
@@ -35,13 +40,13 @@ pub(crate) fn open(url: &str) -> Result<AnyWitness, Error> {
     Ok(AnyWitness::named(Pool::start(Postgres::new(url))?, name))
 }
 
-/// The row of a witness, through one session.
+/// A witness's row, accessed through one session.
 pub(crate) struct Row {
     session: Session,
     url: Arc<Url>,
 }
 
-/// The result of the last statement of a transaction.
+/// The result of a transaction's last statement.
 #[derive(Default)]
 struct Outcome {
     /// The first column of its first row.
@@ -52,19 +57,23 @@ struct Outcome {
 type SqlResult = Result<Outcome, tokio_postgres::Error>;
 
 impl Row {
-    /// Returns the name of the table. It includes the schema, so neither the user nor `search_path` chooses the table.
+    /// Returns the table's schema-qualified name, so that neither the user nor `search_path` affects which
+    /// table is used.
     fn table(&self) -> String {
         format!("{}.quorate_witness", escape_identifier(&self.url.schema))
     }
 
-    /// Runs statements as one transaction. Its settings end with it, because a pooler gives the session to other clients.
+    /// Runs statements as one transaction. Settings are local to it, because a pooler hands the session to
+    /// other clients.
     async fn run(&self, statements: &str) -> SqlResult {
         // With a stricter isolation level, the loser of a race would get an error.
         let transaction = format!(
             "set transaction isolation level read committed; set local lock_timeout = '{LOCK_TIMEOUT}s'; \
              set local statement_timeout = '{STATEMENT_TIMEOUT}s'; {statements}"
         );
-        let (mut last, mut value) = (Outcome::default(), None);
+
+        let mut last = Outcome::default();
+        let mut value = None;
         for message in self.session.query(&transaction).await? {
             match message {
                 SimpleQueryMessage::Row(row) => value = row.try_get(0)?.map(str::to_owned),
@@ -78,16 +87,22 @@ impl Row {
         Ok(last)
     }
 
+    /// Inserts the first record, creating the table if necessary. Affects no row if a record already exists.
     async fn insert(&self, new: &str) -> Result<Outcome, Error> {
-        let (table, row, new) = (self.table(), escape_literal(&self.url.row), escape_literal(new));
+        let table = self.table();
+        let row = escape_literal(&self.url.row);
+        let new = escape_literal(new);
         let insert = format!(
             "{DURABLY}; insert into {table} (name, record) values ({row}, {new}) on conflict (name) do nothing"
         );
+
         let result = self.run(&insert).await;
         if !lacks_table(&result) {
             return result.map_err(|error| self.describe_call(error));
         }
-        // If several replicas create the table at once, some get an error although the table then exists.
+
+        // If several replicas create the table at once, some get an error even though it then exists. So the
+        // error only counts if the table is still missing.
         let created = self.create_table().await;
         let result = self.run(&insert).await;
         if lacks_table(&result) {
@@ -95,34 +110,45 @@ impl Row {
         }
         result.map_err(|error| self.describe_call(error))
     }
+
+    /// Replaces the record if it is `old`. Affects no row if it differs, or if the table does not exist.
+    async fn update(&self, old: &str, new: &str) -> Result<Outcome, Error> {
+        let table = self.table();
+        let row = escape_literal(&self.url.row);
+        let old = escape_literal(old);
+        let new = escape_literal(new);
+        let update = format!("update {table} set record = {new} where name = {row} and record = {old}");
+
+        let result = self.run(&format!("{DURABLY}; {update}")).await;
+        if lacks_table(&result) {
+            return Ok(Outcome::default());
+        }
+        result.map_err(|error| self.describe_call(error))
+    }
 }
 
 impl Witness for Row {
     async fn read(&self) -> Result<Option<String>, Error> {
-        let (table, row) = (self.table(), escape_literal(&self.url.row));
-        match self
-            .run(&format!("select record from {table} where name = {row}"))
-            .await
-        {
-            result if lacks_table(&result) => Ok(None),
-            result => Ok(result.map_err(|error| self.describe_call(error))?.value),
+        let table = self.table();
+        let row = escape_literal(&self.url.row);
+        let select = format!("select record from {table} where name = {row}");
+
+        let result = self.run(&select).await;
+        if lacks_table(&result) {
+            return Ok(None);
         }
+
+        let outcome = result.map_err(|error| self.describe_call(error))?;
+        Ok(outcome.value)
     }
 
     async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
-        let result = match old.map(escape_literal) {
+        let result = match old {
             None => self.insert(new).await,
-            Some(old) => {
-                let (table, row, new) = (self.table(), escape_literal(&self.url.row), escape_literal(new));
-                let update =
-                    format!("update {table} set record = {new} where name = {row} and record = {old}");
-                match self.run(&format!("{DURABLY}; {update}")).await {
-                    result if lacks_table(&result) => Ok(Outcome::default()),
-                    result => result.map_err(|error| self.describe_call(error)),
-                }
-            }
+            Some(old) => self.update(old, new).await,
         };
-        // The server reports such a commit as a success.
+
+        // The server reports success even if the commit's wait for a standby was cancelled.
         if self.session.take_cancelled_wait() {
             return Err(Error::new(
                 "the wait for a synchronous standby was cancelled, so a failover could undo the write",
@@ -131,7 +157,7 @@ impl Witness for Row {
         Ok(result?.rows > 0)
     }
 
-    /// The server checks the rights for a statement, and the primary key, even if it changes no row.
+    /// Runs writes that match no row. The server still checks the privileges and the primary key.
     async fn check(&self) -> Result<(), Error> {
         let table = self.table();
         let name = escape_literal(&table);
@@ -142,20 +168,26 @@ impl Witness for Row {
              select 1 from pg_class where oid = {name}::regclass and relpersistence = 'p'"
         );
         let result = self.run(&writes).await;
-        if !lacks_table(&result) {
-            return match result.map_err(|error| self.describe_call(error))?.rows {
-                0 => Err(Error::new(format_args!(
-                    "a crash would empty the table: alter table {table} set logged"
-                ))),
-                _ => Ok(()),
-            };
+
+        // A missing table is fine as long as the first write will be able to create it.
+        if lacks_table(&result) {
+            self.plan_table().await?;
+            return Ok(());
         }
-        self.plan_table().await.map(drop)
+
+        // The last statement finds no row if the table is unlogged or temporary.
+        let outcome = result.map_err(|error| self.describe_call(error))?;
+        if outcome.rows == 0 {
+            return Err(Error::new(format_args!(
+                "a crash would empty the table: alter table {table} set logged"
+            )));
+        }
+        Ok(())
     }
 
     async fn warnings(&self) -> Result<Vec<String>, Error> {
-        let of_url = self.url.warning().map(str::to_owned);
-        Ok(of_url.into_iter().chain(self.risks().await?).collect())
+        let url_warning = self.url.warning().map(str::to_owned);
+        Ok(url_warning.into_iter().chain(self.risks().await?).collect())
     }
 
     fn server(&self) -> Option<IpAddr> {

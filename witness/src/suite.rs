@@ -1,4 +1,4 @@
-//! The tests that each witness has to pass. They work on any executor.
+//! The tests that every witness has to pass. They work with any executor.
 //!
 //! ```no_run
 //! # use quorate_witness::{Error, File, suite};
@@ -18,14 +18,17 @@ const RACES: usize = 5;
 /// Maximum length of a record, in bytes.
 const MAX_LEN: usize = 8192;
 
-/// Tests a witness that has no record and no other users: of many concurrent swaps exactly one succeeds, also after a
-/// deletion, and a swap with an outdated record never succeeds.
+/// Tests a witness that has no record and no other users.
 ///
-/// `connect` creates another client of the same record, as each replica would. `delete` removes the record, as an
-/// operator might. The test leaves no record. It cannot show that a confirmed write survives a crash of the witness.
+/// It checks that exactly one of many concurrent swaps succeeds, even after a deletion, and that a swap from
+/// an outdated record never does.
+///
+/// `connect` creates another client for the same record, as each replica would. `delete` removes the record,
+/// as an operator might. The test leaves no record behind. It cannot show that a confirmed write survives a
+/// crash of the witness.
 ///
 /// # Errors
-/// The first rule that the witness breaks, or the first error of a call.
+/// The first rule that the witness breaks, or the first error from a call.
 ///
 /// # Cancel safety
 /// If the future is dropped, a record may remain.
@@ -39,8 +42,10 @@ pub async fn run<W: Witness>(
         clients[0].read().await?.is_none(),
         "the witness has a record before the test, or after a check of the rights",
     )?;
+
     let mut deleted: Option<String> = None;
     for life in 0..RACES {
+        // Race to create the record. Once it exists, swaps from any earlier state must fail.
         let mut record = race(&clients, None, &format!("first-{life}")).await?;
         refuse_all(&clients, None, "a swap from no record has replaced a record").await?;
         if let Some(deleted) = &deleted {
@@ -51,6 +56,7 @@ pub async fn run<W: Witness>(
             )
             .await?;
         }
+
         for round in 0..RACES {
             let next = race(&clients, Some(&record), &format!("later-{life}-{round}")).await?;
             refuse_all(
@@ -62,13 +68,16 @@ pub async fn run<W: Witness>(
             record = next;
         }
         clients[0].check().await?;
-        // A client that has not read the record can replace it too, also with the longest record.
+
+        // A client that has never read the record can replace it too, even with one of maximum length.
         let last = format!("{:x<MAX_LEN$}", format!("quorate/1 last={life} leader='\"\\%"));
         ensure(
             connect()?.swap(Some(&record), &last).await?,
             "a new client cannot replace the record",
         )?;
         await_record(&clients[0], &last).await?;
+
+        // Let every client see the record before it is deleted, in case clients cache it.
         for client in &clients {
             client.read().await?;
         }
@@ -79,7 +88,7 @@ pub async fn run<W: Witness>(
     Ok(())
 }
 
-/// Lets all clients try to replace `old` at once. Returns the record of the only winner.
+/// Has all clients try to replace `old` at once. Returns the sole winner's record.
 async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Result<String, Error> {
     let records: Vec<String> = (0..clients.len())
         .map(|client| format!("quorate/1 {name} client={client}"))
@@ -88,9 +97,12 @@ async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Resul
         .iter()
         .zip(&records)
         .map(|(client, new)| client.swap(old, new));
+
     let mut winners = Vec::new();
     for (record, result) in records.iter().zip(join_all(swaps).await) {
-        winners.extend(result?.then_some(record));
+        if result? {
+            winners.push(record);
+        }
     }
     let [winner] = winners[..] else {
         return Err(Error::new(format_args!(
@@ -98,11 +110,12 @@ async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Resul
             winners.len()
         )));
     };
+
     await_record(&clients[0], winner).await?;
     Ok(winner.clone())
 }
 
-/// Reads may be stale, but a witness is of no use if they stay so.
+/// Waits until a read returns `record`. Reads may be stale, but a witness is useless if they stay that way.
 async fn await_record(client: &impl Witness, record: &str) -> Result<(), Error> {
     for _ in 0..100 {
         if client.read().await?.as_deref() == Some(record) {
@@ -114,6 +127,7 @@ async fn await_record(client: &impl Witness, record: &str) -> Result<(), Error> 
     ))
 }
 
+/// Checks that no client can swap from `old`, and fails with the message `otherwise` if one can.
 async fn refuse_all<W: Witness>(clients: &[W], old: Option<&str>, otherwise: &str) -> Result<(), Error> {
     for client in clients {
         ensure(

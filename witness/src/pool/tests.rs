@@ -1,10 +1,10 @@
-//! The pool in front of a scripted server, in virtual time.
+//! Tests the pool against a scripted server, in virtual time.
 
 use super::*;
 use std::sync::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
-/// The time after which a node with default settings gives a call up.
+/// How long a node with default settings waits for a call.
 const CALL: Duration = Duration::from_secs(10);
 const NEVER: u64 = 1_000_000;
 
@@ -106,7 +106,7 @@ async fn only_writer_keeps_its_connection() {
         sleep(Duration::from_secs(30)).await;
         assert_eq!(pool.swap(None, "").await, Ok(true));
     }
-    sleep(MAX_IDLE_OF_WRITER * 2).await;
+    sleep(MAX_WRITER_IDLE * 2).await;
     assert!(server.script().open.is_empty());
 }
 

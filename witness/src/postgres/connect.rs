@@ -1,4 +1,4 @@
-//! Finds the primary among the hosts of a URL, and opens a session there.
+//! Finds the primary among a URL's hosts, and opens a session to it.
 
 use super::url::{Host, SslMode, Url};
 use super::{Row, describe, passfile, tls};
@@ -24,16 +24,16 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::either::Either;
 use tokio_util::io::InspectReader;
 
-/// Silence after which the next address is tried. It limits each step of a handshake and not their sum, so a server
-/// that needs 5 s for each answer is reached.
+/// How long a server may stay silent before the next address is tried. This limits each step of the handshake
+/// instead of the total, so a server that takes 5 s per answer can still be reached.
 const MAX_SILENCE: Duration = Duration::from_secs(6);
 
-/// Returns whether the server is read-only, whether the session is our own, its process, the time, and whether
-/// the server is a standby.
+/// Selects whether the server is read-only, whether the session is our own, its process id, the time, and
+/// whether the server is a standby.
 ///
-/// In a session of our own, the server also ends the connection when the client has not answered for 25 s. A session
-/// that belongs to a pooler must keep its settings. It shows in two settings that this client sends when it logs in, and
-/// that a pooler sets later.
+/// If the session is our own, this also tells the server to close the connection once the client has been
+/// unresponsive for 25 s. A pooler's session must keep its settings. We recognize one by two settings that
+/// this client sends at login, but that a pooler sets afterwards.
 const PREPARE: &str = "with session as (select bool_and(source = 'client') as is_own from pg_settings \
         where name in ('application_name', 'client_encoding')) \
     select current_setting('transaction_read_only'), is_own, pg_backend_pid(), extract(epoch from now()), \
@@ -48,7 +48,7 @@ type Socket = Either<TcpStream, tokio::net::UnixStream>;
 #[cfg(not(unix))]
 type Socket = Either<TcpStream, TcpStream>;
 
-/// The session with the last request that has no answer, as a condition on `pg_stat_activity`.
+/// The session that has the latest unanswered request, as a condition on `pg_stat_activity`.
 #[derive(Clone, Default)]
 struct Unanswered(Arc<Mutex<Option<String>>>);
 
@@ -56,36 +56,50 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The settings of the witness, and what its earlier connections have found.
+/// The witness's settings, and what earlier connections have learned.
 pub(super) struct Postgres {
     url: Arc<Url>,
-    /// The position of the host that was the primary last, and its address.
-    primary: Mutex<(usize, Option<SocketAddr>)>,
+    primary: Mutex<Primary>,
     unanswered: Unanswered,
+}
+
+/// Where the primary was last found, which is where the next attempt starts.
+#[derive(Clone, Copy, Default)]
+struct Primary {
+    /// Index into the URL's hosts.
+    position: usize,
+    addr: Option<SocketAddr>,
 }
 
 impl Connector for Postgres {
     type Connection = Row;
 
     async fn connect(&self, reason: Reason) -> Result<Row, Error> {
-        // The session that is replaced works, although it may have a request without an answer.
+        // A session that is being replaced still works, so leave it alone even if it has an unanswered
+        // request.
         let earlier = match reason {
             Reason::Call => lock(&self.unanswered.0).clone(),
             Reason::Replacement => None,
         };
-        let (first, last_addr) = *lock(&self.primary);
+
+        // Try every host once, starting with the last known primary.
+        let primary = *lock(&self.primary);
         let hosts = self.url.hosts.iter().enumerate().cycle();
         let mut errors = Vec::new();
-        for (position, host) in hosts.skip(first).take(self.url.hosts.len()) {
-            let mut addrs = resolve(host).await.unwrap_or_else(|error| {
-                errors.push(format!("{host}: {error}"));
-                Vec::new()
-            });
-            addrs.sort_by_key(|&addr| addr != last_addr);
+        for (position, host) in hosts.skip(primary.position).take(self.url.hosts.len()) {
+            let mut addrs = match resolve(host).await {
+                Ok(addrs) => addrs,
+                Err(error) => {
+                    errors.push(format!("{host}: {error}"));
+                    continue;
+                }
+            };
+            addrs.sort_by_key(|&addr| addr != primary.addr);
+
             for addr in addrs {
                 match self.connect_within_limits(host, addr, earlier.as_deref()).await {
                     Ok(session) => {
-                        *lock(&self.primary) = (position, addr);
+                        *lock(&self.primary) = Primary { position, addr };
                         let url = Arc::clone(&self.url);
                         return Ok(Row { session, url });
                     }
@@ -93,12 +107,13 @@ impl Connector for Postgres {
                 }
             }
         }
+
         errors.dedup();
         Err(Error::new(errors.join("; ")))
     }
 }
 
-/// Returns the addresses of a host. `None` stands for its Unix socket.
+/// Returns a host's addresses. `None` stands for its Unix socket.
 async fn resolve(host: &Host) -> io::Result<Vec<Option<SocketAddr>>> {
     Ok(match host.addr {
         Some(ip) => vec![Some(SocketAddr::new(ip, host.port))],
@@ -116,22 +131,23 @@ impl Postgres {
         }
     }
 
+    /// Opens a session at one address, giving up after [`MAX_SILENCE`] or the URL's `connect_timeout`.
     async fn connect_within_limits(
         &self,
         host: &Host,
         addr: Option<SocketAddr>,
         earlier: Option<&str>,
     ) -> Result<Session, Error> {
-        // Both are read again for each attempt, so that they can be rotated.
-        let (url, for_host) = (Arc::clone(&self.url), host.clone());
-        let read_files = move || {
-            Ok((
-                passfile::password(&url, &for_host)?,
-                tls::connector(&url, &for_host)?,
-            ))
+        // Reload the password and the certificates for each attempt, so that they can be rotated.
+        let url = Arc::clone(&self.url);
+        let for_host = host.clone();
+        let read_files = move || -> Result<_, Error> {
+            let password = passfile::password(&url, &for_host)?;
+            let tls = tls::connector(&url, &for_host)?;
+            Ok((password, tls))
         };
-        let files: Result<_, Error> = spawn_blocking(read_files).await.map_err(Error::new)?;
-        let (password, tls) = files?;
+        let (password, tls) = spawn_blocking(read_files).await.map_err(Error::new)??;
+
         let attempt = Attempt {
             postgres: self,
             host,
@@ -141,11 +157,11 @@ impl Postgres {
             tls,
             progress: Arc::default(),
         };
-        let silence = async { while timeout(MAX_SILENCE, attempt.progress.notified()).await.is_ok() {} };
+
         let limit = self.url.connect_timeout;
         tokio::select! {
             session = attempt.run() => session,
-            () = silence => Err(Error::new(format_args!("no answer for {MAX_SILENCE:?}"))),
+            () = attempt.silence() => Err(Error::new(format_args!("no answer for {MAX_SILENCE:?}"))),
             () = sleep(limit.unwrap_or_default()), if limit.is_some() => {
                 Err(Error::new("no connection within connect_timeout"))
             }
@@ -158,7 +174,7 @@ struct Attempt<'a> {
     postgres: &'a Postgres,
     host: &'a Host,
     addr: Option<SocketAddr>,
-    /// The session that the network has cut, as a condition on `pg_stat_activity`.
+    /// The earlier session that lost its connection, as a condition on `pg_stat_activity`.
     earlier: Option<&'a str>,
     password: Option<String>,
     tls: MakeRustlsConnect,
@@ -167,8 +183,18 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    /// Completes once the server has sent nothing for [`MAX_SILENCE`].
+    async fn silence(&self) {
+        loop {
+            let progress = timeout(MAX_SILENCE, self.progress.notified()).await;
+            if progress.is_err() {
+                return;
+            }
+        }
+    }
+
     async fn run(&self) -> Result<Session, Error> {
-        // Like `psql`, `allow` and `prefer` try the other way if the server refuses the first.
+        // As in `psql`, `allow` and `prefer` fall back to the other mode if the server refuses the first.
         let (first, second) = match self.postgres.url.ssl_mode {
             _ if self.addr.is_none() => (Encryption::Disable, None),
             SslMode::Disable => (Encryption::Disable, None),
@@ -176,49 +202,60 @@ impl Attempt<'_> {
             SslMode::Prefer => (Encryption::Prefer, Some(Encryption::Disable)),
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Encryption::Require, None),
         };
-        let refused = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
-        let mut session = match (self.log_in(first).await?, second) {
-            (Err(error), Some(second)) if error.code().is_none_or(|code| *code == refused) => {
-                let both = |other| match (describe(error), describe(other)) {
-                    (error, other) if error == other => error,
-                    (error, other) => Error::new(format_args!("{error}; then {other}")),
-                };
-                self.log_in(second).await?.map_err(both)?
+
+        let mut session = match self.log_in(first).await? {
+            Ok(session) => session,
+            Err(error) => {
+                let refused = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
+                let may_fall_back = error.code().is_none_or(|code| *code == refused);
+                match second {
+                    Some(second) if may_fall_back => {
+                        let fallback = self.log_in(second).await?;
+                        fallback.map_err(|other| describe_both(error, other))?
+                    }
+                    _ => return Err(describe(error)),
+                }
             }
-            (session, _) => session.map_err(describe)?,
         };
+
         session.prepare(self.earlier).await?;
         Ok(session)
     }
 
-    /// The outer error is that of the socket.
+    /// Connects and logs in. The outer error comes from opening the socket, and the inner one from the login.
     async fn log_in(&self, encryption: Encryption) -> Result<Result<Session, tokio_postgres::Error>, Error> {
         let progress = Arc::clone(&self.progress);
         let stream = self.open_socket().await.map_err(Error::new)?;
         progress.notify_one();
         let stream = InspectReader::new(stream, move |_| progress.notify_one());
+
         let mut config = self.postgres.url.login.clone();
         config.ssl_mode(encryption);
         if let Some(password) = &self.password {
             config.password(password);
         }
+
         let Ok(tls) = MakeTlsConnect::<Socket>::make_tls_connect(&mut self.tls.clone(), &self.host.name);
         let (client, mut connection) = match config.connect_raw(stream, tls).await {
             Ok(connected) => connected,
             Err(error) => return Ok(Err(error)),
         };
+
+        // Drive the connection, and watch for the warning that a wait for a standby was cancelled.
         let has_cancelled_wait = Arc::new(AtomicBool::new(false));
-        let (flag, (open, dropped)) = (Arc::clone(&has_cancelled_wait), oneshot::channel());
+        let flag = Arc::clone(&has_cancelled_wait);
         let exchange = async move {
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
-                // The text of the warning depends on the language of the server.
+                // Match on the routine, because the warning's text depends on the server's language.
                 if matches!(message, AsyncMessage::Notice(notice) if notice.routine() == Some("SyncRepWaitForLSN"))
                 {
                     flag.store(true, Relaxed);
                 }
             }
         };
-        // The connection has one more turn after the session is dropped, in which it says goodbye.
+
+        // After the session is dropped, the connection gets one more turn to say goodbye.
+        let (open, dropped) = oneshot::channel();
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -226,6 +263,7 @@ impl Attempt<'_> {
                 _ = dropped => {}
             }
         });
+
         Ok(Ok(Session {
             client,
             server: self.addr.map(|addr| addr.ip()),
@@ -247,23 +285,37 @@ impl Attempt<'_> {
             #[cfg(not(unix))]
             return Err(io::ErrorKind::Unsupported.into());
         };
+
         let stream = TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
-        let (socket, url) = (SockRef::from(&stream), &self.postgres.url);
+
+        let socket = SockRef::from(&stream);
+        let url = &self.postgres.url;
         if let Some(keepalive) = &url.keepalive {
             socket.set_tcp_keepalive(keepalive)?;
         }
         #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(url.tcp_user_timeout)?;
+
         Ok(Either::Left(stream))
     }
 }
 
-/// A session at a primary. Its connection is closed when it is dropped.
+/// Describes the errors from a login and from its fallback.
+fn describe_both(first: tokio_postgres::Error, second: tokio_postgres::Error) -> Error {
+    let first = describe(first);
+    let second = describe(second);
+    if first == second {
+        return first;
+    }
+    Error::new(format_args!("{first}; then {second}"))
+}
+
+/// A session with a primary. Dropping it closes the connection.
 pub(super) struct Session {
     client: Client,
     server: Option<IpAddr>,
-    /// The condition that finds this session in `pg_stat_activity`; `None` behind a pooler.
+    /// The condition that finds this session in `pg_stat_activity`, or `None` behind a pooler.
     identity: Option<String>,
     unanswered: Unanswered,
     has_cancelled_wait: Arc<AtomicBool>,
@@ -272,19 +324,22 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Checks that the server is a primary, and asks it to end the earlier session that the network has cut.
+    /// Checks that the server is a primary, and asks it to terminate the earlier session that lost its
+    /// connection.
     async fn prepare(&mut self, earlier: Option<&str>) -> Result<(), Error> {
         let end_earlier = async {
-            // A session that is not idle ends by its limits, or waits for a standby. The next commit would wait too.
+            // Only terminate an idle session. A busy one either times out, or is waiting for a standby, in
+            // which case the next commit would wait too.
             if let Some(earlier) = earlier {
                 let end = format!(
                     "select pg_terminate_backend(pid) from pg_stat_activity where {earlier} and state = 'idle'"
                 );
-                // The user may lack the right. The keepalives of the server then end the session.
+                // The user may lack the privilege, in which case the server's keepalives end the session.
                 let _ = self.send(&end).await;
             }
         };
-        // Both requests are sent at once.
+
+        // Pipeline the two requests.
         let ((), messages) = tokio::join!(end_earlier, self.send(PREPARE));
         let row = messages
             .map_err(describe)?
@@ -294,6 +349,7 @@ impl Session {
                 _ => None,
             });
         let column = |index: usize| row.as_ref().and_then(|row| row.try_get(index).ok()?);
+
         if column(4) != Some("f") {
             return Err(Error::new(
                 "the server is a read-only standby: name the primary in the URL",
@@ -305,39 +361,56 @@ impl Session {
                  are when their disk is full: allow writes again",
             ));
         }
-        if let (Some("t"), Some(pid), Some(now)) = (column(1), column(2), column(3)) {
-            // A later session can have the same process id.
-            let (pid, now) = (escape_literal(pid), escape_literal(now));
+
+        if column(1) == Some("t")
+            && let Some(pid) = column(2)
+            && let Some(now) = column(3)
+        {
+            // A later session can reuse the process id, so match on the start time too.
+            let pid = escape_literal(pid);
+            let now = escape_literal(now);
             self.identity = Some(format!("pid = {pid} and backend_start <= to_timestamp({now})"));
         }
         Ok(())
     }
 
-    /// Sends statements as one transaction in which names resolve to the system catalog. All SQL has to go through here.
+    /// Sends statements as one transaction in which names resolve to the system catalog. All SQL has to go
+    /// through here.
     ///
-    /// Otherwise another role could plant a function or an operator in a schema on the `search_path`, and it would run
-    /// with this user's rights. The setting is local to the transaction, because a pooler may refuse startup options,
-    /// and shares its sessions with other clients. `pg_temp` would be searched first if it were not listed.
+    /// Otherwise another role could plant a function or an operator in a schema on the `search_path`, and it
+    /// would run with this user's rights. The setting is local to the transaction, because a pooler may
+    /// refuse startup options, and shares its sessions with other clients. `pg_temp` would be searched first
+    /// if it were not listed.
     async fn send(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         let pinned = format!("set local search_path = pg_catalog, pg_temp; {sql}");
         self.client.simple_query(&pinned).await
     }
 
+    /// Sends statements, and remembers the session until they are answered so that its successor can
+    /// terminate it.
     pub(super) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         lock(&self.unanswered.0).clone_from(&self.identity);
         let result = self.send(sql).await;
-        let code = result.as_ref().err().map(tokio_postgres::Error::code);
-        // An error without a code is one of the connection.
-        if code != Some(None) {
-            lock(&self.unanswered.0).take_if(|session| Some(&*session) == self.identity.as_ref());
+
+        // An error without a code comes from the connection, so the server has not answered.
+        let error = result.as_ref().err();
+        let is_answered = error.is_none_or(|error| error.code().is_some());
+        if is_answered {
+            let mut unanswered = lock(&self.unanswered.0);
+            if *unanswered == self.identity {
+                *unanswered = None;
+            }
         }
+
         // After a switchover, another host is the primary.
-        self.is_read_only
-            .store(code == Some(Some(&SqlState::READ_ONLY_SQL_TRANSACTION)), Relaxed);
+        let code = error.and_then(tokio_postgres::Error::code);
+        let is_read_only = code == Some(&SqlState::READ_ONLY_SQL_TRANSACTION);
+        self.is_read_only.store(is_read_only, Relaxed);
+
         result
     }
 
-    /// Returns whether a commit has stopped to wait for a synchronous standby since the last call.
+    /// Returns whether a commit's wait for a synchronous standby was cancelled since the last call.
     pub(super) fn take_cancelled_wait(&self) -> bool {
         self.has_cancelled_wait.swap(false, Relaxed)
     }

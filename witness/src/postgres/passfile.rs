@@ -1,17 +1,21 @@
-//! The password file of `psql` (PostgreSQL manual, "The Password File").
+//! Reads `psql`'s password file (PostgreSQL manual, "The Password File").
 
 use super::url::{Host, Url};
 use crate::Error;
 use std::{fs, io};
 
-/// Returns the password for a host: that of the URL or of `PGPASSWORD`, or else that in the password file. It blocks.
+/// Returns the password for a host, from the URL or `PGPASSWORD`, or else from the password file. This
+/// blocks.
 pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> {
-    let (None, Some(path)) = (&url.password, &url.passfile) else {
+    if url.password.is_some() {
         return Ok(url.password.clone());
+    }
+    let Some(path) = &url.passfile else {
+        return Ok(None);
     };
+
     let text = match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        // A service often has a home folder that it may not read.
         Err(error)
             if matches!(
                 error.kind(),
@@ -20,33 +24,53 @@ pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> 
         {
             return Ok(None);
         }
+        // A service often has a home directory that it may not read.
         Err(_) if !url.has_named_passfile => return Ok(None),
         Err(error) => return Err(Error::new(format_args!("passfile {}: {error}", path.display()))),
     };
-    let (port, user) = (host.port.to_string(), url.login.get_user().unwrap_or_default());
+
+    let port = host.port.to_string();
+    let user = url.login.get_user().unwrap_or_default();
     let find_for = |name: &str| find(&text, [name, &port, &url.database, user]);
-    Ok(find_for(&host.name).or_else(|| host.is_socket().then(|| find_for("localhost"))?))
+
+    // An entry for `localhost` also covers Unix sockets.
+    let password = find_for(&host.name);
+    if password.is_none() && host.is_socket() {
+        return Ok(find_for("localhost"));
+    }
+    Ok(password)
 }
 
 /// Returns the password in the first line that matches host, port, database and user.
 fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.map(fields).find_map(|mut fields| {
-        // The name of the host is in lower case, unless it is a folder.
-        if let Some(host) = fields.first_mut().filter(|host| !host.starts_with('/')) {
+    for line in text.lines() {
+        if line.starts_with('#') {
+            continue;
+        }
+
+        // Host names are compared in lower case, but socket directories are not.
+        let mut fields = fields(line);
+        if let Some(host) = fields.first_mut()
+            && !host.starts_with('/')
+        {
             host.make_ascii_lowercase();
         }
+
         let matches = fields
             .iter()
             .zip(wanted)
             .all(|(field, wanted)| field == "*" || field == wanted);
-        fields.into_iter().nth(4).filter(|_| matches)
-    })
+        if matches && let Some(password) = fields.into_iter().nth(4) {
+            return Some(password);
+        }
+    }
+    None
 }
 
-/// Splits a line at its colons. A backslash protects the next character.
+/// Splits a line at its colons. A backslash escapes the next character.
 fn fields(line: &str) -> Vec<String> {
-    let (mut fields, mut field) = (Vec::new(), String::new());
+    let mut fields = Vec::new();
+    let mut field = String::new();
     let mut chars = line.chars();
     while let Some(char) = chars.next() {
         match char {

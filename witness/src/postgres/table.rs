@@ -1,9 +1,16 @@
-//! The table of the witness as a guest in the database of a user: its creation, and its risks.
+//! Creates the witness's table in the user's database, and reports the risks of living there.
 
 use super::{Row, describe};
 use crate::Error;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::error::SqlState;
+
+/// Whether the table's schema has to be created along with it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Schema {
+    Exists,
+    Missing,
+}
 
 impl Row {
     /// Returns the value that a query selects, if any.
@@ -11,12 +18,16 @@ impl Row {
         Ok(self.run(query).await.map_err(describe)?.value)
     }
 
-    /// Returns the statements that create the table. All roles may read it, because the record has no secret, and a dump
-    /// by a role for backups would fail otherwise.
-    fn creation(&self, with_schema: bool) -> String {
-        let (schema, table) = (escape_identifier(&self.url.schema), self.table());
+    /// Returns the statements that create the table.
+    ///
+    /// Every role may read it, because the record holds no secrets and a backup role's dump would otherwise
+    /// fail.
+    fn creation(&self, state: Schema) -> String {
+        let schema = escape_identifier(&self.url.schema);
+        let table = self.table();
+
         let mut statements = String::new();
-        if with_schema {
+        if state == Schema::Missing {
             statements = format!("create schema {schema}; grant usage on schema {schema} to public; ");
         }
         format!(
@@ -27,7 +38,8 @@ impl Row {
 
     /// Returns the statements that create the missing table, if this user may run them and they do no harm.
     pub(super) async fn plan_table(&self) -> Result<String, Error> {
-        // A publication of a schema depends on it. Servers before version 15 have no such publications.
+        // A publication of a whole schema shows up in `pg_depend`. Servers before version 15 have no such
+        // publications.
         let query = format!(
             "select concat(oid is null, ' ', \
                 case when oid is null then has_database_privilege(current_database(), 'create') \
@@ -40,14 +52,26 @@ impl Row {
         );
         let facts = self.select(&query).await?.unwrap_or_default();
         let mut facts = facts.split(' ').map(|fact| fact == "t");
-        let [lacks_schema, may_create, is_published] = [(); 3].map(|()| facts.next().unwrap_or(false));
-        let (table, statements) = (self.table(), self.creation(lacks_schema));
+        let lacks_schema = facts.next().unwrap_or(false);
+        let may_create = facts.next().unwrap_or(false);
+        let is_published = facts.next().unwrap_or(false);
+
+        let schema = if lacks_schema {
+            Schema::Missing
+        } else {
+            Schema::Exists
+        };
+        let statements = self.creation(schema);
+        if may_create && !is_published {
+            return Ok(statements);
+        }
+
+        // Tell the operator what to run instead.
+        let table = self.table();
         let obstacle = if is_published {
             format!(
                 "a publication would contain the table {table}, and each subscriber without it would stop"
             )
-        } else if may_create {
-            return Ok(statements);
         } else {
             format!("permission denied to create the table {table}")
         };
@@ -59,12 +83,14 @@ impl Row {
 
     /// Returns all statements that let this user read and write.
     fn grant(&self) -> String {
-        let (schema, table) = (escape_identifier(&self.url.schema), self.table());
+        let schema = escape_identifier(&self.url.schema);
+        let table = self.table();
         let user = escape_identifier(self.url.login.get_user().unwrap_or_default());
         format!("grant usage on schema {schema} to {user}; grant select, insert, update on {table} to {user}")
     }
 
-    /// Describes the error of a call. The user of another service may have created the table, or a restore may have dropped its rights.
+    /// Describes a call's error, adding the missing grants if it lacked privileges. Another service's user
+    /// may have created the table, or a restore may have dropped its grants.
     pub(super) fn describe_call(&self, error: tokio_postgres::Error) -> Error {
         if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
             return Error::new(format_args!("{}. Run: {}", describe(error), self.grant()));
@@ -73,15 +99,22 @@ impl Row {
     }
 
     pub(super) async fn create_table(&self) -> Result<(), Error> {
-        self.select(&self.plan_table().await?).await.map(drop)
+        let statements = self.plan_table().await?;
+        self.select(&statements).await?;
+        Ok(())
     }
 
-    /// Returns a sentence for each way in which the record can be copied, changed by others, or set back. The server
-    /// does not see the standbys of each managed database, so the lack of a warning proves nothing.
+    /// Returns a sentence for each way in which the record could be copied, changed by others, or rolled
+    /// back.
+    ///
+    /// Some managed databases have standbys that the server cannot see, so the absence of a warning proves
+    /// nothing.
     pub(super) async fn risks(&self) -> Result<Vec<String>, Error> {
         let table = self.table();
-        let (schema, name) = (escape_literal(&self.url.schema), escape_literal(&table));
+        let schema = escape_literal(&self.url.schema);
+        let name = escape_literal(&table);
         let mut risks = Vec::new();
+
         let publications = format!(
             "select string_agg(pubname, ', ' order by pubname) from pg_publication_tables \
              where schemaname = {schema} and tablename = 'quorate_witness'"
@@ -92,6 +125,7 @@ impl Row {
                  with the same key may use the copy there"
             ));
         }
+
         let writers = format!(
             "select string_agg(rolname, ', ' order by rolname) from pg_roles as role, pg_class as class \
              where class.oid = to_regclass({name}) and not rolsuper and rolname !~ '^pg_' and rolname <> current_user \
@@ -105,6 +139,7 @@ impl Row {
                  {names}. Revoke that right, unless a service needs it"
             ));
         }
+
         let standbys =
             "select 1 from pg_stat_replication where current_setting('synchronous_standby_names') = ''";
         if self.select(standbys).await?.is_some() {
@@ -113,6 +148,7 @@ impl Row {
                  set synchronous_standby_names, or read \"Your promise\" in the guide on witnesses",
             ));
         }
+
         Ok(risks)
     }
 }

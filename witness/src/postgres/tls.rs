@@ -1,7 +1,8 @@
-//! TLS with the meaning that `psql` gives to `sslmode` (PostgreSQL manual, "SSL Support").
+//! TLS that interprets `sslmode` as `psql` does (PostgreSQL manual, "SSL Support").
 //!
-//! rustls verifies certificates by the rules of the web. The recipes of that manual create certificates that these rules
-//! refuse: a server that is its own authority, certificates of X.509 version 1, and names only in the common name.
+//! rustls verifies certificates by the Web PKI's rules. The manual's recipes produce certificates that those
+//! rules reject: servers that are their own authority, X.509 version 1 certificates, and names that appear
+//! only in the common name.
 
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,7 @@ use rustls::pki_types::{
     UnixTime,
 };
 use rustls::server::ParsedCertificate;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use std::path::Path;
 use std::sync::Arc;
@@ -28,57 +29,70 @@ use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
-/// Reads the certificates and the key that the URL names. It blocks.
+/// Builds a connector from the certificates and the key that the URL names. This blocks.
 pub(super) fn connector(url: &Url, host: &Host) -> Result<MakeRustlsConnect, Error> {
     #[allow(
         deprecated,
         reason = "ring has no post-quantum key exchange, but quorate already depends on it"
     )]
     let provider = Arc::new(crypto::ring::default_provider());
+
     let is_used = url.ssl_mode != SslMode::Disable && !host.is_socket();
     let verifier = Verifier {
         roots: if is_used { read_roots(url)? } else { None },
         checks_name: url.ssl_mode == SslMode::VerifyFull,
         algorithms: provider.signature_verification_algorithms,
     };
-    if let Some(path) = url
-        .revoked
-        .as_ref()
-        .filter(|path| verifier.roots.is_some() && path.exists())
+
+    // `psql` would consult this list, so ignoring it would be less safe than the user expects.
+    if verifier.roots.is_some()
+        && let Some(path) = &url.revoked
+        && path.exists()
     {
         let path = path.display();
         return Err(Error::new(format_args!(
             "{path}: lists of revoked certificates are not supported"
         )));
     }
+
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(Error::new)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    // Like `psql`, the client goes on without a certificate that does not exist.
-    let mut config = match url.ssl_cert.as_deref().filter(|path| is_used && path.exists()) {
-        Some(path) => {
-            let chain = read_certificates("sslcert", path)?;
-            let path = url.ssl_key.as_deref().unwrap_or(Path::new(""));
-            // The text of the error could quote the key.
-            let key = PrivateKeyDer::from_pem_file(path).ok();
-            let key = key.and_then(|key| provider.key_provider.load_private_key(key).ok());
-            let key = key.ok_or_else(|| {
-                let path = path.display();
-                Error::new(format_args!(
-                    "sslkey {path}: must be a readable PEM file with a key that is not encrypted"
-                ))
-            })?;
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
-        }
-        None => builder.with_no_client_auth(),
+
+    // Like `psql`, go on without a client certificate if its file does not exist.
+    let mut config = if is_used
+        && let Some(path) = &url.ssl_cert
+        && path.exists()
+    {
+        let chain = read_certificates("sslcert", path)?;
+        let key = read_key(url, &provider)?;
+        builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
+    } else {
+        builder.with_no_client_auth()
     };
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(config))
 }
 
-/// Returns the trusted certificates; `None` if the certificate of the server is not verified.
+/// Reads the private key for the client certificate.
+fn read_key(url: &Url, provider: &crypto::CryptoProvider) -> Result<Arc<dyn SigningKey>, Error> {
+    let path = url.ssl_key.as_deref().unwrap_or(Path::new(""));
+    if let Ok(der) = PrivateKeyDer::from_pem_file(path)
+        && let Ok(key) = provider.key_provider.load_private_key(der)
+    {
+        return Ok(key);
+    }
+
+    // Leave out the original error, which could quote the key.
+    let path = path.display();
+    Err(Error::new(format_args!(
+        "sslkey {path}: must be a readable PEM file with a key that is not encrypted"
+    )))
+}
+
+/// Returns the trusted certificates, or `None` if the server's certificate is not to be verified.
 fn read_roots(url: &Url) -> Result<Option<Vec<CertificateDer<'static>>>, Error> {
     let system = || Ok(Some(rustls_native_certs::load_native_certs().certs));
     match (&url.roots, url.ssl_mode) {
@@ -90,7 +104,7 @@ fn read_roots(url: &Url) -> Result<Option<Vec<CertificateDer<'static>>>, Error> 
             read_certificates("sslrootcert", path).map(Some)
         }
         (Roots::Default(_), SslMode::VerifyFull) => system(),
-        // Anybody can get a certificate for some name from the authorities of the system.
+        // Anybody can get a certificate for some name from the system's authorities.
         (Roots::Default(_), SslMode::VerifyCa) => Err(Error::new("sslmode=verify-ca needs sslrootcert=PATH")),
         _ => Ok(None),
     }
@@ -117,11 +131,11 @@ fn parse(der: &[u8]) -> Result<Certificate, rustls::Error> {
     Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding.into())
 }
 
-/// Returns the certificate if it has version 1, which rustls cannot read.
-fn of_version_1(der: &[u8]) -> Option<Certificate> {
+/// Parses the certificate if it is X.509 version 1, which rustls cannot read.
+fn parse_v1(der: &[u8]) -> Option<Certificate> {
     parse(der)
         .ok()
-        .filter(|it| it.tbs_certificate.version == Version::V1)
+        .filter(|certificate| certificate.tbs_certificate.version == Version::V1)
 }
 
 /// Returns whether a trusted certificate is an authority, as opposed to the certificate of a single server.
@@ -158,13 +172,15 @@ fn verify_validity(certificate: &Certificate, now: UnixTime) -> Result<(), rustl
     Ok(())
 }
 
-/// Returns whether an authority may sign only some names.
+/// Returns whether an authority has name constraints.
 fn limits_names(der: &[u8]) -> bool {
-    let extensions = parse(der).ok().and_then(|it| it.tbs_certificate.extensions);
+    let extensions = parse(der)
+        .ok()
+        .and_then(|certificate| certificate.tbs_certificate.extensions);
     extensions
         .iter()
         .flatten()
-        .any(|it| it.extn_id == rfc5280::ID_CE_NAME_CONSTRAINTS)
+        .any(|extension| extension.extn_id == rfc5280::ID_CE_NAME_CONSTRAINTS)
 }
 
 fn public_key(certificate: &Certificate) -> SubjectPublicKeyInfoDer<'static> {
@@ -179,16 +195,19 @@ fn has_signed(
     signature: &[u8],
 ) -> bool {
     let key = public_key(signer);
-    webpki::RawPublicKeyEntity::try_from(&key).is_ok_and(|key| {
-        let mut algorithms = algorithms.iter();
-        algorithms.any(|&algorithm| key.verify_signature(algorithm, message, signature).is_ok())
-    })
+    let Ok(key) = webpki::RawPublicKeyEntity::try_from(&key) else {
+        return false;
+    };
+
+    algorithms
+        .iter()
+        .any(|&algorithm| key.verify_signature(algorithm, message, signature).is_ok())
 }
 
 /// Returns whether a name in a certificate matches a host. `*` stands for the first label.
 fn matches_host(name: &str, host: &str) -> bool {
     match (name.strip_prefix("*."), host.split_once('.')) {
-        (Some(domain), Some((_, of_host))) => domain.eq_ignore_ascii_case(of_host),
+        (Some(domain), Some((_, host_domain))) => domain.eq_ignore_ascii_case(host_domain),
         _ => name.eq_ignore_ascii_case(host),
     }
 }
@@ -205,7 +224,7 @@ impl Verifier {
             return verify_validity(&parse(server)?, now);
         }
 
-        // rustls checks neither the dates of a root nor its right to sign.
+        // rustls checks neither a root's validity period nor whether it may sign.
         let mut current = Vec::new();
         let mut unusable = Vec::new();
         for root in roots {
@@ -241,7 +260,7 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        if let Some(certificate) = of_version_1(server) {
+        if let Some(certificate) = parse_v1(server) {
             if !self.is_signed_by_root(authorities, &certificate) {
                 return Err(CertificateError::UnknownIssuer.into());
             }
@@ -254,11 +273,12 @@ impl Verifier {
         verify_server_cert_signed_by_trust_anchor(&server, &store, intermediates, now, self.algorithms.all)
     }
 
-    /// Returns whether a trusted certificate has signed this certificate itself.
+    /// Returns whether one of the roots signed this certificate directly.
     fn is_signed_by_root(&self, roots: &[CertificateDer<'_>], certificate: &Certificate) -> bool {
         let Ok(signed) = certificate.tbs_certificate.to_der() else {
             return false;
         };
+
         roots.iter().filter_map(|root| parse(root).ok()).any(|root| {
             root.tbs_certificate.subject == certificate.tbs_certificate.issuer
                 && has_signed(
@@ -271,24 +291,40 @@ impl Verifier {
     }
 }
 
-/// Checks the alternative names of a certificate. Without any of the host's kind, the common name counts, unless an
-/// authority `has_limits`: rustls applies these limits only to alternative names.
+/// Checks that the certificate is valid for the host.
+///
+/// If it has no alternative name of the host's kind, the common name counts instead. That does not apply if
+/// an authority `has_limits`, because rustls enforces name constraints only on alternative names.
 fn verify_name(
     server: &CertificateDer<'_>,
     host: &ServerName<'_>,
     has_limits: bool,
 ) -> Result<(), rustls::Error> {
+    if !has_limits
+        && let Ok(certificate) = parse(server)
+        && lacks_alt_name(&certificate, host)
+    {
+        return verify_common_name(&certificate, host);
+    }
+
+    verify_server_name(&ParsedCertificate::try_from(server)?, host)
+}
+
+/// Returns whether the certificate is known to have no alternative name of the host's kind.
+fn lacks_alt_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     let is_of_kind = |name: &GeneralName| match host {
         ServerName::IpAddress(_) => matches!(name, GeneralName::IpAddress(_)),
         _ => matches!(name, GeneralName::DnsName(_)),
     };
-    let uses_common_name = |it: &Certificate| {
-        let names = it.tbs_certificate.get::<SubjectAltName>();
-        !has_limits && names.is_ok_and(|names| names.is_none_or(|(_, names)| !names.0.iter().any(is_of_kind)))
-    };
-    let Some(certificate) = parse(server).ok().filter(uses_common_name) else {
-        return verify_server_name(&ParsedCertificate::try_from(server)?, host);
-    };
+
+    match certificate.tbs_certificate.get::<SubjectAltName>() {
+        Ok(Some((_, names))) => !names.0.iter().any(is_of_kind),
+        Ok(None) => true,
+        Err(_) => false,
+    }
+}
+
+fn verify_common_name(certificate: &Certificate, host: &ServerName<'_>) -> Result<(), rustls::Error> {
     let mut attributes = certificate
         .tbs_certificate
         .subject
@@ -296,6 +332,7 @@ fn verify_name(
         .iter()
         .flat_map(|part| part.0.iter());
     let common_name = attributes.find(|attribute| attribute.oid == CN);
+
     match common_name.map(|name| str::from_utf8(name.value.value())) {
         Some(Ok(name)) if matches_host(name, &host.to_str()) => Ok(()),
         _ => Err(CertificateError::NotValidForName.into()),
@@ -314,10 +351,12 @@ impl ServerCertVerifier for Verifier {
         if let Some(roots) = &self.roots {
             self.verify_issuer(roots, server, intermediates, now)?;
         }
+
         if self.checks_name {
             let mut authorities = self.roots.iter().flatten().chain(intermediates);
-            verify_name(server, host, authorities.any(|it| limits_names(it)))?;
+            verify_name(server, host, authorities.any(|authority| limits_names(authority)))?;
         }
+
         Ok(ServerCertVerified::assertion())
     }
 
@@ -327,9 +366,11 @@ impl ServerCertVerifier for Verifier {
         server: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let Some(certificate) = of_version_1(server) else {
+        let Some(certificate) = parse_v1(server) else {
             return crypto::verify_tls12_signature(message, server, signed, &self.algorithms);
         };
+
+        // rustls cannot parse this certificate, so check the signature against its raw public key.
         let mut schemes = self.algorithms.mapping.iter();
         match schemes.find(|(scheme, _)| *scheme == signed.scheme) {
             Some((_, algorithms)) if has_signed(&certificate, algorithms, message, signed.signature()) => {
@@ -345,7 +386,7 @@ impl ServerCertVerifier for Verifier {
         server: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        match of_version_1(server).as_ref().map(public_key) {
+        match parse_v1(server).as_ref().map(public_key) {
             Some(key) => crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms),
             None => crypto::verify_tls13_signature(message, server, signed, &self.algorithms),
         }

@@ -1,7 +1,7 @@
-//! Reads a URL as `psql` does (PostgreSQL manual, "Connection Strings").
+//! Parses a URL as `psql` does (PostgreSQL manual, "Connection Strings").
 //!
-//! The URL alone chooses the record, so no variable names a host, a port or a database. An error never repeats a value:
-//! in a malformed URL, any part can be a piece of the password.
+//! The URL alone selects the record, so no environment variable can supply a host, a port or a database.
+//! Errors never echo a value, because any part of a malformed URL can be a piece of the password.
 
 #[cfg(test)]
 mod tests;
@@ -18,14 +18,14 @@ use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 const FORM: &str = "postgres://USER:PASSWORD@HOST/DATABASE?row=NAME";
 const DEFAULT_PORT: u16 = 5432;
-/// Not `public`, because tools for migrations drop unknown tables there, and web APIs serve them.
+/// Not `public`, because migration tools drop unknown tables there, and web APIs expose them.
 const DEFAULT_SCHEMA: &str = "quorate";
-/// Postgres cuts longer names of databases and schemas, so two names could stand for one.
+/// Postgres truncates longer database and schema names, so two names could refer to the same one.
 const MAX_NAME_LEN: usize = 63;
 /// The characters that are encoded in the normal form.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
-/// The supported parameters, each with the variable that has its default.
+/// The supported parameters, each with the environment variable that provides its default.
 const PARAMETERS: &[(&str, Option<&str>)] = &[
     ("application_name", Some("PGAPPNAME")),
     ("channel_binding", Some("PGCHANNELBINDING")),
@@ -57,7 +57,7 @@ const PARAMETERS: &[(&str, Option<&str>)] = &[
     ("tcp_user_timeout", None),
     ("user", Some("PGUSER")),
 ];
-/// The further names that sqlx has for parameters, so that a service can use one URL for both.
+/// sqlx's alternative names for parameters, so that a service can use one URL for both.
 const ALIASES: [(&str, &str); 5] = [
     ("ssl-ca", "sslrootcert"),
     ("ssl-cert", "sslcert"),
@@ -65,11 +65,11 @@ const ALIASES: [(&str, &str); 5] = [
     ("ssl-mode", "sslmode"),
     ("ssl-root-cert", "sslrootcert"),
 ];
-/// The other parameters of `psql`. Their names are safe in an error, also behind a password.
+/// `psql`'s remaining parameters. Their names are safe to show in an error, even when they follow a password.
 const UNSUPPORTED: &str = "gssdelegation gsslib krbsrvname load_balance_hosts max_protocol_version min_protocol_version \
     replication require_auth requirepeer requiressl service ssl_max_protocol_version ssl_min_protocol_version \
     sslcertmode sslcrl sslcrldir sslkeylogfile sslpassword sslsni";
-/// Variables with which `psql` refuses some servers. To ignore them would be less safe than the user expects.
+/// Variables that make `psql` reject some servers. Ignoring them would be less safe than the user expects.
 const UNSUPPORTED_VARIABLES: [&str; 5] = [
     "PGREQUIREAUTH",
     "PGREQUIREPEER",
@@ -92,27 +92,54 @@ pub(super) enum SslMode {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Roots {
     Named(PathBuf),
-    /// The file in the home folder.
+    /// The default file in the home directory.
     Default(Option<PathBuf>),
     System,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Host {
-    /// A name, an IP address, or the folder of a Unix socket.
+    /// A name, an IP address, or the directory of a Unix socket.
     pub(super) name: String,
-    /// The address from `hostaddr`, which replaces the lookup of the name.
+    /// The address from `hostaddr`, which is used instead of resolving the name.
     pub(super) addr: Option<IpAddr>,
     pub(super) port: u16,
 }
 
 impl Host {
+    /// Parses corresponding entries of the `host`, `port` and `hostaddr` lists. The last two may be empty.
+    fn parse(name: &str, port: &str, addr: &str) -> Result<Self, Error> {
+        // Host names are case-insensitive, but socket directories are not.
+        let name = if name.starts_with('/') {
+            name.to_owned()
+        } else {
+            name.to_ascii_lowercase()
+        };
+
+        let addr = match addr {
+            "" => None,
+            addr => Some(addr.parse().map_err(|_| wrong("hostaddr", "an IP address"))?),
+        };
+
+        let port = match port.parse() {
+            Ok(port @ 1..) => port,
+            _ if port.is_empty() => DEFAULT_PORT,
+            _ => {
+                return Err(Error::new(format_args!(
+                    "{FORM}, with ports from 1 to 65535 after the hosts"
+                )));
+            }
+        };
+
+        Ok(Self { name, addr, port })
+    }
+
     pub(super) fn is_socket(&self) -> bool {
         self.addr.is_none() && self.name.starts_with('/')
     }
 }
 
-/// The form in a URL.
+/// Formats the host as it appears in a URL.
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name.parse() {
@@ -126,7 +153,7 @@ impl fmt::Display for Host {
     }
 }
 
-/// The settings in a URL. It has no `Debug`, because it has the password.
+/// The settings from a URL. It does not implement `Debug`, because it holds the password.
 pub(super) struct Url {
     pub(super) hosts: Vec<Host>,
     pub(super) database: String,
@@ -159,74 +186,95 @@ fn wrong(parameter: &str, allowed: &str) -> Error {
     Error::new(format_args!("a URL whose {parameter} is {allowed}"))
 }
 
+/// Percent-decodes text, rejecting incomplete escapes, invalid UTF-8 and NUL.
 fn decode(text: &str) -> Result<String, Error> {
     let is_escape = |rest: &str| {
         rest.get(..2)
-            .is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            .is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
     };
-    match percent_decode_str(text).decode_utf8() {
-        Ok(decoded) if text.split('%').skip(1).all(is_escape) && !decoded.contains('\0') => {
-            Ok(decoded.into())
-        }
-        _ => Err(malformed()),
+    if !text.split('%').skip(1).all(is_escape) {
+        return Err(malformed());
     }
+
+    let decoded = percent_decode_str(text).decode_utf8().map_err(|_| malformed())?;
+    if decoded.contains('\0') {
+        return Err(malformed());
+    }
+    Ok(decoded.into())
 }
 
-/// The parts of a URL, by the names of their parameters. Empty values are left out.
+/// The parts of a URL, keyed by parameter name. Empty values are omitted.
 struct Parameters(BTreeMap<&'static str, String>);
 
 impl Parameters {
     fn split(url: &str) -> Result<Self, Error> {
         let (_, rest) = url.split_once("://").ok_or_else(malformed)?;
+
         // `psql` allows ? and # in a password, but no /.
         let user_end = rest.split('/').next().and_then(|start| start.rfind('@'));
-        let (login, rest) = user_end.map_or(("", rest), |end| (&rest[..end], &rest[end + 1..]));
+        let (login, rest) = match user_end {
+            Some(end) => (&rest[..end], &rest[end + 1..]),
+            None => ("", rest),
+        };
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
         let (names, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_port).unzip();
-        // Such text is the rest of a password that has a /, or of parameters that lack their ?.
+
+        // These characters are left over from a password that contains a /, or from parameters that lack
+        // their ?.
         if database.contains(['@', '&', '=']) || user.contains('?') {
             return Err(malformed());
         }
+
         let mut parameters = Self(BTreeMap::new());
-        let (names, ports) = (names.join(","), ports.join(","));
-        for (name, value) in [("user", user), ("password", password), ("dbname", database)] {
-            parameters.set(name, value)?;
-        }
-        parameters.set("host", &names)?;
-        parameters.set("port", &ports)?;
+        parameters.set("user", user)?;
+        parameters.set("password", password)?;
+        parameters.set("dbname", database)?;
+        parameters.set("host", &names.join(","))?;
+        parameters.set("port", &ports.join(","))?;
+        parameters.add_query(query)?;
+        Ok(parameters)
+    }
+
+    /// Adds the parameters that follow the `?`. They override the other parts of the URL.
+    fn add_query(&mut self, query: &str) -> Result<(), Error> {
+        // An unknown name may be a piece of an unescaped password, which errors must not show.
         let mut may_be_password = query.contains('@');
+
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').ok_or_else(malformed)?;
             let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
             let name = alias.map_or(name, |&(_, name)| name);
+
             match PARAMETERS.iter().find(|(known, _)| *known == name) {
-                // For psql, `-c+` is an error. So this URL is for sqlx, which reads `+` as a space.
+                // psql rejects `-c+`, so this URL was written for sqlx, which reads `+` as a space.
                 Some(("options", _)) if value.starts_with("-c+") => {
-                    parameters.set("options", &value.replace('+', " "))?;
+                    self.set("options", &value.replace('+', " "))?;
                 }
-                Some((name, _)) => parameters.set(name, value)?,
-                None if pair == "ssl=true" => parameters.set("sslmode", "require")?,
-                None if name.starts_with("options") => parameters.add_option(name, value, may_be_password)?,
+                Some((name, _)) => self.set(name, value)?,
+                None if pair == "ssl=true" => self.set("sslmode", "require")?,
+                None if name.starts_with("options") => self.add_option(name, value, may_be_password)?,
                 None => return Err(unsupported(name, may_be_password)),
             }
             may_be_password |= name == "password";
         }
-        Ok(parameters)
+        Ok(())
     }
 
-    /// Adds `options[SETTING]=VALUE`, with which sqlx sets one setting of the server.
+    /// Adds `options[SETTING]=VALUE`, which is sqlx's way to set one server setting.
     fn add_option(&mut self, name: &str, value: &str, may_be_password: bool) -> Result<(), Error> {
         let decoded = decode(name)?;
         let setting = decoded
             .strip_prefix("options[")
-            .and_then(|rest| rest.strip_suffix(']'));
-        let setting = setting.ok_or_else(|| unsupported(name, may_be_password))?;
+            .and_then(|rest| rest.strip_suffix(']'))
+            .ok_or_else(|| unsupported(name, may_be_password))?;
+
         // sqlx reads `+` as a space. The server splits the options at each space that is not escaped.
         let value = decode(&value.replace('+', " "))?
             .replace('\\', "\\\\")
             .replace(' ', "\\ ");
+
         let options = format!("{} -c {setting}={value}", self.get("options").unwrap_or_default());
         self.set(
             "options",
@@ -236,7 +284,8 @@ impl Parameters {
 
     fn set(&mut self, name: &'static str, encoded: &str) -> Result<(), Error> {
         let value = decode(encoded)?;
-        // A wrong separator has made a password a part of this value, and errors would print it.
+
+        // A wrong separator can put a password into this value, where errors would print it.
         let is_suspect = match name {
             "user" => value.contains(':'),
             "host" if !value.starts_with('/') => value.contains('@'),
@@ -245,10 +294,12 @@ impl Parameters {
         if is_suspect || (name != "password" && value.to_ascii_lowercase().contains("password=")) {
             return Err(malformed());
         }
-        match value.is_empty() {
-            true => self.0.remove(name),
-            false => self.0.insert(name, value),
-        };
+
+        if value.is_empty() {
+            self.0.remove(name);
+        } else {
+            self.0.insert(name, value);
+        }
         Ok(())
     }
 
@@ -257,21 +308,29 @@ impl Parameters {
         self.0.get(name).map(String::as_str)
     }
 
+    /// Returns the choice that a parameter names, ignoring case, or `None` if the parameter is missing.
     fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>, Error> {
-        let find = |value| choices.iter().find(|(text, _)| text.eq_ignore_ascii_case(value));
+        let Some(value) = self.get(name) else {
+            return Ok(None);
+        };
+
+        for &(text, choice) in choices {
+            if text.eq_ignore_ascii_case(value) {
+                return Ok(Some(choice));
+            }
+        }
+
         let names: Vec<_> = choices.iter().map(|&(text, _)| text).collect();
-        let choose = |value| find(value).map(|&(_, choice)| choice);
-        let error = || wrong(name, &format!("one of {}", names.join(", ")));
-        self.get(name)
-            .map(|value| choose(value).ok_or_else(error))
-            .transpose()
+        Err(wrong(name, &format!("one of {}", names.join(", "))))
     }
 
-    /// Returns a number; `None` if it is missing, or 0, which stands for the default.
+    /// Returns a numeric parameter, or `None` if it is missing or 0, which means the default.
     fn number(&self, name: &str) -> Result<Option<u32>, Error> {
-        let number = self.get(name).unwrap_or("0").parse();
-        let number = number.map_err(|_| wrong(name, "a number from 0 to 4294967295"))?;
-        Ok(Some(number).filter(|&number| number > 0))
+        match self.get(name).unwrap_or("0").parse() {
+            Ok(0) => Ok(None),
+            Ok(number) => Ok(Some(number)),
+            Err(_) => Err(wrong(name, "a number from 0 to 4294967295")),
+        }
     }
 
     fn seconds(&self, name: &str) -> Result<Option<Duration>, Error> {
@@ -293,7 +352,10 @@ impl Parameters {
 
     fn hosts(&self) -> Result<Vec<Host>, Error> {
         let list = |name| self.get(name).unwrap_or_default().split(',').collect::<Vec<_>>();
-        let (names, ports, addrs) = (list("host"), list("port"), list("hostaddr"));
+        let names = list("host");
+        let ports = list("port");
+        let addrs = list("hostaddr");
+
         if names.contains(&"") {
             return Err(Error::new(format_args!("{FORM}, with a host")));
         }
@@ -302,28 +364,14 @@ impl Parameters {
                 "a URL with as many values of port and hostaddr as of host",
             ));
         }
-        let host = |((name, port), addr): ((&&str, &&str), &&str)| {
-            let port = match *port {
-                "" => Some(DEFAULT_PORT),
-                port => port.parse().ok().filter(|&port| port > 0),
-            };
-            let addr = Some(addr)
-                .filter(|addr| !addr.is_empty())
-                .map(|addr| addr.parse());
-            Ok(Host {
-                name: if name.starts_with('/') {
-                    (*name).to_owned()
-                } else {
-                    name.to_ascii_lowercase()
-                },
-                addr: addr.transpose().map_err(|_| wrong("hostaddr", "an IP address"))?,
-                port: port.ok_or_else(|| {
-                    Error::new(format_args!("{FORM}, with ports from 1 to 65535 after the hosts"))
-                })?,
-            })
-        };
-        let hosts = names.iter().zip(ports.iter().cycle()).zip(addrs.iter().cycle());
-        hosts.map(host).collect()
+
+        // A single port applies to every host, and so does an empty `hostaddr`.
+        names
+            .iter()
+            .zip(ports.iter().cycle())
+            .zip(addrs.iter().cycle())
+            .map(|((name, port), addr)| Host::parse(name, port, addr))
+            .collect()
     }
 
     fn ssl_mode(&self, roots: &Roots) -> Result<SslMode, Error> {
@@ -335,6 +383,7 @@ impl Parameters {
             ("verify-ca", SslMode::VerifyCa),
             ("verify-full", SslMode::VerifyFull),
         ];
+
         match (self.choice("sslmode", &choices)?, roots) {
             (None | Some(SslMode::VerifyFull), Roots::System) => Ok(SslMode::VerifyFull),
             (_, Roots::System) => Err(wrong("sslmode", "verify-full, because sslrootcert is system")),
@@ -343,18 +392,20 @@ impl Parameters {
     }
 
     fn login(&self, database: &str, ssl_mode: SslMode) -> Result<tokio_postgres::Config, Error> {
-        // A witness needs the primary, whichever of these the URL names.
+        // These two are only validated. A witness needs the primary, whichever value the URL names.
         self.choice(
             "target_session_attrs",
             &[("any", ()), ("read-write", ()), ("primary", ())],
         )?;
         self.choice("gssencmode", &[("disable", ()), ("prefer", ())])?;
+
         let mut login = tokio_postgres::Config::new();
         let user = self
             .get("user")
             .map(str::to_owned)
             .or_else(|| whoami::username().ok());
         login.user(user.ok_or_else(|| Error::new(format_args!("{FORM}, with a user")))?);
+
         let application = self
             .get("application_name")
             .or(self.get("fallback_application_name"));
@@ -364,6 +415,7 @@ impl Parameters {
         if let Some(options) = self.get("options") {
             login.options(options);
         }
+
         let bindings = [
             ("disable", ChannelBinding::Disable),
             ("prefer", ChannelBinding::Prefer),
@@ -373,6 +425,7 @@ impl Parameters {
             self.choice("channel_binding", &bindings)?
                 .unwrap_or(ChannelBinding::Prefer),
         );
+
         if self.choice("sslnegotiation", &[("postgres", false), ("direct", true)])? == Some(true) {
             if ssl_mode < SslMode::Require {
                 return Err(wrong(
@@ -382,6 +435,7 @@ impl Parameters {
             }
             login.ssl_negotiation(SslNegotiation::Direct);
         }
+
         Ok(login)
     }
 
@@ -396,6 +450,7 @@ impl Parameters {
         if let Some(count) = self.number("keepalives_count")? {
             keepalive = keepalive.with_retries(count);
         }
+
         let is_on = self.choice("keepalives", &[("0", false), ("1", true)])?;
         Ok(is_on.unwrap_or(true).then_some(keepalive))
     }
@@ -414,33 +469,39 @@ fn unsupported(name: &str, may_be_password: bool) -> Error {
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-');
-    let is_of_psql = UNSUPPORTED.split(' ').any(|known| known == name);
-    match is_word && (is_of_psql || !may_be_password) {
-        true => Error::new(format_args!(
+    let is_psql_parameter = UNSUPPORTED.split(' ').any(|known| known == name);
+
+    // Only echo a name that cannot be a piece of the password.
+    if is_word && (is_psql_parameter || !may_be_password) {
+        return Error::new(format_args!(
             "a URL without the parameter {name}, which quorate does not support"
-        )),
-        false => Error::new(format_args!(
-            "{}, and only with supported parameters",
-            malformed()
-        )),
+        ));
     }
+    Error::new(format_args!(
+        "{}, and only with supported parameters",
+        malformed()
+    ))
 }
 
 impl Url {
-    /// Reads a URL. `variable` returns the value of an environment variable.
+    /// Parses a URL. `variable` looks up an environment variable.
     pub(super) fn parse(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self, Error> {
         let mut parameters = Parameters::split(url)?;
+
+        // The environment only fills in what the URL leaves out.
         for &(name, default) in PARAMETERS {
             if let Some(value) = default.and_then(&variable).filter(|value| !value.is_empty()) {
                 parameters.0.entry(name).or_insert(value);
             }
         }
+
         let is_set = |name: &&str| variable(name).is_some_and(|value| !value.is_empty());
         if let Some(name) = UNSUPPORTED_VARIABLES.into_iter().find(is_set) {
             return Err(Error::new(format_args!(
                 "used without the variable {name}, which quorate does not support"
             )));
         }
+
         let at_home = |file| variable("HOME").map(|home| Path::new(&home).join(file));
         let file = |name, default| {
             parameters
@@ -453,9 +514,12 @@ impl Url {
             Some(path) => Roots::Named(path.into()),
             None => Roots::Default(at_home(".postgresql/root.crt")),
         };
-        let (hosts, database) = (parameters.hosts()?, parameters.name("dbname", None)?);
+
+        let hosts = parameters.hosts()?;
+        let database = parameters.name("dbname", None)?;
         let ssl_mode = parameters.ssl_mode(&roots)?;
         let user_timeout = parameters.number("tcp_user_timeout")?;
+
         Ok(Self {
             hosts,
             schema: parameters.name("schema", Some(DEFAULT_SCHEMA))?,
@@ -476,7 +540,8 @@ impl Url {
         })
     }
 
-    /// Returns the URL that all spellings of this record share. It has no user, no password and no defaults.
+    /// Returns the normalized URL, which is the same for every spelling of this record. It omits the user,
+    /// the password and any defaults.
     pub(super) fn normal_form(&self) -> String {
         let mut hosts: Vec<_> = self
             .hosts
@@ -485,12 +550,14 @@ impl Url {
             .collect();
         hosts.sort_unstable();
         hosts.dedup();
-        let text = |(host, addr): (String, Option<IpAddr>)| {
-            (host, addr.map_or_else(String::new, |it| it.to_string()))
-        };
-        let (hosts, addrs): (Vec<_>, Vec<_>) = hosts.into_iter().map(text).unzip();
+
+        let (hosts, addrs): (Vec<_>, Vec<_>) = hosts
+            .into_iter()
+            .map(|(host, addr)| (host, addr.map_or_else(String::new, |ip| ip.to_string())))
+            .unzip();
         let database = utf8_percent_encode(&self.database, ENCODED);
         let mut url = format!("postgres://{}/{database}", hosts.join(","));
+
         for (name, value, default) in [
             ("schema", &self.schema, DEFAULT_SCHEMA),
             ("row", &self.row, ""),
@@ -507,7 +574,11 @@ impl Url {
     /// Returns a warning if another host could pose as the server.
     pub(super) fn warning(&self) -> Option<&'static str> {
         let is_safe = self.ssl_mode >= SslMode::VerifyCa || self.hosts.iter().all(Host::is_socket);
-        (!is_safe).then_some(
+        if is_safe {
+            return None;
+        }
+
+        Some(
             "the URL does not insist on a verified certificate of the server: add sslmode=verify-full, and \
              sslrootcert=PATH unless the system trusts that certificate",
         )

@@ -175,7 +175,8 @@ fn transfer(from: &mut Connection, to: &mut Connection) -> Result<(), rustls::Er
     Ok(())
 }
 
-/// Connects to a server that shows a certificate and signs with a key. The client has no roots, so it accepts each certificate.
+/// Connects to a server that presents `certificate` and signs with `key`. The client has no roots, so it
+/// accepts any certificate.
 fn handshake(
     version: &'static SupportedProtocolVersion,
     certificate: &str,
@@ -188,11 +189,13 @@ fn handshake(
         .with_protocol_versions(&[version])?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(identity));
+
     let client = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier(None, false)))
         .with_no_client_auth();
+
     let host = ServerName::try_from("any.host").unwrap();
     let mut server = ServerConnection::new(Arc::new(server))?.into();
     let mut client = ClientConnection::new(Arc::new(client), host)?.into();

@@ -62,6 +62,7 @@ fn variables_give_defaults_but_never_choose_record() {
         }
         _ => None,
     };
+
     let url = Url::parse("postgres://db/shop?row=a", variable).unwrap();
     assert_eq!(url.normal_form(), "postgres://db/shop?row=a");
     assert_eq!(
@@ -72,11 +73,13 @@ fn variables_give_defaults_but_never_choose_record() {
         (url.ssl_mode, url.login.get_options()),
         (SslMode::VerifyFull, None)
     );
+
     let url = Url::parse("postgres://me:pw@db/shop?row=a&sslmode=allow", variable).unwrap();
     assert_eq!(
         (url.password.as_deref(), url.ssl_mode),
         (Some("pw"), SslMode::Allow)
     );
+
     for url in [
         "postgres://db",
         "postgres://me@db/",
