@@ -1,18 +1,23 @@
-//! Consensus without a disk: a group of seats that decides by a quorum Q of them.
+//! Diskless consensus: a group of seats that makes decisions by a quorum, Q, of them.
 //!
-//! A small Raft (Ongaro 2014) with pre-vote, check-quorum, changes of one seat at a time, snapshots, leadership
-//! transfer and numbered quorum rounds. Further rules make it safe without a disk: a seat belongs to a replica, which
-//! ends when its memory is lost, and only replicas with empty logs bootstrap a group. Without a fixed number of seats,
-//! one replica creates a group alone, and the application keeps groups apart. `docs/design/safety.md` has the proof.
-//! The code marks each rule that the proof needs with **SAFETY**.
+//! This is a small implementation of Raft with pre-vote, check-quorum, single-seat membership changes,
+//! snapshots, leadership transfer and numbered quorum rounds. Section numbers refer to Ongaro, "Consensus:
+//! Bridging Theory and Practice" (2014).
 //!
-//! The entries and the state of the application are bytes. An application
+//! Raft normally relies on stable storage. Further rules make it safe without a disk: a seat belongs to a
+//! replica, which ends when it loses its memory, and only replicas with empty logs can bootstrap a group. If
+//! the number of seats is not fixed, one replica creates a group on its own, and the application keeps groups
+//! apart. `docs/design/safety.md` has the proof, and every rule that it relies on is marked **SAFETY** in the
+//! code.
 //!
-//! - appends with [`Replica::propose`], and applies [`Replica::poll_committed`] after every call;
+//! Log entries and the application's state are opaque bytes. An application
+//!
+//! - appends entries with [`Replica::propose`], and applies what [`Replica::poll_committed`] returns after
+//!   every call;
 //! - saves its state in [`Replica::compact`], and restores it in [`Replica::receive`];
-//! - passes one number on to later groups, with [`Replica::raise_floor`].
+//! - passes one number on to later groups with [`Replica::raise_floor`].
 //!
-//! `replica/tests/counter.rs` is a complete application.
+//! `replica/tests/counter.rs` is a complete example.
 
 pub(crate) mod codec;
 mod decisions;

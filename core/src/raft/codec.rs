@@ -1,8 +1,9 @@
 //! Encoding of consensus messages, and of Raft's decisions in snapshots (docs/design/wire.md).
 //!
-//! Reading checks all bounds and accepts only one encoding of each value: replicas in order, at most [`MAX_SEATS`] of
-//! them, and numbers below 2^62. It allocates no more than the frame holds: at most 15 replicas in a list, at
-//! most one entry for each [`ENTRY_HEADER_LEN`] bytes, and at most one frame of a snapshot.
+//! Decoding checks all bounds and accepts only one encoding of each value: replicas in order, at most
+//! [`MAX_SEATS`] of them, and numbers below 2^62. It allocates no more than the frame holds: at most 15
+//! replicas in a list, at most one entry for each [`ENTRY_HEADER_LEN`] bytes, and at most one frame of a
+//! snapshot.
 
 #[cfg(test)]
 mod tests;
@@ -23,17 +24,18 @@ const MAX_SEATS: usize = MAX_CLUSTER_SIZE as usize;
 
 const RAFT_ID_LEN: usize = 20;
 const GROUP_LEN: usize = RAFT_ID_LEN + 8;
-/// Length of the part before the message itself: group, sender's generation and addressee's generation.
+/// Length of the envelope that precedes the message: group, sender's generation and addressee's generation.
 const HEADER_LEN: usize = GROUP_LEN + 4 + 4;
 /// Length of the term and the type of an entry, in bytes.
 const ENTRY_HEADER_LEN: usize = 8 + 1;
-/// Lengths of an APPEND without entries and of a SNAPSHOT without data, in bytes.
+/// Length of an APPEND without entries, in bytes.
 const APPEND_LEN: usize = HEADER_LEN + 8 + 16 + 8 + 8 + 1;
+/// Length of a SNAPSHOT without data, in bytes.
 const SNAPSHOT_LEN: usize = HEADER_LEN + 8 + 16 + 4 + 4 + 8 + 2;
 
 /// Maximum length of all entries in a message, in bytes.
 pub(super) const MAX_ENTRY_BYTES: usize = 1000;
-/// Maximum length of an entry of the application, in bytes.
+/// Maximum length of an application entry, in bytes.
 pub(crate) const MAX_DATA_BYTES: usize = MAX_ENTRY_BYTES - ENTRY_HEADER_LEN - 2;
 /// Maximum length of a snapshot piece in a message, in bytes.
 pub(super) const MAX_PIECE_BYTES: usize = 1024;
@@ -51,7 +53,9 @@ mod entries {
     pub(super) fn put(entries: &[Entry], out: &mut impl Output) {
         // `Log::slice` bounds the number of entries.
         out.bytes(&[entries.len() as u8]);
-        entries.iter().for_each(|entry| entry.put(out));
+        for entry in entries {
+            entry.put(out);
+        }
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Option<Vec<Entry>> {
@@ -84,7 +88,7 @@ wire! { struct Position { term: number, index: number } }
 wire! { struct Bootstrap { group, token_base, seats } }
 wire! { struct Entry { term: number, command } }
 
-// The number of a message is the type of its frame.
+// A message's tag doubles as its frame type.
 wire! { enum Message {
 BOOTSTRAP_REQUEST = BootstrapRequest,
 BOOTSTRAP_VOTE = BootstrapVote { floor },
@@ -126,10 +130,14 @@ impl Wire for Command {
             3 => Self::Seat(SeatChange::Fill(Wire::read(reader)?)),
             4 => Self::Seat(SeatChange::Empty(Wire::read(reader)?)),
             5 => Self::Open,
-            8 => Self::Data(Arc::from(
-                reader.long_bytes().filter(|data| data.len() <= MAX_DATA_BYTES)?,
-            )),
-            // A replica that skipped an unknown entry would have another state than the replicas that apply it.
+            8 => {
+                let data = reader.long_bytes()?;
+                if data.len() > MAX_DATA_BYTES {
+                    return None;
+                }
+                Self::Data(Arc::from(data))
+            }
+            // A replica that skipped an unknown entry would diverge from the replicas that apply it.
             _ => return None,
         })
     }
@@ -139,18 +147,24 @@ impl Wire for Command {
 impl Wire for Seats {
     fn put(&self, out: &mut impl Output) {
         out.bytes(&[self.len() as u8]);
-        self.iter().for_each(|seat| seat.put(out));
+        for seat in self.iter() {
+            seat.put(out);
+        }
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let count = reader.u8()?;
         let seats: Vec<RaftId> = (0..count).map(|_| Wire::read(reader)).collect::<Option<_>>()?;
-        let is_valid = (1..=MAX_SEATS).contains(&seats.len()) && seats.is_sorted_by(|a, b| a < b);
-        is_valid.then(|| seats.into_iter().collect())
+
+        // Collecting into `Seats` sorts and deduplicates, which would hide a non-canonical encoding.
+        if !(1..=MAX_SEATS).contains(&seats.len()) || !seats.is_sorted_by(|a, b| a < b) {
+            return None;
+        }
+        Some(seats.into_iter().collect())
     }
 }
 
-/// Version of the layout of a snapshot.
+/// Version of the snapshot layout.
 const LAYOUT: u8 = 1;
 
 impl Wire for Decisions {
@@ -162,24 +176,27 @@ impl Wire for Decisions {
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        reader.u8().filter(|&layout| layout == LAYOUT)?;
-        let (bootstrap, seats) = Wire::read(reader)?;
+        if reader.u8()? != LAYOUT {
+            return None;
+        }
+
         Some(Self {
-            bootstrap,
-            seats,
+            bootstrap: Wire::read(reader)?,
+            seats: Wire::read(reader)?,
             is_open: Wire::read(reader)?,
         })
     }
 }
 
-/// Appends the body of a frame. It does not contain the node ids, because the session identifies both nodes.
+/// Appends an envelope as a frame body. The node ids are left out, because the session identifies both nodes.
 pub(crate) fn put_envelope(buf: &mut Vec<u8>, envelope: &Envelope<impl Tagged>) {
     envelope.group.put(buf);
     (envelope.from.generation, envelope.to.generation).put(buf);
     envelope.message.put_fields(buf);
 }
 
-/// Reads the body of a frame between two nodes; `None` if it is malformed. Additional bytes at the end are ignored.
+/// Decodes a frame body sent between two nodes, or returns `None` if it is malformed. Trailing bytes are
+/// ignored.
 pub(crate) fn read_envelope<M: Tagged>(
     from: NodeId,
     to: NodeId,
@@ -187,19 +204,16 @@ pub(crate) fn read_envelope<M: Tagged>(
     body: &[u8],
 ) -> Option<Envelope<M>> {
     let mut reader = Reader::new(body);
-    let group = Wire::read(&mut reader)?;
-    let mut raft_id = |node| {
-        Some(RaftId {
-            node,
-            generation: reader.u32()?,
-        })
-    };
-    let (from, to) = (raft_id(from)?, raft_id(to)?);
-    let message = M::read_fields(kind, &mut reader)?;
     Some(Envelope {
-        group,
-        from,
-        to,
-        message,
+        group: Wire::read(&mut reader)?,
+        from: RaftId {
+            node: from,
+            generation: reader.u32()?,
+        },
+        to: RaftId {
+            node: to,
+            generation: reader.u32()?,
+        },
+        message: M::read_fields(kind, &mut reader)?,
     })
 }

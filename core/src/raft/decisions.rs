@@ -3,14 +3,14 @@
 use super::entry::{Bootstrap, Command, Entry};
 use super::seats::Seats;
 
-/// The decisions of a group up to the last applied entry, without those of the application.
+/// What a group has decided up to the last applied entry, excluding the application's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Decisions {
     /// The first entry of the group.
     pub bootstrap: Bootstrap,
     /// The filled seats.
     pub seats: Seats,
-    /// Whether the group may make promises, such as grants. The entry `Open` sets it.
+    /// Whether the group may make promises, such as grants. Set by the `Open` entry.
     pub is_open: bool,
 }
 
@@ -24,9 +24,10 @@ impl Decisions {
     }
 
     pub(super) fn apply(&mut self, entry: &Entry) {
-        self.is_open |= entry.command == Command::Open;
-        if let Command::Seat(change) = entry.command {
-            self.seats.apply(change);
+        match entry.command {
+            Command::Open => self.is_open = true,
+            Command::Seat(change) => self.seats.apply(change),
+            Command::Bootstrap(_) | Command::Noop | Command::Data(_) => {}
         }
     }
 }

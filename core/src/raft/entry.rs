@@ -7,12 +7,13 @@ use alloc::sync::Arc;
 
 /// Index of a log entry. The first entry has index 1.
 pub type Index = u64;
-/// Number of a leadership inside one group. The creator of the group leads in term 1.
+/// A Raft term, counted per group. The group's creator leads in term 1.
 pub type Term = u64;
-/// Number of a quorum round inside one term. The first round has number 1, and 0 stands for no round.
+/// Number of a quorum round within a term. Rounds start at 1, and 0 means no round.
 pub type Round = u64;
 
-/// Position of a log entry. Positions are compared by term first, as in elections (Ongaro 2014, section 3.6.1).
+/// Position of a log entry. Positions are compared by term first, as in elections (Ongaro 2014, section
+/// 3.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position {
     /// The term of the entry.
@@ -24,20 +25,21 @@ pub struct Position {
 /// Maximum token base of a group. It leaves 2^48 tokens below 2^63.
 pub(crate) const MAX_TOKEN_BASE: u64 = (1 << 63) - (1 << 48);
 
-/// The first entry of every log.
+/// The first entry of every log, which defines the group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Bootstrap {
     /// The new group.
     pub group: GroupId,
-    /// The initial seats: the creator of the group, and replicas that voted for it.
+    /// The initial seats: the group's creator, and replicas that voted for it.
     pub seats: Seats,
-    /// The highest floor of the creator and its voters. The application counts from here.
+    /// The highest floor among the creator and its voters. The application counts up from here.
     pub token_base: u64,
 }
 
 impl Bootstrap {
-    /// **SAFETY (bootstrap seats)** Returns whether this entry can begin a group: it fills at least Q and at most N
-    /// seats, one of them for the creator, and leaves enough tokens. Without fixed seats, it fills only that seat.
+    /// **SAFETY (bootstrap seats)** Returns whether this entry can begin a group: it fills at least Q and at
+    /// most N seats, one of them for the creator, and leaves enough tokens. Without fixed seats, it fills
+    /// only that seat.
     pub(super) fn is_valid(&self, rules: &Rules) -> bool {
         let max = usize::from(rules.cluster_size).max(1);
         (rules.bootstrap_quorum()..=max).contains(&self.seats.len())
@@ -46,18 +48,19 @@ impl Bootstrap {
     }
 }
 
-/// The action of a log entry.
+/// What a log entry does.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
     /// Begins the group. Always the first entry, and never a later one.
     Bootstrap(Bootstrap),
-    /// Has no effect. A new leader commits it to learn which entries are committed (Ongaro 2014, section 6.4).
+    /// Has no effect. A new leader commits it to learn which entries are committed (Ongaro 2014, section
+    /// 6.4).
     Noop,
-    /// Fills or empties one seat. The change is in force as soon as it is appended.
+    /// Fills or empties one seat. The change takes effect as soon as it is appended.
     Seat(SeatChange),
     /// Lets the group make promises, because all promises of earlier groups have ended.
     Open,
-    /// An entry of the application, at most 989 bytes.
+    /// Application data, at most 989 bytes.
     Data(Arc<[u8]>),
 }
 
@@ -75,8 +78,8 @@ pub struct Entry {
 pub struct Committed<'a> {
     /// The index of the entry.
     pub index: Index,
-    /// The bytes of the application; `None` for an entry of Raft itself.
+    /// The application's data, or `None` for one of Raft's own entries.
     pub data: Option<&'a [u8]>,
-    /// Whether this replica leads and has appended the entry in its current term.
+    /// Whether this replica is the leader and appended the entry in its current term.
     pub own_term: bool,
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 /// A message with its group, sender and addressee.
 ///
-/// **SAFETY (addressed replicas)** A message belongs to one group and to one replica. A message for a replica that has
-/// ended gets no answer, and an answer never counts for another replica or group.
+/// **SAFETY (addressed replicas)** A message belongs to one group and to one replica. A message for a replica
+/// that has ended gets no answer, and an answer never counts for another replica or group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Envelope<M = Message> {
     /// The group of the message. For bootstrap messages, the group that would begin.
@@ -21,11 +21,12 @@ pub struct Envelope<M = Message> {
     pub message: M,
 }
 
-/// The content of a message. Names and section numbers are those of Ongaro, "Consensus: bridging theory and practice",
-/// 2014.
+/// The content of a message. Names and section numbers are those of Ongaro, "Consensus: bridging theory and
+/// practice", 2014.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
-    /// Requests a vote for the bootstrap of a group. Later copies show the voters that the candidate is alive.
+    /// Requests a vote for the bootstrap of a group. Repeats tell the voters that the candidate is still
+    /// alive.
     BootstrapRequest,
     /// Votes for a bootstrap candidate.
     BootstrapVote {
@@ -41,7 +42,7 @@ pub enum Message {
     },
     /// Answers a `PreVote`.
     PreVoteReply {
-        /// The term of the request if `granted`, otherwise the term of the replica that answers.
+        /// The term of the request if `granted`, otherwise the responder's term.
         term: Term,
         /// Whether the replica would vote for the sender.
         granted: bool,
@@ -60,7 +61,7 @@ pub enum Message {
         /// Whether the replica voted for the candidate.
         granted: bool,
     },
-    /// Replicates entries (section 3.5). It also serves as heartbeat and as request of a quorum round.
+    /// Replicates entries (section 3.5). Also serves as a heartbeat, and as the request of a quorum round.
     Append {
         /// The leader's term.
         term: Term,
@@ -77,13 +78,13 @@ pub enum Message {
     AppendReply {
         /// The follower's term.
         term: Term,
-        /// If `matched`, the index up to which the follower's log matches the leader's. Otherwise the index after which
-        /// the leader should try next.
+        /// If `matched`, the index up to which the follower's log matches the leader's. Otherwise the index
+        /// after which the leader should try next.
         index: Index,
         /// Whether the follower's log contains the position before the entries.
         matched: bool,
-        /// The round of the message that is answered. 0 if that message was of an earlier term, or if this replica does
-        /// not hold the group's `Bootstrap`.
+        /// The round of the message being answered. 0 if that message was from an earlier term, or if this
+        /// replica does not hold the group's `Bootstrap`.
         round: Round,
     },
     /// Sends a piece of a snapshot to a replica that lacks compacted entries (chapter 5).
@@ -107,22 +108,22 @@ pub enum Message {
         term: Term,
         /// The last entry that the snapshot covers.
         last: Position,
-        /// The number of bytes received without a gap.
+        /// The number of contiguous bytes received from the start.
         received: u32,
-        /// The round of the message that is answered. 0 if this replica does not hold the group's `Bootstrap`.
+        /// The round of the message being answered. 0 if this replica does not hold the group's `Bootstrap`.
         round: Round,
     },
-    /// Makes the addressee campaign at once: the leader transfers its leadership (section 3.10).
+    /// Tells the addressee to campaign immediately, in order to transfer leadership to it (section 3.10).
     TimeoutNow {
         /// The leader's term.
         term: Term,
     },
-    /// Passes the rest of a leader's mandate to a candidate of the next term. It is not a part of Raft: the replica
-    /// only checks its term, and the lock service handles it.
+    /// Passes the rest of a leader's mandate to a candidate of the next term. This is not part of Raft: the
+    /// replica only checks its term, and the lock service handles it.
     Mandate {
         /// The candidate's term.
         term: Term,
-        /// The rest of the mandate when the `RequestVote` had arrived, in milliseconds.
+        /// What was left of the mandate when the `RequestVote` arrived, in milliseconds.
         left: u32,
         /// The highest token that the mandate allows.
         ceiling: u64,
@@ -130,7 +131,7 @@ pub enum Message {
 }
 
 impl Message {
-    /// Returns the term that the message names; `None` for bootstrap messages.
+    /// Returns the message's term, or `None` for bootstrap messages.
     pub const fn term(&self) -> Option<Term> {
         match *self {
             Self::BootstrapRequest | Self::BootstrapVote { .. } => None,

@@ -1,9 +1,9 @@
-//! One replica: all rules that safety depends on, without timers.
+//! A Raft replica: every rule that safety depends on, and no timers.
 //!
-//! A [`Replica`] is a plain value. Its methods take a message or a decision of its owner (to start a bootstrap, to
-//! campaign, to send a heartbeat) and return the messages to send. The time of a decision affects only liveness, not
-//! safety. The only deadline in here is the end of the grace. So an exhaustive search can fire any timer
-//! of the owner at any moment.
+//! A [`Replica`] is a plain value. Its methods take a message, or a decision by its owner (to start a
+//! bootstrap, to campaign, to send a heartbeat), and produce the messages to send. The timing of these
+//! decisions affects only liveness, never safety, and the only deadline in here is the end of the grace
+//! period. An exhaustive search can therefore fire any of the owner's timers at any moment.
 
 mod bootstrap;
 mod follower;
@@ -23,13 +23,13 @@ use crate::base::{GroupId, Instant, NodeId, RaftId};
 use crate::log::debug;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use incoming::IncomingSnapshot;
+use incoming::{FirstSnapshot, IncomingSnapshot};
 
 pub use bootstrap::{BootstrapError, Candidacy};
 pub use leader::Leadership;
 pub use progress::{Flow, Progress};
 
-/// Facts that depend on the owner's timers. The replica needs them to handle a message.
+/// Facts that the replica needs to handle a message, but that depend on its owner's timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Observations {
     /// Whether the replica may vote for a bootstrap candidate: its node has found no group, and no other live
@@ -61,42 +61,48 @@ pub enum RaftRole {
     Leader(Leadership),
 }
 
-/// The state of a replica in its group: all that Raft would store on disk, and all that is derived from it.
+/// A replica's state within its group: everything that Raft would persist, and everything derived from that.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct GroupState {
     group: GroupId,
     bootstrap: Bootstrap,
     term: Term,
+    /// The candidate that got this replica's vote in the current term.
     vote: Option<RaftId>,
     log: Log,
-    /// The seats at the end of the log, and the last entry that changed them.
+    /// The seats as of the end of the log, committed or not.
     seats: Seats,
+    /// The last entry that changed `seats`, or the end of a snapshot that covers it.
     seats_index: Index,
     /// Whether the log contains `Open`, applied or not.
     is_open: bool,
+    /// The highest entry known to be committed.
     commit: Index,
+    /// The highest entry handed to the application.
     applied: Index,
+    /// The effect of Raft's own entries up to `applied`.
     decisions: Decisions,
     /// Start of the wait before `Open`: when this replica stored `Bootstrap`, or later.
     grace_start: Instant,
+    /// A partly received snapshot from the leader.
     incoming: Option<IncomingSnapshot>,
     role: RaftRole,
 }
 
-/// One replica.
+/// One process's participation in Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
     rules: Rules,
     raft_id: RaftId,
     /// Whether this replica may vote and have a seat. Observers may not.
     eligible: bool,
-    /// Lower bound for the token base of later groups. It stays when the replica abandons its group.
+    /// Lower bound for the token base of later groups. It survives when the replica abandons its group.
     floor: u64,
     candidacy: Candidacy,
+    /// `None` until the replica creates or joins a group.
     state: Option<GroupState>,
-    /// The first snapshot of a group that this replica will join when the snapshot is complete. Pieces of two groups
-    /// are never combined, because no group has decided the resulting state.
-    incoming: Option<(GroupId, IncomingSnapshot)>,
+    /// A partly received snapshot of a group that this replica has not joined yet.
+    incoming: Option<FirstSnapshot>,
 }
 
 impl Replica {
@@ -113,10 +119,12 @@ impl Replica {
         }
     }
 
-    /// Handles a message. It has no effect if it is for another replica, or if it does not fit the state of this one.
+    /// Handles a message. One that is addressed to another replica, or doesn't fit the current state, has no
+    /// effect.
     ///
-    /// If the message completes a snapshot, `restore` gets the first entry of its group and the state of the
-    /// application. It replaces the application's state and returns `true`, or refuses a malformed one.
+    /// If the message completes a snapshot, `restore` is called with the group's first entry and the
+    /// application's state. It must either replace the application's state and return `true`, or return
+    /// `false` if the state is malformed.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -129,22 +137,32 @@ impl Replica {
         if to != self.raft_id || from.node == self.raft_id.node {
             return;
         }
+
+        // Bootstrap messages are about a group that doesn't exist yet, and carry no term.
         match envelope.message {
-            Message::BootstrapRequest => return self.on_bootstrap_request(group, from, observed, out),
-            Message::BootstrapVote { floor } => return self.on_bootstrap_vote(group, from, floor),
+            Message::BootstrapRequest => {
+                self.on_bootstrap_request(group, from, observed, out);
+                return;
+            }
+            Message::BootstrapVote { floor } => {
+                self.on_bootstrap_vote(group, from, floor);
+                return;
+            }
             _ => {}
         }
+
         if !self.eligible {
             return;
         }
-        if self.state.as_ref().is_none_or(|state| state.group != group) {
-            // SAFETY (votes need bootstrap): a replica that does not hold the group's `Bootstrap` takes no part in the
-            // group's decisions. It may only join the group.
+        if self.group() != Some(group) {
+            // SAFETY (votes need bootstrap): a replica that does not hold the group's `Bootstrap` takes no
+            // part in the group's decisions. It may only join the group.
             if self.may_join_group() {
                 self.join_group(now, envelope, restore, out);
             }
             return;
         }
+
         self.adopt_term(&envelope.message);
         match &envelope.message {
             Message::PreVote { term, last } => self.on_pre_vote(from, *term, *last, observed, out),
@@ -161,22 +179,27 @@ impl Replica {
         }
     }
 
-    /// Adopts a higher term. A pre-vote and its approval name a term that has not begun, so they do not count.
+    /// Becomes a follower if the message carries a higher term (section 3.3).
     fn adopt_term(&mut self, message: &Message) {
         let Some(state) = &mut self.state else { return };
-        let started_term = match message {
-            Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. } => None,
-            _ => message.term(),
-        };
-        if let Some(term) = started_term
+
+        // A pre-vote and its approval name a term that has not begun, so they don't count (section 9.6).
+        if matches!(
+            message,
+            Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. }
+        ) {
+            return;
+        }
+
+        if let Some(term) = message.term()
             && term > state.term
         {
             state.become_follower(term, None);
         }
     }
 
-    /// **SAFETY (abandon)** Leaves the group in the same way as a restart: drops the log and the votes, and begins a
-    /// new replica. Only the floor stays.
+    /// **SAFETY (abandon)** Leaves the group just as a restart would: drops the log and the votes, and
+    /// continues as a new replica. Only the floor is kept.
     pub fn abandon(&mut self) {
         self.raft_id.generation += 1;
         self.candidacy = Candidacy::new();
@@ -184,6 +207,7 @@ impl Replica {
         self.incoming = None;
     }
 
+    /// Queues a message for the given group, which this replica need not belong to.
     fn send_to(&self, group: GroupId, to: RaftId, message: Message, out: &mut Vec<Envelope>) {
         out.push(Envelope {
             group,
@@ -193,19 +217,25 @@ impl Replica {
         });
     }
 
+    /// Queues a message within this replica's own group.
     fn send(&self, to: RaftId, message: Message, out: &mut Vec<Envelope>) {
         if let Some(state) = &self.state {
             self.send_to(state.group, to, message, out);
         }
     }
 
-    /// Returns the next committed entry. It counts as applied from now on.
+    /// Returns the next committed entry. From then on, it counts as applied.
     pub fn poll_committed(&mut self) -> Option<Committed<'_>> {
-        let state = self.state.as_mut().filter(|state| state.applied < state.commit)?;
+        let state = self.state.as_mut()?;
+        if state.applied >= state.commit {
+            return None;
+        }
+
         let entry = state.log.get(state.applied + 1)?;
         state.decisions.apply(entry);
         state.applied += 1;
         state.assert_indexes();
+
         Some(Committed {
             index: state.applied,
             data: match &entry.command {
@@ -216,10 +246,11 @@ impl Replica {
         })
     }
 
-    /// Replaces applied entries by a snapshot if the log is too long. `save` appends the state of the application.
+    /// Replaces applied entries with a snapshot if the log is too long. `save` appends the application's
+    /// state.
     ///
-    /// `items` is the size of that state. The log may have as many entries, so that snapshots stay a small part of all
-    /// work.
+    /// `items` is the size of that state. The log may grow to as many entries, so that taking snapshots stays
+    /// a small share of the total work.
     pub fn compact(&mut self, items: usize, save: impl FnOnce(&mut Vec<u8>)) {
         if let Some(state) = &mut self.state {
             state.compact(self.rules.log_limit.max(items), save);
@@ -256,7 +287,7 @@ impl Replica {
         self.eligible
     }
 
-    /// Returns whether the entry `Open` is applied.
+    /// Returns whether the `Open` entry has been applied.
     pub fn has_opened(&self) -> bool {
         self.decisions().is_some_and(|decisions| decisions.is_open)
     }
@@ -266,7 +297,8 @@ impl Replica {
         self.state.as_ref().is_some_and(|state| state.is_open)
     }
 
-    /// Returns whether too many entries wait for a quorum. The application should then propose only urgent ones.
+    /// Returns whether too many entries are waiting for a quorum. The application should then propose only
+    /// urgent ones.
     pub fn is_full(&self) -> bool {
         self.last().index - self.applied() >= self.rules.max_uncommitted()
     }
@@ -310,7 +342,7 @@ impl Replica {
         }
     }
 
-    /// Returns the state that a leader keeps, if this replica leads.
+    /// Returns the leader-only state, if this replica is the leader.
     pub fn leadership(&self) -> Option<&Leadership> {
         match self.role()? {
             RaftRole::Leader(leadership) => Some(leadership),
@@ -352,9 +384,10 @@ impl Replica {
 
     /// Returns the other seat, if this replica has one of exactly two seats.
     pub fn other_seat(&self) -> Option<RaftId> {
-        let seats = self
-            .seats()
-            .filter(|seats| seats.len() == 2 && self.is_seated())?;
+        let seats = self.seats()?;
+        if seats.len() != 2 || !self.is_seated() {
+            return None;
+        }
         seats.iter().find(|&seat| seat != self.raft_id)
     }
 
@@ -385,8 +418,8 @@ impl GroupState {
         }
     }
 
-    /// Asserts the order of the indexes: compacted entries are applied, applied entries are committed, and committed
-    /// entries are stored.
+    /// Asserts the order of the indexes: compacted entries are applied, applied entries are committed, and
+    /// committed entries are stored.
     fn assert_indexes(&self) {
         debug_assert!(self.log.base().index <= self.applied);
         debug_assert!(self.applied <= self.commit);
@@ -396,7 +429,10 @@ impl GroupState {
     /// Becomes a follower in the current term, or in a later one, in which it has not voted yet.
     fn become_follower(&mut self, term: Term, leader: Option<RaftId>) {
         debug_assert!(term >= self.term, "terms only rise");
-        if term > self.term || !matches!(self.role, RaftRole::Follower { leader: known } if known == leader) {
+
+        // Every heartbeat ends up here, so only log actual changes.
+        let has_same_role = matches!(self.role, RaftRole::Follower { leader: known } if known == leader);
+        if term > self.term || !has_same_role {
             debug!(
                 "raft",
                 term,
@@ -413,13 +449,13 @@ impl GroupState {
         self.role = RaftRole::Follower { leader };
     }
 
-    /// Whether this replica leads and has committed an entry of its own term. Only then does its commit index cover all
-    /// entries that earlier leaders committed.
+    /// Returns whether this replica is the leader and has committed an entry from its own term. Only then is
+    /// its commit index known to cover everything that earlier leaders committed (section 6.4).
     fn has_committed_own_term(&self) -> bool {
         matches!(&self.role, RaftRole::Leader(leadership) if self.commit >= leadership.term_start())
     }
 
-    /// Appends an entry. A seat change is in force at once.
+    /// Appends an entry and returns its index.
     fn append(&mut self, entry: Entry) -> Index {
         let change = match entry.command {
             Command::Seat(change) => Some(change),
@@ -427,17 +463,22 @@ impl GroupState {
         };
         self.is_open |= matches!(entry.command, Command::Open);
         let index = self.log.append(entry);
+
+        // A seat change takes effect as soon as it is in the log, without waiting for the commit (section
+        // 4.1).
         if let Some(change) = change {
             debug!("raft", index, ?change, "changing a seat");
             self.seats.apply(change);
             self.seats_index = index;
         }
+
         index
     }
 
     /// Drops the entry at `index` and all later ones, and reverts their seat changes.
     fn truncate_from(&mut self, index: Index) {
         debug_assert!(index > self.commit, "committed entries stay");
+
         self.log.truncate_from(index);
         self.recompute_open();
         if self.seats_index >= index {
@@ -445,57 +486,73 @@ impl GroupState {
         }
     }
 
+    /// Rebuilds the seats by replaying the log's seat changes on top of the snapshot or the bootstrap entry.
     fn recompute_seats(&mut self) {
-        let (mut seats, mut seats_index) = match self.log.snapshot() {
-            Some(snapshot) => (snapshot.seats.clone(), snapshot.last.index),
-            None => (self.bootstrap.seats.clone(), 1),
+        let covered = match self.log.snapshot() {
+            Some(snapshot) => {
+                self.seats = snapshot.seats.clone();
+                snapshot.last.index
+            }
+            None => {
+                self.seats = self.bootstrap.seats.clone();
+                1
+            }
         };
-        let covered = seats_index;
-        for (index, entry) in self.log.iter().filter(|&(index, _)| index > covered) {
-            if let Command::Seat(change) = entry.command {
-                seats.apply(change);
-                seats_index = index;
-            }
-        }
-        self.seats = seats;
-        self.seats_index = seats_index;
-    }
+        self.seats_index = covered;
 
-    /// Replaces applied entries by a snapshot when the log is too long.
-    ///
-    /// `limit` is its maximum length. Unapplied entries have to stay. So a snapshot must cover enough entries,
-    /// otherwise the next one would be due at once. Some of these entries are kept, up to half of the maximum length,
-    /// for followers that lack them. While a peer catches up, the log is not compacted: the peer would need the next
-    /// snapshot before it has received the current one.
-    fn compact(&mut self, limit: usize, save: impl FnOnce(&mut Vec<u8>)) {
-        let applied = self.applied.saturating_sub(self.log.base().index);
-        let applied = usize::try_from(applied).unwrap_or(usize::MAX);
-        if self.log.len() > limit
-            && applied > limit - limit / 8
-            && !self.must_keep_log()
-            && let Some(term) = self.log.term(self.applied)
-        {
-            let last = Position {
-                term,
-                index: self.applied,
-            };
-            if self
-                .log
-                .snapshot()
-                .is_none_or(|snapshot| snapshot.last.index < last.index)
+        // The log may retain entries that the snapshot already covers.
+        for (index, entry) in self.log.iter() {
+            if index > covered
+                && let Command::Seat(change) = entry.command
             {
-                let snapshot = Snapshot::new(&self.decisions, last, save);
-                self.log.compact(snapshot, limit.min(applied) / 2);
-                self.assert_indexes();
-                if let RaftRole::Leader(leadership) = &mut self.role {
-                    leadership.on_compaction(self.log.first_index(), self.log.last().index);
-                }
+                self.seats.apply(change);
+                self.seats_index = index;
             }
         }
     }
 
-    /// Whether the log must not be compacted, because a peer catches up. Above [`MAX_KEPT_BYTES`] it is compacted all
-    /// the same, and the peer starts again with a newer snapshot. Such a slow peer could not follow the log either.
+    /// Replaces applied entries with a snapshot once the log has more than `limit` entries (section 5.1).
+    fn compact(&mut self, limit: usize, save: impl FnOnce(&mut Vec<u8>)) {
+        // Unapplied entries have to stay. Unless the snapshot covers most of the log, the next one would be
+        // due right away.
+        let applied_len = self.applied.saturating_sub(self.log.base().index);
+        let applied_len = usize::try_from(applied_len).unwrap_or(usize::MAX);
+        if self.log.len() <= limit || applied_len <= limit - limit / 8 {
+            return;
+        }
+
+        // A peer that is catching up would need the next snapshot before it has received the current one.
+        if self.must_keep_log() {
+            return;
+        }
+
+        let Some(term) = self.log.term(self.applied) else {
+            return;
+        };
+        let last = Position {
+            term,
+            index: self.applied,
+        };
+        if let Some(current) = self.log.snapshot()
+            && current.last.index >= last.index
+        {
+            return;
+        }
+
+        // Retain up to half the limit, so that a follower that lags a little doesn't need the snapshot.
+        let snapshot = Snapshot::new(&self.decisions, last, save);
+        self.log.compact(snapshot, limit.min(applied_len) / 2);
+        self.assert_indexes();
+
+        if let RaftRole::Leader(leadership) = &mut self.role {
+            leadership.on_compaction(self.log.first_index(), self.log.last().index);
+        }
+    }
+
+    /// Returns whether compaction has to wait for a peer that is catching up.
+    ///
+    /// Beyond [`MAX_KEPT_BYTES`] the log is compacted anyway, and the peer starts over with a newer snapshot.
+    /// A peer that slow could not keep up with the log either.
     fn must_keep_log(&self) -> bool {
         let RaftRole::Leader(leadership) = &self.role else {
             return false;
@@ -503,6 +560,7 @@ impl GroupState {
         self.log.bytes() < MAX_KEPT_BYTES && leadership.peers().any(|(_, peer)| peer.is_catching_up())
     }
 
+    /// Rebuilds `is_open` after entries were dropped or replaced.
     fn recompute_open(&mut self) {
         let mut unapplied =
             (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));

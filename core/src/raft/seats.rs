@@ -3,7 +3,7 @@
 use crate::base::RaftId;
 use alloc::vec::Vec;
 
-/// The replicas that have a seat, in order of their ids.
+/// The replicas that have a seat, sorted by id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Seats(Vec<RaftId>);
 
@@ -37,7 +37,7 @@ impl Seats {
         self.0.iter().copied()
     }
 
-    /// Applies a change. A change that is already in force has no effect.
+    /// Applies a change. Applying the same change again has no effect.
     pub fn apply(&mut self, change: SeatChange) {
         match change {
             SeatChange::Fill(raft_id) => {

@@ -84,7 +84,10 @@ impl Arbitrary for Decisions {
 
 fn message(g: &mut Gen) -> Message {
     let kind = *g.choose(&KINDS.chain([MANDATE]).collect::<Vec<_>>()).unwrap();
-    let (term, last, round) = (number(g), position(g), number(g));
+    let term = number(g);
+    let last = position(g);
+    let round = number(g);
+
     match kind {
         BOOTSTRAP_REQUEST => Message::BootstrapRequest,
         BOOTSTRAP_VOTE => Message::BootstrapVote {
@@ -185,8 +188,8 @@ quickcheck! {
         buf.len() == entry.wire_len()
     }
 
-    /// An accepted body is exactly what an honest sender would write: reading and writing it again gives the same
-    /// bytes.
+    /// An accepted body is exactly what an honest sender would write: reading and writing it again gives the
+    /// same bytes.
     fn accepted_bodies_have_one_encoding(bytes: Vec<u8>, kind: u8) -> bool {
         let (from, to) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
         let known = (KINDS.contains(&kind) && kind != ANNOUNCEMENT) || kind == MANDATE;
@@ -235,6 +238,7 @@ fn in_bounds(envelope: &Envelope) -> bool {
                 }
         })
     };
+
     number_fits(envelope.group.attempt)
         && envelope.message.term().is_none_or(number_fits)
         && match &envelope.message {
@@ -376,11 +380,13 @@ fn largest_messages_fit_into_a_frame() {
         term: 1,
         command: Command::Seat(SeatChange::Fill(A)),
     };
+
     let mut log = Log::default();
     log.append(bootstrap);
-    (0..99).for_each(|_| {
+    for _ in 0..99 {
         log.append(seat.clone());
-    });
+    }
+
     let entries = log.slice(1, usize::MAX, MAX_ENTRY_BYTES);
     let bytes: usize = entries.iter().map(Wire::wire_len).sum();
     assert!(bytes <= MAX_ENTRY_BYTES && bytes + seat.wire_len() > MAX_ENTRY_BYTES);
@@ -432,8 +438,10 @@ fn frames_match_the_documented_vectors() {
         });
         buf
     };
+
     let last = Position { term: 3, index: 9 };
-    let (term, round) = (4, 7);
+    let term = 4;
+    let round = 7;
     let entry = |command| Entry { term: 3, command };
     let entries = vec![
         entry(Command::Noop),
@@ -449,6 +457,7 @@ fn frames_match_the_documented_vectors() {
         commit: 8,
         round,
     };
+
     let mut decisions = Decisions::new(&sample_bootstrap());
     decisions.seats.apply(SeatChange::Fill(C));
     decisions.is_open = true;
@@ -459,6 +468,7 @@ fn frames_match_the_documented_vectors() {
         matched,
         round,
     };
+
     check(
         "consensus",
         &[

@@ -1,4 +1,5 @@
-//! The beginning of a group (docs/design/safety.md): votes of replicas with empty logs, and the first entry of the new log.
+//! Starting a group (docs/design/safety.md): votes from replicas with empty logs, and the new log's first
+//! entry.
 
 use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{GroupId, Instant, RaftId};
@@ -14,14 +15,15 @@ use alloc::vec::Vec;
 pub struct Candidacy {
     /// The number of attempts so far.
     attempt: u64,
-    /// The other replicas that vote for the current attempt, with their floors. `None` if this replica is no candidate.
+    /// The other replicas that voted for the current attempt, with their floors. `None` if this replica is
+    /// not a candidate.
     votes: Option<BTreeMap<RaftId, u64>>,
 }
 
 /// The reason why a group was not created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BootstrapError {
-    /// This replica is no bootstrap candidate, or has too few votes.
+    /// This replica is not a bootstrap candidate, or has too few votes.
     TooFewVotes,
     /// A floor is so high that the new group would run out of tokens.
     TokensExhausted,
@@ -35,7 +37,8 @@ impl Candidacy {
         }
     }
 
-    /// Returns the number of the current attempt and its voters; `None` if this replica is no candidate.
+    /// Returns the number of the current attempt and its voters, or `None` if this replica is not a
+    /// candidate.
     pub fn current(&self) -> Option<(u64, impl Iterator<Item = RaftId> + '_)> {
         let votes = self.votes.as_ref()?;
         Some((self.attempt, votes.keys().copied()))
@@ -43,17 +46,18 @@ impl Candidacy {
 }
 
 impl Replica {
-    /// Whether this replica may join a group: it is no observer and has no group yet.
+    /// Returns whether this replica may join a group: it is not an observer and has no group yet.
     pub(super) const fn may_join_group(&self) -> bool {
         self.eligible && self.state.is_none()
     }
 
-    /// Becomes the candidate for a new group. Returns `false` if this replica is an observer or has a group, or if
-    /// the seats are not fixed.
+    /// Becomes the candidate for a new group. Returns `false` if this replica is an observer or has a group,
+    /// or if the seats are not fixed.
     pub fn start_bootstrap(&mut self) -> bool {
         if !self.may_join_group() || !self.rules.has_fixed_seats() {
             return false;
         }
+
         self.candidacy.attempt = self.candidacy.attempt.saturating_add(1);
         self.candidacy.votes = Some(BTreeMap::new());
         true
@@ -64,7 +68,7 @@ impl Replica {
         self.candidacy.votes = None;
     }
 
-    /// Requests the vote of a replica, or shows it that the candidate is still alive.
+    /// Requests a replica's vote, or reminds it that the candidate is still alive.
     pub fn request_bootstrap_vote(&self, to: RaftId, out: &mut Vec<Envelope>) {
         if self.candidacy.votes.is_some() && to != self.raft_id {
             self.send_to(self.proposed_group(), to, Message::BootstrapRequest, out);
@@ -85,7 +89,7 @@ impl Replica {
         }
     }
 
-    /// **SAFETY (fresh voters)** Votes for a bootstrap candidate only if the log of this replica is empty.
+    /// **SAFETY (fresh voters)** Votes for a bootstrap candidate only if this replica's log is empty.
     pub(super) fn on_bootstrap_request(
         &mut self,
         group: GroupId,
@@ -104,20 +108,28 @@ impl Replica {
             );
             return;
         }
+
+        // Voting for another candidate ends this replica's own candidacy.
         let floor = self.floor();
         self.withdraw();
         self.send_to(group, from, Message::BootstrapVote { floor }, out);
     }
 
     pub(super) fn on_bootstrap_vote(&mut self, group: GroupId, from: RaftId, floor: u64) {
-        let (expected, me, rules) = (group == self.proposed_group(), self.raft_id, self.rules);
-        let is_rival = |voter: &RaftId| *voter != from && rules.have_same_name(*voter, from);
-        if let Some(votes) = &mut self.candidacy.votes
-            && expected
-            && !votes.keys().chain([&me]).any(is_rival)
-        {
-            votes.insert(from, floor);
+        if group != self.proposed_group() {
+            return;
         }
+        let Some(votes) = &mut self.candidacy.votes else {
+            return;
+        };
+
+        // With named voters, each name gets one vote, even if a restart has left two replicas that claim it.
+        let is_rival = |voter: &RaftId| *voter != from && self.rules.have_same_name(*voter, from);
+        if votes.keys().any(is_rival) || is_rival(&self.raft_id) {
+            return;
+        }
+
+        votes.insert(from, floor);
     }
 
     /// Creates the group if this candidate has Q votes, its own included. Its token base is `floor`, or the
@@ -126,19 +138,20 @@ impl Replica {
     /// **SAFETY (bootstrap seats)** The seats go to this replica and to at most N - 1 of its voters.
     ///
     /// # Errors
-    /// [`BootstrapError`]; the replica is unchanged.
+    /// Returns a [`BootstrapError`] and leaves the replica unchanged.
     pub fn create_group(
         &mut self,
         now: Instant,
         floor: u64,
         out: &mut Vec<Envelope>,
     ) -> Result<GroupId, BootstrapError> {
-        let Some(votes) = self.candidacy.votes.as_ref().filter(|_| self.state.is_none()) else {
+        let Some(votes) = &self.candidacy.votes else {
             return Err(BootstrapError::TooFewVotes);
         };
-        if votes.len() + 1 < self.rules.bootstrap_quorum() {
+        if self.state.is_some() || votes.len() + 1 < self.rules.bootstrap_quorum() {
             return Err(BootstrapError::TooFewVotes);
         }
+
         let seats: Seats = core::iter::once(self.raft_id)
             .chain(votes.keys().copied())
             .take(self.rules.seats())
@@ -149,10 +162,12 @@ impl Replica {
             seats,
             token_base,
         };
+
         Ok(self.begin_group(now, bootstrap, out))
     }
 
-    /// Returns the id of a group that this process creates alone, after it has abandoned its present group.
+    /// Returns the id of a group that this process would create alone, after abandoning its current group if
+    /// it has one.
     pub fn next_group(&self, attempt: u64) -> GroupId {
         let creator = RaftId {
             generation: self.raft_id.generation + u32::from(self.state.is_some()),
@@ -161,8 +176,8 @@ impl Replica {
         GroupId { creator, attempt }
     }
 
-    /// Creates a group whose only seat is this replica. It needs no votes. Returns `false` if the seats are fixed, if
-    /// this replica has a group, or if `group` names another creator.
+    /// Creates a group whose only seat is this replica. It needs no votes. Returns `false` if the seats are
+    /// fixed, if this replica has a group, or if `group` names another creator.
     pub fn create_alone(
         &mut self,
         now: Instant,
@@ -175,27 +190,32 @@ impl Replica {
             seats: core::iter::once(self.raft_id).collect(),
             token_base,
         };
-        let may_create =
-            self.may_join_group() && !self.rules.has_fixed_seats() && bootstrap.is_valid(&self.rules);
-        if may_create {
-            self.begin_group(now, bootstrap, out);
+        if !self.may_join_group() || self.rules.has_fixed_seats() || !bootstrap.is_valid(&self.rules) {
+            return false;
         }
-        may_create
+
+        self.begin_group(now, bootstrap, out);
+        true
     }
 
-    /// Stores the first entry of a new group, and leads the group.
+    /// Stores the first entry of a new group, and becomes its leader.
     fn begin_group(&mut self, now: Instant, bootstrap: Bootstrap, out: &mut Vec<Envelope>) -> GroupId {
         let group = bootstrap.group;
         let entry = Entry {
             term: 1,
             command: Command::Bootstrap(bootstrap.clone()),
         };
+
+        // The creator leads term 1 without an election.
         let mut state = GroupState::new(bootstrap, 1, now);
         state.log.append(entry);
         state.role = RaftRole::Leader(Leadership::new(1, &state.seats, self.raft_id, 0));
+
         self.withdraw();
         self.incoming = None;
         self.state = Some(state);
+
+        // If the quorum is one, the entry commits without any reply.
         self.heartbeat(out);
         self.advance_commit();
         group
@@ -213,15 +233,16 @@ impl Replica {
     /// [`BootstrapError::TokensExhausted`] if the base would leave too few tokens.
     pub fn token_base(&self, floor: u64) -> Result<u64, BootstrapError> {
         let base = floor.max(self.highest_floor());
-        (base <= MAX_TOKEN_BASE)
-            .then_some(base)
-            .ok_or(BootstrapError::TokensExhausted)
+        if base > MAX_TOKEN_BASE {
+            return Err(BootstrapError::TokensExhausted);
+        }
+        Ok(base)
     }
 
-    /// Joins a group with the first entries of its log, or with a snapshot.
+    /// Joins a group through the first entries of its log, or through a snapshot.
     ///
-    /// **SAFETY (empty log)** Only an empty log accepts a `Bootstrap`. In the first term only the creator of the group
-    /// can send it.
+    /// **SAFETY (empty log)** Only an empty log accepts a `Bootstrap`. In the first term, only the group's
+    /// creator can send it.
     pub(super) fn join_group(
         &mut self,
         now: Instant,
@@ -234,18 +255,21 @@ impl Replica {
             Message::Append {
                 term, prev, entries, ..
             } => {
-                let Some(Entry {
-                    command: Command::Bootstrap(bootstrap),
-                    ..
-                }) = entries.first().filter(|_| prev.index == 0)
-                else {
-                    // The leader assumes that this log has entries, but it is empty.
-                    return self.send_to(group, from, empty_log_reply(*term), out);
+                let bootstrap = match entries.first().map(|entry| &entry.command) {
+                    Some(Command::Bootstrap(bootstrap)) if prev.index == 0 => bootstrap,
+                    _ => {
+                        // The leader assumes that this log has entries. Ask it to start from the beginning.
+                        self.send_to(group, from, empty_log_reply(*term), out);
+                        return;
+                    }
                 };
+
                 let has_valid_sender = *term > 1 || from == group.creator;
                 if bootstrap.group != group || !bootstrap.is_valid(&self.rules) || !has_valid_sender {
                     return;
                 }
+
+                // From here on, the message is handled like any other `Append`.
                 self.withdraw();
                 self.incoming = None;
                 self.state = Some(GroupState::new(bootstrap.clone(), *term, now));
@@ -257,10 +281,10 @@ impl Replica {
     }
 }
 
-/// Returns the reply of an empty log to a leader that assumes entries in it.
+/// Returns the reply that tells a leader that this replica's log is empty.
 ///
-/// **SAFETY (rounds)** Its round is 0, for no round. A replica that does not hold the group's `Bootstrap` may still
-/// join another group.
+/// **SAFETY (rounds)** Its round is 0, so it counts towards no quorum round. A replica that does not hold the
+/// group's `Bootstrap` may still join another group.
 pub(super) const fn empty_log_reply(term: Term) -> Message {
     Message::AppendReply {
         term,

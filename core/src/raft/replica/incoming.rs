@@ -1,5 +1,6 @@
 //! A snapshot that a follower receives in pieces.
 
+use crate::base::GroupId;
 use crate::raft::entry::{Index, Position};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -7,17 +8,27 @@ use bytes::Bytes;
 
 /// Maximum size of a snapshot that a replica accepts, in bytes.
 const MAX_SNAPSHOT: u32 = 16 << 20;
-/// Maximum number of snapshot pieces that are kept behind a gap.
+/// Maximum number of snapshot pieces buffered out of order.
 const MAX_OUT_OF_ORDER: usize = 512;
 
-/// A snapshot of which some pieces have arrived.
+/// A partly received snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct IncomingSnapshot {
     last: Position,
     total: u32,
+    /// The contiguous bytes received from the start.
     data: Vec<u8>,
-    /// Pieces behind a gap, by offset.
+    /// Pieces that arrived after a gap, by offset.
     out_of_order: BTreeMap<u32, Bytes>,
+}
+
+/// The snapshot through which a replica without a group will join one, once it is complete.
+///
+/// Pieces from two groups must never be combined, because neither group decided on the resulting state.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct FirstSnapshot {
+    pub(super) group: GroupId,
+    pub(super) snapshot: IncomingSnapshot,
 }
 
 impl IncomingSnapshot {
@@ -35,20 +46,23 @@ impl IncomingSnapshot {
         self.last.index <= commit
     }
 
-    /// Adds a piece. Returns the number of bytes received without a gap.
+    /// Adds a piece. Returns the number of contiguous bytes received.
     fn add(&mut self, offset: u32, data: &Bytes) -> u32 {
         let received = self.data.len() as u32;
         let fits = offset as usize + data.len() <= self.total as usize;
-        if offset >= received
-            && fits
-            && !data.is_empty()
-            && (offset == received || self.out_of_order.len() < MAX_OUT_OF_ORDER)
-        {
+
+        // The next piece in order is accepted even if the buffer is full, so that the transfer can't get
+        // stuck.
+        let has_room = offset == received || self.out_of_order.len() < MAX_OUT_OF_ORDER;
+        if offset >= received && fits && !data.is_empty() && has_room {
             self.out_of_order.insert(offset, data.clone());
         }
+
+        // The piece may have closed a gap.
         while let Some(piece) = self.out_of_order.remove(&(self.data.len() as u32)) {
             self.data.extend_from_slice(&piece);
         }
+
         debug_assert!(self.data.len() <= self.total as usize);
         self.data.len() as u32
     }
@@ -58,7 +72,7 @@ impl IncomingSnapshot {
     }
 }
 
-/// Adds a piece to the snapshot that ends at `last`. Returns the number of its bytes received without a gap.
+/// Adds a piece to the snapshot that ends at `last`. Returns the number of contiguous bytes received.
 pub(super) fn add_piece(
     incoming: &mut Option<IncomingSnapshot>,
     last: Position,
@@ -69,13 +83,13 @@ pub(super) fn add_piece(
     if total > MAX_SNAPSHOT {
         return 0;
     }
-    if incoming
-        .as_ref()
-        .is_none_or(|current| current.last != last || current.total != total)
-    {
-        *incoming = Some(IncomingSnapshot::new(last, total));
-    }
-    incoming.as_mut().map_or(0, |incoming| incoming.add(offset, data))
+
+    // A piece of a different snapshot discards what has been received so far.
+    let snapshot = match incoming {
+        Some(current) if current.last == last && current.total == total => current,
+        _ => incoming.insert(IncomingSnapshot::new(last, total)),
+    };
+    snapshot.add(offset, data)
 }
 
 /// Takes the snapshot if all its pieces have arrived.

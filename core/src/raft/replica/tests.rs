@@ -1,7 +1,7 @@
 //! Tests as scripts with their expected output: `tests/traces/*.txt`, in the language of `tests/script.rs`.
 //!
-//! `QUORATE_BLESS=1 cargo test -p quorate-core --all-features traces` writes the current output into them. Review the
-//! difference before you commit it.
+//! `QUORATE_BLESS=1 cargo test -p quorate-core --all-features traces` writes the current output into them.
+//! Review the difference before you commit it.
 
 mod counter;
 mod hostile;

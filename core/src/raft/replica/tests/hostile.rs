@@ -79,7 +79,9 @@ std::thread_local! {
 fn stays_in_bounds(start: u8, script: Vec<(Envelope, u8)>) -> bool {
     let mut replicas = members_and_learner();
     let index = usize::from(start) % replicas.len();
-    let (group, mut replica) = (replicas[0].group().unwrap(), replicas.swap_remove(index));
+    let group = replicas[0].group().unwrap();
+    let mut replica = replicas.swap_remove(index);
+
     for (mut envelope, choice) in script {
         envelope.to = replica.id();
         if choice % 4 > 0 {
@@ -87,12 +89,14 @@ fn stays_in_bounds(start: u8, script: Vec<(Envelope, u8)>) -> bool {
             // A message in the replica's own group, mostly from a member, has an effect more often.
             envelope.from = raft_id(1 + choice % 5);
         }
+
         let before = replica.clone();
         let mut out = Vec::new();
         replica.receive(NOW, &envelope, OBSERVED, &mut out);
         EFFECTIVE.set(EFFECTIVE.get() + usize::from(replica != before || !out.is_empty()));
         decide(&mut replica, choice, &mut out);
         replica.flush(&mut out);
+
         for sent in &out {
             let mut body = Vec::new();
             crate::raft::codec::put_envelope(&mut body, sent);
@@ -121,8 +125,10 @@ quickcheck! {
     /// A learner accepts a snapshot of arbitrary bytes only if they encode a valid state of its group.
     fn learner_refuses_malformed_snapshots(data: Vec<u8>, damage: Option<(usize, u8)>, last: (u64, u64)) -> bool {
         let replicas = members_and_learner();
-        let (leader, mut learner) = (&replicas[0], replica(5, 3));
+        let leader = &replicas[0];
+        let mut learner = replica(5, 3);
         let valid = leader.log().unwrap().snapshot().unwrap().data.clone();
+
         let data = match damage {
             None => data,
             Some((index, value)) => {
@@ -132,6 +138,7 @@ quickcheck! {
                 damaged
             }
         };
+
         let envelope = Envelope {
             group: leader.group().unwrap(),
             from: leader.id(),
@@ -145,10 +152,12 @@ quickcheck! {
                 round: 1,
             },
         };
+
         let mut out = Vec::new();
         learner.receive(NOW, &envelope, OBSERVED, &mut out);
         learner.campaign(&mut out);
         learner.heartbeat(&mut out);
+
         learner.decisions().is_none_or(|decisions| {
             decisions.bootstrap.group == leader.group().unwrap()
                 && decisions.seats.len() <= 15

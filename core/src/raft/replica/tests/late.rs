@@ -39,7 +39,8 @@ fn append(
     }
 }
 
-/// Returns a follower in a group of the replicas 1 to 3. Its log ends with entry 1 of term 1, and nothing is committed.
+/// Returns a follower in a group of the replicas 1 to 3. Its log ends with entry 1 of term 1, and nothing is
+/// committed.
 fn follower(name: u8) -> Counter {
     let (creator, attempt) = (raft_id(1), 1);
     let bootstrap = Bootstrap {
@@ -100,7 +101,8 @@ fn commit_ends_with_the_entries_of_the_append() {
         1,
         append(1, (1, 1), (0..3).map(|_| Command::Noop), 0),
     );
-    // The next leader has committed four entries, but its entries 3 and 4 may differ from those of this follower.
+    // The next leader has committed four entries, but its entries 3 and 4 may differ from those of this
+    // follower.
     deliver(&mut follower, 3, append(2, (1, 2), [], 4));
     assert_eq!((follower.commit(), follower.last().index), (2, 4));
 }

@@ -1,11 +1,11 @@
 //! The language of the traces.
 //!
-//! A trace is a list of commands, one on each line. The indented lines below a command are its output: messages that
-//! were sent (`+`), lost (`-`) or delivered (`a>b`), and changes in the state of the processes. Lines that begin with
-//! `#` are comments.
+//! A trace is a list of commands, one on each line. The indented lines below a command are its output:
+//! messages that were sent (`+`), lost (`-`) or delivered (`a>b`), and changes in the state of the processes.
+//! Lines that begin with `#` are comments.
 //!
-//! A letter names a process: `a` is also its first replica, `a.1` its second one, and `a/1` the group of its first
-//! bootstrap attempt. `2:5` is the entry with index 5, of term 2.
+//! A letter names a process: `a` is also its first replica, `a.1` its second one, and `a/1` the group of its
+//! first bootstrap attempt. `2:5` is the entry with index 5, of term 2.
 //!
 //! | command | effect |
 //! |---|---|
@@ -252,6 +252,7 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
     } else {
         "never opened"
     };
+
     Vec::from([
         ("replica", raft_id(replica.id())),
         (
@@ -341,9 +342,11 @@ impl World {
         let now = self.now;
         let process = self.process(name);
         let before = state(&process.replica);
+
         let mut output = Vec::new();
         let result = f(&mut process.replica, now, process.observed, &mut output);
         process.replica.flush(&mut output);
+
         let after = state(&process.replica);
         let changes: Vec<String> = before
             .iter()
@@ -357,6 +360,7 @@ impl World {
         if !changes.is_empty() {
             self.print(depth, &format!("{name}: {}", changes.join(", ")));
         }
+
         for envelope in output {
             self.send(&envelope, depth);
         }
@@ -389,8 +393,8 @@ impl World {
         }
     }
 
-    /// Removes messages in flight: those on one link, or on all if `on_link` is `None`. With `nth`, only that one of
-    /// them, counted from 1.
+    /// Removes messages in flight: those on one link, or on all if `on_link` is `None`. With `nth`, only that
+    /// one of them, counted from 1.
     fn take_messages(&mut self, on_link: Option<(char, char)>, nth: Option<u64>) -> Vec<Envelope> {
         let mut count = 0;
         let chosen = |envelope: &Envelope| {
@@ -443,6 +447,7 @@ impl World {
             let index = words.iter().position(|&word| word == key)?;
             words.get(index + 1)?.parse::<usize>().ok()
         };
+
         match words[0] {
             "nodes" => {
                 self.rules.cluster_size = numbers[0] as u8;
@@ -496,6 +501,7 @@ impl World {
                     seats: names[1..].iter().map(|&name| self.raft_id_of(name)).collect(),
                     token_base: option("base").unwrap_or(0) as u64,
                 };
+
                 let (from, to) = on_link.expect("the command names a sender and a receiver");
                 let envelope = Envelope {
                     group,
@@ -554,6 +560,7 @@ impl World {
                 others.filter(|other| other.node != node(me)).collect()
             }
         };
+
         let no_unless = |done: bool| (!done).then(|| "no".to_owned());
         self.with_replica(me, 1, |replica, now, _, out| match verb {
             "stand" => no_unless(replica.start_bootstrap()),

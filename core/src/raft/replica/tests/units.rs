@@ -123,8 +123,8 @@ fn exchange(a: &mut Counter, b: &mut Counter, out: Vec<Envelope>) {
     }
 }
 
-/// Refusals of messages that arrive too early must not multiply the traffic. In the right order, 500 entries take 32
-/// messages and 32 replies.
+/// Refusals of messages that arrive too early must not multiply the traffic. In the right order, 500 entries
+/// take 32 messages and 32 replies.
 #[test]
 fn reordered_messages_cause_little_extra_traffic() {
     let (mut leader, mut learner) = leader_with_learner(10_000);
@@ -132,12 +132,15 @@ fn reordered_messages_cause_little_extra_traffic() {
     let last = (0..500).filter_map(|_| leader.append(Command::Noop)).last();
     let mut out = Vec::new();
     leader.flush(&mut out);
+
     let mut in_flight = out;
-    let (mut messages, mut random) = (0, 1_u64);
+    let mut messages = 0;
+    let mut random = 1_u64;
     while !in_flight.is_empty() {
         messages += 1;
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let envelope = in_flight.swap_remove((random >> 33) as usize % in_flight.len());
+
         let mut out = Vec::new();
         if envelope.to == leader.id() {
             leader.receive(NOW, &envelope, OBSERVED, &mut out);
@@ -148,6 +151,7 @@ fn reordered_messages_cause_little_extra_traffic() {
         in_flight.extend(out);
     }
     assert!(messages < 300, "{messages} messages instead of 64");
+
     // The next quorum rounds show the leader which entries are still missing.
     for _ in 0..2 {
         let mut out = Vec::new();
@@ -157,8 +161,8 @@ fn reordered_messages_cause_little_extra_traffic() {
     assert_eq!(learner.log().map(|log| log.last().index), last);
 }
 
-/// Late replies contain little news, so they must not multiply the traffic. The leader must not repeat entries that are
-/// in flight, nor send a snapshot in place of those that were compacted in the meantime.
+/// Late replies contain little news, so they must not multiply the traffic. The leader must not repeat
+/// entries that are in flight, nor send a snapshot in place of those that were compacted in the meantime.
 #[test]
 fn late_replies_cause_little_extra_traffic() {
     const DELAY: usize = 400;
@@ -166,7 +170,8 @@ fn late_replies_cause_little_extra_traffic() {
     let (mut leader, mut learner) = leader_with_learner(100);
 
     let mut delayed: alloc::collections::VecDeque<(usize, Envelope)> = alloc::collections::VecDeque::new();
-    let (mut messages, mut pieces) = (0, 0);
+    let mut messages = 0;
+    let mut pieces = 0;
     for step in 0..STEPS + 4 * DELAY {
         let mut out = Vec::new();
         if step < STEPS {
@@ -176,10 +181,12 @@ fn late_replies_cause_little_extra_traffic() {
             leader.heartbeat(&mut out);
         }
         leader.flush(&mut out);
+
         while delayed.front().is_some_and(|&(at, _)| at <= step) {
             let (_, reply) = delayed.pop_front().unwrap();
             leader.receive(NOW, &reply, OBSERVED, &mut out);
         }
+
         for envelope in out {
             messages += 1;
             pieces += usize::from(matches!(envelope.message, Message::Snapshot { .. }));
@@ -189,6 +196,7 @@ fn late_replies_cause_little_extra_traffic() {
         }
         assert!(messages <= 3 * (step + 100), "{messages} messages by step {step}");
     }
+
     let last = leader.log().map(|log| log.last().index);
     assert_eq!(learner.log().map(|log| log.last().index), last);
     // More entries are in flight than the log keeps.
@@ -260,6 +268,7 @@ fn snapshot_is_replaced_when_log_is_too_large() {
 fn transfer_restarts_when_snapshot_is_replaced() {
     let mut leader = compacted_leader(1);
     let sent = pieces(&mut leader, raft_id(2)).len();
+
     // A smaller snapshot replaces the first one, as after a seat was emptied.
     let state = leader.state.as_mut().unwrap();
     let last = state.log.snapshot().unwrap().last;
@@ -272,6 +281,7 @@ fn transfer_restarts_when_snapshot_is_replaced() {
         data: Bytes::from_static(&[0; 10]),
     };
     state.log.compact(smaller, 0);
+
     let mut out = Vec::new();
     leader.send_append(raft_id(2), &mut out);
     let is_restart = |envelope: &Envelope| {
@@ -297,6 +307,7 @@ fn reply_is_ignored_when_beyond_snapshot_end() {
     else {
         panic!("{sent:?}");
     };
+
     for received in [total + 1, u32::MAX] {
         let mut out = Vec::new();
         let reply = Envelope {
@@ -312,6 +323,7 @@ fn reply_is_ignored_when_beyond_snapshot_end() {
         };
         leader.receive(NOW, &reply, OBSERVED, &mut out);
         assert_eq!(out, []);
+
         leader.resend_snapshots();
         leader.resend_snapshots();
         leader.heartbeat(&mut out);
@@ -342,8 +354,8 @@ fn snapshot_pieces_of_two_groups_are_not_combined() {
     assert_eq!(learner.decisions(), other.decisions());
 }
 
-/// The learner has no group yet, so its replies count for no quorum round. The leader still has to use the number of
-/// received bytes in them.
+/// The learner has no group yet, so its replies count for no quorum round. The leader still has to use the
+/// number of received bytes in them.
 #[test]
 fn transfer_restarts_when_learner_dropped_its_pieces() {
     let (mut one, mut other) = (compacted_leader(1), compacted_leader(2));
@@ -394,12 +406,13 @@ fn bootstrap_is_refused_when_it_names_another_group() {
         replica.receive(NOW, &envelope, OBSERVED, &mut Vec::new());
         replica.group()
     };
+
     assert_eq!(receive(group(1)), Some(group(1)));
     assert_eq!(receive(group(2)), None);
 }
 
-/// A heartbeat also sends entries that were appended before it. A group of one gets no replies that would commit them
-/// later.
+/// A heartbeat also sends entries that were appended before it. A group of one gets no replies that would
+/// commit them later.
 #[test]
 fn heartbeat_commits_entries_in_group_of_one() {
     let mut leader = replica(1, 1);
@@ -441,7 +454,9 @@ fn name_has_at_most_one_vote_and_one_seat() {
         has_names: true,
         ..rules(3)
     };
-    let (mut leader, out) = (Replica::new(rules, named(1, 0).node, true), &mut Vec::new());
+    let mut leader = Replica::new(rules, named(1, 0).node, true);
+    let out = &mut Vec::new();
+
     assert!(leader.start_bootstrap());
     let group = leader.next_group(1);
     for voter in [named(2, 0), named(3, 1), named(4, 1)] {
@@ -449,6 +464,7 @@ fn name_has_at_most_one_vote_and_one_seat() {
     }
     leader.create_group(NOW, 0, out).unwrap();
     assert!(leader.seats().unwrap().iter().eq([named(1, 0), named(3, 1)]));
+
     for _ in 0..3 {
         let round = leader.heartbeat(out);
         for peer in [named(3, 1), named(4, 1), named(5, 2)] {
@@ -462,6 +478,7 @@ fn name_has_at_most_one_vote_and_one_seat() {
             leader.on_reply(peer, &reply, out);
         }
     }
+
     assert!(leader.can_take_seat(named(4, 1)) && !leader.fill_seat(named(4, 1)));
     assert!(leader.fill_seat(named(5, 2)));
 }
