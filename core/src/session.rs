@@ -1,11 +1,11 @@
 //! Encrypted sessions between two processes.
 //!
-//! A session begins with the handshake HELLO, CHALLENGE, M1 and M2 (`message`). The responder stores no session before
-//! the initiator has proved that it has a shared key and receives at its address. A later handshake inside the
-//! session renews the keys (`rekey`). `docs/design/wire.md` describes all layouts.
+//! A session begins with the handshake HELLO, CHALLENGE, M1 and M2 (`message`). The responder stores no
+//! session until the initiator has proved that it has a shared key and can receive at its address. A later
+//! handshake inside the session renews the keys (`rekey`). `docs/design/wire.md` describes all layouts.
 //!
-//! [`Sessions`] owns the parts, and lends each of them a [`Scope`]. The acceptor and the dialer produce sessions, and
-//! `admit.rs` decides whether they enter the table.
+//! [`Sessions`] owns the parts, and lends them a [`Scope`] for each call. The acceptor and the dialer produce
+//! sessions, and `admit.rs` decides whether they enter the table.
 
 mod accept;
 mod admit;
@@ -48,6 +48,7 @@ use limit::PerAddress;
 use profile::Profile;
 use quarantine::{Due, Quarantine};
 use scope::{Outputs, Scope};
+use state::RekeyIf;
 use table::SessionTable;
 
 /// Events for the node. It drains them after each input, before it routes the frames of an opened datagram.
@@ -57,12 +58,13 @@ pub(crate) enum SessionEvent {
     Up {
         peer: NodeId,
         addr: SocketAddr,
-        /// The process that the caller of `dial` expected at this address, if any. `None` if the peer dialled.
+        /// The process that the caller of `dial` expected at this address, if any. `None` if the peer
+        /// dialled.
         expected: Option<NodeId>,
         role: Role,
         /// Highest version that both nodes support.
         version: u8,
-        /// Address of this node as the peer sees it. `None` if the peer dialled.
+        /// This node's address as the peer sees it. `None` if the peer dialled.
         observed: Option<SocketAddr>,
         /// Whether this node dialled.
         initiator: bool,
@@ -71,7 +73,7 @@ pub(crate) enum SessionEvent {
     },
     /// The last session with a process has ended.
     Down { peer: NodeId },
-    /// Path validation has confirmed a new address of a peer.
+    /// Path validation has confirmed a peer's new address.
     Moved { peer: NodeId, addr: SocketAddr },
     /// A dial has failed.
     DialFailed {
@@ -81,15 +83,16 @@ pub(crate) enum SessionEvent {
     },
     /// The dialled address belongs to this process.
     DialedSelf { addr: SocketAddr },
-    /// The version or the settings of a process in this cluster do not match. Reported again when its address or the
-    /// reasons change, and after each `dial` to it.
+    /// A process in this cluster has an incompatible version or settings. Reported again when its address or
+    /// the reasons change, and after each `dial` to it.
     Quarantined {
         peer: NodeId,
         addr: SocketAddr,
         expected: Option<NodeId>,
         reasons: Vec<QuarantineReason>,
     },
-    /// The process has left its address, has rejected this node, was silent for too long, or matches now.
+    /// The process has left its address, has rejected this node, was silent for too long, or is now
+    /// compatible.
     QuarantineEnded { peer: NodeId },
     /// A process rejected this node, or belongs to another cluster.
     Rejected {
@@ -97,11 +100,12 @@ pub(crate) enum SessionEvent {
         addr: SocketAddr,
         reason: RejectReason,
     },
-    /// A datagram for an unknown session came from this address. Reported at most once a second for each address.
+    /// A datagram for an unknown session came from this address. Reported at most once a second for each
+    /// address.
     UnknownSession { from: SocketAddr },
 }
 
-/// The current session of a peer, used to send to it.
+/// A handle to a peer's current session, from [`Sessions::begin`] for [`Sessions::finish`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Current(SessionIndex);
 
@@ -118,12 +122,14 @@ pub(crate) struct Opened {
 
 /// The part of a datagram that the node has to handle.
 pub(crate) enum Received {
+    /// Frames to route to the other parts.
     Frames(Opened),
+    /// The answer to a dial, which the node has to admit or refuse.
     Answer(Box<AnsweredDial>),
 }
 
-/// Times and counters of a session. Most are not in the config, because all members must use the same values. Tests
-/// shorten them.
+/// A session's time and counter limits. Most are not configurable, because all members must use the same
+/// values. Tests shorten them.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     /// Age at which the initiator re-keys a session in use.
@@ -136,9 +142,9 @@ struct Limits {
     rekey_counter: u64,
     /// Maximum number of datagrams in each direction of a session.
     reject_counter: u64,
-    /// A session without datagrams for this long is not re-keyed, so it expires.
+    /// A session that has been idle for this long is not re-keyed, so it expires.
     unused_after: Duration,
-    /// Time for which a replaced session still receives.
+    /// How long a replaced session still accepts datagrams.
     retire_after: Duration,
     /// Time after which a half-open session expires.
     half_open: Duration,
@@ -172,6 +178,7 @@ impl Limits {
 /// Maximum number of addresses per second for which an unknown session is reported.
 const MAX_UNKNOWN_SESSIONS: usize = 256;
 
+/// The session layer: all of a node's sessions, and the handshakes that create them.
 pub(crate) struct Sessions {
     profile: Profile,
     acceptor: Acceptor,
@@ -185,12 +192,12 @@ pub(crate) struct Sessions {
     rng: Rng,
     out: Outputs,
     limits: Limits,
-    /// The version that the answers to dials carry.
+    /// The witness record version that this node includes when it answers a dial.
     record_version: RecordVersion,
     has_witness: bool,
 }
 
-/// Builds the [`Scope`] of a call to a part. It is a macro because it borrows single fields.
+/// Builds the [`Scope`] for a call into a part. This is a macro so that it borrows individual fields.
 macro_rules! lend {
     ($this:ident, $cx:ident) => {
         &mut Scope {
@@ -211,7 +218,7 @@ macro_rules! lend {
 use lend;
 
 impl Sessions {
-    /// `seed` is the node's seed. Each part of the node draws from its own stream of it.
+    /// Creates the session layer. `seed` is the node's seed, from which each part draws its own stream.
     pub(crate) fn new(config: &Config, id: NodeId, seed: &[u8; 32], crypto: Crypto) -> Self {
         let mut secrets = KeyRng::new(seed);
         Self {
@@ -240,7 +247,8 @@ impl Sessions {
         self.record_version = version;
     }
 
-    /// Returns whether the cluster has a witness. An observer without a setting for locks learns that from its peers.
+    /// Returns whether the cluster has a witness. An observer without lock settings learns this from its
+    /// peers.
     pub(crate) const fn has_witness(&self) -> bool {
         self.has_witness
     }
@@ -256,13 +264,18 @@ impl Sessions {
             remote: canonical(from.remote),
             ..from
         };
-        self.dispatch(cx, from, datagram).unwrap_or_else(|reason| {
-            trace!("session", from = %from.remote, ?reason, "refusing a datagram");
-            cx.stats.drop(reason);
-            None
-        })
+
+        match self.dispatch(cx, from, datagram) {
+            Ok(received) => received,
+            Err(reason) => {
+                trace!("session", from = %from.remote, ?reason, "refusing a datagram");
+                cx.stats.drop(reason);
+                None
+            }
+        }
     }
 
+    /// Passes a datagram to the handler for its kind.
     fn dispatch(
         &mut self,
         cx: &mut Context<'_>,
@@ -271,12 +284,14 @@ impl Sessions {
     ) -> Result<Option<Received>, DropReason> {
         let kind = match *datagram {
             [flavor, kind, ..] if flavor == self.keys.flavor() as u8 => Kind::from_u8(kind),
+            // One of the other `ProtocolFlavor`s, as opposed to a datagram that isn't quorate's at all.
             [0x70 | 0x71 | 0x7f, _, ..] => return Err(DropReason::OtherFlavor),
             _ => None,
         };
         if datagram.len() > MAX_DATAGRAM {
             return Err(DropReason::Malformed);
         }
+
         let scope = lend!(self, cx);
         match kind.ok_or(DropReason::Malformed)? {
             Kind::Sealed => return Ok(self.handle_sealed(cx, from, datagram)?.map(Received::Frames)),
@@ -290,25 +305,31 @@ impl Sessions {
 
     /// Handles the timers that are due, the earliest first.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
-        while let Some(due) = self.poll_timeout().filter(|&due| due <= cx.now) {
-            let cx = lend!(self, cx);
+        while let Some(due) = self.poll_timeout()
+            && due <= cx.now
+        {
             if self.table.poll_timeout() == Some(due) {
-                self.table.handle_timeout(cx);
+                self.table.handle_timeout(lend!(self, cx));
             } else if self.dialer.poll_timeout() == Some(due) {
-                self.dialer.handle_timeout(cx);
+                self.dialer.handle_timeout(lend!(self, cx));
             } else {
-                match self.quarantine.handle_timeout(cx) {
-                    Some(Due::Redial(peer, addr)) => {
-                        let caller = Caller {
-                            expected: Some(peer),
-                            is_node: false,
-                        };
-                        self.dialer.dial(cx, addr, caller);
-                    }
-                    Some(Due::Close(peer)) => self.table.close(cx, peer, kind::CLOSE, &[]),
-                    None => {}
-                }
+                self.handle_quarantine_timeout(cx);
             }
+        }
+    }
+
+    fn handle_quarantine_timeout(&mut self, cx: &mut Context<'_>) {
+        let cx = lend!(self, cx);
+        match self.quarantine.handle_timeout(cx) {
+            Some(Due::Redial(peer, addr)) => {
+                let caller = Caller {
+                    expected: Some(peer),
+                    is_node: false,
+                };
+                self.dialer.dial(cx, addr, caller);
+            }
+            Some(Due::Close(peer)) => self.table.close(cx, peer, kind::CLOSE, &[]),
+            None => {}
         }
     }
 
@@ -327,8 +348,8 @@ impl Sessions {
         self.out.poll_transmit(buf)
     }
 
-    /// Begins a datagram to a peer: clears `buf` and reserves the header. Returns the session for `finish`, or `None`
-    /// if no session is open.
+    /// Begins a datagram to a peer: clears `buf` and reserves the header. Returns the session for `finish`,
+    /// or `None` if no session is open.
     pub(crate) fn begin(&self, peer: NodeId, buf: &mut Vec<u8>) -> Option<Current> {
         buf.clear();
         let current = self.table.usable(peer)?;
@@ -336,8 +357,8 @@ impl Sessions {
         Some(Current(current))
     }
 
-    /// Completes a datagram: writes the header, encrypts the frames in place and appends the tag. Returns the path,
-    /// or `None` if the session has expired.
+    /// Completes a datagram: writes the header, encrypts the frames in place and appends the tag. Returns the
+    /// path, or `None` if the session has expired.
     pub(crate) fn finish(
         &mut self,
         now: Instant,
@@ -346,7 +367,9 @@ impl Sessions {
     ) -> Option<Path> {
         let session = self.table.get_mut(current)?;
         let path = session.finish(&self.limits, now, self.keys.flavor(), buf)?;
-        if session.check_counter(&self.limits, now) {
+
+        let needs_rekey = session.check_counter(&self.limits, now);
+        if needs_rekey {
             self.table.arm(&self.limits, now, current);
         }
         Some(path)
@@ -354,13 +377,15 @@ impl Sessions {
 
     /// Dials an address as soon as the limits allow.
     ///
-    /// Unless the node refuses the answer, exactly one event reports the outcome: `Up`, `Quarantined`, `Rejected`,
-    /// `DialedSelf` or `DialFailed`. Two dials to the same address at the same time count as one. Returns `false` if the
-    /// queue is full, or if the expected peer is quarantined: the session layer itself dials such a peer regularly.
+    /// Unless the node refuses the answer, exactly one event reports the outcome: `Up`, `Quarantined`,
+    /// `Rejected`, `DialedSelf` or `DialFailed`. Concurrent dials to the same address count as one. Returns
+    /// `false` if the queue is full, or if the expected peer is quarantined: the session layer itself dials
+    /// such a peer regularly.
     pub(crate) fn dial(&mut self, cx: &mut Context<'_>, addr: SocketAddr, expected: Option<NodeId>) -> bool {
         if expected.is_some_and(|peer| self.is_quarantined(peer)) {
             return false;
         }
+
         let caller = Caller {
             expected,
             is_node: true,
@@ -399,41 +424,47 @@ impl Sessions {
     /// Replaces the key ring. Has no effect in an insecure cluster, which has only the published key.
     ///
     /// - Handshakes under a removed key fail from now on.
-    /// - Sessions under another key than the sealing key are re-keyed, each at a random time within 30 seconds.
+    /// - Sessions under any key but the sealing key are re-keyed, each at a random time within 30 seconds.
     /// - Sessions under a removed key end when they are replaced, or after 10 seconds.
     pub(crate) fn set_keys(&mut self, cx: &mut Context<'_>, ring: &KeyRing) {
         if self.keys.flavor() == ProtocolFlavor::Insecure {
             return;
         }
         self.keys.set_ring(ring);
+
         let cx = lend!(self, cx);
         self.table.remove_unkeyed(cx);
         self.dialer.restart_all(cx);
         for peer in self.table.peers_with(|_| true) {
-            self.table.apply_ring(cx, peer, true);
+            self.table.apply_ring(cx, peer, RekeyIf::NotSealingKey);
         }
     }
 
-    /// Returns the number of peers for each key: the sealing key, the rest of the ring, then removed keys still in use.
+    /// Returns the number of peers for each key: the sealing key, the rest of the ring, then removed keys
+    /// still in use.
     pub(crate) fn key_usage(&self) -> Vec<KeyUsage> {
         let mut peers = BTreeMap::new();
         for session in self.table.currents() {
             *peers.entry(session.handshake().key).or_insert(0) += 1;
         }
+
         let ring = self.keys.ring().iter().map(|key| key.id);
         let removed = peers
             .keys()
             .copied()
             .filter(|&key| self.keys.position(key).is_none());
-        let usage = ring.chain(removed).enumerate().map(|(position, key)| KeyUsage {
-            key,
-            sealing: position == 0,
-            peers: peers.get(&key).copied().unwrap_or(0),
-        });
-        usage.collect()
+
+        ring.chain(removed)
+            .enumerate()
+            .map(|(position, key)| KeyUsage {
+                key,
+                sealing: position == 0,
+                peers: peers.get(&key).copied().unwrap_or(0),
+            })
+            .collect()
     }
 
-    /// Returns the unknown keys of the last minute and the addresses that used them.
+    /// Returns the unknown keys seen in the last minute and the addresses that used them.
     pub(crate) fn unknown_keys(&self, now: Instant) -> Vec<(SocketAddr, KeyId)> {
         self.unknown_keys.recent(now).collect()
     }
@@ -476,6 +507,7 @@ impl Sessions {
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         self.table.usage(config, usage);
         self.dialer.usage(config, usage);
+
         let max_reserved = config.tuning.max_dials + config.tuning.max_sessions * table::PER_PEER;
         usage.row("reserved indexes", self.indexes.reserved(), max_reserved);
         usage.row("quarantined", self.quarantine.len(), quarantine::MAX_QUARANTINED);

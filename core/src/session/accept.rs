@@ -29,19 +29,40 @@ struct StoredM2 {
     resends: u8,
 }
 
-/// The answers of the half-open sessions, by the ephemeral key of their M1.
+impl StoredM2 {
+    /// Answers a repeated M1. Its challenge must be valid, which proves that its sender can receive at
+    /// `from`.
+    fn resend(&mut self, cx: &mut Scope<'_>, from: Path) -> Result<(), DropReason> {
+        // An eavesdropper can get a challenge for its own address and put it into a recorded M1. That must
+        // not use up the retransmissions.
+        if self.to != from.remote {
+            return Err(DropReason::BadHandshake);
+        }
+
+        if self.resends < MAX_RESENDS {
+            self.resends += 1;
+            cx.out.transmit(cx.stats, from, |buf| buf.extend(&self.datagram));
+        }
+        Ok(())
+    }
+}
+
+/// The M2s of the half-open sessions.
 #[derive(Debug, Default)]
-pub(super) struct HalfOpen(BTreeMap<[u8; EPHEMERAL_LEN], StoredM2>);
+pub(super) struct HalfOpen {
+    /// Keyed by the ephemeral key of the M1 that they answer.
+    answers: BTreeMap<[u8; EPHEMERAL_LEN], StoredM2>,
+}
 
 impl HalfOpen {
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.answers.len()
     }
 
     /// Drops the M2 of a session that was confirmed or has ended.
     pub(super) fn remove(&mut self, session: SessionIndex) {
-        // This scans the map, but only once for each handshake, which costs more.
-        self.0.retain(|_, stored| stored.session != session);
+        // This scans the map, but only once per handshake, which is more expensive anyway.
+        self.answers.retain(|_, stored| stored.session != session);
     }
 }
 
@@ -51,7 +72,7 @@ pub(super) enum Accepted {
     New(Box<Session>),
     /// The M1 was answered before.
     Repeated,
-    /// This process has sent the M1 itself: it dialled its own address, or the datagram was reflected.
+    /// This process sent the M1 itself: it dialled its own address, or the datagram was reflected.
     Own(Opening),
 }
 
@@ -62,7 +83,7 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    /// `secret` is the root of all challenges.
+    /// Creates an acceptor that derives all its challenges from `secret`.
     pub(super) fn new(secret: [u8; 32], challenges_per_second: u32) -> Self {
         Self {
             challenger: Challenger::new(secret),
@@ -70,7 +91,7 @@ impl Acceptor {
         }
     }
 
-    /// Answers a HELLO with a CHALLENGE. The handshake has no state here yet.
+    /// Answers a HELLO with a CHALLENGE. No handshake state is stored yet.
     pub(super) fn handle_hello(
         &mut self,
         cx: &mut Scope<'_>,
@@ -81,15 +102,19 @@ impl Acceptor {
             return Err(DropReason::Malformed);
         }
         let opening = Opening::of(datagram).ok_or(DropReason::Malformed)?;
+
         let position = cx.find_key(from.remote, opening.key)?;
         // `position` is a valid index: `find_key` returned it.
         let key = &cx.keys.ring()[position];
         if !verify_hello(datagram, key) {
             return Err(DropReason::BadHandshake);
         }
+
+        // Rate-limit only after the MAC check, so that a sender without the key can't use up the budget.
         if !self.limit.take(cx.now, from.remote, opening.random) {
             return Err(DropReason::ChallengeRate);
         }
+
         let challenge = self.challenger.challenge(cx.now, from.remote, &opening);
         let write = |buf: &mut _| put_challenge(buf, cx.keys.flavor(), key, &opening, &challenge);
         cx.out.transmit(cx.stats, from, write);
@@ -110,37 +135,38 @@ impl Acceptor {
         let (clear, message) = m1.split_at(M1_CLEAR_LEN);
         let challenge = clear.last_chunk().ok_or(DropReason::Malformed)?;
         let ephemeral: [u8; EPHEMERAL_LEN] = *message.first_chunk().ok_or(DropReason::Malformed)?;
+
+        // Check the challenge first. It is cheap, and keeps spoofed sources away from the key exchange.
         let key = cx.find_key(from.remote, opening.key)?;
         if !self.challenger.accepts(cx.now, from.remote, &opening, challenge) {
             return Err(DropReason::BadChallenge);
         }
-        if let Some(stored) = half_open.0.get_mut(&ephemeral) {
-            // An eavesdropper can get a challenge for its own address and put it into a recorded M1. That must not use
-            // up the retransmissions.
-            if stored.to != from.remote {
-                return Err(DropReason::BadHandshake);
-            }
-            // The challenge of this M1 is valid, so its sender receives at `from`.
-            if stored.resends < MAX_RESENDS {
-                stored.resends += 1;
-                cx.out
-                    .transmit(cx.stats, from, |buf| buf.extend(&stored.datagram));
-            }
+
+        // A known ephemeral key means that this M1 has been answered before.
+        if let Some(stored) = half_open.answers.get_mut(&ephemeral) {
+            stored.resend(cx, from)?;
             return Ok(Accepted::Repeated);
         }
-        let noise = cx.keys.responder(key, &prologue(clear));
-        let mut noise = noise.ok_or(DropReason::BadHandshake)?;
+
+        // The Noise message only decrypts if the initiator has the shared key.
+        let mut noise = cx
+            .keys
+            .responder(key, &prologue(clear))
+            .ok_or(DropReason::BadHandshake)?;
         let mut payload = [0; M1_PAYLOAD_LEN];
         noise
             .read(message, &mut payload)
             .ok_or(DropReason::BadHandshake)?;
         let info = NodeInfo::decode(&payload).ok_or(DropReason::BadHandshake)?;
+
+        // This process may have dialled its own address.
         if info.id == cx.own.id {
             return Ok(Accepted::Own(opening));
         }
         if half_open.len() >= cx.config.tuning.max_half_open {
             return Err(DropReason::HalfOpenFull);
         }
+
         let local = cx.indexes.draw(cx.rng);
         let answer = M2Payload {
             info: *cx.own,
@@ -154,6 +180,8 @@ impl Acceptor {
             .write(&answer.encode(), &mut m2)
             .ok_or(DropReason::BadHandshake)?;
         let keys = noise.split().ok_or(DropReason::BadHandshake)?;
+
+        // Keep the M2, in case it is lost and the initiator retransmits its M1.
         cx.out.transmit(cx.stats, from, |buf| buf.extend(&m2));
         let stored = StoredM2 {
             session: local,
@@ -161,7 +189,8 @@ impl Acceptor {
             datagram: m2,
             resends: 0,
         };
-        half_open.0.insert(ephemeral, stored);
+        half_open.answers.insert(ephemeral, stored);
+
         let handshake = Handshake {
             local,
             remote: opening.index,

@@ -1,9 +1,9 @@
 //! Turns a completed handshake into an open session, a quarantine or a rejection.
 
 use super::accept::Accepted;
-use super::dialer::{Answered, Caller};
+use super::dialer::{Answered, Caller, Established};
 use super::index::SessionIndex;
-use super::state::Session;
+use super::state::{Session, Standing};
 use super::{Scope, SessionEvent, Sessions, lend};
 use crate::base::{DropReason, LockMode, NodeId, Path, QuarantineReason, RecordVersion, RejectReason};
 use crate::log::debug;
@@ -12,24 +12,24 @@ use crate::wire::{Frames, Wire as _, kind};
 use alloc::boxed::Box;
 use core::net::SocketAddr;
 
-/// The answer of a process of this cluster to a dial.
+/// How a process in this cluster answered a dial.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DialAnswer {
     pub(crate) peer: NodeId,
     pub(crate) addr: SocketAddr,
-    /// The process that the dial has named, if any.
+    /// The process that the dial expected, if any.
     pub(crate) expected: Option<NodeId>,
     pub(crate) version: RecordVersion,
     /// The first reason for which the process would be quarantined.
     pub(crate) mismatch: Option<QuarantineReason>,
 }
 
-/// A dial whose handshake is complete. The node decides about it with [`Sessions::end_dial`].
+/// A dial whose handshake is complete. The node admits or refuses it with [`Sessions::end_dial`].
 pub(crate) struct AnsweredDial {
     answer: DialAnswer,
     caller: Caller,
     session: Session,
-    /// The address of this node as the responder sees it.
+    /// This node's address as the responder sees it.
     observed: SocketAddr,
 }
 
@@ -40,6 +40,7 @@ impl AnsweredDial {
 }
 
 impl Sessions {
+    /// Handles an M1, which normally creates a half-open session.
     pub(super) fn handle_m1(
         &mut self,
         cx: &mut Context<'_>,
@@ -48,10 +49,11 @@ impl Sessions {
     ) -> Result<(), DropReason> {
         let scope = lend!(self, cx);
         let half_open = self.table.half_open();
-        match self
+        let accepted = self
             .acceptor
-            .handle_m1(scope, half_open, self.record_version, from, datagram)?
-        {
+            .handle_m1(scope, half_open, self.record_version, from, datagram)?;
+
+        match accepted {
             Accepted::New(session) => {
                 self.table.insert(scope, *session);
             }
@@ -61,6 +63,7 @@ impl Sessions {
         Ok(())
     }
 
+    /// Handles an M2. Returns the dial if the node has to admit or refuse it.
     pub(super) fn handle_m2(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,37 +72,48 @@ impl Sessions {
     ) -> Result<Option<Box<AnsweredDial>>, DropReason> {
         let answered = self.dialer.handle_m2(lend!(self, cx), from, datagram)?;
         let result = self.complete_dial(cx, from.remote, answered);
+
+        // Whatever the result, the dial has ended and made room for the next one.
         self.dialer.start_queued(lend!(self, cx));
         result
     }
 
-    /// Completes a handshake that this node has begun. Returns the dial if another process of this cluster has answered.
+    /// Completes a handshake that this node initiated. Returns the dial if another process in this cluster
+    /// answered.
     fn complete_dial(
         &mut self,
         cx: &mut Context<'_>,
         addr: SocketAddr,
         answered: Answered,
     ) -> Result<Option<Box<AnsweredDial>>, DropReason> {
-        let Answered { caller, session } = answered;
-        let Some((mut session, payload)) = session else {
+        let Answered { caller, established } = answered;
+        let Some(Established { mut session, payload }) = established else {
             caller.report_failure(lend!(self, cx), addr, None);
             return Err(DropReason::BadHandshake);
         };
+
         let peer = session.peer();
         if peer == self.profile.info().id {
             self.out.report(SessionEvent::DialedSelf { addr });
             return Ok(None);
         }
-        if let Some(expected) = caller.expected.filter(|&expected| expected != peer) {
+
+        if let Some(expected) = caller.expected
+            && expected != peer
+        {
             // Another process has taken this address, so the expected process is no longer there.
             self.end_quarantine_at(cx, expected, addr);
         }
+
         if session.handshake().info.cluster != self.profile.info().cluster {
             let reason = RejectReason::OtherCluster;
             session.send(lend!(self, cx), kind::REJECT, &reason.encode());
             self.out.report(SessionEvent::Rejected { peer, addr, reason });
             return Err(DropReason::OtherCluster);
         }
+
+        // Incompatible settings don't end the dial here. The node sees them first, and `admit` quarantines
+        // the process later.
         let reasons = self.profile.check(&payload.info).err().unwrap_or_default();
         let answer = DialAnswer {
             peer,
@@ -116,8 +130,8 @@ impl Sessions {
         })))
     }
 
-    /// Admits the process that has answered a dial, or refuses it. After a refusal neither side has a session, a member
-    /// or a quarantine from this dial, and no event follows.
+    /// Admits the process that answered a dial, or refuses it. After a refusal, neither side has a session, a
+    /// member or a quarantine from this dial, and no event follows.
     pub(crate) fn end_dial(
         &mut self,
         cx: &mut Context<'_>,
@@ -125,34 +139,47 @@ impl Sessions {
         verdict: Result<(), RejectReason>,
     ) {
         if let Err(reason) = verdict {
-            return dial.session.send(lend!(self, cx), kind::REJECT, &reason.encode());
+            dial.session.send(lend!(self, cx), kind::REJECT, &reason.encode());
+            return;
         }
         let local = self.table.insert(lend!(self, cx), dial.session);
         self.admit(cx, local, dial.caller, Some(dial.observed));
     }
 
-    /// Completes a half-open session after its first datagram, which contained `frames`. Returns whether the session
-    /// still exists.
-    pub(super) fn promote(&mut self, cx: &mut Context<'_>, local: SessionIndex, frames: &[u8]) -> bool {
+    /// Confirms a half-open session after its first datagram, which contained `frames`. Returns whether the
+    /// session still exists.
+    pub(super) fn confirm_half_open(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: SessionIndex,
+        frames: &[u8],
+    ) -> bool {
         let scope = lend!(self, cx);
         let Some(session) = self.table.get_mut(local) else {
             return false;
         };
+
+        // A re-key has the same peer as its parent, which has already been checked.
         if session.handshake().parent.is_some() {
             return self.table.replace_parent(scope, local);
         }
+
+        // The initiator may have refused this node, in which case its first datagram holds a REJECT.
         let is_own_cluster = session.handshake().info.cluster == scope.own.cluster;
         let rejection = Frames::new(frames).find(|frame| frame.kind == kind::REJECT);
         if is_own_cluster && rejection.is_none() {
             return self.admit(cx, local, Caller::default(), None);
         }
+
         if !is_own_cluster {
             scope.stats.drop(DropReason::OtherCluster);
         }
         if let Some(frame) = rejection {
-            let (peer, addr) = (session.peer(), session.addr());
-            let reason = RejectReason::decode(frame.body).unwrap_or(RejectReason::NotExpected);
-            scope.out.report(SessionEvent::Rejected { peer, addr, reason });
+            scope.out.report(SessionEvent::Rejected {
+                peer: session.peer(),
+                addr: session.addr(),
+                reason: RejectReason::decode(frame.body).unwrap_or(RejectReason::NotExpected),
+            });
         } else {
             session.send(scope, kind::REJECT, &RejectReason::OtherCluster.encode());
         }
@@ -160,8 +187,8 @@ impl Sessions {
         false
     }
 
-    /// Checks version and settings of the peer after a completed handshake, and reports the result. Returns whether the
-    /// session still exists.
+    /// Checks the peer's version and settings after a completed handshake, and reports the result. Returns
+    /// whether the session still exists.
     fn admit(
         &mut self,
         cx: &mut Context<'_>,
@@ -172,18 +199,22 @@ impl Sessions {
         let Some(session) = self.table.get(local) else {
             return false;
         };
-        let (handshake, addr) = (*session.handshake(), session.addr());
-        let (info, peer) = (handshake.info, session.peer());
+        let handshake = *session.handshake();
+        let info = handshake.info;
+        let peer = session.peer();
+        let addr = session.addr();
         debug!("session", %peer, %addr, "handshake completed");
         cx.stats.handshakes += 1;
+
         let was_open = self.is_open(peer);
         let cx = lend!(self, cx);
         match self.profile.check(&info) {
             Ok(version) => {
                 self.has_witness |= info.settings.locks == LockMode::Witness;
                 self.quarantine.end(cx, peer);
-                self.table.install(cx, local, false);
+                self.table.install(cx, local, Standing::Admitted);
                 self.table.drop_others_at(cx, addr, peer);
+
                 cx.out.report(SessionEvent::Up {
                     peer,
                     addr,
@@ -196,17 +227,22 @@ impl Sessions {
                 });
             }
             Err(reasons) => {
+                // To the rest of the node, a quarantined peer has no session.
                 if was_open {
                     cx.out.report(SessionEvent::Down { peer });
                 }
+
                 if !self.quarantine.has_room_for(peer) {
                     cx.stats.drop(DropReason::Quarantined);
                     caller.report_failure(cx, addr, None);
-                    self.table.install(cx, local, true);
+
+                    // Install the session first, because `close` sends on the peer's current session.
+                    self.table.install(cx, local, Standing::Quarantined);
                     self.table.close(cx, peer, kind::CLOSE, &[]);
                     return false;
                 }
-                self.table.install(cx, local, true);
+
+                self.table.install(cx, local, Standing::Quarantined);
                 self.quarantine.insert(cx, &info, addr, caller, reasons);
             }
         }

@@ -4,7 +4,8 @@ use super::SessionEvent;
 use super::index::{IndexUse, SessionIndex};
 use super::limit::Bucket;
 use super::message::{
-    DELAYS, M1_LEN, M2_CLEAR_LEN, M2_LEN, M2_PAYLOAD_LEN, M2Payload, Opening, prologue, read_challenge,
+    M1_LEN, M2_CLEAR_LEN, M2_LEN, M2_PAYLOAD_LEN, M2Payload, Opening, RETRANSMIT_DELAYS, prologue,
+    read_challenge,
 };
 use super::scope::Scope;
 use super::state::{Handshake, Session};
@@ -17,19 +18,20 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 #[derive(Debug)]
-enum Phase {
+enum DialPhase {
     /// HELLO was sent.
     Hello,
     /// M1 was sent.
     M1 { noise: Noise, datagram: Vec<u8> },
 }
 
-/// The caller that waits for a handshake. The default stands for a handshake that the peer has begun.
+/// Who is waiting for a handshake. The default stands for a handshake that the peer initiated.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Caller {
     /// The process that is expected at the dialled address.
     pub(super) expected: Option<NodeId>,
-    /// Whether the node has requested the dial. Otherwise a failure is not reported.
+    /// Whether the node requested the dial, rather than the session layer itself. Only then is a failure
+    /// reported.
     pub(super) is_node: bool,
 }
 
@@ -53,7 +55,7 @@ struct Dial {
     opening: Opening,
     /// Position of the key in the ring.
     key: usize,
-    phase: Phase,
+    phase: DialPhase,
     /// Number of times that the current datagram was sent.
     tries: usize,
     /// Reason to report if the dial fails, if one is known.
@@ -63,8 +65,14 @@ struct Dial {
 /// A dial that has ended with an authenticated M2.
 pub(super) struct Answered {
     pub(super) caller: Caller,
-    /// The new session, and the payload of the M2. `None` if the M2 is not valid.
-    pub(super) session: Option<(Session, M2Payload)>,
+    /// `None` if the M2 was not valid.
+    pub(super) established: Option<Established>,
+}
+
+/// The session that a dial has created, and the payload of the M2 that completed it.
+pub(super) struct Established {
+    pub(super) session: Session,
+    pub(super) payload: M2Payload,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,16 +112,19 @@ impl Dialer {
 
     /// Dials an address as soon as the limits allow. Returns `false` if the queue is full.
     pub(super) fn dial(&mut self, cx: &mut Scope<'_>, addr: SocketAddr, caller: Caller) -> bool {
+        // Merge with a dial to the same address that is already in progress or queued.
         let active = self.active.get_mut(&addr).map(|dial| &mut dial.caller);
         if let Some(known) = active.or_else(|| self.queued.get_mut(&addr)) {
             known.expected = caller.expected.or(known.expected);
             known.is_node |= caller.is_node;
             return true;
         }
+
         if self.queue.len() >= cx.config.tuning.max_candidates {
             cx.stats.drop(DropReason::CandidatesFull);
             return false;
         }
+
         trace!("session", %addr, "dialling");
         self.queue.push_back(addr);
         self.queued.insert(addr, caller);
@@ -121,7 +132,7 @@ impl Dialer {
         true
     }
 
-    /// Starts queued dials, as far as the limits for number and rate allow.
+    /// Starts queued dials, as far as the concurrency and rate limits allow.
     pub(super) fn start_queued(&mut self, cx: &mut Scope<'_>) {
         debug_assert_eq!(self.queue.len(), self.queued.len());
         while self.active.len() < cx.config.tuning.max_dials
@@ -129,14 +140,15 @@ impl Dialer {
         {
             if !self.rate.take(cx.now) {
                 let at = self.rate.next().max(cx.now + Duration::from_micros(1));
-                return self.timers.set_if_unset(Timer::NextDial, at);
+                self.timers.set_if_unset(Timer::NextDial, at);
+                return;
             }
             self.queue.pop_front();
             let dial = Dial {
                 caller: self.queued.remove(&addr).unwrap_or_default(),
                 opening: draw_opening(cx, addr, 0),
                 key: 0,
-                phase: Phase::Hello,
+                phase: DialPhase::Hello,
                 tries: 0,
                 reason: None,
             };
@@ -145,19 +157,21 @@ impl Dialer {
         }
     }
 
-    /// Sends the current datagram of a dial, HELLO or M1, and sets the timer.
+    /// Sends a dial's current datagram, HELLO or M1, and sets the timer.
     fn send(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) {
         let Some(dial) = self.active.get_mut(&addr) else {
             return;
         };
+
         cx.out.transmit(cx.stats, addr.into(), |buf| match &dial.phase {
             // `dial.key` is a valid index: a change of the ring restarts every dial.
-            Phase::Hello => dial
+            DialPhase::Hello => dial
                 .opening
                 .put_hello(buf, cx.keys.flavor(), &cx.keys.ring()[dial.key]),
-            Phase::M1 { datagram, .. } => buf.extend(datagram),
+            DialPhase::M1 { datagram, .. } => buf.extend(datagram),
         });
-        let wait = DELAYS[dial.tries.min(DELAYS.len() - 1)];
+
+        let wait = RETRANSMIT_DELAYS[dial.tries.min(RETRANSMIT_DELAYS.len() - 1)];
         self.timers.set(Timer::Dial(addr), cx.now + wait);
         dial.tries += 1;
     }
@@ -168,19 +182,24 @@ impl Dialer {
 
     /// Handles the first timer that is due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
-        let addr = match self.timers.pop_due(cx.now) {
-            Some(Timer::Dial(addr)) => addr,
-            Some(Timer::NextDial) => return self.start_queued(cx),
-            None => return,
-        };
+        match self.timers.pop_due(cx.now) {
+            Some(Timer::Dial(addr)) => self.retry_or_fail(cx, addr),
+            Some(Timer::NextDial) => self.start_queued(cx),
+            None => {}
+        }
+    }
+
+    /// Handles a dial whose latest datagram got no answer in time.
+    fn retry_or_fail(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) {
         let Some(dial) = self.active.get(&addr) else {
             return;
         };
-        if dial.tries < DELAYS.len() {
+
+        if dial.tries < RETRANSMIT_DELAYS.len() {
             trace!("session", %addr, tries = dial.tries, "retransmitting a handshake message");
             self.send(cx, addr);
-        } else if matches!(dial.phase, Phase::Hello) && dial.key + 1 < cx.keys.ring().len() {
-            // Another key helps only without an answer to HELLO: a responder that answered has this key.
+        } else if matches!(dial.phase, DialPhase::Hello) && dial.key + 1 < cx.keys.ring().len() {
+            // Another key can only help if HELLO went unanswered. A responder that answered has this key.
             trace!("session", %addr, "dialling with the next key");
             self.restart(cx, addr, dial.key + 1);
         } else {
@@ -198,27 +217,38 @@ impl Dialer {
 
     fn fail_dial(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) {
         let Some(dial) = self.remove(cx, addr) else { return };
-        let unknown = cx.unknown_keys.recent(cx.now).find(|&(from, _)| from == addr);
-        let unknown = unknown.map(|(addr, key)| NotReady::UnknownKey { addr, key });
-        dial.caller.report_failure(cx, addr, dial.reason.or(unknown));
+
+        // If that address has recently tried an unknown key here, a key mismatch explains its silence.
+        let unknown_key = cx
+            .unknown_keys
+            .recent(cx.now)
+            .find(|&(from, _)| from == addr)
+            .map(|(addr, key)| NotReady::UnknownKey { addr, key });
+        dial.caller.report_failure(cx, addr, dial.reason.or(unknown_key));
+
         self.start_queued(cx);
     }
 
-    /// Begins a dial again, with the given key of the ring.
+    /// Restarts a dial from HELLO, under the key at this position of the ring.
     fn restart(&mut self, cx: &mut Scope<'_>, addr: SocketAddr, key: usize) {
-        if let Some(dial) = self.active.get_mut(&addr) {
-            let old = core::mem::replace(&mut dial.opening, draw_opening(cx, addr, key));
-            cx.indexes.release(old.index, IndexUse::Dial(addr));
-            dial.key = key;
-            dial.phase = Phase::Hello;
-            dial.tries = 0;
-            self.send(cx, addr);
-        }
+        let Some(dial) = self.active.get_mut(&addr) else {
+            return;
+        };
+
+        let old_index = dial.opening.index;
+        dial.opening = draw_opening(cx, addr, key);
+        cx.indexes.release(old_index, IndexUse::Dial(addr));
+
+        dial.key = key;
+        dial.phase = DialPhase::Hello;
+        dial.tries = 0;
+        self.send(cx, addr);
     }
 
-    /// Begins all dials again, after a change of the key ring.
+    /// Restarts all dials, after the key ring has changed.
     pub(super) fn restart_all(&mut self, cx: &mut Scope<'_>) {
-        for addr in self.active.keys().copied().collect::<Vec<_>>() {
+        let addrs: Vec<SocketAddr> = self.active.keys().copied().collect();
+        for addr in addrs {
             self.restart(cx, addr, 0);
         }
     }
@@ -231,15 +261,14 @@ impl Dialer {
         Some(dial)
     }
 
-    /// Handles an M1 that this process has sent itself. Ends its dial, unless the M1 was only reflected.
+    /// Handles an M1 that this process sent itself. Ends its dial, unless the M1 was only reflected.
     pub(super) fn handle_own_m1(&mut self, cx: &mut Scope<'_>, opening: &Opening) -> Result<(), DropReason> {
-        let is_dialled = |addr: &_| {
-            self.active
-                .get(addr)
-                .is_some_and(|dial| dial.opening.random == opening.random)
-        };
-        let addr = cx.indexes.dialled(opening.index).filter(is_dialled);
-        let addr = addr.ok_or(DropReason::Reflected)?;
+        let addr = cx.indexes.dialled(opening.index).ok_or(DropReason::Reflected)?;
+        let dial = self.active.get(&addr).ok_or(DropReason::Reflected)?;
+        if dial.opening.random != opening.random {
+            return Err(DropReason::Reflected);
+        }
+
         self.remove(cx, addr);
         self.start_queued(cx);
         cx.out.report(SessionEvent::DialedSelf { addr });
@@ -253,10 +282,14 @@ impl Dialer {
         from: SocketAddr,
         datagram: &[u8],
     ) -> Result<&mut Dial, DropReason> {
-        let index = datagram.get(2..).and_then(SessionIndex::decode);
-        let addr = cx.indexes.dialled(index.ok_or(DropReason::Malformed)?);
-        let addr = addr.ok_or(DropReason::Unexpected)?;
+        let index = datagram
+            .get(2..)
+            .and_then(SessionIndex::decode)
+            .ok_or(DropReason::Malformed)?;
+        let addr = cx.indexes.dialled(index).ok_or(DropReason::Unexpected)?;
         let dial = self.active.get_mut(&addr).ok_or(DropReason::Unexpected)?;
+
+        // The dial carries on, but if it fails, this is the reason to report.
         if addr != from {
             trace!("session", %addr, %from, "a dial was answered from another address");
             dial.reason = Some(NotReady::OtherAddress { addr, from });
@@ -273,21 +306,27 @@ impl Dialer {
         datagram: &[u8],
     ) -> Result<(), DropReason> {
         let dial = self.dial_of(cx, from, datagram)?;
-        if !matches!(dial.phase, Phase::Hello) {
+        if !matches!(dial.phase, DialPhase::Hello) {
             // This CHALLENGE answers a retransmitted HELLO.
             return Err(DropReason::Unexpected);
         }
+
         let key = cx.keys.ring().get(dial.key).ok_or(DropReason::Unexpected)?;
-        let challenge = read_challenge(datagram, key, &dial.opening.random);
-        let challenge = challenge.ok_or(DropReason::BadHandshake)?;
+        let challenge =
+            read_challenge(datagram, key, &dial.opening.random).ok_or(DropReason::BadHandshake)?;
+
+        // The cleartext, including the challenge, goes into the Noise prologue, so it can't be tampered with.
         let mut m1 = Vec::with_capacity(M1_LEN);
         dial.opening.put_m1(&mut m1, cx.keys.flavor(), &challenge);
-        let noise = cx.keys.initiator(dial.key, &prologue(&m1));
-        let mut noise = noise.ok_or(DropReason::BadHandshake)?;
+        let mut noise = cx
+            .keys
+            .initiator(dial.key, &prologue(&m1))
+            .ok_or(DropReason::BadHandshake)?;
         noise
             .write(&cx.own.encode(), &mut m1)
             .ok_or(DropReason::BadHandshake)?;
-        dial.phase = Phase::M1 { noise, datagram: m1 };
+
+        dial.phase = DialPhase::M1 { noise, datagram: m1 };
         dial.tries = 0;
         self.send(cx, from);
         Ok(())
@@ -302,36 +341,43 @@ impl Dialer {
     ) -> Result<Answered, DropReason> {
         let dial = self.dial_of(cx, from.remote, datagram)?;
         let message = datagram.get(M2_CLEAR_LEN..M2_LEN).ok_or(DropReason::Malformed)?;
-        let Phase::M1 { noise, .. } = &mut dial.phase else {
+        let DialPhase::M1 { noise, .. } = &mut dial.phase else {
             return Err(DropReason::Unexpected);
         };
+
         let mut payload = [0; M2_PAYLOAD_LEN];
         noise
             .read(message, &mut payload)
             .ok_or(DropReason::BadHandshake)?;
+
         // The responder is authenticated, so the dial ends now, even if the rest fails.
         let dial = self.remove(cx, from.remote).ok_or(DropReason::Unexpected)?;
         let keys = match dial.phase {
-            Phase::M1 { noise, .. } => noise.split(),
-            Phase::Hello => None,
+            DialPhase::M1 { noise, .. } => noise.split(),
+            DialPhase::Hello => None,
         };
-        let session = keys.zip(M2Payload::decode(&payload)).map(|(keys, answer)| {
+
+        let established = keys.zip(M2Payload::decode(&payload)).map(|(keys, payload)| {
             let handshake = Handshake {
                 local: dial.opening.index,
-                remote: answer.index,
+                remote: payload.index,
                 key: dial.opening.key,
-                info: answer.info,
+                info: payload.info,
                 initiator: true,
                 parent: None,
             };
-            (Session::new(cx, handshake, from, &keys), answer)
+            let session = Session::new(cx, handshake, from, &keys);
+            Established { session, payload }
         });
-        let caller = dial.caller;
-        Ok(Answered { caller, session })
+        Ok(Answered {
+            caller: dial.caller,
+            established,
+        })
     }
 }
 
-/// Returns a new opening for a HELLO to `addr` under the key at this position of the ring, and reserves its index.
+/// Returns a new opening for a HELLO to `addr` under the key at this position of the ring, and reserves its
+/// index.
 fn draw_opening(cx: &mut Scope<'_>, addr: SocketAddr, key: usize) -> Opening {
     let index = cx.indexes.draw(cx.rng);
     cx.indexes.take(index, IndexUse::Dial(addr));
@@ -350,8 +396,11 @@ mod tests {
 
     #[test]
     fn failure_is_reported_once_when_address_is_dialled_twice() {
-        let (mut side, mut dialer) = (Side::alone(), Dialer::new(100));
-        let (addr, expected) = (SocketAddr::from(([10, 9, 9, 9], 5000)), Some(node(9)));
+        let mut side = Side::alone();
+        let mut dialer = Dialer::new(100);
+        let addr = SocketAddr::from(([10, 9, 9, 9], 5000));
+        let expected = Some(node(9));
+
         for (expected, is_node) in [(expected, false), (None, true)] {
             assert!(side.lend(Instant::ZERO, |cx| dialer.dial(
                 cx,
@@ -362,6 +411,7 @@ mod tests {
         while let Some(now) = dialer.poll_timeout() {
             side.lend(now, |cx| dialer.handle_timeout(cx));
         }
+
         let reason = NotReady::NoAnswer { addr, others: 0 };
         assert_eq!(
             side.events,

@@ -1,4 +1,4 @@
-//! The numbers by which datagrams name their session.
+//! Session indexes: the numbers by which datagrams identify their session.
 
 use crate::base::Id;
 use crate::crypto::Rng;
@@ -6,7 +6,7 @@ use crate::wire::wire;
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
 
-/// The number of a session at one of its two processes. Each process chooses its own.
+/// Identifies a session at one of its two ends. Each process chooses its own index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SessionIndex(pub(super) u32);
 
@@ -18,13 +18,14 @@ impl Id for SessionIndex {
     }
 }
 
-/// The use of a local index.
+/// What a local index is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IndexUse {
     /// It was sent in a HELLO to this address. Its session does not exist yet.
     Dial(SocketAddr),
     /// It was sent in a REKEY_M1. Its session does not exist yet.
     Rekey,
+    /// It belongs to a session in the table.
     Session,
 }
 
@@ -36,7 +37,8 @@ impl Indexes {
     /// Returns a random index that is not in use.
     pub(super) fn draw(&self, rng: &mut Rng) -> SessionIndex {
         loop {
-            // This loop ends: only a small part of the 2^32 indexes is in use (`max_sessions` is at most 65,536).
+            // This loop ends: only a small fraction of the 2^32 indexes is in use (`max_sessions` is at most
+            // 65,536).
             let index = SessionIndex(rng.u32());
             if !self.0.contains_key(&index) {
                 return index;

@@ -1,4 +1,4 @@
-//! The key ring, the keys that other processes use instead, and the challenges of the responder.
+//! The key ring, the unknown keys that other processes have tried, and the responder's challenges.
 
 use super::limit::PerAddress;
 use super::message::Opening;
@@ -41,7 +41,8 @@ impl SharedKey {
     }
 }
 
-/// Key of insecure clusters. It is public, so it protects against accidents but not against attackers.
+/// The key that insecure clusters use. It is public, so it protects against accidents but not against
+/// attackers.
 const PUBLISHED_KEY: [u8; 32] = *b"quorate insecure: no secret here";
 
 /// The key ring, and the cryptography that uses it.
@@ -108,16 +109,24 @@ impl Keychain {
     }
 }
 
-/// Maximum number of addresses stored that used an unknown key.
+/// Maximum number of addresses remembered for having used an unknown key.
 pub(super) const MAX_UNKNOWN_KEYS: usize = 64;
-/// Time for which an unknown key is shown in the status.
+/// How long an unknown key is shown in the status.
 const UNKNOWN_KEY_SHOWN: Duration = Duration::from_secs(60);
 
 /// The addresses that have used a key that is not in the ring.
 #[derive(Debug)]
 pub(super) struct UnknownKeys {
-    seen: VecDeque<(Instant, SocketAddr, KeyId)>,
+    /// At most one entry per address, oldest first.
+    seen: VecDeque<UnknownKeyUse>,
     limit: PerAddress,
+}
+
+#[derive(Debug)]
+struct UnknownKeyUse {
+    at: Instant,
+    addr: SocketAddr,
+    key: KeyId,
 }
 
 impl UnknownKeys {
@@ -128,26 +137,26 @@ impl UnknownKeys {
         }
     }
 
-    /// Stores a key, at most once in 10 seconds for each address. Returns whether it was stored.
+    /// Stores a key, at most once every 10 seconds per address. Returns whether it was stored.
     pub(super) fn insert(&mut self, now: Instant, addr: SocketAddr, key: KeyId) -> bool {
         if !self.limit.take(now, addr) {
             return false;
         }
-        self.seen.retain(|&(_, known, _)| known != addr);
+
+        self.seen.retain(|seen| seen.addr != addr);
         if self.seen.len() >= MAX_UNKNOWN_KEYS {
             self.seen.pop_front();
         }
-        self.seen.push_back((now, addr, key));
+        self.seen.push_back(UnknownKeyUse { at: now, addr, key });
         true
     }
 
-    /// Returns the unknown keys of the last minute and the addresses that used them.
+    /// Returns the unknown keys seen in the last minute and the addresses that used them.
     pub(super) fn recent(&self, now: Instant) -> impl Iterator<Item = (SocketAddr, KeyId)> {
-        let recent = self
-            .seen
+        self.seen
             .iter()
-            .filter(move |(at, ..)| *at + UNKNOWN_KEY_SHOWN > now);
-        recent.map(|&(_, addr, key)| (addr, key))
+            .filter(move |seen| seen.at + UNKNOWN_KEY_SHOWN > now)
+            .map(|seen| (seen.addr, seen.key))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -158,13 +167,13 @@ impl UnknownKeys {
 /// Lifetime of a challenge secret. Its challenges are accepted for one more such period.
 const ROTATION: Duration = Duration::from_secs(5);
 
-/// Creates and checks challenges without storing them, like the cookies of WireGuard.
+/// Creates and checks challenges without storing them, like WireGuard's cookies.
 ///
 /// The secret of each 5-second period is derived from `root`, which never leaves this process.
 pub(super) struct Challenger {
     root: Zeroizing<[u8; 32]>,
     epoch: u64,
-    /// Secrets of the period `epoch` and of the one before.
+    /// The secrets for period `epoch` and for the one before it.
     secrets: [[u8; 32]; 2],
 }
 
@@ -212,8 +221,7 @@ impl Challenger {
         opening: &Opening,
         challenge: &[u8; 16],
     ) -> bool {
-        let secrets = self.secrets_at(now);
-        secrets
+        self.secrets_at(now)
             .iter()
             .any(|secret| constant_time_eq(&challenge_for(secret, from, opening), challenge))
     }

@@ -1,11 +1,12 @@
 //! Rate limits.
 
-use super::message::DELAYS;
+use super::message::RETRANSMIT_DELAYS;
 use crate::base::{Duration, Instant};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use core::net::SocketAddr;
 
-/// A token bucket, implemented as the generic cell rate algorithm (ITU-T I.371): its only state is one instant.
+/// A token bucket, implemented as the generic cell rate algorithm (ITU-T I.371): its only state is one
+/// instant.
 #[derive(Debug)]
 pub(super) struct Bucket {
     interval: Duration,
@@ -28,11 +29,12 @@ impl Bucket {
     /// Takes a token. Returns `false` if there is none.
     pub(super) fn take(&mut self, now: Instant) -> bool {
         let full = self.full.max(now) + self.interval;
-        let allowed = full.saturating_since(now) <= self.burst;
-        if allowed {
-            self.full = full;
+        if full.saturating_since(now) > self.burst {
+            return false;
         }
-        allowed
+
+        self.full = full;
+        true
     }
 
     /// Returns when the next token is available.
@@ -46,18 +48,27 @@ const MAX_HELLOS: usize = 4096;
 
 /// Limits the answers to replayed HELLOs, but never refuses a new HELLO.
 ///
-/// A HELLO stays valid as long as its key. With a rate limit alone, an eavesdropper could use up all answers with one
-/// recorded HELLO. So each HELLO may exceed the rate as often as its dialler sends it, from the address of its first copy.
+/// A HELLO stays valid as long as its key. With a rate limit alone, an eavesdropper could use up all answers
+/// with one recorded HELLO. So each HELLO may exceed the rate as many times as a dialler would send it, but
+/// only from the address that its first copy came from.
 ///
-/// An attacker with more than [`MAX_HELLOS`] recorded HELLOs gets an answer to each copy. That costs work, but it
-/// keeps no member out.
+/// An attacker with more than [`MAX_HELLOS`] recorded HELLOs gets an answer to each copy. That costs CPU
+/// time, but locks no member out.
 #[derive(Debug)]
 pub(super) struct HelloLimit {
     rate: Bucket,
-    /// The source address and the number of answers of each HELLO that has exceeded the rate, by its random number.
-    answered: BTreeMap<[u8; 16], (SocketAddr, usize)>,
+    /// The HELLOs that have exceeded the rate, by their random numbers.
+    answered: BTreeMap<[u8; 16], ExcessHello>,
     /// The same random numbers, oldest first.
     order: VecDeque<[u8; 16]>,
+}
+
+/// A HELLO that was answered although the rate was exceeded.
+#[derive(Debug)]
+struct ExcessHello {
+    /// Where its first copy came from.
+    source: SocketAddr,
+    answers: usize,
 }
 
 impl HelloLimit {
@@ -74,17 +85,27 @@ impl HelloLimit {
         if self.rate.take(now) {
             return true;
         }
-        if let Some((source, answers)) = self.answered.get_mut(&random) {
-            let allowed = *source == from && *answers < DELAYS.len();
-            *answers += usize::from(allowed);
-            return allowed;
+
+        // A HELLO that was seen before is either a retransmission or a replay.
+        if let Some(hello) = self.answered.get_mut(&random) {
+            if hello.source != from || hello.answers >= RETRANSMIT_DELAYS.len() {
+                return false;
+            }
+            hello.answers += 1;
+            return true;
         }
+
+        // A new HELLO is always answered, even if that means forgetting an old one.
         if self.order.len() >= MAX_HELLOS
             && let Some(oldest) = self.order.pop_front()
         {
             self.answered.remove(&oldest);
         }
-        self.answered.insert(random, (from, 1));
+        let hello = ExcessHello {
+            source: from,
+            answers: 1,
+        };
+        self.answered.insert(random, hello);
         self.order.push_back(random);
         true
     }
@@ -99,7 +120,14 @@ pub(super) struct PerAddress {
     capacity: usize,
     recent: BTreeSet<SocketAddr>,
     /// The same addresses, oldest first.
-    order: VecDeque<(Instant, SocketAddr)>,
+    order: VecDeque<Allowed>,
+}
+
+/// When an address was last allowed.
+#[derive(Clone, Copy, Debug)]
+struct Allowed {
+    at: Instant,
+    addr: SocketAddr,
 }
 
 impl PerAddress {
@@ -112,19 +140,23 @@ impl PerAddress {
         }
     }
 
+    /// Returns whether this address is allowed now, and if so, starts its interval.
     pub(super) fn take(&mut self, now: Instant, addr: SocketAddr) -> bool {
-        while let Some(&(at, old)) = self.order.front()
-            && at + self.interval <= now
+        while let Some(&oldest) = self.order.front()
+            && oldest.at + self.interval <= now
         {
             self.order.pop_front();
-            self.recent.remove(&old);
+            self.recent.remove(&oldest.addr);
         }
-        let allowed = self.order.len() < self.capacity && self.recent.insert(addr);
-        if allowed {
-            self.order.push_back((now, addr));
+
+        let is_allowed = self.order.len() < self.capacity && !self.recent.contains(&addr);
+        if is_allowed {
+            self.recent.insert(addr);
+            self.order.push_back(Allowed { at: now, addr });
         }
+
         debug_assert_eq!(self.order.len(), self.recent.len());
-        allowed
+        is_allowed
     }
 }
 

@@ -1,7 +1,7 @@
-//! The datagrams of the handshake: HELLO, CHALLENGE, M1 and M2.
+//! The handshake datagrams: HELLO, CHALLENGE, M1 and M2.
 //!
-//! Their layouts are the same in all versions. A later version may use the reserved bytes or append data, which older
-//! versions ignore.
+//! Their layouts are the same in all versions. A later version may use the reserved bytes or append data,
+//! which older versions ignore.
 
 use super::index::SessionIndex;
 use super::keys::SharedKey;
@@ -12,17 +12,17 @@ use crate::wire::{Kind, Output, ProtocolFlavor, Reader, Wire, wire};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
-/// Common beginning of HELLO and M1: flavor, kind, key id, initiator's session index, random number.
+/// The prefix that HELLO and M1 share: flavor, kind, key id, initiator's session index, random number.
 const OPENING_LEN: usize = 2 + 8 + 4 + 16;
 pub(super) const HELLO_LEN: usize = OPENING_LEN + 16;
 pub(super) const CHALLENGE_LEN: usize = 2 + 4 + 16 + 16;
-/// Clear bytes of M1, all covered by the Noise prologue.
+/// The cleartext part of M1, all covered by the Noise prologue.
 pub(super) const M1_CLEAR_LEN: usize = OPENING_LEN + 16;
 const RESERVED: usize = 3;
 /// Node id, versions, cluster name hash, settings, role, reserved bytes.
 pub(super) const M1_PAYLOAD_LEN: usize = 16 + 2 + 16 + 14 + 1 + RESERVED;
-/// Payload of M1, then the responder's session index, the initiator's address as the responder sees it, and a version
-/// of the record.
+/// Payload of M1, then the responder's session index, the initiator's address as the responder sees it, and a
+/// witness record version.
 pub(super) const M2_PAYLOAD_LEN: usize = M1_PAYLOAD_LEN + 4 + 18 + 16;
 pub(super) const M1_LEN: usize = M1_CLEAR_LEN + MESSAGE_OVERHEAD + M1_PAYLOAD_LEN;
 pub(super) const M2_CLEAR_LEN: usize = 2 + 4;
@@ -31,19 +31,20 @@ pub(super) const M2_LEN: usize = M2_CLEAR_LEN + MESSAGE_OVERHEAD + M2_PAYLOAD_LE
 // No answer is larger than its request, so attackers cannot use a node for amplification.
 const _: () = assert!(CHALLENGE_LEN <= HELLO_LEN && M2_LEN <= M1_LEN);
 
-/// Time to wait for an answer to each transmission of HELLO, M1 or REKEY_M1.
-pub(super) const DELAYS: [Duration; 3] = [
+/// How long to wait for an answer after each transmission of HELLO, M1 or REKEY_M1.
+pub(super) const RETRANSMIT_DELAYS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(500),
     Duration::from_millis(750),
 ];
 
-/// Returns the Noise prologue of a handshake: a hash of all clear bytes of M1, including the flavor and the challenge.
+/// Returns the Noise prologue of a handshake: a hash of M1's whole cleartext, including the flavor and the
+/// challenge.
 pub(super) fn prologue(clear: &[u8]) -> [u8; 32] {
     derive(b"quorate handshake prologue      ", "quorate v1 m1", clear)
 }
 
-/// The clear fields that HELLO and M1 have in common.
+/// The cleartext fields that HELLO and M1 have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Opening {
     pub(super) key: KeyId,
@@ -67,15 +68,18 @@ impl Opening {
         mac128(&key.hello, &[&buf[start..]]).put(buf);
     }
 
-    /// Appends the clear bytes of M1. The Noise message follows them.
+    /// Appends the cleartext part of M1. The Noise message follows it.
     pub(super) fn put_m1(self, buf: &mut Vec<u8>, flavor: ProtocolFlavor, challenge: &[u8; 16]) {
         (flavor as u8, Kind::M1 as u8, self, *challenge).put(buf);
     }
 }
 
-/// Returns whether the MAC of a HELLO is valid under this key.
+/// Returns whether a HELLO's MAC is valid under this key.
 pub(super) fn verify_hello(datagram: &[u8], key: &SharedKey) -> bool {
-    let Some((clear, mac)) = datagram.get(..HELLO_LEN).and_then(|d| d.split_last_chunk::<16>()) else {
+    let Some((clear, mac)) = datagram
+        .get(..HELLO_LEN)
+        .and_then(|hello| hello.split_last_chunk::<16>())
+    else {
         return false;
     };
     constant_time_eq(&mac128(&key.hello, &[clear]), mac)
@@ -83,7 +87,7 @@ pub(super) fn verify_hello(datagram: &[u8], key: &SharedKey) -> bool {
 
 /// Appends a CHALLENGE.
 ///
-/// Its MAC also covers the random number of the HELLO. So only a node that has the key and received this HELLO can
+/// Its MAC also covers the HELLO's random number, so only a node that has the key and received this HELLO can
 /// create it.
 pub(super) fn put_challenge(
     buf: &mut Vec<u8>,
@@ -100,8 +104,10 @@ pub(super) fn put_challenge(
 /// Returns the challenge from a CHALLENGE, if it answers the HELLO with this random number.
 pub(super) fn read_challenge(datagram: &[u8], key: &SharedKey, random: &[u8; 16]) -> Option<[u8; 16]> {
     let (clear, mac) = datagram.get(..CHALLENGE_LEN)?.split_last_chunk::<16>()?;
-    let valid = constant_time_eq(&mac128(&key.challenge, &[clear, random]), mac);
-    clear.last_chunk().copied().filter(|_| valid)
+    if !constant_time_eq(&mac128(&key.challenge, &[clear, random]), mac) {
+        return None;
+    }
+    clear.last_chunk().copied()
 }
 
 /// Description of a process in the encrypted payloads of M1 and M2.
@@ -144,7 +150,7 @@ impl Wire for NodeInfo {
     }
 }
 
-/// Returns whole milliseconds: settings are sent and compared with this precision.
+/// Converts to whole milliseconds, the precision at which settings are sent and compared.
 pub(super) fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
@@ -155,9 +161,9 @@ pub(super) struct M2Payload {
     pub(super) info: NodeInfo,
     /// Session index for datagrams to the responder.
     pub(super) index: SessionIndex,
-    /// Address of the initiator as the responder sees it.
+    /// The initiator's address as the responder sees it.
     pub(super) observed: SocketAddr,
-    /// The newest version of the record of the witness that the responder knows of.
+    /// The newest version of the witness record that the responder knows of.
     pub(super) version: RecordVersion,
 }
 

@@ -1,4 +1,4 @@
-//! The version and settings of this node, and their comparison with the values of a peer.
+//! This node's version and settings, and how they are compared with a peer's.
 
 use super::message::{NodeInfo, millis};
 use crate::base::{Config, LockMode, NodeId, QuarantineReason, Role, Settings};
@@ -8,23 +8,39 @@ use alloc::vec::Vec;
 
 /// Returns the highest version in both ranges.
 fn common_version(ours: (u8, u8), theirs: (u8, u8)) -> Option<u8> {
-    let highest = ours.1.min(theirs.1);
-    (highest >= ours.0.max(theirs.0)).then_some(highest)
+    let (our_oldest, our_newest) = ours;
+    let (their_oldest, their_newest) = theirs;
+
+    let highest = our_newest.min(their_newest);
+    if highest < our_oldest.max(their_oldest) {
+        return None;
+    }
+    Some(highest)
 }
 
-/// Returns the settings that differ, compared with the precision of the wire format.
+/// Returns the settings that differ, compared at the wire format's precision.
 fn differences(ours: &Settings, theirs: &Settings) -> Vec<QuarantineReason> {
+    // The other settings are only comparable within one lock mode.
     if ours.locks != theirs.locks {
-        let (ours, theirs) = (ours.locks, theirs.locks);
-        return [QuarantineReason::LockMode { ours, theirs }].into();
+        return [QuarantineReason::LockMode {
+            ours: ours.locks,
+            theirs: theirs.locks,
+        }]
+        .into();
     }
-    let number = |name, read: fn(&Settings) -> u64| {
-        let (ours, theirs) = (read(ours), read(theirs));
-        (ours != theirs).then_some(QuarantineReason::Setting { name, ours, theirs })
-    };
+
+    let size = different_number(
+        "cluster_size",
+        ours.cluster_size.into(),
+        theirs.cluster_size.into(),
+    );
+    let max_ttl = different_number(
+        "max_ttl",
+        millis(ours.max_ttl).into(),
+        millis(theirs.max_ttl).into(),
+    );
     let names = |setting| (ours.digest != theirs.digest).then_some(QuarantineReason::Names { setting });
-    let size = number("cluster_size", |settings| settings.cluster_size.into());
-    let max_ttl = number("max_ttl", |settings| millis(settings.max_ttl).into());
+
     let differences = match ours.locks {
         LockMode::ClusterSize => [size, max_ttl],
         LockMode::Voters => [names("voters"), max_ttl],
@@ -32,6 +48,11 @@ fn differences(ours: &Settings, theirs: &Settings) -> Vec<QuarantineReason> {
         LockMode::Off | LockMode::BestEffort | LockMode::Alone => [None, None],
     };
     differences.into_iter().flatten().collect()
+}
+
+/// Returns a reason for quarantine if the two values of a numeric setting differ.
+fn different_number(name: &'static str, ours: u64, theirs: u64) -> Option<QuarantineReason> {
+    (ours != theirs).then_some(QuarantineReason::Setting { name, ours, theirs })
 }
 
 /// The description of this node that a handshake carries.
@@ -58,18 +79,22 @@ impl Profile {
 
     /// Returns the protocol version to use with a process of this cluster, or the reasons to quarantine it.
     pub(super) fn check(&self, peer: &NodeInfo) -> Result<u8, Vec<QuarantineReason>> {
-        let (ours, theirs) = (self.info.versions, peer.versions);
-        let version = common_version(ours, theirs);
         let mut reasons = Vec::new();
+
+        let ours = self.info.versions;
+        let theirs = peer.versions;
+        let version = common_version(ours, theirs);
         if version.is_none() {
             reasons.push(QuarantineReason::Version { ours, theirs });
         }
-        // An observer without a setting for locks neither votes nor holds a lease, so it fits into any cluster.
+
+        // An observer without lock settings neither votes nor holds leases, so it fits into any cluster.
         let fits_anywhere =
             |info: &NodeInfo| info.role == Role::Observer && info.settings.locks == LockMode::Off;
         if !fits_anywhere(&self.info) && !fits_anywhere(peer) {
             reasons.extend(differences(&self.info.settings, &peer.settings));
         }
+
         match version {
             Some(version) if reasons.is_empty() => Ok(version),
             _ => Err(reasons),

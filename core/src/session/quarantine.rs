@@ -1,4 +1,4 @@
-//! The processes of this cluster whose version or settings do not match this node.
+//! The processes in this cluster whose version or settings are incompatible with this node's.
 
 use super::SessionEvent;
 use super::dialer::Caller;
@@ -11,7 +11,7 @@ use core::net::SocketAddr;
 
 /// Maximum number of quarantined processes.
 pub(super) const MAX_QUARANTINED: usize = 64;
-/// Time for which a process stays quarantined after its last handshake.
+/// How long a process stays quarantined after its last handshake.
 const QUARANTINE_TIME: Duration = Duration::from_secs(30);
 /// Interval at which a quarantined process is dialled.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,12 +24,12 @@ struct Entry {
     role: Role,
 }
 
-/// The action that the timer of a process requires.
+/// What to do when a quarantined process's timer fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     /// Dial the process, to find out whether it is still there.
     Redial(NodeId, SocketAddr),
-    /// Close the sessions of the process, because its quarantine has ended without a new handshake.
+    /// Close the process's sessions, because its quarantine has ended without a new handshake.
     Close(NodeId),
 }
 
@@ -55,24 +55,24 @@ impl Quarantine {
     }
 
     pub(super) fn first_voter(&self) -> Option<NodeId> {
-        let voter = self
-            .entries
+        self.entries
             .iter()
-            .find(|(_, entry)| entry.role == Role::Eligible);
-        voter.map(|(&id, _)| id)
+            .find(|(_, entry)| entry.role == Role::Eligible)
+            .map(|(&id, _)| id)
     }
 
     pub(super) fn list(&self) -> Vec<Quarantined> {
-        let entries = self.entries.iter().map(|(&id, entry)| Quarantined {
-            id,
-            addr: entry.addr,
-            reasons: entry.reasons.clone(),
-        });
-        entries.collect()
+        self.entries
+            .iter()
+            .map(|(&id, entry)| Quarantined {
+                id,
+                addr: entry.addr,
+                reasons: entry.reasons.clone(),
+            })
+            .collect()
     }
 
-    /// Begins or extends the quarantine of a process after a handshake. Reports it if it has changed, or if the node
-    /// waits for the outcome of a dial.
+    /// Begins or extends a process's quarantine after a handshake.
     pub(super) fn insert(
         &mut self,
         cx: &mut Scope<'_>,
@@ -83,6 +83,9 @@ impl Quarantine {
     ) {
         let peer = info.id;
         debug_assert!(self.has_room_for(peer) && !reasons.is_empty());
+
+        // Routine redials stay quiet. Report only a change, or the outcome of a dial that the node is waiting
+        // for.
         let old = self.entries.get(&peer);
         if caller.is_node || old.is_none_or(|old| old.addr != addr || old.reasons != reasons) {
             cx.out.report(SessionEvent::Quarantined {
@@ -92,6 +95,7 @@ impl Quarantine {
                 reasons: reasons.clone(),
             });
         }
+
         self.timers.set(peer, cx.now + REDIAL_INTERVAL);
         let entry = Entry {
             addr,
@@ -102,7 +106,7 @@ impl Quarantine {
         self.entries.insert(peer, entry);
     }
 
-    /// Ends the quarantine of a process, if it has one, and reports that.
+    /// Ends a process's quarantine, if there is one, and reports it.
     pub(super) fn end(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
         if self.entries.remove(&peer).is_some() {
             self.timers.clear(peer);
@@ -122,6 +126,7 @@ impl Quarantine {
             self.end(cx, peer);
             return Some(Due::Close(peer));
         }
+
         self.timers.set(peer, entry.until.min(cx.now + REDIAL_INTERVAL));
         Some(Due::Redial(peer, entry.addr))
     }

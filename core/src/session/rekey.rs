@@ -1,10 +1,10 @@
 //! Re-keying: a new Noise handshake inside a session.
 //!
-//! Its messages are frames of the old session, which prove that the peer is there. So HELLO and CHALLENGE are not
-//! needed. The prologue binds the new handshake to the old session.
+//! Its messages travel as frames in the old session, which proves that the peer is there, so HELLO and
+//! CHALLENGE are not needed. The prologue binds the new handshake to the old session.
 
 use super::index::{IndexUse, SessionIndex};
-use super::message::DELAYS;
+use super::message::RETRANSMIT_DELAYS;
 use super::scope::Scope;
 use super::state::Handshake;
 use crate::base::{DropReason, Duration, Instant, KeyId};
@@ -16,7 +16,7 @@ use core::net::SocketAddr;
 
 /// Time until the next attempt after a failed re-key.
 const RETRY: Duration = Duration::from_secs(5);
-/// The same if the session's key is still in the ring, and only the sealing key has changed.
+/// Replaces [`RETRY`] if the session's key is still in the ring, and only the sealing key has changed.
 const ROTATE_RETRY: Duration = Duration::from_secs(30);
 /// Minimum time between two different REKEY_M1 from the peer in one session.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,7 +38,7 @@ pub(super) struct Need {
     pub(super) in_use: bool,
     /// The session has reached the age or the counter at which it is normally re-keyed.
     pub(super) worn: bool,
-    /// The key of the session was removed from the ring.
+    /// The session's key was removed from the ring.
     pub(super) key_removed: bool,
 }
 
@@ -47,7 +47,13 @@ pub(super) struct Reply {
     /// Body of the REKEY_M2.
     pub(super) body: Vec<u8>,
     /// The new session. `None` if the REKEY_M1 was answered before.
-    pub(super) session: Option<(Handshake, SplitKeys)>,
+    pub(super) session: Option<Rekeyed>,
+}
+
+/// The result of a re-key, from which the new session is built.
+pub(super) struct Rekeyed {
+    pub(super) handshake: Handshake,
+    pub(super) keys: SplitKeys,
 }
 
 /// A re-key that this node initiated.
@@ -64,7 +70,7 @@ struct Attempt {
 }
 
 /// The answer to a REKEY_M1, stored for retransmission.
-struct RekeyReply {
+struct StoredReply {
     ephemeral: [u8; EPHEMERAL_LEN],
     body: Vec<u8>,
     /// Local index of the new session.
@@ -72,14 +78,14 @@ struct RekeyReply {
     at: Instant,
 }
 
-/// The re-keys of one session, in both directions. The parameter `old` of each method describes that session.
+/// The re-keys of one session, in both directions. Each method's `old` parameter describes that session.
 pub(super) struct Rekey {
     /// Noise handshake hash of the session.
     hash: [u8; 32],
     /// When the next attempt begins.
     start_at: Instant,
     attempt: Option<Attempt>,
-    answer: Option<RekeyReply>,
+    answer: Option<StoredReply>,
 }
 
 impl Rekey {
@@ -98,7 +104,7 @@ impl Rekey {
             .map_or(self.start_at, |attempt| attempt.resend_at)
     }
 
-    /// Lets the next attempt begin at `at`, unless it begins earlier.
+    /// Schedules the next attempt for `at` at the latest.
     pub(super) fn start_by(&mut self, at: Instant) {
         self.start_at = self.start_at.min(at);
     }
@@ -114,17 +120,24 @@ impl Rekey {
         Some(attempt)
     }
 
-    /// Returns the session that the newest REKEY_M1 of the peer has created.
+    /// Returns the session created by the peer's latest REKEY_M1, if any.
     pub(super) fn child(&self) -> Option<SessionIndex> {
         self.answer.as_ref().map(|answer| answer.index)
     }
 
     /// Returns the Noise prologue, which binds the handshake to the old session.
     ///
-    /// `indexes` are the old session's indexes at the initiator and at the responder of the re-key.
-    fn prologue(&self, cx: &Scope<'_>, key: KeyId, indexes: (SessionIndex, SessionIndex)) -> Vec<u8> {
+    /// `initiator` and `responder` are the old session's indexes at the two ends of the re-key.
+    fn prologue(
+        &self,
+        cx: &Scope<'_>,
+        key: KeyId,
+        initiator: SessionIndex,
+        responder: SessionIndex,
+    ) -> Vec<u8> {
         let mut out = b"quorate v1 rekey".to_vec();
-        (cx.keys.flavor() as u8, key, indexes, self.hash).put(&mut out);
+        (cx.keys.flavor() as u8, key).put(&mut out);
+        (initiator, responder, self.hash).put(&mut out);
         out
     }
 
@@ -138,16 +151,19 @@ impl Rekey {
         if cx.now < self.deadline() {
             return None;
         }
+
         match &self.attempt {
             None if need.in_use || need.key_removed => self.start(cx, old, 0),
-            // Checks again soon, because the session may be used before it expires.
+            // Check again soon, because the session may be used before it expires.
             None => self.start_at = cx.now + RETRY,
-            Some(attempt) if attempt.tries < DELAYS.len() => {}
+            // The attempt has retransmissions left.
+            Some(attempt) if attempt.tries < RETRANSMIT_DELAYS.len() => {}
             Some(attempt) => {
                 let next = attempt.position + 1;
                 self.cancel(cx);
-                // A re-key before the normal time only serves to change to the sealing key, so trying another key is
-                // useless.
+
+                // The only purpose of an early re-key is to switch to the sealing key, so trying another key
+                // would be pointless.
                 if need.worn && next < cx.keys.ring().len() {
                     self.start(cx, old, next);
                 } else if need.worn || need.key_removed {
@@ -157,8 +173,10 @@ impl Rekey {
                 }
             }
         }
+
+        // Send the REKEY_M1 of the attempt that is now in progress, whether it is new or not.
         let attempt = self.attempt.as_mut()?;
-        attempt.resend_at = cx.now + *DELAYS.get(attempt.tries)?;
+        attempt.resend_at = cx.now + *RETRANSMIT_DELAYS.get(attempt.tries)?;
         attempt.tries += 1;
         Some(attempt.body.clone())
     }
@@ -167,25 +185,31 @@ impl Rekey {
     fn start(&mut self, cx: &mut Scope<'_>, old: &Handshake, position: usize) {
         debug_assert!(self.attempt.is_none());
         let index = cx.indexes.draw(cx.rng);
+
+        // If the attempt can't be started, or is cancelled, the next one is due at this time.
         self.start_at = cx.now + RETRY;
+
         // Callers pass a valid position.
         let key = cx.keys.ring()[position].id;
-        let prologue = self.prologue(cx, key, (old.local, old.remote));
+        let prologue = self.prologue(cx, key, old.local, old.remote);
+        let Some(mut noise) = cx.keys.initiator(position, &prologue) else {
+            return;
+        };
         let mut body = key.encode();
-        if let Some(mut noise) = cx.keys.initiator(position, &prologue)
-            && noise.write(&index.encode(), &mut body).is_some()
-        {
-            cx.indexes.take(index, IndexUse::Rekey);
-            self.attempt = Some(Attempt {
-                noise,
-                index,
-                position,
-                key,
-                body,
-                tries: 0,
-                resend_at: cx.now,
-            });
-        }
+        let Some(()) = noise.write(&index.encode(), &mut body) else {
+            return;
+        };
+
+        cx.indexes.take(index, IndexUse::Rekey);
+        self.attempt = Some(Attempt {
+            noise,
+            index,
+            position,
+            key,
+            body,
+            tries: 0,
+            resend_at: cx.now,
+        });
     }
 
     /// Handles a REKEY_M1 from the peer at `addr`. Returns `None` if it is not answered.
@@ -200,34 +224,50 @@ impl Rekey {
         let key = KeyId::read(&mut reader).ok_or(BadFrame)?;
         let message = reader.take(MESSAGE_LEN).ok_or(BadFrame)?;
         let ephemeral: [u8; EPHEMERAL_LEN] = *message.first_chunk().ok_or(BadFrame)?;
+
         if let Some(answer) = &self.answer {
+            // A retransmission gets the same reply, and creates no second session.
             if answer.ephemeral == ephemeral {
                 let body = answer.body.clone();
                 return Ok(Some(Reply { body, session: None }));
             }
+
+            // Each new REKEY_M1 costs a key exchange, so limit their rate.
             if answer.at + MIN_INTERVAL > cx.now {
                 cx.stats.drop(DropReason::StaleFrame);
                 return Ok(None);
             }
         }
+
         let Ok(position) = cx.find_key(addr, key) else {
             cx.stats.drop(DropReason::UnknownKey);
             return Ok(None);
         };
+
         let index = cx.indexes.draw(cx.rng);
-        let prologue = self.prologue(cx, key, (old.remote, old.local));
+        let prologue = self.prologue(cx, key, old.remote, old.local);
         let mut noise = cx.keys.responder(position, &prologue).ok_or(BadFrame)?;
         let remote = read_index(&mut noise, message)?;
         let mut body = remote.encode();
         noise.write(&index.encode(), &mut body).ok_or(BadFrame)?;
         let keys = noise.split().ok_or(BadFrame)?;
-        self.answer = Some(RekeyReply {
+
+        self.answer = Some(StoredReply {
             ephemeral,
             body: body.clone(),
             index,
             at: cx.now,
         });
-        let session = Some((old.child(index, remote, key, false), keys));
+
+        let handshake = Handshake {
+            local: index,
+            remote,
+            key,
+            info: old.info,
+            initiator: false,
+            parent: Some(old.local),
+        };
+        let session = Some(Rekeyed { handshake, keys });
         Ok(Some(Reply { body, session }))
     }
 
@@ -237,22 +277,34 @@ impl Rekey {
         cx: &mut Scope<'_>,
         old: &Handshake,
         body: &[u8],
-    ) -> Result<Option<(Handshake, SplitKeys)>, BadFrame> {
+    ) -> Result<Option<Rekeyed>, BadFrame> {
         let mut reader = Reader::new(body);
         let index = SessionIndex::read(&mut reader).ok_or(BadFrame)?;
         let message = reader.take(MESSAGE_LEN).ok_or(BadFrame)?;
+
         let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.index == index) else {
             cx.stats.drop(DropReason::StaleFrame);
             return Ok(None);
         };
+
+        // Authenticate before taking the attempt, so that an invalid reply doesn't end it.
         let remote = read_index(&mut attempt.noise, message)?;
         let attempt = self.take_attempt(cx).ok_or(BadFrame)?;
         let keys = attempt.noise.split().ok_or(BadFrame)?;
-        Ok(Some((old.child(index, remote, attempt.key, true), keys)))
+
+        let handshake = Handshake {
+            local: index,
+            remote,
+            key: attempt.key,
+            info: old.info,
+            initiator: true,
+            parent: Some(old.local),
+        };
+        Ok(Some(Rekeyed { handshake, keys }))
     }
 }
 
-/// Decrypts a Noise message, and returns its payload: the new session index of its sender.
+/// Decrypts a Noise message, and returns its payload: its sender's new session index.
 fn read_index(noise: &mut Noise, message: &[u8]) -> Result<SessionIndex, BadFrame> {
     let mut payload = [0; PAYLOAD_LEN];
     noise.read(message, &mut payload).ok_or(BadFrame)?;
@@ -277,18 +329,27 @@ mod tests {
                 initiator: local == 1,
                 parent: None,
             };
-            let (old_a, old_b) = (old(1, 2), old(2, 1));
+            let old_a = old(1, 2);
+            let old_b = old(2, 1);
             let [mut a, mut b] = [(); 2].map(|()| Rekey::new([7; 32], cx.now));
             let need = Need {
                 in_use: true,
                 worn: true,
                 key_removed: false,
             };
+
             let m1 = a.handle_timeout(cx, &old_a, need).unwrap();
             let [first, second] = [(); 2].map(|()| b.handle_m1(cx, &old_b, addr, &m1).unwrap().unwrap());
             assert!(first.body == second.body && second.session.is_none());
-            let (new_a, keys_a) = a.handle_m2(cx, &old_a, &first.body).unwrap().unwrap();
-            let (new_b, keys_b) = first.session.unwrap();
+
+            let Rekeyed {
+                handshake: new_a,
+                keys: keys_a,
+            } = a.handle_m2(cx, &old_a, &first.body).unwrap().unwrap();
+            let Rekeyed {
+                handshake: new_b,
+                keys: keys_b,
+            } = first.session.unwrap();
             assert_eq!((new_a.local, new_a.remote), (new_b.remote, new_b.local));
             assert_eq!(keys_a.hash, keys_b.hash);
             assert_eq!(cx.indexes.reserved(), 0);

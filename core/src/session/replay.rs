@@ -2,15 +2,16 @@
 
 /// Size of the window: the newest counter and the 2,047 before it.
 const WINDOW: u64 = 2048;
-/// One word more than the window needs. So a word is cleared only after all its counters have left the window.
+/// One word more than the window needs, so that a word is cleared only after all its counters have left the
+/// window.
 const WORDS: usize = (WINDOW / 64) as usize + 1;
 
 /// A ring of bits, one for each counter.
 #[derive(Debug)]
 #[repr(C)]
 pub(super) struct ReplayWindow {
-    /// The newest received counter plus one. It is the first field, so that it lies beside the other fields that each
-    /// datagram needs.
+    /// The newest received counter plus one. It comes first, so that it sits next to the session's other
+    /// per-datagram fields.
     next: u64,
     bits: [u64; WORDS],
 }
@@ -30,8 +31,8 @@ impl ReplayWindow {
         ((counter / 64 % WORDS as u64) as usize, 1 << (counter % 64))
     }
 
-    /// Returns whether this counter is in the window or newer, and was not received before. Changes nothing, because
-    /// the datagram is not authenticated yet.
+    /// Returns whether this counter is in the window or newer, and was not received before. This changes no
+    /// state, because the datagram is not authenticated yet.
     pub(super) const fn check(&self, counter: u64) -> bool {
         if counter >= self.next {
             return true;
@@ -39,15 +40,18 @@ impl ReplayWindow {
         if counter.saturating_add(WINDOW) < self.next {
             return false;
         }
+
         let (word, mask) = Self::position(counter);
         self.bits[word] & mask == 0
     }
 
-    /// Records the counter of an authenticated datagram that passed `check`. Returns whether it is the newest.
+    /// Records the counter of an authenticated datagram that passed `check`. Returns whether it is the
+    /// newest.
     pub(super) fn update(&mut self, counter: u64) -> bool {
         let newest = counter >= self.next;
         if newest {
-            // Clears the words from the old newest counter to the new one: their old counters have left the window.
+            // Clear the words between the previous newest counter and this one. The counters that they held
+            // have left the window.
             let last = if self.next == 0 { 0 } else { (self.next - 1) / 64 };
             let steps = (counter / 64).saturating_sub(last).min(WORDS as u64);
             for step in 0..steps {
@@ -55,6 +59,7 @@ impl ReplayWindow {
             }
             self.next = counter.saturating_add(1);
         }
+
         let (word, mask) = Self::position(counter);
         self.bits[word] |= mask;
         newest

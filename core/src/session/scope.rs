@@ -16,12 +16,20 @@ pub(super) const MAX_TRANSMITS: usize = 4096;
 /// Maximum number of empty buffers kept for reuse.
 const MAX_SPARE: usize = 16;
 
-/// The datagrams and events that wait for the node.
+/// The datagrams and events waiting for the node to poll them.
 #[derive(Debug, Default)]
 pub(super) struct Outputs {
     events: VecDeque<SessionEvent>,
-    transmits: VecDeque<(Path, Vec<u8>)>,
+    transmits: VecDeque<Transmit>,
+    /// Buffers kept for reuse.
     spare: Vec<Vec<u8>>,
+}
+
+/// A datagram waiting to be sent.
+#[derive(Debug)]
+struct Transmit {
+    path: Path,
+    datagram: Vec<u8>,
 }
 
 impl Outputs {
@@ -38,18 +46,23 @@ impl Outputs {
         let mut buf = self.spare.pop().unwrap_or_default();
         buf.clear();
         write(&mut buf);
+
         if self.transmits.len() >= MAX_TRANSMITS {
             stats.drop(DropReason::TransmitFull);
         } else {
-            self.transmits.push_back((to, buf));
+            self.transmits.push_back(Transmit {
+                path: to,
+                datagram: buf,
+            });
         }
     }
 
     /// Replaces the content of `buf` with the next queued datagram, and returns its path.
     pub(super) fn poll_transmit(&mut self, buf: &mut Vec<u8>) -> Option<Path> {
-        let (path, datagram) = self.transmits.pop_front()?;
+        let Transmit { path, datagram } = self.transmits.pop_front()?;
         buf.clear();
         buf.extend_from_slice(&datagram);
+
         if self.spare.len() < MAX_SPARE {
             self.spare.push(datagram);
         }
@@ -61,7 +74,7 @@ impl Outputs {
     }
 }
 
-/// The inputs and outputs of a part.
+/// Everything that a part of the session layer borrows for one call.
 pub(super) struct Scope<'a> {
     pub(super) now: Instant,
     pub(super) config: &'a Config,
@@ -79,13 +92,18 @@ pub(super) struct Scope<'a> {
 }
 
 impl Scope<'_> {
-    /// Returns the position in the ring of a key that `from` has used. Reports the key if it is not in the ring.
+    /// Returns the ring position of a key that `from` has used, or reports the key if it is not in the ring.
     pub(super) fn find_key(&mut self, from: SocketAddr, key: KeyId) -> Result<usize, DropReason> {
-        let position = self.keys.position(key);
-        if position.is_none() && self.unknown_keys.insert(self.now, from, key) {
+        if let Some(position) = self.keys.position(key) {
+            return Ok(position);
+        }
+
+        // The datagram is not authenticated, so these reports are rate-limited.
+        let should_report = self.unknown_keys.insert(self.now, from, key);
+        if should_report {
             self.events
                 .push_back(Event::Cluster(ClusterEvent::UnknownKey { addr: from, key }));
         }
-        position.ok_or(DropReason::UnknownKey)
+        Err(DropReason::UnknownKey)
     }
 }

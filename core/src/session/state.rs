@@ -3,10 +3,10 @@
 use super::Limits;
 use super::index::SessionIndex;
 use super::message::NodeInfo;
-use super::rekey::{Need, Rekey};
+use super::rekey::{Need, Rekey, Rekeyed};
 use super::replay::ReplayWindow;
 use super::scope::Scope;
-use crate::base::{DropReason, Duration, Instant, KeyId, NodeId, Path, earliest};
+use crate::base::{DropReason, Duration, Instant, KeyId, NodeId, Path};
 use crate::crypto::{Aead, SplitKeys};
 use crate::outbox::BadFrame;
 use crate::wire::{FRAME_HEADER_LEN, Frames, HEADER_LEN, Header, ProtocolFlavor, TAG_LEN, kind, put_frame};
@@ -15,11 +15,11 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 /// Maximum time between two handshakes that count as simultaneous dials.
-const SIMULTANEOUS: Duration = Duration::from_secs(10);
+const SIMULTANEOUS_WITHIN: Duration = Duration::from_secs(10);
 /// Time for datagrams in flight to arrive on a replaced session whose key was removed.
-const IN_FLIGHT: Duration = Duration::from_secs(1);
-/// Times from M2 to the first KEEPALIVE, and from each KEEPALIVE to the next. Without an answer after the last one,
-/// the initiator drops the session.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
+/// Delays from M2 to the first KEEPALIVE, and from each KEEPALIVE to the next. If the last delay passes
+/// without an answer, the initiator drops the session.
 const KEEPALIVE_DELAYS: [Duration; 8] = [
     Duration::from_millis(50),
     Duration::from_millis(200),
@@ -43,12 +43,52 @@ pub(super) enum Phase {
     HalfOpen,
     /// The session used to send to the peer.
     Current,
-    /// Replaced. It receives until the given time.
-    Retired {
-        until: Instant,
-        /// Whether a re-key replaced it. Then the peer is known to have the new session, and `until` is not extended.
-        rekeyed: bool,
-    },
+    /// The session was replaced, but still accepts datagrams until the given time.
+    Retired { until: Instant, successor: Successor },
+}
+
+/// What has replaced a retired session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Successor {
+    /// A re-key inside the session. The peer is known to have the new session, so the retirement is never
+    /// extended.
+    Child,
+    /// Any other session. The peer may still consider the retired session the newest.
+    Other,
+}
+
+/// Whether a peer's version and settings are compatible with this node's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Admitted,
+    /// Only the peer's session frames are handled.
+    Quarantined,
+}
+
+/// Which sessions [`Session::apply_ring`] re-keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RekeyIf {
+    /// Only those whose key was removed from the ring. This applies right after a re-key: two members with
+    /// different sealing keys would otherwise re-key over and over.
+    KeyRemoved,
+    /// All that don't use the sealing key.
+    NotSealingKey,
+}
+
+/// The initiator's KEEPALIVE schedule, which runs until the first datagram from the peer arrives.
+#[derive(Clone, Copy, Debug)]
+struct Keepalive {
+    due: Instant,
+    /// The number of earlier KEEPALIVEs, which is also the index of the current delay in
+    /// [`KEEPALIVE_DELAYS`].
+    step: usize,
+}
+
+/// The half-open session that a peer's REKEY_M1 has created.
+pub(super) struct RekeyChild {
+    pub(super) session: Session,
+    /// The session from an earlier REKEY_M1, which this one supersedes.
+    pub(super) replaces: Option<SessionIndex>,
 }
 
 /// A new source address under path validation.
@@ -59,7 +99,7 @@ struct PathProbe {
     until: Instant,
 }
 
-/// The result of a handshake. It does not change.
+/// The immutable result of a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Handshake {
     pub(super) local: SessionIndex,
@@ -69,29 +109,12 @@ pub(super) struct Handshake {
     pub(super) info: NodeInfo,
     /// Whether this node initiated the handshake.
     pub(super) initiator: bool,
-    /// The session in which a re-key created this session.
+    /// The session inside which a re-key created this one.
     pub(super) parent: Option<SessionIndex>,
 }
 
 impl Handshake {
-    /// Returns the result of a re-key in this session.
-    pub(super) const fn child(
-        &self,
-        local: SessionIndex,
-        remote: SessionIndex,
-        key: KeyId,
-        initiator: bool,
-    ) -> Self {
-        Self {
-            local,
-            remote,
-            key,
-            info: self.info,
-            initiator,
-            parent: Some(self.local),
-        }
-    }
-
+    /// Returns the age at which this end of the session starts a re-key.
     const fn rekey_after(&self, limits: &Limits) -> Duration {
         if self.initiator {
             limits.rekey_after
@@ -103,8 +126,8 @@ impl Handshake {
 
 /// Keys and state of a session with another process.
 ///
-/// The fields that each datagram needs come first and lie together. With many peers they are never in the CPU cache,
-/// and loading each cache line takes time.
+/// The fields that every datagram needs are grouped at the front. With many peers they are never in the CPU
+/// cache, so each extra cache line costs a miss.
 #[repr(C)]
 pub(super) struct Session {
     receive_cipher: Box<dyn Aead>,
@@ -115,11 +138,11 @@ pub(super) struct Session {
     last_sent: Instant,
     last_received: Instant,
     phase: Phase,
-    /// The peer's address, and the local address at which its newest datagram arrived. Answers leave from there.
+    /// The peer's address, and the local address at which its newest datagram arrived. Answers leave from
+    /// there.
     path: Path,
-    quarantined: bool,
-    /// Due time of the next KEEPALIVE, and the number of earlier KEEPALIVEs. `None` after a datagram of the peer.
-    keepalive: Option<(Instant, usize)>,
+    standing: Standing,
+    keepalive: Option<Keepalive>,
     handshake: Handshake,
     replay: ReplayWindow,
     rekey: Rekey,
@@ -136,6 +159,19 @@ impl Session {
         } else {
             (&keys.responder, &keys.initiator)
         };
+
+        // The responder's session stays half-open until it hears from the initiator. After a re-key, the
+        // KEEPALIVE is due immediately, because the responder keeps sending on the old session until then.
+        let due = match handshake.parent {
+            Some(_) => cx.now,
+            None => cx.now + KEEPALIVE_DELAYS[0],
+        };
+        let keepalive = if handshake.initiator {
+            Some(Keepalive { due, step: 0 })
+        } else {
+            None
+        };
+
         Self {
             send_cipher: cx.keys.cipher(ours),
             receive_cipher: cx.keys.cipher(theirs),
@@ -145,12 +181,8 @@ impl Session {
             last_received: cx.now,
             phase: Phase::HalfOpen,
             path,
-            quarantined: false,
-            // After a re-key, a KEEPALIVE is due at once: until it arrives, the responder sends on the old session.
-            keepalive: handshake.initiator.then(|| match handshake.parent {
-                Some(_) => (cx.now, 0),
-                None => (cx.now + KEEPALIVE_DELAYS[0], 0),
-            }),
+            standing: Standing::Admitted,
+            keepalive,
             handshake,
             replay: ReplayWindow::default(),
             rekey: Rekey::new(keys.hash, cx.now + handshake.rekey_after(cx.limits)),
@@ -176,7 +208,7 @@ impl Session {
     }
 
     pub(super) const fn is_quarantined(&self) -> bool {
-        self.quarantined
+        matches!(self.standing, Standing::Quarantined)
     }
 
     pub(super) fn last_used(&self) -> Instant {
@@ -187,7 +219,8 @@ impl Session {
         now >= self.created + limits.reject_after || self.counter >= limits.reject_counter
     }
 
-    /// Authenticates and decrypts a datagram, then records its counter. Returns whether the counter is the newest.
+    /// Authenticates and decrypts a datagram, then records its counter. Returns whether the counter is the
+    /// newest.
     pub(super) fn open(
         &mut self,
         limits: &Limits,
@@ -202,6 +235,7 @@ impl Session {
         if !self.replay.check(counter) {
             return Err(DropReason::Replayed);
         }
+
         let (header, sealed) = datagram
             .split_at_mut_checked(HEADER_LEN)
             .ok_or(DropReason::Malformed)?;
@@ -211,17 +245,22 @@ impl Session {
         self.receive_cipher
             .open_in_place(counter, header, text, tag)
             .map_err(|_| DropReason::BadSeal)?;
+
+        // Only an authenticated datagram may change any state. Otherwise a forgery could advance the replay
+        // window.
         let newest = self.replay.update(counter);
         self.last_received = now;
         self.keepalive = None;
+
+        // Follow a change of the local address. A new remote address has to be validated first.
         if newest && self.path.remote == from.remote {
             self.path = from;
         }
         Ok(newest)
     }
 
-    /// Encrypts the frames in `buf` with the next counter, writes the header in front of them and appends the tag.
-    /// Returns `false` if `buf` is shorter than a header.
+    /// Encrypts the frames in `buf` with the next counter, writes the header in front of them and appends the
+    /// tag. Returns `false` if `buf` is shorter than a header.
     fn seal(&mut self, flavor: ProtocolFlavor, buf: &mut Vec<u8>) -> bool {
         let header = Header {
             receiver: self.handshake.remote.0,
@@ -232,13 +271,15 @@ impl Session {
             return false;
         };
         head.copy_from_slice(&header);
+
         let tag = self.send_cipher.seal_in_place(self.counter, &header, text);
         self.counter += 1;
         buf.extend_from_slice(&tag);
         true
     }
 
-    /// Seals a datagram with frames of other layers. Returns its path, or `None` if the session has expired.
+    /// Seals a datagram that holds frames from the other layers. Returns its path, or `None` if the session
+    /// has expired.
     pub(super) fn finish(
         &mut self,
         limits: &Limits,
@@ -246,14 +287,20 @@ impl Session {
         flavor: ProtocolFlavor,
         buf: &mut Vec<u8>,
     ) -> Option<Path> {
-        if self.is_expired(limits, now) || !self.seal(flavor, buf) {
+        if self.is_expired(limits, now) {
+            return None;
+        }
+        let is_sealed = self.seal(flavor, buf);
+        if !is_sealed {
             return None;
         }
         self.last_sent = now;
+
         if now < self.last_received + limits.source_valid {
             Some(self.path)
         } else {
-            // The peer is silent, so this source address may have no route to it. The system may find another address.
+            // The peer is silent, so this source address may have no route to it. Let the operating system
+            // choose.
             Some(self.path.remote.into())
         }
     }
@@ -272,7 +319,7 @@ impl Session {
         self.send_to(cx, self.path, kind, body);
     }
 
-    /// Like `send`, on another path than the session's path.
+    /// Like `send`, but on the given path instead of the session's.
     pub(super) fn send_to(&mut self, cx: &mut Scope<'_>, to: Path, kind: u8, body: &[u8]) {
         if self.counter < cx.limits.reject_counter {
             cx.out.transmit(cx.stats, to, |buf| {
@@ -285,93 +332,119 @@ impl Session {
 
     /// Returns when [`Self::handle_timeout`] has to be called.
     pub(super) fn deadline(&self, limits: &Limits) -> Instant {
-        let phase = match self.phase {
+        let phase_deadline = match self.phase {
             Phase::HalfOpen => return self.created + limits.half_open,
             Phase::Retired { until, .. } => until,
             Phase::Current => self.rekey.deadline(),
         };
-        let wake = phase.min(self.created + limits.reject_after);
-        let others = earliest(
-            self.keepalive.map(|(at, _)| at),
+        let expiry = self.created + limits.reject_after;
+
+        let optional = [
+            self.keepalive.map(|keepalive| keepalive.due),
             self.probe.map(|probe| probe.until),
-        );
-        earliest(others, self.close_at).map_or(wake, |at| wake.min(at))
+            self.close_at,
+        ];
+        optional
+            .into_iter()
+            .flatten()
+            .fold(phase_deadline.min(expiry), Instant::min)
     }
 
     /// Handles expiry, path validation, KEEPALIVE and re-key. Returns `false` if the session has ended.
     pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) -> bool {
-        let (now, limits) = (cx.now, cx.limits);
+        let now = cx.now;
         let phase_ended = match self.phase {
-            Phase::HalfOpen => now >= self.created + limits.half_open,
+            Phase::HalfOpen => now >= self.created + cx.limits.half_open,
             Phase::Retired { until, .. } => now >= until,
             Phase::Current => false,
         };
-        if phase_ended || self.is_expired(limits, now) {
+        if phase_ended || self.is_expired(cx.limits, now) {
             return false;
         }
+
         if self.close_at.is_some_and(|at| at <= now) {
-            // No CLOSE on a replaced session: it could overtake the first datagram on the new session, and end both.
+            // Send no CLOSE on a replaced session: it could overtake the first datagram on the new session,
+            // and end both.
             if self.phase == Phase::Current {
                 self.send(cx, kind::CLOSE, &[]);
             }
             return false;
         }
-        self.probe.take_if(|probe| probe.until <= now);
-        if let Some((at, before)) = self.keepalive
-            && at <= now
+
+        if self.probe.is_some_and(|probe| probe.until <= now) {
+            self.probe = None;
+        }
+
+        if let Some(Keepalive { due, step }) = self.keepalive
+            && due <= now
         {
-            let Some(&delay) = KEEPALIVE_DELAYS.get(before + 1) else {
+            let Some(&delay) = KEEPALIVE_DELAYS.get(step + 1) else {
                 // The responder has stopped, or has dropped the half-open session.
                 return false;
             };
-            self.keepalive = Some((now + delay, before + 1));
+            self.keepalive = Some(Keepalive {
+                due: now + delay,
+                step: step + 1,
+            });
+
             // The first KEEPALIVE is not needed if the session has already sent something.
-            if before > 0 || self.counter == 0 {
+            if step > 0 || self.counter == 0 {
                 self.send(cx, kind::KEEPALIVE, &[]);
             }
         }
-        let need = Need {
-            in_use: self.last_used() + limits.unused_after > now,
-            worn: now >= self.created + self.handshake.rekey_after(limits)
-                || self.counter >= limits.rekey_counter,
-            key_removed: self.close_at.is_some(),
-        };
-        if self.phase == Phase::Current
-            && let Some(body) = self.rekey.handle_timeout(cx, &self.handshake, need)
-        {
-            self.send(cx, kind::REKEY_M1, &body);
+
+        if self.phase == Phase::Current {
+            self.handle_rekey_timeout(cx);
         }
         true
     }
 
-    /// Makes this the session that sends to the peer.
-    pub(super) const fn make_current(&mut self, quarantined: bool) {
-        self.phase = Phase::Current;
-        self.quarantined = quarantined;
+    /// Sends or retransmits a REKEY_M1 if one is due.
+    fn handle_rekey_timeout(&mut self, cx: &mut Scope<'_>) {
+        let limits = cx.limits;
+        let is_old = cx.now >= self.created + self.handshake.rekey_after(limits);
+        let need = Need {
+            in_use: self.last_used() + limits.unused_after > cx.now,
+            worn: is_old || self.counter >= limits.rekey_counter,
+            key_removed: self.close_at.is_some(),
+        };
+
+        if let Some(body) = self.rekey.handle_timeout(cx, &self.handshake, need) {
+            self.send(cx, kind::REKEY_M1, &body);
+        }
     }
 
-    /// Handles a newer session with the peer. With `rekeyed`, a re-key in this session has created it.
-    pub(super) fn retire(&mut self, cx: &mut Scope<'_>, rekeyed: bool, quarantined: bool) {
+    /// Makes this the session that sends to the peer.
+    pub(super) const fn make_current(&mut self, standing: Standing) {
+        self.phase = Phase::Current;
+        self.standing = standing;
+    }
+
+    /// Retires this session, because there is a newer one with the same peer.
+    pub(super) fn retire(&mut self, cx: &mut Scope<'_>, successor: Successor, standing: Standing) {
         debug_assert_ne!(self.phase, Phase::HalfOpen);
-        self.quarantined = quarantined;
-        if self.phase == Phase::Current || rekeyed {
-            let until = cx.now + cx.limits.retire_after;
-            self.phase = Phase::Retired { until, rekeyed };
-        }
+        self.standing = standing;
         self.keepalive = None;
-        // The key was removed and the session is replaced now: it only waits for datagrams in flight.
-        if rekeyed {
-            self.close_at = self.close_at.map(|at| at.min(cx.now + IN_FLIGHT));
+
+        if self.phase == Phase::Current || successor == Successor::Child {
+            let until = cx.now + cx.limits.retire_after;
+            self.phase = Phase::Retired { until, successor };
         }
+
+        // A session under a removed key has been replaced now, so it only waits for datagrams in flight.
+        if successor == Successor::Child {
+            self.close_at = self.close_at.map(|at| at.min(cx.now + DRAIN_TIME));
+        }
+
         self.rekey.cancel(cx);
     }
 
-    /// Keeps a retired session open after a datagram, because the peer may consider it the newest session. Returns
-    /// `false` if the session is not retired, or if the peer is known to have its successor.
+    /// Keeps a retired session open after a datagram, because the peer may consider it the newest session.
+    /// Returns `false` if the session is not retired, or if the peer is known to have its successor.
     pub(super) fn extend_retirement(&mut self, cx: &Scope<'_>) -> bool {
         let Phase::Retired {
             until,
-            rekeyed: false,
+            successor: Successor::Other,
         } = &mut self.phase
         else {
             return false;
@@ -380,64 +453,77 @@ impl Session {
         true
     }
 
-    /// Returns whether the two nodes have each begun one of these sessions, at about the same time.
+    /// Returns whether the two nodes have each initiated one of these sessions, at about the same time.
     pub(super) fn is_simultaneous_with(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.handshake, &other.handshake);
         let gap = self.created.max(other.created) - self.created.min(other.created);
-        ours.initiator != theirs.initiator && ours.parent == theirs.parent && gap < SIMULTANEOUS
+        self.handshake.initiator != other.handshake.initiator
+            && self.handshake.parent == other.handshake.parent
+            && gap < SIMULTANEOUS_WITHIN
     }
 
-    /// Ends the session. Returns the session that the newest REKEY_M1 of the peer has created.
+    /// Ends the session. Returns the session created by the peer's latest REKEY_M1, if any.
     pub(super) fn end(mut self, cx: &mut Scope<'_>) -> Option<SessionIndex> {
         self.rekey.cancel(cx);
         self.rekey.child()
     }
 
-    /// Schedules a re-key if the session's key was removed or is not the sealing key, and its end if the key was
-    /// removed.
-    ///
-    /// If `check_sealing_key` is false, only removed keys count. While two members use different sealing keys, they
-    /// would otherwise re-key again and again.
-    pub(super) fn apply_ring(&mut self, cx: &mut Scope<'_>, check_sealing_key: bool) {
+    /// Brings the session in line with the key ring: schedules a re-key according to `rekey_if`, and the
+    /// session's end if its key was removed.
+    pub(super) fn apply_ring(&mut self, cx: &mut Scope<'_>, rekey_if: RekeyIf) {
         let position = cx.keys.position(self.handshake.key);
-        let (removed, current) = (position.is_none(), self.phase == Phase::Current);
-        // A session under a removed key is re-keyed well before it ends.
-        let within = if removed {
+        let is_removed = position.is_none();
+        let is_current = self.phase == Phase::Current;
+
+        // Spread the re-keys over time. A session under a removed key is re-keyed well before it ends.
+        let within = if is_removed {
             cx.limits.removed_key / 2
         } else {
             cx.limits.rotate_within
         };
         let rekey_at = cx.now + cx.rng.duration_below(within);
-        let drained_at = cx.now + IN_FLIGHT;
-        self.close_at = match (removed, current) {
-            (false, _) => None,
-            (true, true) => Some(self.close_at.unwrap_or(cx.now + cx.limits.removed_key)),
-            (true, false) => Some(self.close_at.map_or(drained_at, |at| at.min(drained_at))),
+
+        // The current session needs time to re-key, whereas a retired one only has to drain.
+        self.close_at = if !is_removed {
+            None
+        } else if is_current {
+            Some(self.close_at.unwrap_or(cx.now + cx.limits.removed_key))
+        } else {
+            let drained_at = cx.now + DRAIN_TIME;
+            Some(self.close_at.map_or(drained_at, |at| at.min(drained_at)))
         };
-        // A re-key in progress may use a removed key or the old sealing key.
-        let cancelled = self.rekey.cancel(cx);
-        if cancelled || (current && (removed || (check_sealing_key && position != Some(0)))) {
+
+        // A re-key in progress may use a removed key or the old sealing key, so it starts over.
+        let was_rekeying = self.rekey.cancel(cx);
+        let has_wrong_key = match rekey_if {
+            RekeyIf::KeyRemoved => is_removed,
+            RekeyIf::NotSealingKey => position != Some(0),
+        };
+        if was_rekeying || (is_current && has_wrong_key) {
             self.rekey.start_by(rekey_at);
         }
     }
 
-    /// Answers a REKEY_M1. Returns the new half-open session, and the session of an earlier REKEY_M1 that it replaces.
+    /// Answers a REKEY_M1, and returns the new half-open session if it created one.
     pub(super) fn handle_rekey_m1(
         &mut self,
         cx: &mut Scope<'_>,
         body: &[u8],
-    ) -> Result<Option<(Self, Option<SessionIndex>)>, BadFrame> {
-        let earlier = self.rekey.child();
-        let Some(reply) = self
+    ) -> Result<Option<RekeyChild>, BadFrame> {
+        // Look this up first, because answering overwrites it.
+        let replaces = self.rekey.child();
+
+        let reply = self
             .rekey
-            .handle_m1(cx, &self.handshake, self.path.remote, body)?
-        else {
+            .handle_m1(cx, &self.handshake, self.path.remote, body)?;
+        let Some(reply) = reply else {
             return Ok(None);
         };
         self.send(cx, kind::REKEY_M2, &reply.body);
-        Ok(reply
-            .session
-            .map(|(handshake, keys)| (Self::new(cx, handshake, self.path, &keys), earlier)))
+
+        Ok(reply.session.map(|Rekeyed { handshake, keys }| RekeyChild {
+            session: Self::new(cx, handshake, self.path, &keys),
+            replaces,
+        }))
     }
 
     /// Completes a re-key that this node initiated, and returns the new session.
@@ -447,24 +533,29 @@ impl Session {
         body: &[u8],
     ) -> Result<Option<Self>, BadFrame> {
         let result = self.rekey.handle_m2(cx, &self.handshake, body)?;
-        Ok(result.map(|(handshake, keys)| Self::new(cx, handshake, self.path, &keys)))
+        Ok(result.map(|Rekeyed { handshake, keys }| Self::new(cx, handshake, self.path, &keys)))
     }
 
-    /// Starts path validation if a datagram came from another address than the session's. Returns whether it did.
+    /// Starts path validation if a datagram came from an address other than the session's. Returns whether it
+    /// did.
     ///
-    /// Callers pass only the newest datagram: a delayed datagram would move the session back to the old address. An
-    /// unvalidated address never receives more bytes than it sent. So a datagram with a PATH_CHALLENGE gets only the
-    /// PATH_RESPONSE.
+    /// Callers pass only the newest datagram, because a delayed one would move the session back to its old
+    /// address.
     pub(super) fn probe_path(&mut self, cx: &mut Scope<'_>, from: Path, frames: &[u8]) -> bool {
         let token: PathToken = cx.rng.bytes();
         let addr = from.remote;
-        if self.addr() == addr
-            || self.probe.is_some()
-            || frames.len() < FRAME_HEADER_LEN + token.len()
+        if self.addr() == addr || self.probe.is_some() {
+            return false;
+        }
+
+        // An unvalidated address must never receive more bytes than it sent. So a short datagram gets no
+        // challenge, and one that contains a PATH_CHALLENGE gets only the PATH_RESPONSE.
+        if frames.len() < FRAME_HEADER_LEN + token.len()
             || Frames::new(frames).any(|frame| frame.kind == kind::PATH_CHALLENGE)
         {
             return false;
         }
+
         let until = cx.now + PATH_TIMEOUT;
         self.probe = Some(PathProbe { addr, token, until });
         self.send_to(cx, from, kind::PATH_CHALLENGE, &token);
@@ -473,11 +564,13 @@ impl Session {
 
     /// Handles a PATH_RESPONSE. Returns whether the session has moved to the path `from`.
     pub(super) fn handle_path_response(&mut self, from: Path, token: PathToken) -> bool {
-        let answered = |probe: &mut PathProbe| probe.token == token && probe.addr == from.remote;
-        let validated = self.probe.take_if(answered).is_some();
-        if validated {
+        let is_valid = self
+            .probe
+            .is_some_and(|probe| probe.token == token && probe.addr == from.remote);
+        if is_valid {
+            self.probe = None;
             self.path = from;
         }
-        validated
+        is_valid
     }
 }

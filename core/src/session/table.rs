@@ -1,9 +1,9 @@
-//! The session table: the current session of each peer, older sessions that still receive, and their timers.
+//! The session table: each peer's current session, older sessions that still receive, and their timers.
 
 use super::accept::HalfOpen;
 use super::index::{IndexUse, SessionIndex};
 use super::scope::Scope;
-use super::state::{Phase, Session};
+use super::state::{Phase, RekeyIf, Session, Standing, Successor};
 use super::{Limits, SessionEvent};
 use crate::base::{Config, DropReason, Duration, IdMap, Instant, NodeId, Timers, Usage};
 use crate::log::debug;
@@ -21,14 +21,14 @@ struct Peer {
     current: SessionIndex,
     /// All confirmed sessions including the current one, oldest first. At most `PER_PEER`.
     sessions: Vec<SessionIndex>,
-    quarantined: bool,
+    standing: Standing,
 }
 
 #[derive(Default)]
 pub(super) struct SessionTable {
     /// Half-open, current and retired sessions by local index.
     sessions: IdMap<SessionIndex, Session>,
-    /// All processes with a confirmed session, also quarantined processes.
+    /// All processes with a confirmed session, including quarantined ones.
     peers: IdMap<NodeId, Peer>,
     half_open: HalfOpen,
     /// One timer for each session.
@@ -40,7 +40,8 @@ impl SessionTable {
         self.sessions.get(&local)
     }
 
-    /// Returns a session for changes. After a change that makes its deadline earlier, the caller calls [`Self::arm`].
+    /// Returns a session for modification. If that moves its deadline earlier, the caller must call
+    /// [`Self::arm`].
     pub(super) fn get_mut(&mut self, local: SessionIndex) -> Option<&mut Session> {
         self.sessions.get_mut(&local)
     }
@@ -57,7 +58,10 @@ impl SessionTable {
     /// Like `current`, but `None` for a quarantined peer.
     pub(super) fn usable(&self, peer: NodeId) -> Option<SessionIndex> {
         let peer = self.peers.get(&peer)?;
-        (!peer.quarantined).then_some(peer.current)
+        match peer.standing {
+            Standing::Admitted => Some(peer.current),
+            Standing::Quarantined => None,
+        }
     }
 
     /// Returns the current sessions of all peers, ordered by their ids.
@@ -65,8 +69,8 @@ impl SessionTable {
         self.peers.values().filter_map(|peer| self.get(peer.current))
     }
 
-    /// Returns the peers whose current session satisfies `filter`. This scans the table, so call it only after a
-    /// complete handshake, which costs more, or for a command.
+    /// Returns the peers whose current session satisfies `filter`. This scans the table, so only call it for
+    /// a command, or after a handshake, which is more expensive anyway.
     pub(super) fn peers_with(&self, filter: impl Fn(&Session) -> bool) -> Vec<NodeId> {
         self.currents()
             .filter(|session| filter(session))
@@ -87,7 +91,8 @@ impl SessionTable {
     /// Sets the session's timer to its next deadline.
     pub(super) fn arm(&mut self, limits: &Limits, now: Instant, local: SessionIndex) {
         if let Some(session) = self.sessions.get(&local) {
-            // Overdue work waits another microsecond. Otherwise a timer could fire without end at the same instant.
+            // Overdue work waits another microsecond. Otherwise a timer could fire forever at the same
+            // instant.
             let at = session.deadline(limits).max(now + Duration::from_micros(1));
             self.timers.set(local, at);
         }
@@ -115,109 +120,159 @@ impl SessionTable {
         let Some(local) = self.timers.pop_due(cx.now) else {
             return;
         };
-        if self
-            .get_mut(local)
-            .is_some_and(|session| session.handle_timeout(cx))
-        {
+        let Some(session) = self.get_mut(local) else {
+            return;
+        };
+
+        let is_alive = session.handle_timeout(cx);
+        if is_alive {
             self.arm(cx.limits, cx.now, local);
         } else {
             self.remove(cx, local);
         }
     }
 
-    /// Makes a half-open session the current session of its peer, and retires the others. If there are `max_sessions`
-    /// peers already, a new peer replaces the least recently used peer.
-    pub(super) fn install(&mut self, cx: &mut Scope<'_>, local: SessionIndex, quarantined: bool) {
+    /// Makes a half-open session its peer's current session, and retires the others.
+    ///
+    /// If there are already `max_sessions` peers, a new peer evicts the least recently used one.
+    pub(super) fn install(&mut self, cx: &mut Scope<'_>, local: SessionIndex, standing: Standing) {
         let Some(session) = self.sessions.get(&local) else {
             return;
         };
         debug_assert_eq!(session.phase(), Phase::HalfOpen);
-        let (id, parent) = (session.peer(), session.handshake().parent);
+        let id = session.peer();
+        let parent = session.handshake().parent;
+
         self.half_open.remove(local);
-        self.update(cx, local, |session, _| session.make_current(quarantined));
-        let old = self.peers.get(&id).map(|peer| peer.sessions.clone());
-        if old.is_none()
-            && self.peers.len() >= cx.config.tuning.max_sessions
-            && let Some(oldest) = self
-                .currents()
-                .min_by_key(|session| session.last_used())
-                .map(Session::peer)
-        {
-            cx.stats.drop(DropReason::SessionEvicted);
-            self.close(cx, oldest, kind::CLOSE, &[]);
+        self.update(cx, local, |session, _| session.make_current(standing));
+
+        let is_new_peer = self.peers.get(&id).is_none();
+        if is_new_peer && self.peers.len() >= cx.config.tuning.max_sessions {
+            self.evict_least_recently_used(cx);
         }
-        let old = old.unwrap_or_default();
+
+        let old = self.sessions_of(id);
         let peer = Peer {
             current: local,
             sessions: old.iter().copied().chain([local]).collect(),
-            quarantined,
+            standing,
         };
         self.peers.insert(id, peer);
+
+        // The older sessions keep receiving for a while, because the peer may still be sending on them.
         for &other in &old {
-            self.update(cx, other, |session, cx| {
-                session.retire(cx, parent == Some(other), quarantined)
-            });
+            let successor = if parent == Some(other) {
+                Successor::Child
+            } else {
+                Successor::Other
+            };
+            self.update(cx, other, |session, cx| session.retire(cx, successor, standing));
         }
         if old.len() >= PER_PEER {
             self.remove(cx, old[0]);
         }
+
         self.check_peer(id);
     }
 
-    /// Makes the new session of a re-key the current session. Returns whether it still exists.
+    fn evict_least_recently_used(&mut self, cx: &mut Scope<'_>) {
+        let oldest = self.currents().min_by_key(|session| session.last_used());
+        if let Some(peer) = oldest.map(Session::peer) {
+            cx.stats.drop(DropReason::SessionEvicted);
+            self.close(cx, peer, kind::CLOSE, &[]);
+        }
+    }
+
+    /// Returns a peer's confirmed sessions, oldest first. This is a copy, so the caller can change the table
+    /// while iterating.
+    fn sessions_of(&self, peer: NodeId) -> Vec<SessionIndex> {
+        self.peers
+            .get(&peer)
+            .map(|peer| peer.sessions.clone())
+            .unwrap_or_default()
+    }
+
+    /// Makes the session that a re-key created the current one. Returns whether it still exists.
     pub(super) fn replace_parent(&mut self, cx: &mut Scope<'_>, local: SessionIndex) -> bool {
-        let id = self.get(local).map(Session::peer);
-        let Some((id, peer)) = id.and_then(|id| Some((id, self.peers.get(&id)?))) else {
+        let Some(id) = self.get(local).map(Session::peer) else {
+            return false;
+        };
+        let Some(peer) = self.peers.get(&id) else {
             // All sessions with the peer were closed during the handshake.
             self.remove(cx, local);
             return false;
         };
+
         debug!("session", "session keys replaced");
         cx.stats.rekeys += 1;
-        self.install(cx, local, peer.quarantined);
+        self.install(cx, local, peer.standing);
+
         // The key ring may have changed during the handshake.
-        self.apply_ring(cx, id, false);
+        self.apply_ring(cx, id, RekeyIf::KeyRemoved);
         true
     }
 
     /// Handles a datagram on a retired session.
     ///
-    /// After simultaneous dials, each node may consider a different session the newest. Both change to the session
-    /// that the node with the smaller id initiated, as soon as they see that the peer has it.
+    /// After simultaneous dials, each node may consider a different session the newest. Both switch to the
+    /// session that the node with the smaller id initiated, as soon as they see that the peer has it.
     pub(super) fn converge(&mut self, cx: &mut Scope<'_>, local: SessionIndex) {
-        if self
-            .get_mut(local)
-            .is_some_and(|session| session.extend_retirement(cx))
-            && let Some(session) = self.sessions.get(&local)
-            && session.handshake().initiator == (cx.own.id < session.peer())
-            && let Some(peer) = self.peers.get_mut(&session.peer())
-            && self
-                .sessions
-                .get(&peer.current)
-                .is_some_and(|current| session.is_simultaneous_with(current))
-        {
-            let (id, quarantined) = (session.peer(), peer.quarantined);
-            let old = core::mem::replace(&mut peer.current, local);
-            self.update(cx, local, |session, _| session.make_current(quarantined));
-            self.update(cx, old, |session, cx| session.retire(cx, false, quarantined));
-            self.check_peer(id);
+        let Some(session) = self.get_mut(local) else {
+            return;
+        };
+        let may_be_newest = session.extend_retirement(cx);
+        if !may_be_newest {
+            return;
         }
+
+        // Both nodes prefer the session that the one with the smaller id initiated.
+        let id = session.peer();
+        let is_preferred = session.handshake().initiator == (cx.own.id < id);
+        if !is_preferred || !self.is_simultaneous_with_current(local) {
+            return;
+        }
+
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        let standing = peer.standing;
+        let old = core::mem::replace(&mut peer.current, local);
+        self.update(cx, local, |session, _| session.make_current(standing));
+        self.update(cx, old, |session, cx| {
+            session.retire(cx, Successor::Other, standing)
+        });
+        self.check_peer(id);
+    }
+
+    /// Returns whether a session and its peer's current session result from simultaneous handshakes.
+    fn is_simultaneous_with_current(&self, local: SessionIndex) -> bool {
+        let Some(session) = self.get(local) else {
+            return false;
+        };
+        self.current(session.peer())
+            .and_then(|current| self.get(current))
+            .is_some_and(|current| session.is_simultaneous_with(current))
     }
 
     /// Removes the half-open sessions whose key is no longer in the ring.
     pub(super) fn remove_unkeyed(&mut self, cx: &mut Scope<'_>) {
-        let handshakes = self.sessions.values().map(Session::handshake);
-        let unkeyed = handshakes.filter(|handshake| cx.keys.position(handshake.key).is_none());
-        for local in unkeyed.map(|handshake| handshake.local).collect::<Vec<_>>() {
+        let unkeyed: Vec<SessionIndex> = self
+            .sessions
+            .values()
+            .map(Session::handshake)
+            .filter(|handshake| cx.keys.position(handshake.key).is_none())
+            .map(|handshake| handshake.local)
+            .collect();
+
+        for local in unkeyed {
             self.remove_half_open(cx, local);
         }
     }
 
-    /// Applies the key ring to the sessions of a peer; see [`Session::apply_ring`].
-    pub(super) fn apply_ring(&mut self, cx: &mut Scope<'_>, peer: NodeId, check_sealing_key: bool) {
-        let sessions = self.peers.get(&peer).map(|peer| peer.sessions.clone());
-        for local in sessions.unwrap_or_default() {
-            self.update(cx, local, |session, cx| session.apply_ring(cx, check_sealing_key));
+    /// Applies the key ring to a peer's sessions; see [`Session::apply_ring`].
+    pub(super) fn apply_ring(&mut self, cx: &mut Scope<'_>, peer: NodeId, rekey_if: RekeyIf) {
+        for local in self.sessions_of(peer) {
+            self.update(cx, local, |session, cx| session.apply_ring(cx, rekey_if));
         }
     }
 
@@ -231,41 +286,54 @@ impl SessionTable {
         }
     }
 
-    /// Removes a session and everything that belongs to it. If it was the current session, the newest other session of
-    /// the peer replaces it. If there is no other session, the peer is down.
+    /// Removes a session and everything that belongs to it.
     pub(super) fn remove(&mut self, cx: &mut Scope<'_>, local: SessionIndex) {
         let Some(session) = self.sessions.remove(&local) else {
             return;
         };
         self.timers.clear(local);
         cx.indexes.release(local, IndexUse::Session);
-        let (id, phase) = (session.peer(), session.phase());
+
+        let id = session.peer();
+        let phase = session.phase();
         if let Some(child) = session.end(cx) {
             // The recursion ends here: a half-open session has no children.
             self.remove_half_open(cx, child);
         }
+
         if phase == Phase::HalfOpen {
-            return self.half_open.remove(local);
+            self.half_open.remove(local);
+        } else {
+            self.detach_from_peer(cx, id, local);
         }
+    }
+
+    /// Takes a removed session off its peer's list. If it was the current session, the peer's newest
+    /// remaining one takes over. If none remains, the peer is down.
+    fn detach_from_peer(&mut self, cx: &mut Scope<'_>, id: NodeId, local: SessionIndex) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
         peer.sessions.retain(|&other| other != local);
-        let quarantined = peer.quarantined;
+
+        let standing = peer.standing;
         match peer.sessions.last() {
             Some(&newest) if peer.current == local => {
                 peer.current = newest;
-                self.update(cx, newest, |session, _| session.make_current(quarantined));
+                self.update(cx, newest, |session, _| session.make_current(standing));
             }
             Some(_) => {}
             None => {
                 self.peers.remove(&id);
-                if !quarantined {
+
+                // To the rest of the node, a quarantined peer is down already.
+                if standing == Standing::Admitted {
                     debug!("session", peer = %id, "the last session with a peer has ended");
                     cx.out.report(SessionEvent::Down { peer: id });
                 }
             }
         }
+
         self.check_peer(id);
     }
 
@@ -279,29 +347,29 @@ impl SessionTable {
 
     /// Ends all sessions with a peer without notifying it.
     pub(super) fn drop_peer(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
-        let sessions = self.peers.get(&peer).map(|peer| peer.sessions.clone());
-        for local in sessions.unwrap_or_default() {
+        for local in self.sessions_of(peer) {
             self.remove(cx, local);
         }
     }
 
-    /// Ends the sessions with all other processes at the address `addr`, because process `except` answers there now.
+    /// Ends the sessions with all other processes at the address `addr`, because process `except` answers
+    /// there now.
     ///
-    /// Otherwise datagrams on these sessions would reach a process that does not know them, and that dials again and
-    /// again because of them.
+    /// Otherwise datagrams on these sessions would reach a process that does not know them, and make it dial
+    /// over and over.
     pub(super) fn drop_others_at(&mut self, cx: &mut Scope<'_>, addr: SocketAddr, except: NodeId) {
         for id in self.peers_with(|session| session.addr() == addr && session.peer() != except) {
             self.drop_peer(cx, id);
         }
     }
 
-    /// Asserts that the entry of a peer agrees with its sessions.
+    /// Asserts that a peer's entry agrees with its sessions.
     fn check_peer(&self, id: NodeId) {
         debug_assert!(self.peers.get(&id).is_none_or(|peer| {
             let agrees = |&local| {
                 self.get(local).is_some_and(|session| {
                     session.peer() == id
-                        && session.is_quarantined() == peer.quarantined
+                        && session.is_quarantined() == (peer.standing == Standing::Quarantined)
                         && (session.phase() == Phase::Current) == (local == peer.current)
                 })
             };
@@ -319,12 +387,15 @@ impl SessionTable {
             .filter(|session| session.phase() != Phase::HalfOpen)
             .count();
         debug_assert_eq!(confirmed, per_peer().sum::<usize>());
-        let (max_peers, from_m1) = (config.tuning.max_sessions, self.half_open.len());
+
+        let max_peers = config.tuning.max_sessions;
+        let from_m1 = self.half_open.len();
         usage.row("peers with sessions", self.peers.len(), max_peers);
         usage.row("worst sessions", per_peer().max().unwrap_or(0), PER_PEER);
         usage.row("sessions", confirmed, max_peers * PER_PEER);
         usage.row("half-open sessions", from_m1, config.tuning.max_half_open);
-        // At most one for each session.
+
+        // The remaining half-open sessions come from re-keys, of which each session has at most one.
         let rekeys = self.sessions.len() - confirmed - from_m1;
         usage.row("half-open re-keys", rekeys, max_peers * PER_PEER);
     }

@@ -249,12 +249,14 @@ impl Net {
         for steps in 0.. {
             assert!(steps < 1_000_000, "the sessions never become idle");
             self.drain();
+
             let timers = self.sides.iter().filter_map(|s| s.sessions.poll_timeout());
             let next = timers.chain(self.in_flight.front().map(|(at, _)| *at)).min();
             let Some(next) = next.filter(|&next| next <= end) else {
                 break;
             };
             self.now = self.now.max(next);
+
             let now = self.now;
             if self.in_flight.front().is_some_and(|(at, _)| *at <= now)
                 && let Some((_, datagram)) = self.in_flight.pop_front()
@@ -264,6 +266,7 @@ impl Net {
                 }
                 continue;
             }
+
             for side in &mut self.sides {
                 side.with(now, |s, cx| s.handle_timeout(cx));
             }

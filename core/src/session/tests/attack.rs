@@ -43,8 +43,10 @@ fn datagrams_are_dropped_when_any_bit_flips() {
     for kind in 1..=5 {
         let (mut net, intercepted) = intercept(kind);
         let to = receiver(&mut net, &intercepted);
-        let (now, before) = (net.now, net.log.len());
+        let now = net.now;
+        let before = net.log.len();
         let opened = net.sides[to].stats.datagrams_opened;
+
         for bit in 0..intercepted.bytes.len() * 8 {
             let mut bytes = intercepted.bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -53,12 +55,14 @@ fn datagrams_are_dropped_when_any_bit_flips() {
             let after: u64 = net.sides[to].stats.drops().map(|(_, n)| n).sum();
             assert_eq!(after, drops + 1, "kind {kind}, bit {bit}");
         }
+
         assert_eq!(net.sides[to].stats.datagrams_opened, opened, "kind {kind}");
         assert!(
             net.sides[to].sessions.out.datagram_count() == 0,
             "kind {kind} was answered"
         );
         assert!(net.sides[to].sessions.table.half_open_count() <= 1);
+
         // The unchanged datagram is still accepted.
         net.send(intercepted);
         net.run_secs(1);
@@ -197,13 +201,16 @@ fn member_connects_when_replayed_hellos_use_up_rate() {
     let mut net = Net::new([base(), limited, base()]);
     net.dial(2, B);
     net.run_ms(10);
+
     // The member needs its last retransmission.
-    let (member, mut lost) = (net.sides[A].addr, 0);
+    let member = net.sides[A].addr;
+    let mut lost = 0;
     net.delivery = Box::new(move |_, datagram| {
         let is_lost = datagram.kind() == Kind::Challenge as u8 && datagram.to == member && lost < 2;
         lost += u32::from(is_lost);
         usize::from(!is_lost)
     });
+
     for ms in 0..2_000 {
         if ms == 105 {
             net.dial(A, B);
@@ -216,6 +223,7 @@ fn member_connects_when_replayed_hellos_use_up_rate() {
             net.sides[B].receive(net.now, from, hello.bytes.clone());
         }
     }
+
     net.assert_open();
     assert!(net.sides[B].dropped(DropReason::ChallengeRate) > 1_000);
 }

@@ -1,7 +1,7 @@
 //! Re-keying, expiry, change of address, and closing of sessions.
 
 use super::*;
-use crate::session::state::{Handshake, Phase};
+use crate::session::state::{Handshake, Phase, Successor};
 use core::net::IpAddr;
 
 fn current(net: &Net, side: usize, other: usize) -> &Handshake {
@@ -98,7 +98,10 @@ fn replaced_session_receives_for_15_more_seconds() {
     }
     assert!(matches!(
         net.sides[B].sessions.table.get(old).unwrap().phase(),
-        Phase::Retired { rekeyed: true, .. }
+        Phase::Retired {
+            successor: Successor::Child,
+            ..
+        }
     ));
     let (before, from) = (net.sides[B].frames.len(), net.sides[A].addr);
     net.run_secs(10);
@@ -275,8 +278,11 @@ fn unvalidated_address_gets_one_answer_no_larger() {
     let challenge = (kind::PATH_CHALLENGE, &[7; 8][..]);
     let keepalive = (kind::KEEPALIVE, &[][..]);
     let elsewhere = SocketAddr::from(([203, 0, 113, 9], 7000));
-    let (to_initiator, to_responder) = ((B, A), (A, B));
-    // The frames of one datagram, and the number of answers to its source address and to the session's address.
+    let to_initiator = (B, A);
+    let to_responder = (A, B);
+
+    // The frames of one datagram, and the number of answers to its source address and to the session's
+    // address.
     for ((sender, receiver), frames, expected) in [
         (to_initiator, &[data][..], (1, 0)),
         (to_initiator, &[challenge], (1, 0)),
@@ -288,7 +294,9 @@ fn unvalidated_address_gets_one_answer_no_larger() {
         (to_responder, &[keepalive, keepalive], (0, 2)),
     ] {
         let mut net = Net::pair().open();
-        let (now, to) = (net.now, net.id(receiver));
+        let now = net.now;
+        let to = net.id(receiver);
+
         let mut bytes = Vec::new();
         let session = net.sides[sender].sessions.begin(to, &mut bytes).unwrap();
         for &(kind, body) in frames {
@@ -298,9 +306,12 @@ fn unvalidated_address_gets_one_answer_no_larger() {
             .sessions
             .finish(now, session, &mut bytes)
             .unwrap();
-        let (len, before) = (bytes.len(), net.log.len());
+
+        let len = bytes.len();
+        let before = net.log.len();
         net.sides[receiver].receive(now, elsewhere, bytes);
         net.run_ms(10);
+
         let (there, home): (Vec<_>, Vec<_>) = net.log[before..].iter().partition(|f| f.to == elsewhere);
         assert_eq!((there.len(), home.len()), expected, "{receiver} gets {frames:?}");
         assert!(

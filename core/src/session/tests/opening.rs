@@ -5,8 +5,11 @@ use super::*;
 #[test]
 fn dial_opens_session_for_both_processes() {
     let mut net = Net::pair().open();
-    let (a, b) = (net.id(A), net.id(B));
-    let (addr_a, addr_b) = (net.sides[A].addr, net.sides[B].addr);
+    let a = net.id(A);
+    let b = net.id(B);
+    let addr_a = net.sides[A].addr;
+    let addr_b = net.sides[B].addr;
+
     let Some(SessionEvent::Up {
         peer,
         addr,
@@ -25,6 +28,7 @@ fn dial_opens_session_for_both_processes() {
         net.sides[B].events[..],
         [SessionEvent::Up { peer, addr, observed: None, initiator: false, .. }] if peer == a && addr == addr_a
     ));
+
     net.exchange_frames(5);
     assert_eq!(net.sides[A].frames[0], (b, 0x10, b"b".to_vec()));
     assert!(net.sides.iter().all(|s| s.stats.drops().count() == 0));

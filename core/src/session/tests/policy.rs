@@ -180,6 +180,7 @@ fn peer_with_other_settings_is_quarantined_until_silent() {
     ]);
     net.dial(A, B);
     net.run_secs(1);
+
     let reasons = vec![
         QuarantineReason::Setting {
             name: "cluster_size",
@@ -192,7 +193,8 @@ fn peer_with_other_settings_is_quarantined_until_silent() {
             theirs: 9_000,
         },
     ];
-    let (peer, addr) = (net.id(B), net.sides[B].addr);
+    let peer = net.id(B);
+    let addr = net.sides[B].addr;
     let expected = None;
     assert_eq!(
         net.sides[A].events,
@@ -212,14 +214,17 @@ fn peer_with_other_settings_is_quarantined_until_silent() {
         (0, false)
     );
     assert!(!net.send_frame(A, B, b"x"));
+
     // The peer is dialled every 10 seconds and stays quarantined.
     net.run_secs(120);
     assert_eq!((quarantined(&net.sides[A]), net.sides[A].events.len()), (1, 1));
     assert_eq!(net.sides[A].sessions.quarantined().len(), 1);
+
     // A dial reports the quarantine again.
     net.dial(A, B);
     net.run_secs(1);
     assert_eq!((quarantined(&net.sides[A]), quarantined(&net.sides[B])), (2, 1));
+
     // The quarantine ends when the peer does not answer any longer.
     net.delivery = Box::new(|_, _| 0);
     net.run_secs(31);

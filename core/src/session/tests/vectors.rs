@@ -1,5 +1,5 @@
-//! Test vectors of the handshake and of a sealed datagram. They are in `docs/design/wire.md`: a different result means that
-//! the wire format has changed.
+//! Test vectors of the handshake and of a sealed datagram. They are in `docs/design/wire.md`: a different
+//! result means that the wire format has changed.
 
 use super::*;
 use crate::wire::vectors::check;
@@ -13,6 +13,7 @@ fn handshake_and_sealed_datagram_match_vectors() {
     net.dial(A, B);
     net.run_ms(10);
     net.send_frame(A, B, b"quorate");
+
     // The first value drawn is the root of the challenge secrets.
     let ephemeral = |n| {
         let mut secrets = KeyRng::new(&[n; 32]);
@@ -23,6 +24,7 @@ fn handshake_and_sealed_datagram_match_vectors() {
         ("handshake.initiator_secret", ephemeral(1)),
         ("handshake.responder_secret", ephemeral(2)),
     ];
+
     let names = [
         "handshake.hello",
         "handshake.challenge",
