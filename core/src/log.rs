@@ -1,6 +1,6 @@
 //! Logging macros, which expand to nothing without the `tracing` feature.
 //!
-//! The first argument is the target below `quorate::core`. The others are evaluated only if a subscriber
+//! The first argument names the target under `quorate::core`. The others are evaluated only if a subscriber
 //! wants the event, so they must have no side effects. Never log a key, a payload or a witness URL.
 
 /// Logs a protocol decision. Not for anything that happens per lock, message or heartbeat.

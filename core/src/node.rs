@@ -1,4 +1,8 @@
-//! The facade: owns the parts, routes frames between them and fills outgoing datagrams.
+//! The [`Node`] facade, which owns the protocol's parts, routes incoming frames to them and packs their
+//! output into datagrams.
+//!
+//! This file holds the constructors and the inputs. After an input, `settle` propagates its effects between
+//! the parts, and the driver collects the results through the `poll_*` methods in `outputs`.
 
 mod locks;
 mod messages;
@@ -26,32 +30,43 @@ use core::fmt;
 use core::net::SocketAddr;
 use zeroize::Zeroize as _;
 
-/// One member of a cluster, as a state machine without I/O. The [crate documentation](crate) explains how to drive
-/// it.
+/// One member of a cluster, as a state machine without I/O.
+///
+/// The [crate documentation](crate) explains how to drive it.
 pub struct Node {
     config: Config,
     id: NodeId,
+    /// Handshakes and encryption.
     sessions: Sessions,
+    /// Resolves and dials the seeds.
     discovery: Discovery,
+    /// The member list and the failure detector (SWIM).
     membership: Membership,
+    /// The application's messages and requests.
     messaging: Messaging,
+    /// This node's part in its Raft group, and the locks built on it.
     participant: Participant,
+    /// Frames waiting to be packed into datagrams.
     outbox: Outbox,
+    /// Events waiting for [`Node::poll_event`].
     events: VecDeque<Event>,
-    /// Number of `events` that `settle` has already examined.
+    /// How many events at the front of `events` have already been examined by `settle`.
     examined: usize,
-    /// Peers whose frames wait until a session is open.
+    /// Peers whose frames are held back until a session opens.
     awaiting_session: BTreeSet<NodeId>,
     stats: Stats,
+    /// The quorum state as of the last `settle`, kept to detect changes.
     has_quorum: bool,
+    /// Whether there were no other members as of the last `settle`.
     alone: bool,
     state: State,
     /// When the next [`ClusterEvent::NotReady`](crate::ClusterEvent::NotReady) is due.
     explain_at: Instant,
 }
 
-/// How long after its start a node that is not ready reports why, and the interval of further reports.
+/// How long after startup a node first reports why it is not ready.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
+/// The interval between further reports.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Progress of [`Node::leave`].
@@ -62,16 +77,17 @@ enum State {
     Left,
 }
 
-/// Why a datagram has not reached its destination, according to the operating system. Such errors are not
-/// authenticated, so they never end a lease or remove a member.
+/// Why a datagram did not reach its destination, according to the operating system.
+///
+/// These errors are not authenticated, so they never end a lease or remove a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TransmitError {
-    /// The destination has no route, or no process listens there.
+    /// There is no route to the destination, or no process is listening there.
     Unreachable,
-    /// An earlier datagram was sent, and the network has answered with an ICMP error such as "port unreachable".
+    /// An earlier datagram was sent, and the network answered with an ICMP error such as "port unreachable".
     Undelivered,
-    /// The socket does not support the address family of the destination.
+    /// The socket does not support the destination's address family.
     AddressFamily,
     /// The datagram is larger than the path allows.
     TooLarge,
@@ -91,8 +107,9 @@ impl fmt::Display for TransmitError {
     }
 }
 
-/// Builds the [`Context`] of a call. It is a macro because it borrows single fields; a method would borrow the whole
-/// node.
+/// Builds the [`Context`] for a call into a part.
+///
+/// This is a macro so that it borrows individual fields. A method would borrow the whole node.
 macro_rules! context {
     ($node:ident, $now:expr) => {
         &mut Context {
@@ -109,14 +126,15 @@ use context;
 impl Node {
     /// Creates a node that uses the portable implementation of ChaCha20-Poly1305.
     ///
-    /// `seed` must be 32 fresh random bytes from the operating system at every start: the node's id and all its keys
-    /// are derived from it. `wall` is the wall clock at `now`. It is used only for lock tokens, for planned runs
-    /// ([`Node::read_run`]), and to detect clocks that are far apart. [`Node::set_wall`] keeps it up to date.
+    /// `seed` must be 32 fresh random bytes from the operating system at every start: the node's id and all
+    /// its keys are derived from it. `wall` is the wall clock at `now`. It is used only for lock tokens, for
+    /// planned runs ([`Node::read_run`]), and to detect clocks that are far apart. [`Node::set_wall`] keeps
+    /// it up to date.
     ///
-    /// Call [`Node::add_entropy`] regularly, so that a memory dump does not open old traffic.
+    /// Call [`Node::add_entropy`] regularly, so that a memory dump cannot be used to decrypt past traffic.
     ///
     /// # Errors
-    /// [`ConfigError`] with everything that [`Config::validate`] finds.
+    /// [`ConfigError`] with every problem that [`Config::validate`] finds.
     pub fn new(config: Config, seed: [u8; 32], now: Instant, wall: WallTime) -> Result<Self, ConfigError> {
         Self::build(config, seed, now, wall, Crypto::default())
     }
@@ -125,7 +143,7 @@ impl Node {
     /// parameters.
     ///
     /// # Errors
-    /// [`ConfigError`] with everything that [`Config::validate`] finds.
+    /// [`ConfigError`] with every problem that [`Config::validate`] finds.
     pub fn with_aead(
         config: Config,
         seed: [u8; 32],
@@ -139,7 +157,7 @@ impl Node {
     /// Creates a node that uses a checksum instead of cryptography, for simulators.
     ///
     /// # Errors
-    /// [`ConfigError`] with everything that [`Config::validate`] finds.
+    /// [`ConfigError`] with every problem that [`Config::validate`] finds.
     #[cfg(feature = "simulation")]
     pub fn simulated(
         config: Config,
@@ -158,9 +176,12 @@ impl Node {
         crypto: Crypto,
     ) -> Result<Self, ConfigError> {
         config.validate()?;
-        let mut id = NodeId::from_bytes(Rng::new(&seed, Stream::Identity).bytes());
         let tuning = &mut config.tuning;
         tuning.probe_timeout = tuning.probe_timeout.min(tuning.heartbeat_interval);
+
+        // The id comes from the seed, so a restarted process is a new node. With named voters, it also
+        // encodes the name's position in the list, so that every vote and seat can be traced to a name.
+        let mut id = NodeId::from_bytes(Rng::new(&seed, Stream::Identity).bytes());
         if config.locks.mode() == LockMode::Voters {
             if config.name.is_empty() {
                 return Err(ConfigError::one("name", "\"\"", "set if voters is set"));
@@ -170,6 +191,7 @@ impl Node {
                 None => config.role = Role::Observer,
             }
         }
+
         let mut node = Self {
             id,
             sessions: Sessions::new(&config, id, &seed, crypto),
@@ -188,37 +210,45 @@ impl Node {
             explain_at: now + EXPLAIN_AFTER,
             config,
         };
+
+        // The parts have derived their keys, so drop the originals. A copy of the key ring in the config
+        // would outlive a key rotation.
         seed.zeroize();
-        // The sessions have already derived their keys. A copy here would outlive a key rotation.
         node.config.security = Security::Unset;
-        node.has_quorum = node.count_quorum(now);
+
+        node.has_quorum = node.compute_has_quorum(now);
         node.settle(now);
         Ok(node)
     }
 
-    /// Handles a received datagram. `from` is its [`Path`], or only the sender's address if this machine has a single
-    /// one. The datagram is decrypted in place, so the buffer has no useful content afterwards.
+    /// Handles a received datagram.
     ///
-    /// **SAFETY (renewal)** `now` must be read after the datagram was received. A leader counts leases from `now`,
-    /// and the process can be stopped between any two steps. With an earlier time, the leader would grant a lock
-    /// again while the local lease of its holder is still valid.
+    /// `from` is its [`Path`], or just the sender's address if this machine has only one address. The
+    /// datagram is decrypted in place, so the buffer holds nothing useful afterwards.
+    ///
+    /// **SAFETY (renewal)** `now` must be read after the datagram was received. A leader measures leases from
+    /// `now`, and the process can be paused between any two steps. Given an earlier time, the leader could
+    /// grant a lock again while the holder's local lease is still valid.
     ///
     /// This call cannot fail: invalid input is dropped and counted in [`Stats`]. It does not fire timers.
     pub fn handle_datagram(&mut self, now: Instant, from: impl Into<Path>, datagram: &mut [u8]) {
         if self.state == State::Left || self.config.locks.mode() == LockMode::Alone {
             return;
         }
+
         self.stats.datagrams_received += 1;
         self.stats.bytes_received += datagram.len() as u64;
+
         let received = self
             .sessions
             .handle_datagram(context!(self, now), from.into(), datagram);
         match received {
             Some(Received::Frames(opened)) => {
-                // This datagram may complete a handshake. The other parts have to know the peer before they receive
-                // its frames.
+                // This datagram may have completed a handshake. The other parts must learn about the
+                // peer before they see its frames.
                 self.drain_sessions(now);
                 self.participant.peer_heard(context!(self, now), opened.peer);
+
                 let frames = datagram.get(opened.frames.clone()).unwrap_or_default();
                 self.route(now, &opened, frames);
             }
@@ -228,44 +258,50 @@ impl Node {
             }
             None => {}
         }
+
         self.settle(now);
     }
 
-    /// Handles frames as if `peer` had sealed them, for fuzzing. Frames of the session itself are skipped.
+    /// Handles frames as if `peer` had sealed them, for fuzzing. Session-layer frames are skipped.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     pub fn handle_frames(&mut self, now: Instant, peer: NodeId, frames: &[u8]) {
-        let mut sealed = Frames::new(frames);
-        for frame in sealed.by_ref().filter(|frame| frame.kind < 0x60) {
-            self.route_frame(now, peer, frame);
+        for frame in Frames::new(frames) {
+            if frame.kind < kind::REKEY_M1 {
+                self.route_frame(now, peer, frame);
+            }
         }
         self.settle(now);
     }
 
+    /// Dispatches the frames of a decrypted datagram.
     fn route(&mut self, now: Instant, opened: &Opened, bytes: &[u8]) {
         let mut frames = Frames::new(bytes);
         for frame in frames.by_ref() {
             if matches!(frame.kind, kind::REKEY_M1..=kind::KEEPALIVE) {
-                if self
+                let handled = self
                     .sessions
-                    .handle_frame(context!(self, now), opened, frame.kind, frame.body)
-                    .is_err()
-                {
+                    .handle_frame(context!(self, now), opened, frame.kind, frame.body);
+                if handled.is_err() {
                     self.stats.drop(DropReason::MalformedFrame);
                 }
             } else {
                 self.route_frame(now, opened.peer, frame);
             }
         }
+
         if frames.malformed() {
             self.stats.drop(DropReason::MalformedFrame);
         }
     }
 
+    /// Passes a frame from above the session layer to the part that owns its type.
     fn route_frame(&mut self, now: Instant, peer: NodeId, frame: Frame<'_>) {
+        // A peer that was declared failed may still be sending other traffic. Membership then tells it so.
         if !matches!(frame.kind, kind::JOIN..=kind::DETAILS) {
             self.membership.peer_heard(context!(self, now), peer);
         }
+
         let handled = match frame.kind {
             kind::JOIN..=kind::DETAILS => {
                 let handled = self
@@ -280,7 +316,8 @@ impl Node {
             }
             kind::DATA..=kind::LOST | kind::REQUEST..=kind::VALUE => {
                 if self.membership.get(peer).is_none() {
-                    return self.stats.drop(DropReason::NotAMember);
+                    self.stats.drop(DropReason::NotAMember);
+                    return;
                 }
                 self.messaging
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
@@ -293,57 +330,73 @@ impl Node {
                 self.participant
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
             }
-            _ => return self.stats.drop(DropReason::UnknownFrame),
+            _ => {
+                self.stats.drop(DropReason::UnknownFrame);
+                return;
+            }
         };
+
         if handled.is_err() {
             self.stats.drop(DropReason::MalformedFrame);
         }
     }
 
-    /// Handles all timers that are due at `now`. A call before [`Node::poll_timeout`] does no harm.
+    /// Handles all timers that are due at `now`. Calling this before the deadline from [`Node::poll_timeout`]
+    /// is harmless.
     ///
-    /// Pass received datagrams to [`Node::handle_datagram`] first. Otherwise, after a pause of the process, the node
-    /// suspects peers whose answers still wait in the socket.
+    /// Pass received datagrams to [`Node::handle_datagram`] first. Otherwise a process that was paused
+    /// suspects peers whose replies are still waiting in the socket buffer.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.state == State::Left {
             return;
         }
-        // Membership comes first, because it measures the delay of this call by its own deadline.
+
+        // Membership goes first, because it uses its own deadline to measure how late this call is.
         self.membership.handle_timeout(context!(self, now));
         self.sessions.handle_timeout(context!(self, now));
-        let has_quorum = self.may_broadcast();
+
+        let may_broadcast = self.may_broadcast();
+        let alive_addr = |id| match self.membership.get(id) {
+            Some(member) if member.state == MemberState::Alive => Some(member.addr),
+            _ => None,
+        };
         self.messaging
-            .handle_timeout(context!(self, now), has_quorum, |id| {
-                let member = self.membership.get(id)?;
-                (member.state == MemberState::Alive).then_some(member.addr)
-            });
+            .handle_timeout(context!(self, now), may_broadcast, alive_addr);
+
         self.participant.handle_timeout(context!(self, now));
-        let (membership, me) = (&self.membership, self.id);
+        self.handle_discovery_timeout(now);
+        self.settle(now);
+
+        // This needs no timer of its own: a node that is not ready always has other timers running.
+        if now >= self.explain_at && self.state != State::Left {
+            self.explain_at = now + EXPLAIN_INTERVAL;
+            if let Some(reason) = self.not_ready(now) {
+                self.events
+                    .push_back(Event::Cluster(ClusterEvent::NotReady(reason)));
+            }
+        }
+    }
+
+    /// Runs discovery's timers, which need to know who is already a member.
+    fn handle_discovery_timeout(&mut self, now: Instant) {
+        let membership = &self.membership;
+
         self.discovery.report_virtual_seeds(context!(self, now), |node| {
-            node == me || membership.get(node).is_some()
+            node == self.id || membership.get(node).is_some()
         });
         self.discovery
             .handle_timeout(context!(self, now), self.alone, |peer, addr| {
                 membership.member_at(addr).is_some()
                     || peer.is_some_and(|peer| membership.get(peer).is_some())
             });
-        self.settle(now);
-        // This needs no timer of its own: a node that is not ready always has other timers.
-        if now >= self.explain_at && self.state != State::Left {
-            self.explain_at = now + EXPLAIN_INTERVAL;
-            self.events.extend(
-                self.not_ready(now)
-                    .map(ClusterEvent::NotReady)
-                    .map(Event::Cluster),
-            );
-        }
     }
 
-    /// Mixes 32 fresh random bytes into the generator of handshake keys.
+    /// Mixes 32 fresh random bytes into the generator for handshake keys.
     ///
-    /// Call this before the first [`Node::handle_datagram`], once the node will no longer be moved, and then every
-    /// second. Wipe the bytes afterwards. Without these calls, all session keys follow from the seed. Copies of the seed
-    /// stay in memory, so a memory dump would open all traffic recorded since the start.
+    /// Call this before the first [`Node::handle_datagram`], once the node will no longer be moved, and then
+    /// every second. Wipe the bytes afterwards. Without these calls, all session keys can be derived from the
+    /// seed. Copies of the seed stay in memory, so a memory dump could decrypt all traffic recorded since the
+    /// start.
     ///
     /// Predictable bytes do not weaken the keys. A simulator need not call this.
     pub fn add_entropy(&mut self, entropy: &[u8; 32]) {
@@ -351,13 +404,13 @@ impl Node {
     }
 
     /// Sets the wall clock at `now`. Call this before each [`Node::handle_timeout`], so that the node follows
-    /// corrections of the clock. Between two calls, the node advances the wall clock with the monotonic clock.
+    /// clock adjustments. Between calls, the node extrapolates the wall clock from the monotonic clock.
     pub const fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.participant.set_wall(now, wall);
     }
 
-    /// Handles the answer to a request from [`Node::poll_resolve`]. An empty `addrs` means that the resolution
-    /// failed. Port 0 stands for the port of the request. At most 256 addresses of an answer are used.
+    /// Handles the answer to a request from [`Node::poll_resolve`]. An empty `addrs` means that resolution
+    /// failed. Port 0 stands for the port in the request. At most 256 addresses of an answer are used.
     pub fn handle_resolved(&mut self, now: Instant, id: ResolveId, addrs: &[SocketAddr]) {
         if self.state == State::Running {
             self.discovery.resolved(context!(self, now), id, addrs);
@@ -365,10 +418,10 @@ impl Node {
         }
     }
 
-    /// Handles the answer to a call from [`Node::poll_witness`]. The answer to an earlier call is ignored.
+    /// Handles the answer to a call from [`Node::poll_witness`]. Answers to superseded calls are ignored.
     ///
-    /// **SAFETY (takeover)** `now` must be read after the answer has arrived. The wait for the leases of another group
-    /// counts from `now`, and the process can be stopped between any two steps.
+    /// **SAFETY (takeover)** `now` must be read after the answer has arrived. The wait for another group's
+    /// leases is measured from `now`, and the process can be paused between any two steps.
     pub fn handle_witness(&mut self, now: Instant, id: WitnessCallId, answer: WitnessAnswer) {
         if self.state != State::Left {
             self.participant.handle_witness(context!(self, now), id, answer);
@@ -376,32 +429,36 @@ impl Node {
         }
     }
 
-    /// Sets the addresses at which other machines may reach this node's socket, the likeliest first. Unless `advertise`
-    /// is set, the node writes the first four into the record of the witness, so that nodes without seeds find it.
+    /// Sets the addresses at which other machines may reach this node's socket, most likely first. Unless
+    /// `advertise` is set, the node writes the first four into the witness record, so that nodes without
+    /// seeds can find it.
     pub fn set_local_addrs(&mut self, addrs: &[SocketAddr]) {
         self.participant.set_local_addrs(addrs);
     }
 
-    /// Records that the operating system refused to send a datagram to this address, and counts it in [`Stats`].
+    /// Records that the operating system refused to send a datagram to this address, and counts it in
+    /// [`Stats`].
     ///
-    /// [`TransmitError::Undelivered`] is not counted. It is a hint that a process may have died. If the address is the
-    /// coordinator's, the node probes the coordinator, and asks for an election without waiting for `election_timeout`
-    /// if no probe is answered.
+    /// [`TransmitError::Undelivered`] is not counted. It is a hint that a process may have died. If the
+    /// address is the coordinator's, the node probes the coordinator, and if no probe is answered, calls for
+    /// an election without waiting for `election_timeout`.
     pub fn handle_transmit_error(&mut self, now: Instant, to: SocketAddr, error: TransmitError) {
         if error != TransmitError::Undelivered {
             self.sessions.send_failed(to, error);
             self.stats.drop(DropReason::SendRefusal);
-        } else if let Some(member) = self
-            .membership
-            .member_at(to)
-            .filter(|_| self.state != State::Left)
+            return;
+        }
+
+        // An ICMP error can be forged, so it only serves as a hint to probe the member.
+        if let Some(member) = self.membership.member_at(to)
+            && self.state != State::Left
         {
             self.participant.handle_hint(now, &self.config, member);
             self.settle(now);
         }
     }
 
-    /// Resolves the names of the seeds again, without waiting for `refresh_interval`.
+    /// Resolves the seeds' host names again, without waiting for `refresh_interval`.
     pub fn refresh(&mut self, now: Instant) {
         if self.state == State::Running {
             self.discovery.refresh(&self.config, now);
@@ -409,21 +466,22 @@ impl Node {
         }
     }
 
-    /// Replaces the key ring. Its first key seals datagrams, and all its keys are accepted. Open sessions change to
-    /// the first key within 30 s, and sessions under a removed key end within 10 s. This has no effect on an insecure
-    /// cluster.
+    /// Replaces the key ring.
+    ///
+    /// The first key seals datagrams, and all keys are accepted. Open sessions switch to the first key within
+    /// 30 s, and sessions that use a removed key end within 10 s. This has no effect on an insecure cluster.
     pub fn set_keys(&mut self, now: Instant, keys: KeyRing) {
         self.sessions.set_keys(context!(self, now), &keys);
         self.settle(now);
     }
 
-    /// Leaves the cluster. [`Event::LeaveDone`] follows at the end, and the node does nothing after that.
+    /// Starts leaving the cluster. [`Event::LeaveDone`] reports completion, after which the node is inert.
     ///
-    /// Pending messages and requests fail with [`DeliveryError::Leaving`](crate::DeliveryError::Leaving). The holder
-    /// of each lock receives [`LockEvent::Stop`](crate::LockEvent::Stop) and should release it. The node waits until
-    /// all its locks are released, or their leases have ended. Then a leader hands over its leadership, and a node
-    /// whose seat or records of runs the group needs waits up to `leave_wait`. The last step is the goodbye to the
-    /// other members, which takes at most `leave_timeout`.
+    /// Pending messages and requests fail with [`DeliveryError::Leaving`](crate::DeliveryError::Leaving). The
+    /// holder of each lock receives [`LockEvent::Stop`](crate::LockEvent::Stop) and should release it. The
+    /// node waits until all its locks have been released or have expired. A leader then hands over
+    /// leadership, and the node waits up to `leave_wait` if the group still needs its seat or its run
+    /// records. Finally it says goodbye to the other members, which takes at most `leave_timeout`.
     pub fn leave(&mut self, now: Instant) {
         if self.state == State::Running {
             self.state = State::Leaving;

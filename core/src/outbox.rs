@@ -6,7 +6,8 @@ use crate::wire::{FRAME_HEADER_LEN, FrameWriter, MAX_FRAME_BODY, put_frame};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-/// The time, the settings and the outputs, which every part of a node receives with each call.
+/// The current time, the config and the output queues, which each of a node's parts receives with every
+/// call.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Instant,
@@ -22,56 +23,84 @@ impl Context<'_> {
         self.events.push_back(Event::Cluster(event));
     }
 
-    /// Queues one frame for a peer. If the queue of the peer is full, the frame is dropped and counted.
+    /// Queues one frame for a peer. If the peer's queue is full, the frame is dropped and counted.
     pub(crate) fn send(&mut self, to: NodeId, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
-        if !self.outbox.push(to, self.config.tuning.outbox_bytes, kind, write) {
+        let is_queued = self.outbox.push(to, self.config.tuning.outbox_bytes, kind, write);
+        if !is_queued {
             self.stats.drop(DropReason::OutboxFull);
         }
     }
 }
 
-/// The body of a frame does not fit its type. The part may have processed what came before the fault; `Node` counts
-/// the frame as dropped.
+/// The error for a frame whose body is not valid for its type.
+///
+/// The part may already have processed the part before the error. `Node` counts the frame as dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BadFrame;
 
-/// Maximum number of empty buffers that are kept for reuse, and their maximum size in bytes.
+/// Maximum number of empty buffers kept for reuse.
 const MAX_SPARE: usize = 64;
+/// Maximum capacity of a buffer kept for reuse.
 const MAX_SPARE_BYTES: usize = 4096;
 
-/// The encoded frames of one peer, one after the other. The first `sent_len` bytes were sent.
+/// The frames queued for one peer.
 #[derive(Debug, Default)]
 struct Queue {
+    /// The encoded frames, back to back.
     encoded: Vec<u8>,
+    /// How many bytes at the front of `encoded` have been sent.
     sent_len: usize,
+    /// Whether the peer is in [`Outbox::ready`].
     listed: bool,
 }
 
-/// The frames of all peers. A peer without frames has no queue: most queues are emptied directly after they are
-/// filled, and the few buffers that are reused stay in the cache.
+impl Queue {
+    const fn unsent_len(&self) -> usize {
+        self.encoded.len() - self.sent_len
+    }
+
+    /// Returns the first unsent frame, including its header.
+    fn next_frame(&self) -> Option<&[u8]> {
+        let unsent = &self.encoded[self.sent_len..];
+        let header = unsent.get(..FRAME_HEADER_LEN)?;
+        let body_len = usize::from(u16::from_be_bytes([header[1], header[2]]));
+        Some(&unsent[..FRAME_HEADER_LEN + body_len])
+    }
+}
+
+/// The outgoing frames for all peers.
+///
+/// A peer without frames has no queue. Most queues are drained right after they are filled, so a few reused
+/// buffers are enough, and those stay in the CPU cache.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queues: BTreeMap<NodeId, Queue>,
+    /// Peers with frames to send, in round-robin order.
     ready: VecDeque<NodeId>,
+    /// Empty buffers kept for reuse.
     spare: Vec<Vec<u8>>,
 }
 
 impl Outbox {
+    /// Queues a frame. Returns `false` if it is too long, or if the queue would exceed `limit` bytes.
     fn push(&mut self, to: NodeId, limit: usize, kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let queue = self.queues.entry(to).or_insert_with(|| Queue {
             encoded: self.spare.pop().unwrap_or_default(),
             ..Queue::default()
         });
+
+        // The frame's length is only known once it is written, so write it first and roll back if needed.
         let start = queue.encoded.len();
         put_frame(&mut queue.encoded, kind, write);
         let too_long = queue.encoded.len() - start > FRAME_HEADER_LEN + MAX_FRAME_BODY;
-        if too_long || queue.encoded.len() - queue.sent_len > limit {
+        if too_long || queue.unsent_len() > limit {
             queue.encoded.truncate(start);
             if start == 0 {
                 self.discard(to);
             }
             return false;
         }
+
         if !queue.listed {
             queue.listed = true;
             self.ready.push_back(to);
@@ -79,7 +108,8 @@ impl Outbox {
         true
     }
 
-    /// Returns the next peer that has frames. The caller takes them with `fill`, or drops them with `discard`.
+    /// Returns the next peer that has frames. The caller takes them with `fill`, or drops them with
+    /// `discard`.
     pub(crate) fn next_peer(&mut self) -> Option<NodeId> {
         let peer = self.ready.pop_front()?;
         if let Some(queue) = self.queues.get_mut(&peer) {
@@ -88,22 +118,21 @@ impl Outbox {
         Some(peer)
     }
 
-    /// Moves frames of a peer into a datagram. A peer that has frames left is listed again.
+    /// Moves a peer's frames into a datagram. If some don't fit, the peer goes to the back of the line.
     pub(crate) fn fill(&mut self, peer: NodeId, writer: &mut FrameWriter<'_>) {
         let Some(queue) = self.queues.get_mut(&peer) else {
             return;
         };
-        while let Some(head) = queue
-            .encoded
-            .get(queue.sent_len..queue.sent_len + FRAME_HEADER_LEN)
-        {
-            let len = FRAME_HEADER_LEN + usize::from(u16::from_be_bytes([head[1], head[2]]));
-            if !writer.encoded(&queue.encoded[queue.sent_len..queue.sent_len + len]) {
+
+        while let Some(frame) = queue.next_frame() {
+            let is_written = writer.encoded(frame);
+            if !is_written {
                 break;
             }
-            queue.sent_len += len;
+            queue.sent_len += frame.len();
         }
-        if queue.sent_len == queue.encoded.len() {
+
+        if queue.unsent_len() == 0 {
             self.discard(peer);
         } else if !queue.listed {
             queue.listed = true;
@@ -115,7 +144,7 @@ impl Outbox {
     pub(crate) fn relist(&mut self, peer: NodeId) {
         if let Some(queue) = self.queues.get_mut(&peer)
             && !queue.listed
-            && queue.sent_len < queue.encoded.len()
+            && queue.unsent_len() > 0
         {
             queue.listed = true;
             self.ready.push_back(peer);
@@ -129,23 +158,18 @@ impl Outbox {
     }
 
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        let bytes = self
-            .queues
-            .values()
-            .map(|queue| queue.encoded.len() - queue.sent_len);
-        usage.row(
-            "worst outbox bytes",
-            bytes.max().unwrap_or(0),
-            config.tuning.outbox_bytes,
-        );
+        let tuning = &config.tuning;
+        let longest = self.queues.values().map(Queue::unsent_len).max().unwrap_or(0);
+
+        usage.row("worst outbox bytes", longest, tuning.outbox_bytes);
         usage.row(
             "outboxes",
             self.queues.len(),
-            config.tuning.max_members + config.tuning.max_sessions,
+            tuning.max_members + tuning.max_sessions,
         );
     }
 
-    /// Drops all frames of a peer, and returns their size in bytes.
+    /// Drops all of a peer's frames, and returns the number of unsent bytes.
     pub(crate) fn discard(&mut self, peer: NodeId) -> usize {
         let Some(queue) = self.queues.remove(&peer) else {
             return 0;
@@ -153,7 +177,8 @@ impl Outbox {
         if queue.listed {
             self.ready.retain(|&listed| listed != peer);
         }
-        let unsent = queue.encoded.len() - queue.sent_len;
+
+        let unsent = queue.unsent_len();
         let mut buf = queue.encoded;
         if self.spare.len() < MAX_SPARE && buf.capacity() <= MAX_SPARE_BYTES {
             buf.clear();

@@ -1,6 +1,7 @@
-//! Reads the datagrams of simulated nodes, as a network that knew all keys could.
+//! Inspects the datagrams of simulated nodes, like an eavesdropper who knows every key.
 //!
-//! The simulator's cipher leaves the frames readable. A datagram with real encryption has no frames here.
+//! The simulator's cipher leaves the frames readable. A datagram with real encryption appears to have no
+//! frames.
 
 use crate::base::NodeId;
 use crate::crypto::retag;
@@ -9,7 +10,7 @@ use crate::raft::{Envelope, codec};
 use crate::wire::{Frames, HEADER_LEN, Kind, ProtocolFlavor, Reader, TAG_LEN, kind, put_frame};
 use alloc::vec::Vec;
 
-/// The content of a frame of consensus or locks.
+/// The decoded content of a consensus or lock frame.
 #[derive(Clone, Debug)]
 pub enum Content {
     /// A message between replicas.
@@ -19,7 +20,7 @@ pub enum Content {
 }
 
 impl Content {
-    /// Decodes a frame that travels between these processes. Returns `None` for all other types of frames.
+    /// Decodes a frame that travels between these processes. Returns `None` for all other frame types.
     pub fn read(from: NodeId, to: NodeId, kind: u8, body: &[u8]) -> Option<Self> {
         match kind {
             kind::BOOTSTRAP_REQUEST..=kind::TIMEOUT_NOW | kind::MANDATE => {
@@ -28,19 +29,23 @@ impl Content {
             kind::LOCK_CALL | kind::LOCK_REPLY => codec::read_envelope(from, to, kind, body).map(Self::Lock),
             kind::RELAY | kind::RELAYED => {
                 let mut reader = Reader::new(body);
-                let (other, inner) = (reader.node_id()?, reader.u8()?);
-                let (from, to) = if kind == kind::RELAY {
-                    (from, other)
+                let far_end = reader.node_id()?;
+                let inner_kind = reader.u8()?;
+
+                // The frame names the final receiver on its way to the relay, and the original sender
+                // afterwards.
+                let envelope = if kind == kind::RELAY {
+                    codec::read_envelope(from, far_end, inner_kind, reader.rest())
                 } else {
-                    (other, to)
+                    codec::read_envelope(far_end, to, inner_kind, reader.rest())
                 };
-                codec::read_envelope(from, to, inner, reader.rest()).map(Self::Lock)
+                envelope.map(Self::Lock)
             }
             _ => None,
         }
     }
 
-    /// Returns the process that wrote the message and the process that it is for. Neither is a relay.
+    /// Returns the message's original sender and final receiver, ignoring any relay.
     pub const fn ends(&self) -> (NodeId, NodeId) {
         match self {
             Self::Raft(envelope) => (envelope.from.node, envelope.to.node),
@@ -63,8 +68,8 @@ pub fn frames(datagram: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     Frames::new(text(datagram)).map(|frame| (frame.kind, frame.body))
 }
 
-/// Returns a datagram with only the frames that `keeps` selects. Its receiver accepts it in place of the original.
-/// Returns `None` if no frame remains.
+/// Returns a datagram with only the frames that `keeps` selects. Its receiver accepts it in place of the
+/// original. Returns `None` if no frame remains.
 pub fn with_frames(datagram: &[u8], keeps: impl Fn(u8, &[u8]) -> bool) -> Option<Vec<u8>> {
     let mut shorter = datagram.get(..HEADER_LEN)?.to_vec();
     for (kind, body) in frames(datagram).filter(|&(kind, body)| keeps(kind, body)) {
@@ -73,6 +78,7 @@ pub fn with_frames(datagram: &[u8], keeps: impl Fn(u8, &[u8]) -> bool) -> Option
     if shorter.len() == HEADER_LEN {
         return None;
     }
+
     let tag = retag(*datagram.last_chunk()?, text(datagram), &shorter[HEADER_LEN..]);
     shorter.extend_from_slice(&tag);
     Some(shorter)

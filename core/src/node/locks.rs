@@ -1,4 +1,4 @@
-//! The lock commands of a node.
+//! The node's API for locks.
 
 use super::{Node, context};
 use crate::base::{Duration, Instant};
@@ -15,18 +15,21 @@ impl Node {
     /// [`LockEvent::Failed`].
     ///
     /// # Errors
-    /// Nothing is requested then, and no event follows.
+    /// On error, nothing is requested and no event follows.
     ///
-    /// - [`LockError::Key`], [`LockError::Units`], [`LockError::Ttl`] or [`LockError::Metadata`]: a field is out of
-    ///   range.
-    /// - [`LockError::TooManyRequests`]: this node has 1,024 open lock requests.
-    /// - [`LockError::TooManyWaiters`]: this node has 512 open requests for this lock.
+    /// - [`LockError::Key`], [`LockError::Units`], [`LockError::Ttl`] or [`LockError::Metadata`]: a field is
+    ///   out of range.
+    /// - [`LockError::TooManyRequests`]: this node has 1,024 pending lock requests.
+    /// - [`LockError::TooManyWaiters`]: this node has 512 pending requests for this lock.
     /// - [`LockError::Leaving`]: this node is leaving.
-    /// - [`LockError::NotConfigured`]: this node has no setting for locks.
+    /// - [`LockError::NotConfigured`]: locks are not configured on this node.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
         self.participant.check_access()?;
+
         let is_resumable = request.is_resumable;
-        let (spec, deadline) = request.check(now, &self.config, self.participant.locks().limits().max_ttl)?;
+        let max_ttl = self.participant.locks().limits().max_ttl;
+        let (spec, deadline) = request.check(now, &self.config, max_ttl)?;
+
         self.with_client(now, |client, _| {
             let id = client.acquire(now, spec, deadline)?;
             if is_resumable {
@@ -36,27 +39,30 @@ impl Node {
         })
     }
 
-    /// Releases a lock, or cancels an open request.
+    /// Releases a lock, or cancels a pending request.
     ///
     /// - A lock: the local lease ends at once, and [`LockEvent::Released`] follows. If
     ///   the lease had already expired, [`LockEvent::Lost`] follows instead. The release is
     ///   retransmitted until the leader acknowledges it.
     /// - A request for a lock, a list or a revocation: [`LockEvent::Failed`] follows with
-    ///   [`LockError::Cancelled`]. A cancelled lock request leaves neither a waiter nor a holder behind. A cancelled
-    ///   revocation may still take effect.
-    /// - A watch: it ends without an event. [`poll_event`](Self::poll_event) still returns those that were queued.
+    ///   [`LockError::Cancelled`]. A cancelled lock request leaves neither a waiter nor a holder behind. A
+    ///   cancelled revocation may still take effect.
+    /// - A watch: it ends without an event. [`poll_event`](Self::poll_event) still returns events that were
+    ///   already queued.
     ///
     /// # Errors
-    /// [`LockError::UnknownId`] if this node has no lock, open request or watch with this id.
+    /// [`LockError::UnknownId`] if this node has no lock, pending request or watch with this id.
     pub fn unlock(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
         self.with_client(now, |client, actions| client.release(now, id, actions))
     }
 
-    /// Releases a lock as [`unlock`](Self::unlock) does, and reports when the group has committed the release.
+    /// Releases a lock as [`unlock`](Self::unlock) does, and reports when the group has committed the
+    /// release.
     ///
-    /// After the event of `unlock`, [`LockEvent::ReleaseConfirmed`] follows. [`LockEvent::ReleaseUnconfirmed`] follows
-    /// instead if there is no answer within `message_timeout`, or if the group has ended. A leaving node waits for the
-    /// confirmation while the group has a leader, but at most for `leave_wait`. No event follows after it has left.
+    /// [`LockEvent::ReleaseConfirmed`] follows the event that `unlock` would produce.
+    /// [`LockEvent::ReleaseUnconfirmed`] follows instead if there is no answer within `message_timeout`, or
+    /// if the group has ended. A leaving node waits for the confirmation while the group has a leader, but no
+    /// longer than `leave_wait`. No event follows after it has left.
     ///
     /// # Errors
     /// [`LockError::UnknownId`] if this node does not hold the lock. No event follows.
@@ -72,77 +78,82 @@ impl Node {
     /// A planned run has four steps: [`lock`](Self::lock), this call, the work if
     /// [`RunState::check`](crate::RunState::check) allows it, and [`finish_run`](Self::finish_run).
     ///
-    /// [`LockEvent::RunRead`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no answer
-    /// within `message_timeout`, or if the lock has ended. A new group answers only when each member has handed over
-    /// its records or has failed.
+    /// [`LockEvent::RunRead`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is
+    /// no answer within `message_timeout`, or if the lock has ended. A new group answers only once every
+    /// member has handed over its records or has failed.
     ///
     /// # Errors
-    /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
-    /// [`Node::revoke_lock`].
+    /// [`LockError::UnknownId`] if this node does not hold the lock, and the errors of [`Node::revoke_lock`].
+    /// On error, nothing is requested.
     pub fn read_run(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.read_run(now, id, deadline))
     }
 
-    /// Requests a page of the records of all jobs. To get the next page, pass the last key of a page as
+    /// Requests a page of run records, across all jobs. To get the next page, pass the last key of a page as
     /// `after`.
     ///
-    /// [`LockEvent::RunsListed`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no
-    /// answer within `message_timeout`. A new group answers as late as for [`read_run`](Self::read_run).
+    /// [`LockEvent::RunsListed`] follows with the returned id. [`LockEvent::Failed`] follows instead if there
+    /// is no answer within `message_timeout`. A new group delays its answer as it does for
+    /// [`read_run`](Self::read_run).
     ///
     /// # Errors
-    /// Those of [`Node::revoke_lock`]. Nothing is requested then.
+    /// The same as for [`Node::revoke_lock`]. On error, nothing is requested.
     pub fn list_runs(&mut self, now: Instant, after: Option<Key>) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.list_runs(now, after, deadline))
     }
 
-    /// Returns the records of the first `limit` jobs by key, as far as this node knows them without asking the group.
+    /// Returns the records of the first `limit` jobs by key, as far as this node knows them without asking
+    /// the group.
     pub fn local_runs(&self, limit: usize) -> Vec<(Key, RunRecord)> {
         self.participant.local_runs(limit)
     }
 
-    /// Records how a run has ended under the lock `id`, and then releases the lock.
+    /// Records the outcome of a run under the lock `id`, then releases the lock.
     ///
-    /// [`LockEvent::Released`] follows when the group has committed the record. [`LockEvent::Lost`] follows instead if
-    /// the lease ends before that, and another node may then repeat the run. In both cases this node keeps the record,
-    /// and sends it to each group until that group has committed it.
+    /// [`LockEvent::Released`] follows when the group has committed the record. [`LockEvent::Lost`] follows
+    /// instead if the lease ends before that, and another node may then repeat the run. In both cases this
+    /// node keeps the record, and sends it to each group until that group has committed it.
     ///
     /// # Errors
-    /// [`LockError::UnknownId`] if this node no longer holds the lock. It keeps and sends the record all the same, and
-    /// no event follows.
+    /// [`LockError::UnknownId`] if this node no longer holds the lock. It still keeps and sends the record,
+    /// but no event follows.
     pub fn finish_run(&mut self, now: Instant, id: LockId, run: &FinishedRun) -> Result<(), LockError> {
         self.with_client(now, |client, _| client.finish_run(now, id, run))
     }
 
-    /// Changes the lease duration of a held lock, and returns its present expiry. `ttl` is 1 s to `max_ttl`. A shorter
-    /// lease applies to this node at once. A longer one applies when the group has committed it; the next
-    /// [`LockEvent::Renewed`] reports the new expiry.
+    /// Changes the lease duration of a held lock, and returns its current expiry. `ttl` must be between 1 s
+    /// and `max_ttl`. A shorter lease applies to this node at once. A longer one applies when the group has
+    /// committed it; the next [`LockEvent::Renewed`] reports the new expiry.
     ///
     /// # Errors
-    /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it, and [`LockError::Ttl`] if
-    /// `ttl` is out of range. Nothing changes then.
+    /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it, and
+    /// [`LockError::Ttl`] if `ttl` is out of range. On error, nothing changes.
     pub fn set_lock_ttl(&mut self, now: Instant, id: LockId, ttl: Duration) -> Result<Instant, LockError> {
         let millis = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
-        let until = self.with_client(now, |client, _| client.set_ttl(now, id, millis));
-        let until = until.map_err(|error| error.with_ttl(ttl))?;
+        let until = self
+            .with_client(now, |client, _| client.set_ttl(now, id, millis))
+            .map_err(|error| error.with_ttl(ttl))?;
         self.clamp_lock_events(id, until);
         Ok(until)
     }
 
-    /// Returns whether a held lock is [at risk](LockEvent::AtRisk). That outlasts a renewal which hardly extends the lease, as each
-    /// renewal does shortly before an outage of the witness ends all leases.
+    /// Returns whether a held lock is [at risk](LockEvent::AtRisk).
+    ///
+    /// A lock stays at risk after a renewal that barely extends its lease. That is true of every renewal
+    /// shortly before a witness outage ends all leases.
     pub fn is_lock_at_risk(&self, id: LockId) -> bool {
         self.participant.is_lock_at_risk(id)
     }
 
-    /// Pauses the renewals of a lock until [`resume_renewals`](Self::resume_renewals), for example because its
-    /// holder is blocked.
+    /// Pauses the renewals of a lock until [`resume_renewals`](Self::resume_renewals), for example because
+    /// its holder is blocked.
     ///
-    /// [`LockEvent::AtRisk`] follows as for any late renewal. A lease that runs out meanwhile is lost, even if
-    /// it is resumable.
+    /// [`LockEvent::AtRisk`] follows as for any late renewal. A lease that runs out meanwhile is lost, even
+    /// if it is resumable.
     ///
     /// # Errors
     /// [`LockError::UnknownId`] if this node does not hold the lock or has stopped renewing it for good.
@@ -150,8 +161,8 @@ impl Node {
         self.with_client(now, |client, _| client.withhold_renewals(id))
     }
 
-    /// Undoes [`withhold_renewals`](Self::withhold_renewals), and renews the lock at once. Has no effect if the
-    /// lease has run out.
+    /// Undoes [`withhold_renewals`](Self::withhold_renewals), and renews the lock at once. Has no effect if
+    /// the lease has run out.
     ///
     /// # Errors
     /// [`LockError::UnknownId`] if this node does not hold the lock or has stopped renewing it for good.
@@ -159,8 +170,8 @@ impl Node {
         self.with_client(now, |client, _| client.resume_renewals(now, id))
     }
 
-    /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
-    /// [`LockEvent::Lost`] follows.
+    /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires
+    /// and [`LockEvent::Lost`] follows.
     ///
     /// # Errors
     /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it.
@@ -168,17 +179,18 @@ impl Node {
         self.with_client(now, |client, _| client.stop_renewing(id))
     }
 
-    /// Requests a page of the holders and waiters of locks. [`LockEvent::Listed`] returns
-    /// it in a stable order. It shows the state at one moment between this call and the answer. To get the next page,
-    /// pass the page's `next` as `after`.
+    /// Requests a page of lock holders and waiters.
     ///
-    /// [`LockEvent::Failed`] follows instead if there is no answer within
-    /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
+    /// [`LockEvent::Listed`] delivers the page in a stable order. It reflects the state at a single moment
+    /// between this call and the answer. To get the next page, pass the page's `next` as `after`.
+    ///
+    /// [`LockEvent::Failed`] follows instead if there is no answer within `message_timeout`, or after
+    /// [`unlock`](Self::unlock) with the returned id.
     ///
     /// # Errors
-    /// Nothing is requested then. [`LockError::Pattern`] if a pattern of the filter has a wrong length,
-    /// [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and [`LockError::Leaving`] or
-    /// [`LockError::NotConfigured`] as for [`Node::lock`].
+    /// [`LockError::Pattern`] if one of the filter's patterns has an invalid length,
+    /// [`LockError::TooManyRequests`] if 1,024 lists and revocations are pending, and [`LockError::Leaving`]
+    /// or [`LockError::NotConfigured`] as for [`Node::lock`]. On error, nothing is requested.
     pub fn list_locks(
         &mut self,
         now: Instant,
@@ -189,36 +201,39 @@ impl Node {
         if let Some(error) = filter.error {
             return Err(error);
         }
+
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.list(now, filter, after, deadline))
     }
 
-    /// Watches a lock until [`unlock`](Self::unlock) with the returned id. The first
-    /// [`LockEvent::Changed`] follows when the leader has answered, and another one within
-    /// a round trip of each change. If a message was lost, the event follows within 2 s. Without a leader, it waits
+    /// Watches a lock until [`unlock`](Self::unlock) is called with the returned id.
+    ///
+    /// The first [`LockEvent::Changed`] follows once the leader has answered, and another within a round trip
+    /// of each change, or within 2 s if a message was lost. While there is no leader, events are delayed
     /// until there is one again.
     ///
     /// # Errors
-    /// Nothing is watched then. [`LockError::Key`] if the key does not have 1 to 255 bytes,
-    /// [`LockError::TooManyRequests`] if 1,024 watches are open, and [`LockError::Leaving`] or
-    /// [`LockError::NotConfigured`] as for [`Node::lock`].
+    /// [`LockError::Key`] if the key is not 1 to 255 bytes long, [`LockError::TooManyRequests`] if 1,024
+    /// watches are active, and [`LockError::Leaving`] or [`LockError::NotConfigured`] as for [`Node::lock`].
+    /// On error, nothing is watched.
     pub fn watch_lock(&mut self, now: Instant, key: &str) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let key = Key::new(key).ok_or(LockError::Key { len: key.len() })?;
         self.with_client(now, |client, _| client.watch(now, key))
     }
 
-    /// Revokes the lock that is held with this token. Its lease is not renewed, and its holder receives
-    /// [`LockEvent::Stop`]. The next holder gets the lock when this one has released it, or
-    /// else after the end of the lease.
+    /// Revokes the lock that is held with this token.
     ///
-    /// [`LockEvent::Revoked`] follows, and the group keeps a record of the revocation.
-    /// [`LockEvent::Failed`] follows instead if there is no answer within
-    /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
+    /// Its lease is no longer renewed, and its holder receives [`LockEvent::Stop`]. The next holder gets the
+    /// lock once the current one releases it or its lease expires.
+    ///
+    /// [`LockEvent::Revoked`] follows, and the group keeps a record of the revocation. [`LockEvent::Failed`]
+    /// follows instead if there is no answer within `message_timeout`, or after [`unlock`](Self::unlock) with
+    /// the returned id.
     ///
     /// # Errors
-    /// Nothing is requested then. [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and
-    /// [`LockError::Leaving`] or [`LockError::NotConfigured`] as for [`Node::lock`].
+    /// [`LockError::TooManyRequests`] if 1,024 lists and revocations are pending, and [`LockError::Leaving`]
+    /// or [`LockError::NotConfigured`] as for [`Node::lock`]. On error, nothing is requested.
     pub fn revoke_lock(&mut self, now: Instant, token: u64) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
@@ -229,8 +244,10 @@ impl Node {
         self.participant.with_client(context!(self, now), command)
     }
 
-    /// Clamps the expiry in queued events of this lock to `latest`, after a change of its TTL. It must not become
-    /// earlier than that: a holder never resumes a local lease that has expired.
+    /// Caps the expiry in this lock's queued events at `latest`, after its TTL has changed.
+    ///
+    /// An expiry must not be lowered any further than that, because a holder never resumes a local lease that
+    /// has expired.
     fn clamp_lock_events(&mut self, lock: LockId, latest: Instant) {
         for event in &mut self.events {
             if let Event::Lock(

@@ -1,4 +1,7 @@
-//! Passes events and changes between the parts of a node.
+//! Propagates events and state changes between a node's parts.
+//!
+//! The parts that `Node` owns never call each other. Each queues what the others need to know, and `settle`
+//! passes it on.
 
 use super::{Node, State, context};
 use crate::base::{DropReason, Instant, LockMode, NodeId, NotReady, RejectReason};
@@ -9,42 +12,22 @@ use crate::outbox::Context;
 use crate::session::{DialAnswer, SessionEvent};
 
 impl Node {
-    /// Passes events and changes between the parts until none is left.
+    /// Propagates everything that an input has caused between the parts.
     pub(super) fn settle(&mut self, now: Instant) {
         self.drain_sessions(now);
         self.examine_events(now);
-        // In an idle cluster, the heartbeats of Raft, those of membership, and announcements share their datagrams.
-        if self.participant.take_heartbeat() {
-            self.membership.expedite_heartbeats(context!(self, now));
-        }
-        if let Some((leader, seats)) = self.participant.take_probe(now, &self.config) {
-            self.membership.probe_now(context!(self, now), leader, &seats);
-        }
-        self.participant
-            .announce_to(context!(self, now), self.membership.take_recipients());
-        while let Some(Dial { addr, expect }) = self.membership.poll_dial() {
-            self.sessions.dial(context!(self, now), addr, expect);
-        }
-        self.sessions
-            .set_record_version(self.participant.record_version());
-        while let Some(addr) = self.participant.poll_dial() {
-            self.sessions.dial(context!(self, now), addr, None);
-        }
-        while let Some(addr) = self.discovery.poll_dial() {
-            if !self.sessions.dial(context!(self, now), addr, None) {
-                // The dial queue is full. Discovery tries the address again later, as if there had been no answer.
-                let reason = NotReady::NoAnswer { addr, others: 0 };
-                self.discovery.dial_failed(context!(self, now), addr, reason);
-            }
-        }
-        if self
-            .discovery
-            .check_ready(now, self.membership.pending_exchanges() > 0)
-        {
+        self.coordinate_heartbeats(now);
+        self.start_dials(now);
+
+        let is_exchanging = self.membership.pending_exchanges() > 0;
+        let became_ready = self.discovery.check_ready(now, is_exchanging);
+        if became_ready {
             self.events.push_back(Event::Cluster(ClusterEvent::Ready));
         }
         self.update_quorum(now);
         self.release_broadcasts(now);
+
+        // The participant cannot see the other parts, so it gets a summary of their state.
         let cluster = ClusterView {
             ready: self.discovery.is_ready(),
             voters: self.membership.eligible_present(),
@@ -52,25 +35,72 @@ impl Node {
             is_cut_off: self.alone && self.discovery.has_silent_seed(),
         };
         self.participant.set_view(context!(self, now), cluster);
-        if self.state == State::Leaving && self.participant.can_leave() {
+
+        if self.state == State::Leaving {
+            self.continue_leaving(now);
+        }
+    }
+
+    /// Aligns the group's periodic traffic with membership's, and passes on its requests to probe the leader.
+    fn coordinate_heartbeats(&mut self, now: Instant) {
+        // In an idle cluster, Raft heartbeats, membership heartbeats and announcements share datagrams.
+        if self.participant.take_heartbeat() {
+            self.membership.expedite_heartbeats(context!(self, now));
+        }
+        if let Some((leader, seats)) = self.participant.take_probe(now, &self.config) {
+            self.membership.probe_now(context!(self, now), leader, &seats);
+        }
+
+        let recipients = self.membership.take_recipients();
+        self.participant.announce_to(context!(self, now), recipients);
+    }
+
+    /// Passes the dials that the other parts have requested to the session layer.
+    fn start_dials(&mut self, now: Instant) {
+        while let Some(Dial { addr, expect }) = self.membership.poll_dial() {
+            self.sessions.dial(context!(self, now), addr, expect);
+        }
+
+        self.sessions
+            .set_record_version(self.participant.record_version());
+        while let Some(addr) = self.participant.poll_dial() {
+            self.sessions.dial(context!(self, now), addr, None);
+        }
+
+        while let Some(addr) = self.discovery.poll_dial() {
+            let is_queued = self.sessions.dial(context!(self, now), addr, None);
+            if !is_queued {
+                // The dial queue is full. Treat the seed as silent, so that discovery retries it later.
+                let reason = NotReady::NoAnswer { addr, others: 0 };
+                self.discovery.dial_failed(context!(self, now), addr, reason);
+            }
+        }
+    }
+
+    /// Advances a [`Node::leave`]: first out of the group, then out of the cluster.
+    fn continue_leaving(&mut self, now: Instant) {
+        if self.participant.can_leave() {
             let leader = self.participant.lock_leader();
             self.membership.leave(context!(self, now), leader);
         }
-        if self.state == State::Leaving && self.membership.has_left() {
+
+        // Sessions close last, because the goodbye travels over them.
+        if self.membership.has_left() {
             self.state = State::Left;
             self.sessions.close_all(context!(self, now));
             self.events.push_back(Event::LeaveDone);
         }
     }
 
-    /// Decides about a process that has answered a dial.
+    /// Decides whether to admit the process that answered a dial.
     ///
-    /// Two services with a witness can have the same key and the same settings, and an address soon passes from one
-    /// service to the other. So only a seed leads to an unknown process.
+    /// Two services that use a witness can have the same key and settings, and an address can quickly pass
+    /// from one service to the other. So only a seed leads to an unknown process.
     ///
-    /// A member that answers at an unexpected address is refused even without a witness. An outsider that has a dead
-    /// member's address can forward the handshake to a live member, and would then be on the path between the two. A
-    /// member that has really moved proves its new address by path validation, or by a dial of its own.
+    /// A member that answers at an unexpected address is refused even without a witness. An outsider that
+    /// holds a dead member's address could forward the handshake to a live member, and would then sit on the
+    /// path between the two. A member that has really moved proves its new address through path validation,
+    /// or by dialling out itself.
     pub(super) fn judge_answer(&mut self, now: Instant, answer: &DialAnswer) -> Result<(), RejectReason> {
         let DialAnswer {
             peer, addr, expected, ..
@@ -116,13 +146,18 @@ impl Node {
             } => {
                 self.discovery.reached(now, addr, peer);
                 self.discovery.found_at(now, addr, peer);
+
                 if let Some(reason) = self.refusal(peer) {
-                    return self.sessions.reject(context!(self, now), peer, reason);
+                    self.sessions.reject(context!(self, now), peer, reason);
+                    return;
                 }
+
                 self.membership
                     .peer_up(context!(self, now), peer, addr, role, observed, expected);
                 self.messaging.link_up(context!(self, now), peer);
                 self.participant.peer_up(context!(self, now), peer, role);
+
+                // Frames that were held back for this session can go out now.
                 self.awaiting_session.remove(&peer);
                 self.outbox.relist(peer);
             }
@@ -152,6 +187,7 @@ impl Node {
                 if matches!(reason, RejectReason::NotExpected | RejectReason::CopiedRecord) {
                     return;
                 }
+
                 let rejected = NotReady::Rejected { addr, reason };
                 self.discovery.dial_failed(context!(self, now), addr, rejected);
                 self.events
@@ -174,39 +210,50 @@ impl Node {
                     .push_back(Event::Cluster(ClusterEvent::QuarantineEnded { id: peer }));
             }
             SessionEvent::UnknownSession { from } => {
-                if self.discovery.is_seed(from) || self.membership.member_at(from).is_some() {
-                    self.sessions
-                        .dial(context!(self, now), from, self.membership.member_at(from));
+                // The sender uses a session that this node does not have, so offer it a new one. The datagram
+                // was not authenticated, which is why only known addresses are dialled.
+                let member = self.membership.member_at(from);
+                if self.discovery.is_seed(from) || member.is_some() {
+                    self.sessions.dial(context!(self, now), from, member);
                 }
             }
         }
     }
 
-    /// Returns why a process with a valid key cannot become a member.
+    /// Returns the reason, if any, why a process with a valid key cannot become a member.
     fn refusal(&mut self, peer: NodeId) -> Option<RejectReason> {
-        // While a leaving node waits for its replacement, it is still useful to new members.
+        // A leaving node is still useful to new members while it waits for its replacement.
         if self.state != State::Running && self.participant.can_leave() {
             return Some(RejectReason::Leaving);
         }
+
         let full = self.membership.member_count() >= self.config.tuning.max_members;
         if full && self.membership.get(peer).is_none() {
             self.stats.drop(DropReason::MembersFull);
             return Some(RejectReason::Full);
         }
+
         None
     }
 
-    /// Drops the frames that waited for a dial, because it failed.
+    /// Drops the frames that were waiting for a dial that failed.
     fn drop_waiting_frames(&mut self, peer: Option<NodeId>) {
-        if let Some(peer) = peer
-            && self.awaiting_session.remove(&peer)
-            && self.outbox.discard(peer) > 0
-        {
+        let Some(peer) = peer else { return };
+        let was_waiting = self.awaiting_session.remove(&peer);
+        if was_waiting {
+            self.drop_frames_without_route(peer);
+        }
+    }
+
+    /// Drops a peer's queued frames, and counts the loss if there were any.
+    pub(super) fn drop_frames_without_route(&mut self, peer: NodeId) {
+        let dropped_bytes = self.outbox.discard(peer);
+        if dropped_bytes > 0 {
             self.stats.drop(DropReason::NoRoute);
         }
     }
 
-    /// Drops the frames for a peer that is neither a member nor has a session.
+    /// Drops a peer's queued frames if it is not a member and has no session.
     fn drop_unroutable_frames(&mut self, peer: NodeId) {
         if self.membership.get(peer).is_none() && !self.sessions.is_open(peer) {
             self.awaiting_session.remove(&peer);
@@ -214,16 +261,19 @@ impl Node {
         }
     }
 
-    /// Updates the other parts after new events.
+    /// Lets the parts react to new events, which stay queued for the application.
     fn examine_events(&mut self, now: Instant) {
         while let Some(event) = self.events.get(self.examined) {
             self.examined += 1;
             match event {
                 Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
-                    let (peer, reason) = (member.id, *reason);
+                    let peer = member.id;
+                    let reason = *reason;
                     self.messaging.member_left(context!(self, now), peer, reason);
                     self.participant.member_left(context!(self, now), peer, reason);
-                    // A leaving node closes its sessions itself, once it has its acknowledgements.
+
+                    // Only a replaced peer is disconnected from here. One that is leaving closes its sessions
+                    // itself, once it has its acknowledgements.
                     if reason == LeaveReason::Replaced {
                         self.outbox.discard(peer);
                         self.sessions.close(context!(self, now), peer);
@@ -240,8 +290,9 @@ impl Node {
                 Event::Cluster(ClusterEvent::MemberUpdated(member)) => {
                     self.participant.set_member_addr(member.id, member.addr);
                 }
-                // The peer may have missed a key rotation. Dialling it shows it the missing key before it becomes
-                // ready. Only seeds are dialled: a HELLO under an unknown key proves nothing about its source.
+                // The peer may have missed a key rotation. Dialling it shows it the missing key before it
+                // becomes ready. Only seeds are dialled, because a HELLO under an unknown key proves nothing
+                // about its source.
                 Event::Cluster(ClusterEvent::UnknownKey { addr, .. }) if self.discovery.is_seed(*addr) => {
                     let addr = *addr;
                     self.sessions.dial(context!(self, now), addr, None);
@@ -249,6 +300,7 @@ impl Node {
                 _ => {}
             }
         }
+
         let alone = self.membership.member_count() == 0;
         if alone && !self.alone {
             self.discovery.on_last_member_lost(&self.config, now);
@@ -256,20 +308,22 @@ impl Node {
         self.alone = alone;
     }
 
-    /// Returns whether enough voters are present for a message to all members.
+    /// Returns whether enough voters are present for a broadcast.
     pub(super) fn may_broadcast(&self) -> bool {
         self.membership.eligible_present() >= self.quorum_size()
     }
 
-    pub(super) fn count_quorum(&self, now: Instant) -> bool {
+    /// Computes the current value of [`Node::has_quorum`].
+    pub(super) fn compute_has_quorum(&self, now: Instant) -> bool {
         match self.config.locks.mode() {
             LockMode::Witness => self.participant.is_served(now, &self.config),
             _ => self.may_broadcast(),
         }
     }
 
+    /// Reports when the quorum is gained or lost.
     fn update_quorum(&mut self, now: Instant) {
-        let has_quorum = self.count_quorum(now);
+        let has_quorum = self.compute_has_quorum(now);
         if has_quorum != self.has_quorum {
             self.has_quorum = has_quorum;
             let present = self.membership.eligible_present();

@@ -41,8 +41,8 @@ fn run_from(nodes: &mut [(SocketAddr, Node)], now: Instant, until: Instant) {
     run_with_nat(nodes, now, until, |from, to| (from, to));
 }
 
-/// Delivers datagrams between the nodes without delay, and advances the time from timer to timer. `translate` changes
-/// the source and the destination of each datagram.
+/// Delivers datagrams between the nodes without delay, and advances the time from timer to timer. `translate`
+/// changes the source and the destination of each datagram.
 fn run_with_nat(
     nodes: &mut [(SocketAddr, Node)],
     mut now: Instant,
@@ -55,6 +55,7 @@ fn run_with_nat(
         .enumerate()
         .map(|(i, (addr, _))| (*addr, i))
         .collect();
+
     loop {
         let mut moved = false;
         for i in 0..nodes.len() {
@@ -69,11 +70,13 @@ fn run_with_nat(
         if moved {
             continue;
         }
+
         let next = nodes.iter().filter_map(|(_, node)| node.poll_timeout()).min();
         match next {
             Some(next) if next <= until => now = next.max(now),
             _ => return,
         }
+
         for (_, node) in nodes.iter_mut() {
             if node.poll_timeout().is_some_and(|at| at <= now) {
                 node.handle_timeout(now);
@@ -121,6 +124,7 @@ fn node_grants_at_once_and_hears_nobody_when_it_is_alone() {
             node(Config::new("10.0.0.1").insecure().role(Role::Observer), 2),
         ),
     ];
+
     nodes[0].1.lock(at(0), LockRequest::new("a")).unwrap();
     run(&mut nodes, at(0));
     let events: Vec<_> = core::iter::from_fn(|| nodes[0].1.poll_event()).collect();
@@ -134,6 +138,7 @@ fn node_grants_at_once_and_hears_nobody_when_it_is_alone() {
             .any(|event| matches!(event, Event::Lock(LockEvent::Granted { .. }))),
         "{events:?}"
     );
+
     run(&mut nodes, at(10_000));
     assert_eq!(
         (nodes[0].1.stats().datagrams_sent, nodes[1].1.members().count()),
@@ -153,12 +158,14 @@ fn encrypted_nodes_exchange_request_and_reply() {
         nodes[0].1.members().map(|member| member.id).collect::<Vec<_>>(),
         [to]
     );
+
     let request = NewMessage {
         key: "key".into(),
         ..NewMessage::new(MessageKind::Request, "topic", "ping")
     };
     let id = nodes[0].1.send(at(2_000), Target::Node(to), request).unwrap();
     run(&mut nodes, at(2_100));
+
     let message = nodes[1].1.poll_message(at(2_100)).unwrap();
     assert_eq!(
         [message.topic, message.key, message.payload],
@@ -168,10 +175,12 @@ fn encrypted_nodes_exchange_request_and_reply() {
         (message.reply_to.sender(), message.reply_to.id()),
         (nodes[0].1.id(), id)
     );
+
     for reply in ["pong", "a second reply"] {
         nodes[1].1.answer(at(2_100), message.reply_to, Ok(reply.into()));
     }
     run(&mut nodes, at(2_300));
+
     let events: Vec<_> = core::iter::from_fn(|| nodes[0].1.poll_event()).collect();
     let outcome = Event::Outcome {
         id,
@@ -241,13 +250,15 @@ fn message_is_delivered_after_failed_dial() {
 #[test]
 fn invalid_messages_are_refused() {
     let mut node = node(config().max_message_size(1000), 1);
-    let (stranger, own) = (NodeId::from_bytes([9; 16]), Target::Node(node.id()));
+    let stranger = NodeId::from_bytes([9; 16]);
+    let own = Target::Node(node.id());
     let with_topic = |len| NewMessage::new(MessageKind::Cast, vec![0; len], "");
     let with_key = |kind, len| NewMessage {
         kind,
         key: vec![0; len].into(),
         ..message("")
     };
+
     for (to, message, refusal) in [
         (
             own,
@@ -283,6 +294,7 @@ fn invalid_messages_are_refused() {
         assert_eq!(node.send(at(0), to, message), Err(refusal));
     }
     assert_eq!(node.stats().messages_refused, 7);
+
     for message in [
         message(vec![0; 992]),
         with_topic(255),
@@ -454,21 +466,26 @@ fn queued_lock_events_follow_shortened_lease() {
     let mut nodes = vec![(addr(1), node(config().locks(Locks::best_effort()), 1))];
     run(&mut nodes, at(3_000));
     let node = &mut nodes[0].1;
+
     let lock = |node: &mut Node, key| node.lock(at(3_000), LockRequest::new(key)).unwrap();
-    let (a, b) = (lock(node, "a"), lock(node, "b"));
+    let a = lock(node, "a");
+    let b = lock(node, "b");
     node.handle_timeout(at(3_000));
     let granted = |event: &Event| matches!(event, Event::Lock(LockEvent::Granted { .. }));
     assert_eq!(
         core::iter::from_fn(|| node.poll_event()).filter(granted).count(),
         2
     );
+
     let renewed = |id, until| Event::Lock(LockEvent::Renewed { id, until });
     let at_risk = |id, until| Event::Lock(LockEvent::AtRisk { id, until });
     let events = |node: &mut Node| core::iter::from_fn(|| node.poll_event()).collect::<Vec<_>>();
+
     // A longer TTL does not change queued events. With an earlier expiry, the holder would stop too early.
     node.events.extend([renewed(a, at(5_000)), at_risk(a, at(5_000))]);
     node.set_lock_ttl(at(3_000), a, Duration::from_secs(20)).unwrap();
     assert_eq!(events(node), [renewed(a, at(5_000)), at_risk(a, at(5_000))]);
+
     // A shorter TTL applies at once, also to queued events.
     node.events.extend([
         renewed(a, at(4_000)),
@@ -487,6 +504,7 @@ fn queued_lock_events_follow_shortened_lease() {
         Event::Cluster(ClusterEvent::Ready),
     ];
     assert_eq!(events(node), expected);
+
     assert!(node.set_lock_ttl(at(3_000), a, Duration::ZERO).is_err());
 }
 
@@ -503,6 +521,7 @@ fn grace_begins_when_group_exists() {
         read = node.poll_timeout().expect("the node is due to bootstrap a group");
         node.handle_timeout(read);
     }
+
     // The next reading of the clock shows the delay. The grace of the group has to count from there.
     let bootstrapped_at = read + Duration::from_secs(60);
     let mut lock_id = None;
@@ -517,6 +536,7 @@ fn grace_begins_when_group_exists() {
         let granted = |event: &Event| matches!(event, Event::Lock(LockEvent::Granted { .. }));
         core::iter::from_fn(|| node.poll_event()).any(|event| granted(&event))
     };
+
     assert!(!granted(&mut node, bootstrapped_at));
     assert!(!granted(&mut node, bootstrapped_at + max_ttl));
     assert!(granted(&mut node, bootstrapped_at + max_ttl * 2));
@@ -544,6 +564,7 @@ fn node_leaves_when_its_last_holder_has_stopped() {
             events.extend(core::iter::from_fn(|| node.poll_event()));
             events.contains(&Event::LeaveDone)
         };
+
         run(&mut node, at(9_000));
         let id = node.lock(at(9_000), LockRequest::new("a")).unwrap();
         run(&mut node, at(10_000));
@@ -552,6 +573,7 @@ fn node_leaves_when_its_last_holder_has_stopped() {
         if release {
             node.unlock(at(20_000), id).unwrap();
         }
+
         let is_stop = |event: &Event| {
             matches!(
                 event,
@@ -565,6 +587,7 @@ fn node_leaves_when_its_last_holder_has_stopped() {
         assert_eq!(events.iter().filter(|event| is_stop(event)).count(), 1);
         (early, late)
     };
+
     assert_eq!(left_after(Duration::ZERO, true), (false, true));
     let left = |release: bool| left_after(Duration::from_secs(10), release);
     assert_eq!(left(true), (false, true));

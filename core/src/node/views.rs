@@ -1,4 +1,4 @@
-//! Read access to the state of a node.
+//! Read-only views of a node's state.
 
 use super::{Node, State};
 use crate::base::{Config, ConsensusProblem, ConsensusStatus, NodeId, Usage};
@@ -13,8 +13,8 @@ impl Node {
         self.id
     }
 
-    /// Returns the settings that the node was created with. The keys are removed: `security` is always `Unset`.
-    /// A node whose name is not in `voters` has the role of an observer.
+    /// Returns the settings that the node was created with. The keys are removed: `security` is always
+    /// `Unset`. A node whose name is not in `voters` has the observer role.
     pub const fn config(&self) -> &Config {
         &self.config
     }
@@ -34,23 +34,24 @@ impl Node {
         self.config.locks.quorum_size()
     }
 
-    /// Returns whether at least [`quorum_size`](Self::quorum_size) voters are present, including this node if it is a
-    /// voter. Broadcasts wait for that.
+    /// Returns whether at least [`quorum_size`](Self::quorum_size) voters are present, including this node if
+    /// it is a voter. Broadcasts wait for that.
     ///
-    /// With a witness, broadcasts never wait. The result is then whether this node knows a leader that can grant locks.
+    /// With a witness, broadcasts never wait. In that case, this returns whether this node knows a leader
+    /// that can grant locks.
     pub const fn has_quorum(&self) -> bool {
         self.has_quorum
     }
 
-    /// Returns the counters since the start of the node.
+    /// Returns the counters since the node started.
     pub const fn stats(&self) -> &Stats {
         &self.stats
     }
 
-    /// Returns how much the node stores, and its limits. This walks over all peers and their queues, so call it once
-    /// in a few hundred inputs, not for each.
+    /// Returns how much the node stores, and its limits. This visits every peer and its queues, so call it
+    /// once every few hundred inputs rather than after each one.
     ///
-    /// Events are not included: they wait without a limit until they are polled.
+    /// Events are not included: their queue is unbounded.
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::default();
         self.sessions.usage(&self.config, &mut usage);
@@ -62,30 +63,36 @@ impl Node {
         usage
     }
 
-    /// Returns whether this voter has fully joined its cluster. Always true for observers, and without safe locks.
+    /// Returns whether this voter has fully joined its cluster. Always true for observers, and without safe
+    /// locks.
     ///
-    /// - With `cluster_size` or `voters`: it has a seat, or is ready to take one while live members have all seats.
-    /// - With a witness: it has checked its right to write, and has heard the coordinator of the record if that
-    ///   coordinator lives. Or a coordinator has reported that the witness fails for all. The result then stays true.
+    /// - With `cluster_size` or `voters`: it has a seat, or is ready to take one while live members occupy
+    ///   all seats.
+    /// - With a witness: it has verified its write access and heard from the coordinator named in the record,
+    ///   if that coordinator is alive; or a coordinator has reported that the witness is failing for
+    ///   everyone. Once true, the result stays true.
     pub fn is_settled(&self) -> bool {
         self.participant.is_settled()
     }
 
-    /// Returns why this node is not ready. `None` if it is ready, or if nothing is known yet. A node that found no
-    /// member only because of another key, another address family or `max_members` is not ready, although it could
-    /// continue alone.
+    /// Returns why this node is not ready, or `None` if it is ready or nothing is known yet.
+    ///
+    /// A node that has found no member only because of a different key, a different address family or
+    /// `max_members` is not ready, even though it could continue alone.
     pub fn not_ready(&self, now: Instant) -> Option<NotReady> {
+        let is_alone = self.membership.member_count() == 0;
+
+        // A lasting problem counts even once discovery is ready, for as long as it keeps this node alone.
         let seed_problem = self.discovery.problem().or_else(|| self.participant.obstacle());
-        let lasting =
-            seed_problem.as_ref().is_some_and(NotReady::is_lasting) && self.membership.member_count() == 0;
-        if lasting {
+        if is_alone && seed_problem.as_ref().is_some_and(NotReady::is_lasting) {
             return seed_problem;
         }
         if self.discovery.is_ready() && self.is_settled() {
             return None;
         }
-        // Such a process answers, so the silence of other seeds is the smaller problem.
-        if self.membership.member_count() == 0
+
+        // A quarantined process does answer, so its mismatch matters more than the silence of other seeds.
+        if is_alone
             && let Some(Quarantined { addr, reasons, .. }) = self.sessions.quarantined().first()
             && let Some(&reason) = reasons.first()
         {
@@ -94,22 +101,26 @@ impl Node {
         if let Some(obstacle) = self.participant.obstacle() {
             return Some(obstacle);
         }
-        let has_witness = self.config.locks.witness_url().is_some() && !self.is_settled();
-        let undecided = || {
-            let problem = self.consensus_status(now).problem;
-            match problem {
-                None | Some(ConsensusProblem::InProgress) if has_witness => Some(NotReady::AwaitsWitness),
-                // A witness that fails only for this node does not block locks.
-                Some(problem) if has_witness || problem.blocks_locks() => Some(problem.into()),
-                _ => None,
-            }
-        };
+
         // A node with a group has found the others before, so its seeds are not the problem.
         let has_group = self.participant.locks().raft().group().is_some();
         if (self.may_broadcast() || has_group) && self.discovery.is_ready() {
-            return undecided();
+            return self.consensus_obstacle(now);
         }
-        seed_problem.or_else(undecided)
+        seed_problem.or_else(|| self.consensus_obstacle(now))
+    }
+
+    /// Returns the problem with consensus or the witness that keeps this node from being ready, if any.
+    fn consensus_obstacle(&self, now: Instant) -> Option<NotReady> {
+        let awaits_witness = self.config.locks.witness_url().is_some() && !self.is_settled();
+
+        match self.consensus_status(now).problem {
+            None | Some(ConsensusProblem::InProgress) if awaits_witness => Some(NotReady::AwaitsWitness),
+            // A witness that fails only for this node does not block locks, but it keeps the node from
+            // settling.
+            Some(problem) if awaits_witness || problem.blocks_locks() => Some(problem.into()),
+            _ => None,
+        }
     }
 
     /// Returns whether [`poll_event`](Self::poll_event) has an event, for simulators.
@@ -124,13 +135,13 @@ impl Node {
         self.locks().raft()
     }
 
-    /// Returns the lock service, for the checkers of a simulator.
+    /// Returns the lock service, for a simulator's checkers.
     #[cfg(feature = "simulation")]
     pub const fn locks(&self) -> &crate::locks::Service {
         self.participant.locks()
     }
 
-    /// Returns the lock service as it was when this node last abandoned a group, for the checkers of a simulator.
+    /// Returns the lock service as it was when this node last abandoned a group, for a simulator's checkers.
     #[cfg(feature = "simulation")]
     pub fn abandoned_locks(&self) -> Option<&crate::locks::Service> {
         self.participant.abandoned_locks()
@@ -143,6 +154,12 @@ impl Node {
             .members()
             .filter(|member| member.state == MemberState::Alive)
             .count();
+        let unreachable = self
+            .messaging
+            .unreachable()
+            .filter_map(|id| Some((id, self.membership.get(id)?.addr)))
+            .collect();
+
         Status {
             id: self.id,
             cluster_name: self.config.cluster_name.clone(),
@@ -165,9 +182,7 @@ impl Node {
             unknown_keys: self.sessions.unknown_keys(now),
             virtual_seeds: self.discovery.virtual_seeds(),
             narrow_paths: self.membership.narrow_paths().collect(),
-            unreachable: (self.messaging.unreachable())
-                .filter_map(|id| Some((id, self.membership.get(id)?.addr)))
-                .collect(),
+            unreachable,
             health: self.membership.health(),
             incarnation: self.membership.own_incarnation(),
             consensus: self.consensus_status(now),

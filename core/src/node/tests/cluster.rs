@@ -82,8 +82,8 @@ fn survivors(config: &Config) -> Vec<(SocketAddr, Node)> {
     nodes
 }
 
-/// Runs the nodes while a relay at address 3 forwards the first node's datagrams to the second node, and its answers
-/// back. Returns the number of datagrams that the first node has sent to the relay.
+/// Runs the nodes while a relay at address 3 forwards the first node's datagrams to the second node, and its
+/// answers back. Returns the number of datagrams that the first node has sent to the relay.
 fn run_with_relay(nodes: &mut [(SocketAddr, Node)], now: Instant, until: Instant) -> usize {
     let relay_source = addr(103);
     let relayed = Cell::new(0);

@@ -23,20 +23,22 @@ fn small() -> Config {
         })
 }
 
-/// Overloads a small cluster, in which one node never reads its messages and others crash and restart. Returns the
-/// highest use of each row at any node.
+/// Overloads a small cluster, in which one node never reads its messages and others crash and restart.
+/// Returns the highest use of each row at any node.
 fn overload() -> Vec<UsageRow> {
     // No node runs at the last two addresses, so that some dials are always active or waiting.
     let seeds = || small().seed("10.0.0.1").seed("10.9.9.1").seed("10.9.9.2");
     let start = |n, seed| (addr(n), node(seeds(), seed));
     let mut nodes = vec![start(1, 1), start(2, 2), start(3, 3)];
     run(&mut nodes, at(2_000));
+
     let mut peak: Vec<UsageRow> = Vec::new();
     for step in 0..100_u8 {
         let now = at(2_000 + u64::from(step) * 200);
         if step % 25 == 24 {
             nodes[2] = start(3, 100 + step);
         }
+
         let ids: Vec<_> = nodes.iter().map(|(_, node)| node.id()).collect();
         for i in 0..nodes.len() {
             for n in 0..12 {
@@ -48,6 +50,7 @@ fn overload() -> Vec<UsageRow> {
                 let _ = node.send(now, to, NewMessage::new(MessageKind::Request, "t", payload));
             }
         }
+
         run_from(&mut nodes, now, now + Duration::from_millis(199));
         for (i, (_, node)) in nodes.iter_mut().enumerate() {
             let usage = node.usage();
@@ -58,6 +61,7 @@ fn overload() -> Vec<UsageRow> {
                 assert_eq!((peak.name, peak.limit), (row.name, row.limit));
                 peak.used = peak.used.max(row.used);
             }
+
             while i != 1 && node.poll_message(now).is_some() {}
             while node.poll_event().is_some() {}
         }
@@ -110,8 +114,8 @@ fn exceeded_limit_is_reported() {
     );
 }
 
-/// Returns a frame in which a member cancels a request of another one of its own replicas. With `relayed`, it claims
-/// to relay the cancellation for an unknown process.
+/// Returns a frame in which a member cancels a request of another one of its own replicas. With `relayed`, it
+/// claims to relay the cancellation for an unknown process.
 fn cancel(leader: &Node, number: u32, relayed: bool) -> Vec<u8> {
     let (group, raft_id) = (leader.replica().group().unwrap(), leader.replica().id());
     let mut body = Vec::new();
@@ -132,8 +136,8 @@ fn cancel(leader: &Node, number: u32, relayed: bool) -> Vec<u8> {
     frame
 }
 
-/// Lets one of three members invent 3,000 owners of locks. Returns how many of them a follower stores, and the names
-/// of the exceeded limits.
+/// Lets one of three members invent 3,000 owners of locks. Returns how many of them a follower stores, and
+/// the names of the exceeded limits.
 fn invent_owners(relayed: bool) -> (usize, Vec<&'static str>) {
     let config = || {
         config()
@@ -143,10 +147,12 @@ fn invent_owners(relayed: bool) -> (usize, Vec<&'static str>) {
     };
     let mut nodes: Vec<_> = (1..=3).map(|n| (addr(n), node(config(), n))).collect();
     run(&mut nodes, at(5_000));
+
     let leads = |(_, node): &(SocketAddr, Node)| node.replica().leadership().is_some();
     let leader = nodes.iter().position(leads).unwrap();
-    let (member, follower) = ((leader + 1) % 3, (leader + 2) % 3);
-    let member = nodes[member].1.id();
+    let member = nodes[(leader + 1) % 3].1.id();
+    let follower = (leader + 2) % 3;
+
     for number in 0..3_000 {
         let now = at(5_000 + u64::from(number) / 20);
         let frame = cancel(&nodes[leader].1, number, relayed);
@@ -156,6 +162,7 @@ fn invent_owners(relayed: bool) -> (usize, Vec<&'static str>) {
         }
     }
     run_from(&mut nodes, at(5_200), at(6_000));
+
     let follower = &nodes[follower].1;
     let owners = follower.locks().table().owners().count();
     let usage = follower.usage();
