@@ -2,10 +2,10 @@
 //!
 //! The [`Service`] owns a Raft replica and answers the calls of each node's [`Client`].
 //!
-//! The [`Table`] has the holders and waiters of each key, but no clock. The leader's [`Leases`] have the deadlines. A
-//! client counts a lease from when it *sent* its call, the leader from when it *received* the call, and both allow
-//! for clocks that drift. So the client always stops using a lock before the leader grants it again (Gray and
-//! Cheriton, "Leases", 1989). `docs/design/safety.md` has the proof.
+//! The [`Table`] holds each key's holders and waiters, but has no clock. Deadlines live in the leader's
+//! [`Leases`]. A client counts a lease from when it *sent* its call, the leader from when it *received* the
+//! call, and both allow for clock drift. The client therefore always stops using a lock before the leader
+//! grants it again (Gray and Cheriton, "Leases", 1989). See `docs/design/safety.md` for the proof.
 
 mod ages;
 mod call;
@@ -58,35 +58,39 @@ use crate::base::RaftId;
 use crate::raft::Envelope;
 use alloc::vec::Vec;
 
-/// The results of a call to a [`Service`] or a [`Client`].
+/// The output of a call to a [`Service`] or a [`Client`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Actions {
-    /// Messages of the replica, in order.
+    /// Raft messages to send, in order.
     pub sends: Vec<Envelope>,
-    /// Calls of the client to its leader.
+    /// Calls from the client to its leader.
     pub calls: Vec<LockCall>,
-    /// Replies of the service, in the name of its group.
+    /// Replies from the service, sent on behalf of its group.
     pub replies: Vec<Reply>,
     /// Events for the application.
     pub events: Vec<LockEvent>,
-    /// Changes that the service appends before it returns.
+    /// Changes that the service appends to the log before it returns.
     changes: Vec<Change>,
 }
 
 impl Actions {
-    /// Replies that a token is free. Successive tokens of one client share a reply, because a frame costs more than a
-    /// token.
+    /// Queues a reply to a client's call.
+    fn reply(&mut self, to: RaftId, reply: LockReply) {
+        self.replies.push((to, reply));
+    }
+
+    /// Tells a client that a token is free. Consecutive tokens for the same client share one reply, because a
+    /// frame costs more than a token.
     fn confirm_release(&mut self, to: RaftId, token: Token) {
-        match self.replies.last_mut() {
-            Some((last, LockReply::Released { tokens })) if *last == to && tokens.len() < MAX_LIST => {
-                tokens.push(token);
-            }
-            _ => self.replies.push((
-                to,
-                LockReply::Released {
-                    tokens: [token].into(),
-                },
-            )),
+        if let Some((last_recipient, LockReply::Released { tokens })) = self.replies.last_mut()
+            && *last_recipient == to
+            && tokens.len() < MAX_LIST
+        {
+            tokens.push(token);
+            return;
         }
+
+        let tokens = [token].into();
+        self.reply(to, LockReply::Released { tokens });
     }
 }

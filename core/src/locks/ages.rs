@@ -1,7 +1,7 @@
-//! Since when each holder and waiter is in the table.
+//! How long each holder and waiter has been in the table.
 
 use super::change::Effect;
-use super::numbers::{RequestNumber, Token};
+use super::numbers::{ClientRequest, RequestNumber, Token};
 use super::table::Table;
 use crate::base::{Instant, RaftId, RisingMap};
 use alloc::collections::BTreeMap;
@@ -9,57 +9,69 @@ use core::hash::{Hash, Hasher};
 
 /// The instants at which this replica learned of the holders and waiters in its table.
 ///
-/// Followers record them too, so ages continue when a follower becomes the leader. They are not replicated, because the
-/// steady clocks of two processes cannot be compared.
+/// Followers record them too, so ages carry over when a follower becomes the leader. They are not replicated,
+/// because the monotonic clocks of two processes cannot be compared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ages {
     holders: RisingMap<Token, Instant>,
-    waiters: BTreeMap<(RaftId, RequestNumber), Instant>,
+    waiters: BTreeMap<ClientRequest, Instant>,
 }
 
 impl Ages {
     /// Records the effect of an applied entry.
     pub(super) fn record(&mut self, now: Instant, effect: &Effect) {
         match *effect {
-            Effect::Queued { owner, request, .. } => _ = self.waiters.insert((owner, request), now),
+            Effect::Queued { owner, request, .. } => {
+                self.waiters.insert(ClientRequest { owner, request }, now);
+            }
             Effect::Granted {
                 owner,
                 request,
                 token,
                 ..
             } => {
-                self.waiters.remove(&(owner, request));
+                self.waiters.remove(&ClientRequest { owner, request });
                 self.holders.insert(token, now);
             }
-            Effect::Ended { owner, request, .. } => _ = self.waiters.remove(&(owner, request)),
-            Effect::Freed { token, .. } => _ = self.holders.remove(&token),
+            Effect::Ended { owner, request, .. } => {
+                self.waiters.remove(&ClientRequest { owner, request });
+            }
+            Effect::Freed { token, .. } => {
+                self.holders.remove(&token);
+            }
             _ => {}
         }
     }
 
-    /// Follows a snapshot of the same group. Holders and waiters that were known before keep their ages.
+    /// Catches up with a snapshot of the same group. Holders and waiters that were already known keep their
+    /// ages.
     pub(super) fn restore(&mut self, now: Instant, table: &Table) {
-        let holders = table.tokens();
-        self.holders = holders
+        self.holders = table
+            .tokens()
             .map(|token| (token, *self.holders.get(&token).unwrap_or(&now)))
             .collect();
-        let waiters = table.waiters().map(|(_, waiter)| (waiter.owner, waiter.request));
-        self.waiters = waiters
-            .map(|waiter| (waiter, *self.waiters.get(&waiter).unwrap_or(&now)))
+
+        self.waiters = table
+            .waiters()
+            .map(|(_, waiter)| ClientRequest {
+                owner: waiter.owner,
+                request: waiter.request,
+            })
+            .map(|id| (id, *self.waiters.get(&id).unwrap_or(&now)))
             .collect();
     }
 
-    /// Returns since when a request holds its lock, or else since when it waits.
+    /// Returns when a request was granted its lock or, if it is still waiting, when it was queued.
     pub(super) fn since(&self, table: &Table, owner: RaftId, request: RequestNumber) -> Option<Instant> {
         match table.granted(owner, request) {
             Some(token) => self.holders.get(&token).copied(),
-            None => self.waiters.get(&(owner, request)).copied(),
+            None => self.waiters.get(&ClientRequest { owner, request }).copied(),
         }
     }
 }
 
-/// Only lists contain ages, and no decision depends on them. So the exhaustive search treats states that differ only in
-/// ages as equal.
+/// Ages only appear in lists and no decision depends on them, so the exhaustive search treats states that
+/// differ only in ages as equal.
 impl PartialEq for Ages {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -1,4 +1,4 @@
-//! Messages between the lock client of a node and the leader.
+//! Messages between a node's lock client and the leader.
 
 use super::codec::{list, metadata};
 use super::key::Key;
@@ -21,8 +21,8 @@ pub struct LockSpec {
     pub key: Key,
     /// Requested units, 1 to `capacity`.
     pub units: u32,
-    /// Total units of the lock, at least 1. A lock that is not a semaphore has `u32::MAX`: a reader takes 1, an
-    /// exclusive holder takes all.
+    /// Total units of the lock, at least 1. A lock that is not a semaphore has `u32::MAX`: a reader takes 1,
+    /// an exclusive holder takes all.
     pub capacity: u32,
     /// Waiters with a higher priority get the lock first.
     pub priority: u8,
@@ -37,19 +37,19 @@ pub struct LockSpec {
 /// Message from a client to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LockCall {
-    /// Requests a lock. A retransmission shows that the client still waits, or renews the lease of a lock that was
-    /// granted.
+    /// Requests a lock. A retransmission shows that the client is still waiting or, if the lock was already
+    /// granted, renews its lease.
     Acquire {
         /// When the message was sent.
         sent_at: SentAt,
         /// Request number.
         request: RequestNumber,
-        /// Every lower request number of the client has ended or is queued.
+        /// All of the client's lower-numbered requests have ended or are queued.
         lowest_open: RequestNumber,
         /// Parameters of the request.
         spec: LockSpec,
     },
-    /// Shows that the client still waits for requests that the leader has queued.
+    /// A keepalive: shows that the client is still waiting for requests that the leader has queued.
     Wait {
         /// When the message was sent.
         sent_at: SentAt,
@@ -63,7 +63,7 @@ pub enum LockCall {
         /// Tokens of the locks.
         tokens: Vec<Token>,
     },
-    /// Requests a longer lease for a lock. A client shortens its leases without the leader.
+    /// Requests a longer lease for a lock. A client shortens its leases without involving the leader.
     Raise {
         /// When the message was sent.
         sent_at: SentAt,
@@ -72,7 +72,7 @@ pub enum LockCall {
         /// New length of the lease, in milliseconds.
         ttl: u32,
     },
-    /// Releases locks, also those that were granted after the client had cancelled the request.
+    /// Releases locks, including those that were granted after the client had cancelled the request.
     Release {
         /// Tokens of the locks.
         tokens: Vec<Token>,
@@ -81,10 +81,10 @@ pub enum LockCall {
     Cancel {
         /// Request number.
         request: RequestNumber,
-        /// Every lower request number of the client has ended or is queued.
+        /// All of the client's lower-numbered requests have ended or are queued.
         lowest_open: RequestNumber,
     },
-    /// Revokes a lock, which any process may hold.
+    /// Revokes a lock, whichever process holds it.
     Revoke {
         /// Request number.
         request: RequestNumber,
@@ -100,7 +100,7 @@ pub enum LockCall {
         /// End of the previous page; `None` for the first page.
         after: Option<LockCursor>,
     },
-    /// Requests a notification for each change of a lock.
+    /// Requests a notification whenever a lock changes.
     Watch {
         /// Request number.
         request: RequestNumber,
@@ -121,14 +121,14 @@ pub enum RunCall {
         /// Token of the lock.
         token: Token,
     },
-    /// Merges records into those of the group.
+    /// Merges records into the group's.
     Record {
         /// Number of the batch.
         number: u64,
         /// The records.
         batch: RunBatch,
     },
-    /// Shows that the group has committed all records of the client.
+    /// Reports that the group has committed all of the client's records.
     HandedOver,
     /// Requests one page of the last finished runs.
     List {
@@ -139,7 +139,7 @@ pub enum RunCall {
     },
 }
 
-/// Reason why the leader refuses an acquire.
+/// Why the leader denies an acquire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Denial {
     /// The lock is held or waited for, and the request does not wait.
@@ -155,11 +155,11 @@ pub enum Denial {
     },
     /// The lock exists with this capacity.
     OtherCapacity(u32),
-    /// The lock already has this number of waiters, the maximum.
+    /// The lock already has this many waiters, which is the maximum.
     TooManyWaiters(u32),
     /// The lock table is full.
     TableFull,
-    /// The client has too many open requests, or its process has used locks as too many replicas.
+    /// The client has too many open requests, or its process has used locks under too many replica ids.
     TooManyRequests,
     /// `units` is 0 or higher than `capacity`, `ttl` is below 1 s, or the metadata is too large.
     Invalid,
@@ -185,19 +185,19 @@ pub struct Grant {
 pub enum LockReply {
     /// The lock is granted.
     Granted(Grant),
-    /// The request waits in the queue.
+    /// The request is waiting in the queue.
     Queued {
         /// Request number.
         request: RequestNumber,
     },
-    /// The request is refused.
+    /// The request is denied.
     Denied {
         /// Request number.
         request: RequestNumber,
         /// Reason.
         reason: Denial,
     },
-    /// The leader does not have these requests. The client has to send the whole acquires again.
+    /// The leader does not know these requests, so the client must resend the full acquires.
     Unknown {
         /// Request numbers.
         requests: Vec<RequestNumber>,
@@ -216,7 +216,7 @@ pub enum LockReply {
         /// Whether the locks were revoked before the client had released them.
         revoked: bool,
     },
-    /// The client has to release these revoked locks. Their leases are not renewed.
+    /// The client must release these revoked locks. Their leases are not renewed.
     Stop {
         /// Tokens of the locks.
         tokens: Vec<Token>,
@@ -245,11 +245,11 @@ pub enum LockReply {
         /// Holders and waiters, as many as fit into one frame.
         page: LockPage,
     },
-    /// State of a watched lock, as a number.
+    /// The current version of a watched lock.
     Watched {
         /// Request number.
         request: RequestNumber,
-        /// Begins at the leader's clock, and rises with each change of the holders or waiters.
+        /// Starts from the leader's clock, and increases with every change to the holders or waiters.
         version: u64,
     },
     /// This node is not the leader.
@@ -260,7 +260,7 @@ pub enum LockReply {
         request: RequestNumber,
         /// The record of the job, if the group has one.
         record: Option<RunRecord>,
-        /// The highest `due` of all records that were dropped for lack of room.
+        /// The highest `due` of all records that were dropped for lack of space.
         forgotten: Option<WallTime>,
         /// The median of the voters' wall clocks.
         now: WallTime,
@@ -277,11 +277,12 @@ pub enum LockReply {
         /// Keys of jobs in ascending order, each with its record. Empty after the last page.
         runs: Vec<(Key, RunRecord)>,
     },
-    /// The group has committed a [`LockCall::Raise`]. It promises no time: only [`Renewed`](Self::Renewed) does.
+    /// The group has committed a [`LockCall::Raise`]. This reply extends no lease: only
+    /// [`Renewed`](Self::Renewed) does.
     Raised {
         /// Token of the lock.
         token: Token,
-        /// The ttl of the call, in milliseconds. The leases of this leader can be shorter.
+        /// The ttl from the call, in milliseconds. This leader's leases may be shorter.
         ttl: u32,
     },
 }

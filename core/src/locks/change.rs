@@ -1,4 +1,4 @@
-//! Changes of the lock table, which are entries of the log, and their effects.
+//! Changes to the lock table, which are stored as log entries, and their effects.
 
 use super::call::{Denial, LockSpec};
 use super::key::Key;
@@ -12,13 +12,13 @@ use alloc::vec::Vec;
 /// Log entry that changes the lock table. Applying an entry a second time has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// Grants the request if the lock is free, otherwise queues or refuses it.
+    /// Grants the request if the lock is free, otherwise queues or denies it.
     Acquire {
         /// Replica that sent the request.
         owner: RaftId,
         /// Request number.
         request: RequestNumber,
-        /// Every lower request number of the owner has ended or is queued.
+        /// All of the owner's lower-numbered requests have ended or are queued.
         lowest_open: RequestNumber,
         /// Parameters of the request.
         spec: LockSpec,
@@ -52,13 +52,13 @@ pub enum Change {
         /// New length of the lease, in milliseconds. A shorter one has no effect.
         ttl: u32,
     },
-    /// Ends a request of any state: waiting, granted, or not received yet.
+    /// Ends a request in any state: waiting, granted, or not received yet.
     Cancel {
         /// Replica that sent the request.
         owner: RaftId,
         /// Request number.
         request: RequestNumber,
-        /// Every lower request number of the owner has ended or is queued.
+        /// All of the owner's lower-numbered requests have ended or are queued.
         lowest_open: RequestNumber,
     },
     /// Ends a lease because its deadline has passed.
@@ -85,7 +85,7 @@ pub enum Change {
         /// Process that has left.
         node: NodeId,
     },
-    /// Drops the ended requests of a process that neither holds nor waits for a lock.
+    /// Forgets the ended requests of a process that neither holds nor waits for a lock.
     ForgetOwner {
         /// Owner of the requests.
         node: NodeId,
@@ -96,13 +96,13 @@ pub enum Change {
         owner: RaftId,
         /// Number of the batch.
         number: u64,
-        /// Maximum size of all records, in bytes. It is the leader's setting, so that all replicas drop the same
-        /// records.
+        /// Maximum size of all records, in bytes. It is the leader's setting, so that all replicas drop the
+        /// same records.
         room: u32,
         /// The records.
         batch: RunBatch,
     },
-    /// Records that each member has handed over its records of planned runs, or has failed.
+    /// Records that every member has handed over its records of planned runs, or has failed.
     HandedOver,
     /// Makes all further tokens higher than those of another group.
     LiftTokens {
@@ -116,7 +116,7 @@ pub enum Change {
 pub struct Offer {
     /// `sent_at` of the call from which the lease counts.
     pub sent_at: SentAt,
-    /// Length of the lease, in milliseconds. With 0, the owner has to wait for a reply.
+    /// Length of the lease, in milliseconds. If it is 0, the owner must wait for a reply.
     pub lease: u32,
 }
 
@@ -138,7 +138,7 @@ wire! { enum Change {
     14 = LiftTokens { floor: token_base },
 } }
 
-/// A number that leaves as many tokens as the base of a new group.
+/// Encodes a token floor, which is bounded like a new group's token base so that enough tokens remain.
 mod token_base {
     use crate::raft::MAX_TOKEN_BASE;
     use crate::wire::{Output, Reader, Wire as _};
@@ -153,7 +153,7 @@ mod token_base {
 }
 
 impl Change {
-    /// Returns the lease that this entry offers, unless it has none.
+    /// Returns the lease that this entry offers, if any.
     pub const fn offer(&self) -> Option<Offer> {
         match *self {
             Self::Acquire { offer, .. } | Self::Grant { offer, .. } if offer.lease > 0 => Some(offer),
@@ -174,8 +174,8 @@ impl Change {
     }
 }
 
-/// Returns whether this node can apply all entries of a message. It must not store an unknown change: if it skipped
-/// one, its table would differ from the tables of replicas that know the change.
+/// Returns whether this node can apply all entries of a message. It must not store an unknown change: if it
+/// skipped one, its table would differ from those of replicas that know the change.
 pub(crate) fn is_readable(message: &Message) -> bool {
     let Message::Append { entries, .. } = message else {
         return true;
@@ -211,7 +211,7 @@ pub enum Effect {
         /// Name of the lock.
         key: Key,
     },
-    /// A request was refused.
+    /// A request was denied.
     Denied {
         /// Replica that sent the request.
         owner: RaftId,
@@ -222,7 +222,7 @@ pub enum Effect {
     },
     /// A [`Change::Grant`] had no effect, for example because another waiter was first.
     NotGranted {
-        /// Replica in the change.
+        /// Replica that the change named.
         owner: RaftId,
         /// Request number.
         request: RequestNumber,

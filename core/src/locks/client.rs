@@ -1,8 +1,9 @@
-//! Lock client of a node: its requests, its locks, and the ends of their leases.
+//! A node's lock client: its requests, its locks, and the ends of their leases.
 //!
-//! The client has deadlines, but no clock. Its caller passes the time and the current leader. Each part of the client
-//! owns its state and its deadlines, and [`Client`] carries results from part to part: for the commands of the
-//! application in `commands.rs`, for the replies of the leader in `replies.rs`, and for all other input here.
+//! The client has deadlines but no clock: its caller passes in the time and the current leader. Each part of
+//! the client owns its state and deadlines, and [`Client`] passes results between them. That happens in
+//! `commands.rs` for the application's commands, in `replies.rs` for the leader's replies, and here for all
+//! other input.
 
 mod acquires;
 mod backlog;
@@ -32,16 +33,17 @@ use queries::Queries;
 use records::Records;
 use releases::Releases;
 
-/// First and maximum interval between copies of a call. The first is shorter if the leader is known to be fast.
+/// Initial interval between retransmissions of a call. It is shorter if the leader is known to be fast.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
+/// Maximum interval between retransmissions of a call.
 const MAX_RESEND_AFTER: Duration = Duration::from_secs(1);
 const RESEND_BACKOFF: Backoff = Backoff::new(RESEND_AFTER, MAX_RESEND_AFTER);
 
-/// Lock client of one node.
+/// The lock client of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Client {
     max_ttl: u32,
-    /// The last number of a request or query.
+    /// The last number given to a request or query.
     last_number: RequestNumber,
     link: Link,
     acquires: Acquires,
@@ -52,7 +54,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates the client of a node with these limits.
+    /// Creates a client for a node with these limits.
     pub fn new(limits: LockLimits) -> Self {
         let mut client = Self {
             max_ttl: limits.max_ttl,
@@ -63,21 +65,23 @@ impl Client {
         client
     }
 
-    /// Sets the leader that receives the calls; `None` if it is unknown.
+    /// Sets the leader that receives the calls, or `None` if it is unknown.
     pub fn set_leader(&mut self, now: Instant, leader: Option<(GroupId, RaftId)>) {
         if self.link.leader() == leader {
             return;
         }
+
         self.link = Link::new(leader);
         self.resend(now);
     }
 
-    /// Sets whether this node hears of a leader with a quorum and a mandate. Only that time counts against a suspended lease.
+    /// Sets whether this node knows of a leader with a quorum and a mandate. Only that time counts against a
+    /// suspended lease.
     pub(crate) fn set_served(&mut self, now: Instant, is_served: bool) {
         self.leases.set_served(now, is_served);
     }
 
-    /// Makes all open calls due, because the leader has not received them or has dropped them.
+    /// Makes all outstanding calls due, because the leader has either not received them or dropped them.
     pub(crate) fn resend(&mut self, now: Instant) {
         self.leases.resend(now);
         self.acquires.resend(now);
@@ -91,21 +95,26 @@ impl Client {
         self.expire_leases(now, out);
         self.acquires.expire(now, &self.link, out);
         self.releases.expire(now, out);
+
         self.leases.send_due(now, out);
+
         // Releases go first, because the next request may be for the same lock.
         if self.link.leader().is_some() {
             self.releases.expedite(now, self.acquires.due_keys(now));
         }
         self.releases.send_due(now, &self.records, out);
+
         self.acquires.send_due(now, self.last_number, &self.link, out);
         self.queries.send_due(now, out);
         self.records.send_due(now, out);
+
+        // If the leader does not answer directly in time, later calls are relayed.
         if !out.calls.is_empty() {
             self.link.on_call(now);
         }
     }
 
-    /// Returns when [`handle_timeout`](Self::handle_timeout) has to be called next.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = [
             self.leases.next_timeout(),
@@ -123,15 +132,15 @@ impl Client {
         }
     }
 
-    /// Begins to release a lock at the group. `key` is `None` if this client does not know the key.
+    /// Starts asking the group to release a lock. `key` is `None` if this client does not know the key.
     fn release_token(&mut self, now: Instant, token: Token, key: Option<Key>) {
         debug_assert!(!self.leases.contains(token), "the local lease ends first");
         self.releases.insert(now, token, key, &self.link);
     }
 
-    /// **SAFETY (abandon)** Tells all holders to stop, because the replica ends. Each local lease stays until it is
-    /// released or expires, because its holder may rely on its last reported end. The next replica repeats the open
-    /// requests.
+    /// **SAFETY (abandon)** Tells all holders to stop, because the replica is ending. Each local lease
+    /// remains until it is released or expires, since its holder may be relying on the last reported end. The
+    /// next replica retries the open requests.
     pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
         self.expire_leases(now, out);
         self.leases.abandon(None, reason, out);
@@ -144,7 +153,7 @@ impl Client {
         self.leases.abandon(Some(group), reason, out);
     }
 
-    /// Tells all holders to stop, and fails all requests. The node leaves when the locks are released.
+    /// Tells all holders to stop, and fails all requests. The node leaves once the locks are released.
     pub fn leave(&mut self, now: Instant, out: &mut Actions) {
         self.leases.stop_all(LostReason::Leaving, out);
         self.acquires.fail_all(now, LockError::Leaving, &self.link, out);
@@ -152,15 +161,16 @@ impl Client {
         self.queries = Queries::default();
     }
 
-    /// Ends the requests that no leader can answer, because there is no quorum. A request that waits continues until
-    /// its deadline, because the quorum may return. Other requests continue too, unless it is `certain` that no further
-    /// voters will be found.
+    /// Fails the requests that no leader can answer, because there is no quorum.
+    ///
+    /// A request that waits stays open until its deadline, since the quorum may return. So do other requests,
+    /// unless it is `certain` that no more voters will be found.
     pub fn quorum_missing(&mut self, now: Instant, error: LockError, certain: bool, out: &mut Actions) {
         self.acquires
             .fail_unanswered(now, error, certain, &self.link, out);
     }
 
-    /// Keeps the records of a replica that ends, for the next group.
+    /// Keeps the run records of a replica that is ending, for the next group.
     pub(crate) fn keep_runs(&mut self, batches: &[RunBatch]) {
         self.records.keep(batches);
     }
@@ -169,7 +179,7 @@ impl Client {
         self.records.known()
     }
 
-    /// Sets the group that receives the records of this process, and whether its leader waits for them.
+    /// Sets the group that receives this process's run records, and whether its leader is waiting for them.
     pub(crate) fn hand_over_to(&mut self, now: Instant, group: Option<GroupId>, is_awaited: bool) {
         self.records.set_target(now, group, is_awaited);
     }
@@ -179,7 +189,7 @@ impl Client {
         self.records.has_pending()
     }
 
-    /// Returns whether the application waits for the confirmation of a release.
+    /// Returns whether the application is waiting for a release to be confirmed.
     pub(crate) fn awaits_confirmation(&self) -> bool {
         self.releases.is_any_awaited()
     }
@@ -199,12 +209,13 @@ impl Client {
         self.link.leader().map(|(_, leader)| leader.node)
     }
 
-    /// Returns whether the leader does not answer directly. Other nodes may still reach it.
+    /// Returns whether calls need relaying because the leader is not answering directly. Other nodes may
+    /// still be able to reach it.
     pub(crate) fn needs_relay(&self, now: Instant) -> bool {
         self.link.needs_relay(now)
     }
 
-    /// Returns the held locks: id, key, token and end of the local lease.
+    /// Returns the id, key, token and local lease end of each held lock.
     pub fn held(&self) -> impl Iterator<Item = (LockId, &Key, Token, Instant)> {
         self.leases.iter()
     }
@@ -224,7 +235,7 @@ impl Client {
         self.acquires.len()
     }
 
-    /// Returns the number of open lock requests that no leader has queued for more than a second.
+    /// Returns the number of open lock requests that are over a second old and that no leader has queued.
     pub fn unanswered_requests(&self, now: Instant) -> usize {
         self.acquires.count_unanswered(now)
     }

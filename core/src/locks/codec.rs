@@ -1,6 +1,6 @@
 //! Encoding of keys, lists and pages (docs/design/wire.md).
 //!
-//! Decoding checks all bounds. It allocates no more memory than the received bytes can fill.
+//! Decoding checks all bounds. It never allocates more memory than the received bytes can fill.
 
 #[cfg(test)]
 mod tests;
@@ -13,7 +13,7 @@ use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::vec::Vec;
 use bytes::Bytes;
 
-/// An 8-bit length and UTF-8.
+/// An 8-bit length, followed by UTF-8.
 impl Wire for Key {
     fn put(&self, out: &mut impl Output) {
         // A key has at most 255 bytes.
@@ -26,7 +26,7 @@ impl Wire for Key {
     }
 }
 
-/// A 16-bit length, and at most [`MAX_METADATA_BYTES`].
+/// A 16-bit length, followed by at most [`MAX_METADATA_BYTES`].
 pub(super) mod metadata {
     use super::*;
 
@@ -37,17 +37,22 @@ pub(super) mod metadata {
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Bytes> {
         let metadata = reader.long_bytes()?;
-        (metadata.len() <= MAX_METADATA_BYTES).then(|| Bytes::copy_from_slice(metadata))
+        if metadata.len() > MAX_METADATA_BYTES {
+            return None;
+        }
+        Some(Bytes::copy_from_slice(metadata))
     }
 }
 
-/// An 8-bit count, and at most [`MAX_LIST`] values.
+/// An 8-bit count, followed by at most [`MAX_LIST`] values.
 pub(super) mod list {
     use super::*;
 
     pub(crate) fn put<T: Wire>(values: &[T], out: &mut impl Output) {
         out.bytes(&[values.len() as u8]);
-        values.iter().for_each(|value| value.put(out));
+        for value in values {
+            value.put(out);
+        }
     }
 
     pub(crate) fn read<T: Wire>(reader: &mut Reader<'_>) -> Option<Vec<T>> {
@@ -86,7 +91,10 @@ impl Wire for RunBatch {
             forgotten: Wire::read(reader)?,
             records: list::read(reader)?,
         };
-        (batch.wire_len() <= MAX_BATCH_BYTES).then_some(batch)
+        if batch.wire_len() > MAX_BATCH_BYTES {
+            return None;
+        }
+        Some(batch)
     }
 }
 
@@ -98,10 +106,11 @@ impl Wire for LockFilter {
         self.owner.put(out);
         put_flags([self.held, self.contested], out);
         self.expires_within.put(out);
+
         self.metadata.is_some().put(out);
         if let Some((name, value)) = &self.metadata {
             name.put(out);
-            // A filter with a longer value is refused.
+            // The length fits into a byte, because a filter with a longer value is rejected.
             out.bytes(&[value.len() as u8]);
             out.bytes(value.as_bytes());
         }
@@ -111,12 +120,14 @@ impl Wire for LockFilter {
         let (key, owner) = <(Option<Key>, Option<_>)>::read(reader)?;
         let [held, contested] = read_flags(reader)?;
         let expires_within = Option::read(reader)?;
+
         let mut metadata = None;
         if bool::read(reader)? {
             let name = Key::read(reader)?;
             let value = core::str::from_utf8(reader.short_bytes()?).ok()?;
             metadata = Some((name, value.into()));
         }
+
         Some(Self {
             key,
             owner,
@@ -134,7 +145,7 @@ impl Wire for LockRow {
         self.key.put(out);
         (self.capacity, self.waiting).put(out);
         self.owner.put(out);
-        // Tokens are never 0.
+        // Tokens are never 0, so 0 marks a waiter.
         self.token.unwrap_or(0).put(out);
         (self.units, self.ttl_ms).put(out);
         (self.left_ms.unwrap_or(0), self.age_ms).put(out);
@@ -147,11 +158,16 @@ impl Wire for LockRow {
         let (capacity, waiting) = Wire::read(reader)?;
         let owner = Wire::read(reader)?;
         let token = Some(reader.u64()?).filter(|&token| token > 0);
-        let (units, ttl_ms, left_ms) = (reader.u32()?, reader.u32()?, reader.u32()?);
+        let units = reader.u32()?;
+        let ttl_ms = reader.u32()?;
+        let left_ms = reader.u32()?;
         let age_ms = reader.u32()?;
+
+        // A waiter has no lease, so it cannot have any time left.
         if token.is_none() && left_ms > 0 {
             return None;
         }
+
         Some(Self {
             key,
             capacity,

@@ -1,4 +1,4 @@
-//! Removes processes that left or failed from the lock table.
+//! Removes processes that have left or failed from the lock table.
 
 use super::{Actions, Service};
 use crate::base::{Instant, NodeId};
@@ -7,9 +7,9 @@ use alloc::collections::BTreeMap;
 /// A departed process that is in the lock table, or may still be added to it.
 #[derive(Clone, Copy, Debug)]
 struct DepartedOwner {
-    /// When a leader handles it next.
+    /// When a leader should next check on it.
     check_at: Instant,
-    /// Until when requests from before its LEAVE may still be committed; `None` if it sent no LEAVE.
+    /// Until when requests sent before its LEAVE may still be committed; `None` if it sent no LEAVE.
     left: Option<Instant>,
 }
 
@@ -20,29 +20,35 @@ impl DepartedOwner {
     }
 }
 
-/// Departed processes that the lock table may still contain. Each replica keeps them, because it may lead later.
+/// Departed processes that the lock table may still contain. Every replica tracks them, because it may become
+/// the leader.
 #[derive(Debug, Default)]
-pub(crate) struct DepartedOwners(BTreeMap<NodeId, DepartedOwner>);
+pub(crate) struct DepartedOwners {
+    owners: BTreeMap<NodeId, DepartedOwner>,
+}
 
-/// Returns when no lease and no request of a process is left that is silent from `now` on.
+/// Returns the time by which all leases and requests of a process have ended, if it stays silent from `now`
+/// on.
 fn forgettable_at(now: Instant, locks: &Service) -> Instant {
     now + locks.raft().rules().grace * 2
 }
 
 impl DepartedOwners {
-    /// Records a departure. A process that `has_left` with LEAVE has no local leases. Others may only be unreachable.
+    /// Records a departure. A process that `has_left` with LEAVE has no local leases. Any other may merely be
+    /// unreachable.
     pub(crate) fn insert(&mut self, now: Instant, locks: &Service, node: NodeId, has_left: bool) {
         self.prune(now, locks);
+
         // A grant may still be applied after its owner has sent LEAVE.
         if locks.table().contains_node(node) || (has_left && locks.raft().group().is_some()) {
             let check_at = if has_left { now } else { forgettable_at(now, locks) };
             let left = has_left.then_some(now + locks.raft().rules().grace);
-            self.0.insert(node, DepartedOwner { check_at, left });
+            self.owners.insert(node, DepartedOwner { check_at, left });
         }
     }
 
-    /// Records the absent owners that [`insert`](Self::insert) has missed: they departed before this node became a
-    /// member, or their first request arrived long after their departure.
+    /// Records the absent owners that [`insert`](Self::insert) has missed: they departed before this node
+    /// became a member, or their first request arrived long after their departure.
     pub(crate) fn insert_absent(
         &mut self,
         now: Instant,
@@ -51,7 +57,7 @@ impl DepartedOwners {
     ) {
         let check_at = forgettable_at(now, locks);
         for node in locks.table().owners().filter(|&node| !is_present(node)) {
-            self.0
+            self.owners
                 .entry(node)
                 .or_insert(DepartedOwner { check_at, left: None });
         }
@@ -59,12 +65,12 @@ impl DepartedOwners {
 
     /// Removes a process that has returned.
     pub(crate) fn remove(&mut self, node: NodeId) {
-        self.0.remove(&node);
+        self.owners.remove(&node);
     }
 
-    /// Restarts the wait for a failed process when its last session ends: requests may still be in transit.
+    /// Restarts the wait for a failed process when its last session ends: requests may still be in flight.
     pub(crate) fn session_ended(&mut self, now: Instant, locks: &Service, node: NodeId) {
-        if let Some(owner) = self.0.get_mut(&node).filter(|owner| owner.left.is_none()) {
+        if let Some(owner) = self.owners.get_mut(&node).filter(|owner| owner.left.is_none()) {
             owner.check_at = forgettable_at(now, locks);
         }
     }
@@ -80,35 +86,38 @@ impl DepartedOwners {
         if self.poll_timeout(locks).is_none_or(|at| at > now) {
             return;
         }
+
         self.prune(now, locks);
-        for (&node, owner) in self.0.iter_mut().filter(|(_, owner)| owner.check_at <= now) {
+        for (&node, owner) in self.owners.iter_mut().filter(|(_, owner)| owner.check_at <= now) {
             if !locks.table().contains_node(node) {
                 // The owner stays due, because a late request of this process may be committed at any moment.
                 continue;
             }
+
             owner.check_at = now + locks.raft().rules().grace;
             if owner.left.is_some() {
                 locks.owner_left(now, node, actions);
             } else if !has_session(node) {
-                // With an open session, the process was only unreachable, or the session has outlived it.
+                // With an open session, either the process was merely unreachable, or the session has
+                // outlived it.
                 locks.owner_failed(now, node, actions);
             }
         }
     }
 
-    /// Returns when the next owner is due, if this node leads and answers calls. A process that has left is due only
-    /// while the table contains it.
+    /// Returns when the next owner is due, if this node leads and answers calls. A process that has left is
+    /// due only while the table contains it.
     pub(crate) fn poll_timeout(&self, locks: &Service) -> Option<Instant> {
         locks.leases()?;
-        let owners = self.0.iter();
-        owners
+        self.owners
+            .iter()
             .filter(|&(&node, owner)| owner.left.is_none() || locks.table().contains_node(node))
             .map(|(_, owner)| owner.check_at)
             .min()
     }
 
     fn prune(&mut self, now: Instant, locks: &Service) {
-        self.0
+        self.owners
             .retain(|&node, owner| owner.is_relevant(now, locks.table().contains_node(node)));
     }
 }

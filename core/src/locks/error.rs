@@ -56,16 +56,18 @@ pub enum LockError {
         token: u64,
         /// Process of the first holder, or of the first waiter if there is no holder.
         owner: NodeId,
-        /// Remaining time of the holder's lease, unless it is renewed. This is the time on the coordinator's clock. At the
-        /// holder the lease ends slightly earlier, because the coordinator allows for clocks that drift.
+        /// Remaining time of the holder's lease, unless it is renewed. This is measured on the coordinator's
+        /// clock. The lease ends slightly earlier at the holder, because the coordinator allows for clock
+        /// drift.
         left: Duration,
         /// Number of waiters.
         waiting: u32,
     },
-    /// The lock exists with this capacity. All users of a key have to give the same capacity.
+    /// The lock exists with this capacity. All users of a key must specify the same capacity.
     #[error("this lock has a capacity of {}{}", .0, kind(*.0))]
     OtherCapacity(u32),
-    /// The lock already has this number of waiters, the maximum: `max_waiters` in the cluster, or 512 on this node.
+    /// The lock already has this many waiters, which is the maximum: `max_waiters` in the cluster, or 512 on
+    /// this node.
     #[error(
         "{0} requests wait for this lock, which is the limit (max_waiters, and {MAX_REQUESTS_PER_KEY} for each node): check whether its holder hangs"
     )]
@@ -73,21 +75,21 @@ pub enum LockError {
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
     #[error("the table of locks is full (max_locks, max_lock_bytes)")]
     TableFull,
-    /// This node has too many open requests. The limit is 1,024 for locks, the same for watches, and the same for
-    /// lists and revocations together.
+    /// This node has too many open requests. The limit is 1,024 each for locks, for watches, and for lists
+    /// and revocations together.
     #[error("too many open lock requests (limit {MAX_OPEN_REQUESTS})")]
     TooManyRequests,
     /// This run, or a later one with the same key, has finished.
     #[error("this run, or a later one, has finished")]
     RunFinished,
-    /// The run is planned for more than 5 s after the time of the cluster.
+    /// The run is planned for more than 5 s after the cluster time.
     #[error(
         "the run is planned for {due}, and it is {now} by the voters' clocks; a run begins at most 5 s early: wait, or correct the clock that is wrong"
     )]
     RunTooEarly {
         /// When the run is planned.
         due: WallTime,
-        /// The time of the cluster: the median of the voters' wall clocks.
+        /// The cluster time: the median of the voters' wall clocks.
         now: WallTime,
     },
     /// The run would begin later than the caller allows.
@@ -97,23 +99,24 @@ pub enum LockError {
     RunTooLate {
         /// When the run is planned.
         due: WallTime,
-        /// The time of the cluster: the median of the voters' wall clocks.
+        /// The cluster time: the median of the voters' wall clocks.
         now: WallTime,
-        /// The limit of the caller.
+        /// The caller's limit.
         max_delay: Duration,
     },
-    /// The record of the job names a run in the future. Either the voters' clocks are behind now, or they were ahead
-    /// when that run began. In the second case, no run of the job begins until then, unless the record is removed.
+    /// The job's record names a run in the future. Either the voters' clocks are behind now, or they were
+    /// ahead when that run began. In the second case, no run of the job begins until then, unless the record
+    /// is removed.
     #[error(
         "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
     )]
     RunInFuture {
         /// When the recorded run was planned.
         finished: WallTime,
-        /// The time of the cluster: the median of the voters' wall clocks.
+        /// The cluster time: the median of the voters' wall clocks.
         now: WallTime,
     },
-    /// The run may have finished, but records of its age were dropped for lack of room.
+    /// The run may have finished, but records that old were dropped for lack of space.
     #[error(
         "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped for lack of room. Use one key for each job, or raise max_lock_bytes"
     )]
@@ -134,7 +137,8 @@ pub enum LockError {
         /// Number of voters that are needed to grant locks.
         needed: usize,
     },
-    /// The request timed out because the voters refuse to form a cluster, for example because there are too many.
+    /// The request timed out because the voters refuse to form a cluster, for example because there are too
+    /// many.
     #[error("the cluster cannot start granting locks: {0}")]
     CannotStart(BootstrapRefusal),
     /// The node has no setting for locks.
@@ -155,7 +159,7 @@ pub enum LockError {
 }
 
 impl LockError {
-    /// Replaces the ttl in the error by the requested one, which may be too long for the wire format.
+    /// Replaces the ttl in the error with the requested one, which may be too long for the wire format.
     pub(crate) const fn with_ttl(self, ttl: Duration) -> Self {
         match self {
             Self::Ttl { max_ms, .. } => Self::Ttl {
@@ -166,15 +170,16 @@ impl LockError {
         }
     }
 
-    /// Returns the minimum time after which a retry makes sense; `None` if the same request would fail again. If many
-    /// processes retry, add a random time of up to the same length.
+    /// Returns the minimum time after which a retry makes sense; `None` if the same request would fail again.
+    /// If many processes retry, add random jitter of up to the same length.
     ///
-    /// A lock stays held as long as its holder renews it. Use [`LockRequest::wait`] to wait for it in the queue.
+    /// A lock stays held as long as its holder renews it. Use [`LockRequest::wait`] to wait for it in the
+    /// queue.
     ///
     /// [`LockRequest::wait`]: crate::LockRequest::wait
     pub fn retry_after(&self) -> Option<Duration> {
         Some(match *self {
-            // The time grows with the queue, up to the end of the holder's lease.
+            // The delay grows with the queue, up to the end of the holder's lease.
             Self::Held { left, waiting, .. } => {
                 let queue_time = Duration::from_millis(50) * (waiting.min(98) + 1);
                 queue_time.min(left.max(Duration::from_millis(50)))

@@ -3,12 +3,11 @@
 use super::numbers::Token;
 use alloc::collections::BTreeSet;
 
-/// The tokens that hold one lock, in the order of their grants, and the sum of their units.
-///
-/// No operation may visit all holders: one process can hold a read lock ten thousand times and then fail.
+/// The tokens that hold one lock, in the order of their grants, and the sum of their units. No operation may
+/// iterate over all holders, because one process can take a read lock ten thousand times and then fail.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Holders {
-    /// Nearly all locks have one holder, which then needs no allocation.
+    /// Nearly all locks have one holder, which is stored inline to avoid an allocation.
     first: Option<Token>,
     rest: BTreeSet<Token>,
     units: u64,
@@ -16,7 +15,7 @@ pub(super) struct Holders {
 
 #[cfg(test)]
 std::thread_local! {
-    /// Number of holders that this thread has iterated over. Tests measure the work by it.
+    /// Number of holders that this thread has iterated over. Tests use it to measure work.
     pub(super) static VISITS: core::cell::Cell<u64> = const { core::cell::Cell::new(0) };
 }
 
@@ -36,7 +35,7 @@ impl Holders {
         all
     }
 
-    /// Adds a holder. Its token has to be higher than all others.
+    /// Adds a holder. Its token must be higher than all others.
     pub(super) fn push(&mut self, token: Token, units: u32) {
         self.units += u64::from(units);
         if self.first.is_none() {
@@ -46,7 +45,7 @@ impl Holders {
         }
     }
 
-    /// Removes a holder that has this many units.
+    /// Removes a holder that holds `units` units.
     pub(super) fn remove(&mut self, token: Token, units: u32) {
         if self.first == Some(token) {
             self.first = self.rest.pop_first();

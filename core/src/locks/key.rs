@@ -7,7 +7,7 @@ use core::ops::Deref;
 
 /// Maximum length of a key, in bytes.
 pub const MAX_KEY_BYTES: usize = 255;
-/// Maximum size of the metadata of a holder, in bytes on the wire.
+/// Maximum size of a holder's metadata, in bytes on the wire.
 pub const MAX_METADATA_BYTES: usize = 512;
 
 /// Name of a lock: 1 to 255 bytes of UTF-8.
@@ -17,9 +17,10 @@ pub struct Key(Arc<str>);
 impl Key {
     /// Creates a key. Returns `None` if it is empty or longer than 255 bytes.
     pub fn new(key: &str) -> Option<Self> {
-        (1..=MAX_KEY_BYTES)
-            .contains(&key.len())
-            .then(|| Self(Arc::from(key)))
+        if key.is_empty() || key.len() > MAX_KEY_BYTES {
+            return None;
+        }
+        Some(Self(Arc::from(key)))
     }
 }
 

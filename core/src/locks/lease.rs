@@ -1,7 +1,7 @@
-//! The leader's leases: their deadlines, the waiters that are still alive, and the replies that wait for a quorum
-//! round.
+//! The leader's side of leases: their deadlines, the waiters that are still alive, and the replies that are
+//! waiting for a quorum round.
 //!
-//! None of this is replicated. A new leader begins with the table.
+//! None of this state is replicated. A new leader rebuilds it from the table.
 
 mod calls;
 mod granting;
@@ -17,7 +17,7 @@ use super::change::{Change, Offer};
 use super::key::Key;
 use super::limits::LockLimits;
 use super::list::{LockCursor, LockFilter};
-use super::numbers::{RequestNumber, SentAt, Token};
+use super::numbers::{ClientRequest, RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
 use crate::base::{Duration, Instant, RaftId, RisingMap, RisingSet};
 use crate::log::debug;
@@ -27,52 +27,64 @@ use alloc::vec::Vec;
 pub(super) use page::page;
 use watches::Watches;
 
-/// Maximum number of replies that wait for a quorum round. Beyond it there is no reply, and the client repeats its
-/// call.
+/// Maximum number of replies waiting for a quorum round. Further calls go unanswered, and their clients
+/// retry.
 const MAX_PENDING: usize = 4096;
-/// Interval between repetitions of a revocation to the holder.
+/// How often a revocation is resent to the holder.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 
+/// What the leader can tell about a client's knowledge of its grant.
+#[derive(Clone, Copy, Debug)]
+enum ClientState {
+    /// The client was queued or is still asking for the lock. It may be dead, or unable to receive.
+    Waiting,
+    /// The client was granted the lock without queueing, or has shown that it knows its token.
+    Holding,
+}
+
 impl LockLimits {
-    /// **SAFETY (leader's clock)** Returns the latest end of a lease at its holder, if the call was received at `at`.
-    /// This clock may be fast, so the maximum drift is added.
+    /// **SAFETY (leader's clock)** Returns the latest time at which a lease can end at its holder, for a call
+    /// received at `at`. The leader's clock may run fast, so the maximum drift is added.
     fn deadline(self, at: Instant, lease: u32) -> Instant {
         let nanos = u64::from(lease) * 1_000_000;
         at + Duration::from_nanos(nanos + (nanos / 1000 + 1) * u64::from(self.drift_permille))
     }
 
-    /// **SAFETY (first lease)** Returns the length of a lease, in milliseconds. A client that only `waits`, and has
-    /// not renewed the lease, may be dead or receive nothing. Then the lease is no longer than a waiter may be
-    /// silent.
-    fn first_lease(self, holder_ttl: u32, waits: bool) -> u32 {
-        if waits {
-            holder_ttl.min(self.waiter_ttl)
-        } else {
-            holder_ttl
+    /// **SAFETY (first lease)** Returns the length of a lease, in milliseconds.
+    ///
+    /// A client that is only waiting, and has not renewed the lease, may be dead or unable to receive. Its
+    /// lease is therefore no longer than a waiter may stay silent.
+    fn first_lease(self, holder_ttl: u32, client: ClientState) -> u32 {
+        match client {
+            ClientState::Waiting => holder_ttl.min(self.waiter_ttl),
+            ClientState::Holding => holder_ttl,
         }
     }
 }
 
-/// Time, limits and table for a call to [`Leases`].
+/// The time, limits and table that a call to [`Leases`] works with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseContext<'a> {
     pub(crate) now: Instant,
     pub(crate) limits: LockLimits,
     pub(crate) table: &'a Table,
     pub(crate) ages: &'a Ages,
-    /// **SAFETY (cap)** The longest lease that a reply may name now, in milliseconds. `None` without a mandate: the
-    /// leader then grants and renews nothing, and answers no query.
+    /// **SAFETY (cap)** The longest lease that a reply may promise right now, in milliseconds. `None` without
+    /// a mandate: the leader then grants and renews nothing, and answers no queries.
     pub(crate) cap: Option<u32>,
-    /// The number of tokens below the ceiling that no entry of the log can take.
+    /// The number of tokens below the ceiling that no entry already in the log can use up.
     pub(crate) spare_tokens: u64,
 }
 
 impl<'a> LeaseContext<'a> {
-    /// **SAFETY (lease in the log)** Returns the lease for the entry that follows the changes in `actions`. The leader
-    /// cannot take it back, so it has to fit the mandate now, whichever token the entry gets.
+    /// **SAFETY (lease in the log)** Returns the lease to offer in the entry that follows the changes in
+    /// `actions`. The leader cannot take the offer back, so it must fit the mandate now, whichever token the
+    /// entry ends up with.
     fn offer(&self, receipt: Receipt, lease: u32, actions: &Actions) -> Offer {
+        // Each change ahead of this one may use up a token. Without a token to spare, offer no lease.
         let has_token = self.spare_tokens > actions.changes.len() as u64;
         let cap = if has_token { self.cap.unwrap_or(0) } else { 0 };
+
         Offer {
             sent_at: receipt.sent_at,
             lease: lease.min(cap),
@@ -91,36 +103,45 @@ struct Receipt {
     received_at: Instant,
 }
 
-/// State of a waiter at this leader.
+/// An acquire that has been appended to the log but not yet applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Waiting {
-    /// Latest message of the waiter in this term.
+struct AppendedAcquire {
+    /// The call that the lease will count from.
+    receipt: Receipt,
+    spec: LockSpec,
+}
+
+/// What this leader knows about a waiter, beyond its entry in the table.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct WaiterState {
+    /// The waiter's latest message in this term.
     receipt: Option<Receipt>,
-    /// When the waiter is dropped if it sends nothing more.
+    /// When the waiter is dropped unless it sends another message.
     until: Instant,
-    /// Message from which the lease counts, if a `Grant` is appended and not applied yet.
+    /// The message that the lease counts from, while a `Grant` is appended but not yet applied.
     granting: Option<Receipt>,
-    /// Whether the end of the request is appended.
+    /// Whether an entry that ends the request has been appended.
     ending: bool,
 }
 
-/// Reply that waits for a quorum round.
+/// A reply that is waiting for a quorum round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Pending {
-    /// Round that has to be complete.
+struct PendingReply {
+    /// The round that must complete first.
     round: Round,
     to: RaftId,
-    query: Query,
+    call: DeferredCall,
 }
 
-/// Call that is answered after a quorum round.
+/// A call that is only answered after a quorum round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Query {
+enum DeferredCall {
     Renew {
         sent_at: SentAt,
-        /// Tokens, each with the length of its renewed lease in milliseconds; 0 if the client does not hold the lock.
+        /// Each token with the length of its renewed lease in milliseconds, or 0 if the client does not hold
+        /// the lock.
         leases: Vec<(Token, u32)>,
-        /// Request number, if the call was an acquire that had already been granted.
+        /// The request number, if the call was a retry of a request that had already been granted.
         request: Option<RequestNumber>,
     },
     List {
@@ -129,9 +150,9 @@ enum Query {
         filter: LockFilter,
         after: Option<LockCursor>,
     },
-    /// Result of a revocation.
+    /// A revocation that needs no new entry.
     Revoke { request: RequestNumber, token: Token },
-    /// Release of tokens above the last token in this leader's table.
+    /// A release of tokens above the last token in this leader's table.
     Release { tokens: Vec<Token> },
 }
 
@@ -140,68 +161,78 @@ enum Query {
 pub(super) struct LogState {
     /// The newest quorum round that has begun.
     pub(super) round: Round,
-    /// Whether the group grants locks at the end of the log.
+    /// Whether the group grants locks as of the last log entry.
     pub(super) open: bool,
-    /// Whether too many entries wait for a quorum.
+    /// Whether too many entries are waiting for a quorum.
     pub(super) full: bool,
 }
 
-/// Leases and waiters of a leader.
+/// The leases and waiters that a leader keeps track of.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Leases {
-    /// Latest end of each lease at its holder, by token.
+    /// The latest time at which each lease can end at its holder.
     deadlines: RisingMap<Token, Instant>,
+    /// The deadlines that have not fired yet, earliest first.
     due: RisingSet<(Instant, Token)>,
-    /// **SAFETY (ended)** Tokens whose end is appended, with their units. Their leases are never renewed again,
-    /// although they are still in the table.
+    /// **SAFETY (ended)** Tokens whose end has been appended to the log, with their units. They are still in
+    /// the table, but their leases are never renewed again.
     ended: RisingMap<Token, u32>,
     /// Sum of the units in `ended`, by lock.
     ended_units: BTreeMap<Key, u64>,
-    /// Acquires that are appended and not applied yet. The lease counts from the receipt.
-    appended: BTreeMap<(RaftId, RequestNumber), (Receipt, LockSpec)>,
-    waiting: BTreeMap<(RaftId, RequestNumber), Waiting>,
-    /// Waiters by the time at which they are dropped.
-    waiters_due: BTreeSet<(Instant, (RaftId, RequestNumber))>,
-    pending: VecDeque<Pending>,
-    /// Revoked tokens whose holders have not stopped, and when each revocation is sent again.
+    appended: BTreeMap<ClientRequest, AppendedAcquire>,
+    waiting: BTreeMap<ClientRequest, WaiterState>,
+    /// The waiters, ordered by when they are dropped.
+    waiters_due: BTreeSet<(Instant, ClientRequest)>,
+    /// Replies that are waiting for a quorum round, oldest first.
+    pending: VecDeque<PendingReply>,
+    /// Revoked tokens whose holders have not stopped yet, and when to resend each revocation.
     revoked: BTreeMap<Token, Instant>,
-    /// Clients that wait for the result of a revocation, by token: replica and request number.
-    revokers: BTreeMap<Token, BTreeSet<(RaftId, RequestNumber)>>,
+    /// The requests that are waiting for the result of each token's revocation.
+    revokers: BTreeMap<Token, BTreeSet<ClientRequest>>,
     watches: Watches,
 }
 
 impl Leases {
-    /// Begins to answer calls, because an entry of the leader's own term is applied.
+    /// Builds the state for answering calls, once the leader has applied an entry from its own term.
     ///
-    /// **SAFETY (new leader)** An earlier leader may have extended any lease until now. So each lease lasts for the
-    /// whole ttl in the table from now on, also a lease that was granted from the queue and never renewed.
+    /// **SAFETY (new leader)** An earlier leader may have extended any lease up to this moment. Every lease
+    /// therefore restarts now with its full ttl from the table, even one that was granted from the queue and
+    /// never renewed.
     pub(crate) fn serve(cx: &LeaseContext<'_>) -> Self {
         let mut leases = Self::default();
+
         for token in cx.table.tokens() {
-            if let Some(holder) = cx.holder(token) {
-                leases.extend(token, cx.limits.deadline(cx.now, holder.ttl));
-                if holder.revoked {
-                    leases.revoked.insert(token, cx.now);
-                }
+            let Some(holder) = cx.holder(token) else {
+                continue;
+            };
+            leases.extend(token, cx.limits.deadline(cx.now, holder.ttl));
+
+            // The holder may never have heard of the revocation, so resend it right away.
+            if holder.revoked {
+                leases.revoked.insert(token, cx.now);
             }
         }
+
+        // Waiters keep their places, but none is granted a lock until this leader has heard from it.
         for (_, waiter) in cx.table.waiters() {
             leases.record_waiter(cx, waiter.owner, waiter.request, None);
         }
+
         leases
     }
 
-    /// Returns the latest end of a lease at its holder, on the leader's clock.
+    /// Returns the latest time at which a lease can end at its holder, on the leader's clock.
     pub fn deadline(&self, token: Token) -> Option<Instant> {
         self.deadlines.get(&token).copied()
     }
 
-    /// **SAFETY (never earlier)** Moves a deadline, but never to an earlier instant.
+    /// **SAFETY (never earlier)** Moves a deadline to `until`, unless that would bring it forward.
     fn extend(&mut self, token: Token, until: Instant) {
         let before = self.deadline(token);
         if before.is_some_and(|before| before >= until) {
             return;
         }
+
         if let Some(before) = before {
             self.due.remove(&(before, token));
         }
@@ -210,44 +241,51 @@ impl Leases {
         debug_assert!(self.due.len() <= self.deadlines.len(), "a lease is due once");
     }
 
-    /// Drops the state of a token that is free. Returns whether this leader had appended its end.
+    /// Forgets a token that has been freed. Returns whether this leader had appended its end.
     fn remove_token(&mut self, key: &Key, token: Token) -> bool {
         if let Some(until) = self.deadlines.remove(&token) {
             self.due.remove(&(until, token));
         }
         self.revoked.remove(&token);
-        let ended = self.ended.remove(&token);
-        if let Some(units) = ended
-            && let Some(ended_units) = self.ended_units.get_mut(key)
-        {
+
+        let Some(units) = self.ended.remove(&token) else {
+            return false;
+        };
+
+        // The table now counts these units as free, so they must not be counted a second time.
+        if let Some(ended_units) = self.ended_units.get_mut(key) {
             *ended_units -= u64::from(units);
             if *ended_units == 0 {
                 self.ended_units.remove(key);
             }
         }
-        ended.is_some()
+        true
     }
 
-    /// Records that the end of a token is appended. Returns `false` if the token is free or has an earlier end.
+    /// Records that an entry ending this token's lease is being appended. Returns `false` if the token is not
+    /// held, or if its end has already been appended.
     fn end(&mut self, cx: &LeaseContext<'_>, token: Token) -> bool {
-        let Some((key, holder)) = cx
-            .table
-            .holder(token)
-            .filter(|_| !self.ended.contains_key(&token))
-        else {
+        let Some((key, holder)) = cx.table.holder(token) else {
             return false;
         };
+        if self.ended.contains_key(&token) {
+            return false;
+        }
+
         self.ended.insert(token, holder.units);
         *self.ended_units.entry(key.clone()).or_default() += u64::from(holder.units);
         true
     }
 
-    /// Returns whether a replica holds a token whose lease may be renewed.
+    /// Returns whether `owner` holds this token and may still renew its lease.
     fn may_hold(&self, cx: &LeaseContext<'_>, owner: RaftId, token: Token) -> bool {
-        let holds = |holder: &Holder| holder.owner == owner && !holder.revoked;
-        cx.holder(token).is_some_and(holds) && !self.ended.contains_key(&token)
+        let Some(holder) = cx.holder(token) else {
+            return false;
+        };
+        holder.owner == owner && !holder.revoked && !self.ended.contains_key(&token)
     }
 
+    /// Starts tracking a waiter, or restarts its timeout if `receipt` is a message from it.
     fn record_waiter(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -255,71 +293,83 @@ impl Leases {
         request: RequestNumber,
         receipt: Option<Receipt>,
     ) {
+        let id = ClientRequest { owner, request };
         let until = cx.limits.deadline(cx.now, cx.limits.waiter_ttl);
-        let waiting = self.waiting.entry((owner, request)).or_insert(Waiting {
+        let waiting = self.waiting.entry(id).or_insert(WaiterState {
             receipt: None,
             until,
             granting: None,
             ending: false,
         });
+
         if receipt.is_some() {
-            self.waiters_due.remove(&(waiting.until, (owner, request)));
+            self.waiters_due.remove(&(waiting.until, id));
+            // Messages can be reordered, so keep the one that was sent last.
             waiting.receipt = waiting.receipt.max(receipt);
             waiting.until = until;
         }
-        self.waiters_due.insert((waiting.until, (owner, request)));
+
+        self.waiters_due.insert((waiting.until, id));
         debug_assert!(
             self.waiters_due.len() <= self.waiting.len(),
             "a waiter is due once"
         );
     }
 
-    fn end_waiting(&mut self, owner: RaftId, request: RequestNumber) -> Option<Waiting> {
-        let waiting = self.waiting.remove(&(owner, request))?;
-        self.waiters_due.remove(&(waiting.until, (owner, request)));
+    /// Stops tracking a waiter and returns its state.
+    fn end_waiting(&mut self, id: ClientRequest) -> Option<WaiterState> {
+        let waiting = self.waiting.remove(&id)?;
+        self.waiters_due.remove(&(waiting.until, id));
         Some(waiting)
     }
 
-    /// Answers a call after the next round that begins. `round` is the newest one that has begun.
-    fn defer_reply(&mut self, round: Round, to: RaftId, query: Query) {
+    /// Defers the reply to a call until the round after `round`, the newest one that has begun, completes.
+    fn defer_reply(&mut self, round: Round, to: RaftId, call: DeferredCall) {
         debug_assert!(
             self.pending.back().is_none_or(|last| last.round <= round + 1),
             "rounds only rise"
         );
+
+        // A round that began before the call arrived cannot prove that this replica still led at that time.
         if self.pending.len() < MAX_PENDING {
-            self.pending.push_back(Pending {
+            self.pending.push_back(PendingReply {
                 round: round + 1,
                 to,
-                query,
+                call,
             });
         }
     }
 
-    /// Returns the round that the oldest reply waits for.
+    /// Returns the round that the oldest pending reply is waiting for.
     pub(crate) fn awaited_round(&self) -> Option<Round> {
         self.pending.front().map(|pending| pending.round)
     }
 
-    /// **SAFETY (rounds)** Sends the replies that waited for this round. A quorum followed this leader after it had
-    /// received the calls. Without a mandate, the replies go on waiting.
+    /// **SAFETY (rounds)** Sends the replies that were waiting for this round, which proves that a quorum
+    /// still followed this leader after the calls arrived. Without a mandate, the replies keep waiting.
     pub(crate) fn round_completed(&mut self, cx: &LeaseContext<'_>, round: Round, actions: &mut Actions) {
-        while cx.cap.is_some()
-            && self.awaited_round().is_some_and(|needed| needed <= round)
+        if cx.cap.is_none() {
+            return;
+        }
+
+        while self.awaited_round().is_some_and(|needed| needed <= round)
             && let Some(pending) = self.pending.pop_front()
         {
             self.send_reply(cx, pending, actions);
         }
     }
 
-    fn send_reply(&self, cx: &LeaseContext<'_>, pending: Pending, actions: &mut Actions) {
+    /// Answers a deferred call from the current state of the table.
+    fn send_reply(&self, cx: &LeaseContext<'_>, pending: PendingReply, actions: &mut Actions) {
         let to = pending.to;
-        match pending.query {
-            Query::Renew {
+
+        match pending.call {
+            DeferredCall::Renew {
                 sent_at,
                 leases,
                 request,
             } => self.send_renewal_reply(cx, to, sent_at, leases, request, actions),
-            Query::List {
+            DeferredCall::List {
                 request,
                 at,
                 filter,
@@ -328,14 +378,16 @@ impl Leases {
                 let deadline = |token| self.deadline(token);
                 let since = |owner, request| cx.ages.since(cx.table, owner, request);
                 let page = page(cx.table, &filter, after.as_ref(), at, deadline, since);
-                actions.replies.push((to, LockReply::Page { request, page }));
+                actions.reply(to, LockReply::Page { request, page });
             }
-            Query::Revoke { request, token } => {
-                let revoked = cx.holder(token).is_some_and(|holder| holder.revoked);
-                let held = revoked || cx.table.was_revoked(token);
-                actions.replies.push((to, LockReply::Revoked { request, held }));
+            DeferredCall::Revoke { request, token } => {
+                // The revoked holder may have released the lock already, leaving only the record.
+                let is_revoked = cx.holder(token).is_some_and(|holder| holder.revoked);
+                let held = is_revoked || cx.table.was_revoked(token);
+                actions.reply(to, LockReply::Revoked { request, held });
             }
-            Query::Release { tokens } => {
+            DeferredCall::Release { tokens } => {
+                // Skip any token that has been granted to this client since the call arrived.
                 for token in tokens {
                     if cx.holder(token).is_none_or(|holder| holder.owner != to) {
                         actions.confirm_release(to, token);
@@ -345,6 +397,7 @@ impl Leases {
         }
     }
 
+    /// Tells a client which of its leases were renewed, which are revoked, and which it no longer holds.
     fn send_renewal_reply(
         &self,
         cx: &LeaseContext<'_>,
@@ -354,100 +407,145 @@ impl Leases {
         request: Option<RequestNumber>,
         actions: &mut Actions,
     ) {
-        let (mut leases, mut not_held, mut revoked) = (Vec::new(), Vec::new(), Vec::new());
+        let mut leases = Vec::new();
+        let mut not_held = Vec::new();
+        let mut revoked = Vec::new();
+
+        // Check each token again: its lease may have ended or been revoked while the round was in flight.
         for (token, lease) in renewals {
-            let is_revoked = |holder: &Holder| holder.owner == to && holder.revoked;
             if lease > 0 && self.may_hold(cx, to, token) {
-                leases.extend(cx.cap.map(|cap| (token, lease.min(cap))));
-            } else if cx.holder(token).is_some_and(is_revoked) {
+                if let Some(cap) = cx.cap {
+                    leases.push((token, lease.min(cap)));
+                }
+            } else if let Some(holder) = cx.holder(token)
+                && holder.owner == to
+                && holder.revoked
+            {
                 revoked.push(token);
             } else {
                 not_held.push(token);
             }
         }
+
         if !not_held.is_empty() {
-            let (tokens, revoked) = (not_held, false);
-            actions.replies.push((to, LockReply::NotHeld { tokens, revoked }));
+            let reply = LockReply::NotHeld {
+                tokens: not_held,
+                revoked: false,
+            };
+            actions.reply(to, reply);
         }
         if !revoked.is_empty() {
-            actions.replies.push((to, LockReply::Stop { tokens: revoked }));
+            actions.reply(to, LockReply::Stop { tokens: revoked });
         }
-        let Some(request) = request else {
-            if !leases.is_empty() {
-                actions.replies.push((to, LockReply::Renewed { sent_at, leases }));
+
+        if let Some(request) = request {
+            // The client is still asking for the lock, so it needs the grant itself.
+            for (token, lease) in leases {
+                let grant = Grant {
+                    request,
+                    token,
+                    sent_at,
+                    lease,
+                };
+                actions.reply(to, LockReply::Granted(grant));
             }
-            return;
-        };
-        for (token, lease) in leases {
-            let granted = LockReply::Granted(Grant {
-                request,
-                token,
-                sent_at,
-                lease,
-            });
-            actions.replies.push((to, granted));
+        } else if !leases.is_empty() {
+            actions.reply(to, LockReply::Renewed { sent_at, leases });
         }
     }
 
-    /// Ends expired leases, drops silent waiters, and repeats revocations.
+    /// Ends expired leases, drops silent waiters, and resends revocations.
     pub(crate) fn handle_timeout(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
-        // Collected first, so that each lock is granted again only once, even if many of its holders end.
+        self.expire_leases(cx, actions);
+        self.drop_silent_waiters(cx, actions);
+        self.resend_revocations(cx, actions);
+    }
+
+    /// Ends the leases whose deadlines have passed, and grants their locks to the next waiters.
+    fn expire_leases(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
+        // Collect the keys first, so that each queue is visited once even if many of a lock's holders expire.
         let mut freed = BTreeSet::new();
         while let Some((until, token)) = self.due.first()
             && until <= cx.now
         {
             self.due.pop_first();
-            // Appended even after another end, because that one may have no effect.
+
+            // Append the expiry even if another end is already in the log, since that one may have no effect.
             self.end(cx, token);
             actions.changes.push(Change::Expire { token });
             debug!("locks", ?token, "a lease has expired");
-            freed.extend(cx.table.holder(token).map(|(key, _)| key));
+
+            if let Some((key, _)) = cx.table.holder(token) {
+                freed.insert(key);
+            }
         }
+
         for key in freed {
             self.grant_next(cx, key, actions);
         }
-        while let Some(&(until, (owner, request))) = self.waiters_due.first()
+    }
+
+    /// Ends the requests of waiters that have been silent for `waiter_ttl`.
+    fn drop_silent_waiters(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
+        while let Some(&(until, id)) = self.waiters_due.first()
             && until <= cx.now
         {
             self.waiters_due.pop_first();
-            if let Some(waiting) = self.waiting.get_mut(&(owner, request))
+
+            // Spare a waiter whose grant is in flight. If that grant has no effect, the waiter is due again.
+            if let Some(waiting) = self.waiting.get_mut(&id)
                 && waiting.granting.is_none()
                 && !waiting.ending
             {
                 waiting.ending = true;
+                let ClientRequest { owner, request } = id;
                 actions.changes.push(Change::DropWaiter { owner, request });
             }
         }
+    }
+
+    /// Reminds the holders of revoked locks to stop.
+    fn resend_revocations(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
         let due: Vec<Token> = self
             .revoked
             .iter()
             .filter(|&(_, &at)| at <= cx.now)
             .map(|(&token, _)| token)
             .collect();
+
         for token in due {
-            match cx.holder(token) {
-                Some(holder) => self.send_revocation(cx, holder.owner, token, actions),
-                None => drop(self.revoked.remove(&token)),
+            if let Some(holder) = cx.holder(token) {
+                self.send_revocation(cx, holder.owner, token, actions);
+            } else {
+                self.revoked.remove(&token);
             }
         }
     }
 
+    /// Tells `owner` that its lock is revoked, and schedules the next reminder.
     fn send_revocation(&mut self, cx: &LeaseContext<'_>, owner: RaftId, token: Token, actions: &mut Actions) {
         self.revoked.insert(token, cx.now + RESEND_AFTER);
-        let (tokens, revoked) = ([token].into(), true);
+
+        let tokens = [token].into();
         let reply = match cx.holder(token) {
             Some(_) => LockReply::Stop { tokens },
-            None => LockReply::NotHeld { tokens, revoked },
+            None => LockReply::NotHeld {
+                tokens,
+                revoked: true,
+            },
         };
-        actions.replies.push((owner, reply));
+        actions.reply(owner, reply);
     }
 
-    /// Returns when [`handle_timeout`](Self::handle_timeout) has to be called next.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let times = self.due.first().map(|(at, _)| at).into_iter();
-        let times = times
-            .chain(self.waiters_due.first().map(|&(at, _)| at))
-            .chain(self.revoked.values().copied());
-        times.min()
+        let next_expiry = self.due.first().map(|(at, _)| at);
+        let next_silent_waiter = self.waiters_due.first().map(|&(at, _)| at);
+        let next_revocation = self.revoked.values().copied().min();
+
+        [next_expiry, next_silent_waiter, next_revocation]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }

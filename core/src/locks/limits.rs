@@ -1,4 +1,4 @@
-//! Limits that the client, the leader and the table share, and the sizes of their messages.
+//! Limits shared by the client, the leader and the table, and the sizes of their messages.
 
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::tokens::FLOOR_AHEAD;
@@ -10,11 +10,13 @@ pub(super) const MIN_TTL: u32 = 1000;
 pub(super) const MAX_OPEN: u64 = 4096;
 /// Maximum number of replicas of one process that may use locks in one group.
 ///
-/// A process continues as another replica when it abandons its group, and it rarely comes back to the same group.
+/// A process continues as another replica when it abandons its group, and it rarely comes back to the same
+/// group.
 pub(crate) const MAX_REPLICAS_PER_NODE: usize = 16;
 /// Maximum number of open lock requests. The same limit applies to watches, and to other queries.
 pub(super) const MAX_OPEN_REQUESTS: usize = 1024;
-/// Maximum number of open requests of a node for one lock. A lock whose holder hangs leaves room for the other locks.
+/// Maximum number of open requests that a node may have for one lock. This way, a lock whose holder hangs
+/// still leaves room for other locks.
 pub(super) const MAX_REQUESTS_PER_KEY: usize = MAX_OPEN_REQUESTS / 2;
 
 const RAFT_ID_LEN: usize = 20;
@@ -25,35 +27,35 @@ const OFFER_LEN: usize = 8 + 4;
 pub(crate) const MAX_CHANGE_BYTES: usize =
     1 + RAFT_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + OFFER_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
 const _: () = assert!(MAX_CHANGE_BYTES <= crate::raft::codec::MAX_DATA_BYTES);
-/// Maximum size of a `RunBatch`. A change has room for it beside its kind, owner, number and `room`.
+/// Maximum size of a `RunBatch`. A change has room for it alongside its kind, owner, number and `room`.
 pub(super) const MAX_BATCH_BYTES: usize = MAX_CHANGE_BYTES - (1 + RAFT_ID_LEN + 8 + 4);
 /// Maximum number of tokens or requests in one frame. A token with its lease takes 12 bytes.
 pub(crate) const MAX_LIST: usize = 80;
-/// Size of a `LockRow` without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl, time
-/// left, age, flags.
+/// Size of a `LockRow` without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl,
+/// time left, age, flags.
 const ROW_LEN: usize = 1 + 2 + 4 + 4 + RAFT_ID_LEN + 8 + 4 + 4 + 4 + 4 + 1;
 /// Maximum size of all rows in a page. The largest possible row fits.
 pub(crate) const MAX_PAGE_BYTES: usize = ROW_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
-/// Maximum size of the frame of a page without its rows: head, request number, count, and a cursor with the longest
-/// key.
+/// Maximum size of a page's frame without its rows: header, request number, count, and a cursor with the
+/// longest key.
 const PAGE_LEN: usize = 36 + 1 + 8 + 1 + 1 + (1 + MAX_KEY_BYTES + 1 + 16);
 const _: () = assert!(PAGE_LEN + MAX_PAGE_BYTES <= crate::wire::MAX_FRAME_BODY);
 
-/// Limits of leases and of the lock table.
+/// Limits on leases and on the lock table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockLimits {
     /// Maximum length of a lease, in milliseconds.
     pub max_ttl: u32,
-    /// Maximum error of the rate of a clock, in thousandths.
+    /// Maximum error in a clock's rate, in thousandths.
     pub drift_permille: u16,
-    /// Silence after which a waiter is dropped, in milliseconds. Also the maximum length of a lease from the queue
-    /// until its holder renews it.
+    /// How long a waiter may be silent before it is dropped, in milliseconds. Also the maximum length of a
+    /// lease from the queue until its holder renews it.
     pub waiter_ttl: u32,
     /// Maximum number of waiters for one lock.
     pub max_waiters: u32,
     /// Maximum number of locks.
     pub max_locks: u32,
-    /// Maximum size of the table in bytes, as [`Table::bytes`](super::Table::bytes) counts.
+    /// Maximum size of the table in bytes, as counted by [`Table::bytes`](super::Table::bytes).
     pub max_bytes: u32,
     /// Whether leases and tokens are limited by a mandate from a witness.
     pub needs_mandate: bool,
@@ -84,14 +86,15 @@ impl LockLimits {
         }
     }
 
-    /// Returns the maximum size of the records of planned runs, in bytes. Locks always have the rest of the table.
+    /// Returns the maximum size of the records of planned runs, in bytes. Locks always have the rest of the
+    /// table.
     pub(crate) const fn room_for_runs(self) -> u32 {
         self.max_bytes / 4
     }
 }
 
-/// Bytes that each holder and waiter takes in addition to its key and metadata. Otherwise many readers of a short key
-/// would take almost nothing.
+/// Bytes that each holder and waiter takes in addition to its key and metadata. Otherwise many readers of a
+/// short key would cost almost nothing.
 const OVERHEAD: usize = 64;
 
 /// Maximum of [`cost`].

@@ -7,9 +7,10 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
-/// Selects holders and waiters for [`Node::list_locks`](crate::Node::list_locks). A row has to meet all conditions.
+/// Selects holders and waiters for [`Node::list_locks`](crate::Node::list_locks). A row must meet all
+/// conditions.
 ///
-/// A pattern of an invalid length makes the filter invalid, also if a valid pattern replaces it later.
+/// A pattern of an invalid length makes the filter invalid, even if a valid pattern replaces it later.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct LockFilter {
     pub(crate) key: Option<Key>,
@@ -18,7 +19,7 @@ pub struct LockFilter {
     pub(crate) contested: bool,
     pub(crate) expires_within: Option<u32>,
     pub(crate) metadata: Option<(Key, Box<str>)>,
-    /// Error of an invalid pattern.
+    /// The error caused by an invalid pattern, if any.
     pub(crate) error: Option<LockError>,
 }
 
@@ -28,9 +29,10 @@ impl LockFilter {
         Self::default()
     }
 
-    /// Selects locks whose key matches a pattern of 1 to 255 bytes. `*` matches any characters, `?` matches one.
+    /// Selects locks whose key matches a pattern of 1 to 255 bytes. `*` matches any characters, `?` matches
+    /// one.
     ///
-    /// With a pattern of another length the list fails with [`LockError::Pattern`].
+    /// With a pattern of any other length, the list fails with [`LockError::Pattern`].
     #[must_use]
     pub fn key(mut self, pattern: &str) -> Self {
         self.check("key", pattern, 1);
@@ -66,9 +68,11 @@ impl LockFilter {
         self
     }
 
-    /// Selects holders and waiters with this metadata. In `value`, `*` matches any characters and `?` matches one.
+    /// Selects holders and waiters with this metadata. In `value`, `*` matches any characters and `?` matches
+    /// one.
     ///
-    /// The name has 1 to 255 bytes, the value at most 255. Otherwise the list fails with [`LockError::Pattern`].
+    /// The name has 1 to 255 bytes, the value at most 255. Otherwise the list fails with
+    /// [`LockError::Pattern`].
     #[must_use]
     pub fn metadata(mut self, name: &str, value: &str) -> Self {
         self.check("name of metadata", name, 1);
@@ -95,10 +99,12 @@ impl LockFilter {
         let expires = self
             .expires_within
             .is_none_or(|time| row.left_ms.is_some_and(|left| left <= time));
+
         let metadata = self.metadata.as_ref().is_none_or(|(name, value)| {
-            let mut pairs = row.metadata();
-            pairs.any(|(pair_name, pair_value)| pair_name == &**name && matches_pattern(value, pair_value))
+            row.metadata()
+                .any(|(pair_name, pair_value)| pair_name == &**name && matches_pattern(value, pair_value))
         });
+
         key && owner && held && contested && expires && metadata
     }
 }
@@ -109,7 +115,7 @@ pub struct LockCursor {
     pub(crate) key: Key,
     /// Whether the last row is a waiter. Holders come first.
     pub(crate) is_waiter: bool,
-    /// Token of a holder, or place of a waiter in the queue.
+    /// Token of a holder, or position of a waiter in the queue.
     pub(crate) place: (u64, u64),
 }
 
@@ -133,8 +139,9 @@ pub struct LockRow {
     pub ttl_ms: u32,
     /// Maximum remaining time of the current lease, in milliseconds; `None` for a waiter.
     pub left_ms: Option<u32>,
-    /// How long the lock has been held, or the request has waited, in milliseconds. The age continues after a change of
-    /// coordinator. It is too low if the new coordinator has joined the group, or was cut off, after this time began.
+    /// How long the lock has been held, or the request has been waiting, in milliseconds. The age carries
+    /// over when the coordinator changes. It is too low if the new coordinator joined the group, or was
+    /// partitioned, after that period began.
     pub age_ms: u32,
     /// Whether the lock is revoked and its holder has not stopped yet.
     pub revoked: bool,
@@ -149,7 +156,7 @@ impl LockRow {
     }
 }
 
-/// Decodes metadata. Ends at the first invalid pair.
+/// Decodes metadata, stopping at the first invalid pair.
 fn pairs(metadata: &[u8]) -> impl Iterator<Item = (&str, &str)> {
     let mut reader = crate::wire::Reader::new(metadata);
     let count = reader.u8().unwrap_or(0);
@@ -166,34 +173,46 @@ fn pairs(metadata: &[u8]) -> impl Iterator<Item = (&str, &str)> {
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let pattern: Vec<char> = pattern.chars().collect();
     let text: Vec<char> = text.chars().collect();
-    let mut p = 0;
-    let mut t = 0;
-    // Position of the last `*`, and the end of the text that it matches.
-    let mut star: Option<(usize, usize)> = None;
-    while t < text.len() {
-        if p < pattern.len() && pattern[p] == '*' {
-            star = Some((p, t));
-            p += 1;
-        } else if p < pattern.len() && (pattern[p] == '?' || pattern[p] == text[t]) {
-            p += 1;
-            t += 1;
-        } else if let Some((at, reached)) = star {
-            star = Some((at, reached + 1));
-            p = at + 1;
-            t = reached + 1;
-        } else {
-            return false;
+
+    let mut pattern_pos = 0;
+    let mut text_pos = 0;
+    // Position of the last `*`, and the end of the text that it currently matches.
+    let mut star_pos = None;
+    let mut star_end = 0;
+
+    while text_pos < text.len() {
+        match pattern.get(pattern_pos) {
+            Some('*') => {
+                // Start by letting the `*` match nothing.
+                star_pos = Some(pattern_pos);
+                star_end = text_pos;
+                pattern_pos += 1;
+            }
+            Some(&expected) if expected == '?' || expected == text[text_pos] => {
+                pattern_pos += 1;
+                text_pos += 1;
+            }
+            _ => {
+                // Backtrack by letting the last `*` match one more character.
+                let Some(star_pos) = star_pos else {
+                    return false;
+                };
+                star_end += 1;
+                pattern_pos = star_pos + 1;
+                text_pos = star_end;
+            }
         }
     }
-    pattern[p..].iter().all(|&c| c == '*')
+
+    // The text is used up, so the rest of the pattern must be able to match nothing.
+    pattern[pattern_pos..].iter().all(|&symbol| symbol == '*')
 }
 
 /// One page of holders and waiters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub struct LockPage {
-    /// Rows in the order of the keys. Each lock has its holders first, by token, and then its waiters, in the order
-    /// of the queue.
+    /// Rows in key order. Each lock lists its holders first, by token, and then its waiters, in queue order.
     pub rows: Vec<LockRow>,
     /// Where the next page begins; `None` after the last page.
     pub next: Option<LockCursor>,

@@ -1,8 +1,8 @@
-//! The state of the witness in one process: the last record, its open write, and its mandate.
+//! One process's view of the witness: the last record, the write in flight, and the mandate.
 //!
-//! The record names the only group that may give leases, and a time `hold` within which they end. A leader gives no
-//! lease that outlasts its last write. Another group begins only when the record has not changed for `hold`.
-//! `docs/design/safety.md` has the rules and their proof.
+//! The record names the only group that may give leases, and a time `hold` within which those leases end. A
+//! leader never gives a lease that outlasts its last write, and another group only begins once the record has
+//! been unchanged for `hold`. See `docs/design/safety.md` for the rules and their proof.
 
 mod record;
 #[cfg(test)]
@@ -23,21 +23,21 @@ pub use record::WitnessRecord;
 /// The reason for a write to the witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {
-    /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been deleted while
-    /// leases run, so the first group waits for this record as for any other.
+    /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been
+    /// deleted while leases were still running, so the first group waits out this record like any other.
     Fill,
-    /// **SAFETY (empty witness)** Replaces a record of no group by another one, whose `hold` is the rest of the wait.
-    /// The next process then need not begin the wait again.
+    /// **SAFETY (empty witness)** Replaces a record of no group with one whose `hold` is the rest of the
+    /// wait, so that the next process need not restart the wait.
     ShortenWait,
     /// Gives the leader a new mandate, and names no standby.
     Renew,
-    /// Gives the leader a new mandate, and names the other one of two seats as the standby.
+    /// Gives the leader a new mandate, and names the other of two seats as the standby.
     NameStandby,
-    /// Names a later term, in which the standby leads when the write is confirmed.
+    /// Names a later term, in which the standby leads once the write is confirmed.
     Promote,
-    /// Lets the next group begin at once, because no lease is left.
+    /// Lets the next group begin immediately, because no lease is left.
     Release,
-    /// Names a new group, which this process creates when the write is confirmed.
+    /// Names a new group, which this process creates once the write is confirmed.
     TakeOver,
 }
 
@@ -50,31 +50,32 @@ pub struct Signature<'a> {
     pub number: u64,
     /// The wall clock. The tokens of a new group begin above it.
     pub wall: WallTime,
-    /// The name of this node, for people.
+    /// This node's name, for human readers.
     pub name: &'a str,
-    /// The `cluster_name` of this node, for people.
+    /// This node's `cluster_name`, for human readers.
     pub cluster_name: &'a str,
     /// The [`seats`](WitnessRecord::seats) that other nodes dial.
     pub seats: &'a [(NodeId, SocketAddr)],
 }
 
-/// The group, the term and the standby that a write names, and the last token or the token base of that group.
+/// What a write puts into the record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     pub(super) group: Option<GroupId>,
     pub(super) term: Term,
     pub(super) standby: Option<RaftId>,
+    /// The group's last token, or the token base of a new group.
     pub(super) token: u64,
 }
 
-/// The step of the replica that a confirmed write allows.
+/// The step that a confirmed write allows the replica to take.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Permission {
     Create { group: GroupId, token_base: u64 },
     Promote { standby: RaftId, term: Term },
 }
 
-/// The limits of the promises of a leader at one instant.
+/// The most that a leader may promise at one instant.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Allowance {
     /// The longest lease, in milliseconds.
@@ -89,13 +90,18 @@ impl Allowance {
         ceiling: u64::MAX,
     };
 
-    /// **SAFETY (ceiling)** Returns the longest lease, in milliseconds. `None` if the mandate has ended, or if the table
-    /// has a token above the ceiling.
+    /// **SAFETY (ceiling)** Returns the longest lease, in milliseconds. `None` if the mandate has ended, or
+    /// if the table has a token above the ceiling.
     pub(super) fn cap(self, last_token: u64) -> Option<u32> {
-        (self.millis > 0 && last_token <= self.ceiling).then_some(self.millis)
+        if self.millis > 0 && last_token <= self.ceiling {
+            Some(self.millis)
+        } else {
+            None
+        }
     }
 
-    /// Returns the number of tokens below the ceiling that are left if each of the `unapplied` entries takes one.
+    /// Returns the number of tokens below the ceiling that are left if each of the `unapplied` entries takes
+    /// one.
     pub(super) const fn spare_tokens(self, last_token: u64, unapplied: u64) -> u64 {
         self.ceiling.saturating_sub(last_token.saturating_add(unapplied))
     }
@@ -107,7 +113,7 @@ enum Content {
     #[default]
     Unknown,
     Empty,
-    /// Text that is no valid record. It is never replaced, because a later version may have written it.
+    /// Text that is not a valid record. It is never replaced, because a later version may have written it.
     Invalid,
     Record(Box<Seen>),
 }
@@ -116,13 +122,13 @@ enum Content {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Seen {
     record: WitnessRecord,
-    /// The exact text, which a swap has to name. It can have more fields than `record`.
+    /// The exact text, which a swap must quote. It may have more fields than `record`.
     text: String,
-    /// When this process first learned of the record. The witness had stored it before.
+    /// When this process first learned of the record. The witness stored it before then.
     arrived: Instant,
 }
 
-/// A write whose answer this process awaits.
+/// A write in flight, whose answer this process is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct OpenWrite {
     purpose: Purpose,
@@ -133,7 +139,7 @@ struct OpenWrite {
     until: Instant,
 }
 
-/// The right of a leader to give leases.
+/// A leader's right to give leases.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Mandate {
     group: GroupId,
@@ -142,7 +148,7 @@ struct Mandate {
     ceiling: u64,
 }
 
-/// The standby of a leader, or its absence.
+/// The standby that a leader has named, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Naming {
     group: GroupId,
@@ -155,11 +161,11 @@ struct Naming {
 struct Campaign {
     group: GroupId,
     term: Term,
-    /// An instant before the requests for votes were sent. `None` once a mandate may no longer be inherited.
+    /// An instant before the vote requests were sent. `None` once a mandate may no longer be inherited.
     began: Option<Instant>,
 }
 
-/// The state of the witness in one process. It is a plain value without timers, so the exhaustive search runs it.
+/// One process's view of the witness. It is a plain value without timers, so the exhaustive search runs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct WitnessState {
     content: Content,
@@ -190,17 +196,17 @@ impl WitnessState {
         self.content == Content::Empty
     }
 
-    /// Returns whether the last read found text that is no valid record.
+    /// Returns whether the last read found text that is not a valid record.
     pub fn is_invalid(&self) -> bool {
         self.content == Content::Invalid
     }
 
-    /// Returns the record of the open write.
+    /// Returns the record of the write in flight.
     pub fn open_write(&self) -> Option<&WitnessRecord> {
         self.write.as_ref().map(|write| &write.record)
     }
 
-    /// Returns whether the open write names a new group.
+    /// Returns whether the write in flight names a new group.
     pub fn is_taking_over(&self) -> bool {
         self.write
             .as_ref()
@@ -214,7 +220,8 @@ impl WitnessState {
         }
     }
 
-    /// **SAFETY (mandate)** Returns what a replica may promise. A mandate holds only for one group and one term.
+    /// **SAFETY (mandate)** Returns what a replica may promise. A mandate holds only for one group and one
+    /// term.
     pub(super) fn allowance(&self, now: Instant, raft: &Replica) -> Allowance {
         match &self.mandate {
             Some(mandate) if Some(mandate.group) == raft.group() && mandate.term == raft.term() => {
@@ -227,49 +234,66 @@ impl WitnessState {
         }
     }
 
-    /// **SAFETY (named seats stay)** Returns whether the last confirmed write is of the replica's group and term and
-    /// has this standby, and whether all later writes have the same standby. A write that was given up can still land.
+    /// **SAFETY (named seats stay)** Returns whether the last confirmed write is from the replica's group and
+    /// term and names this standby, and all later writes name the same one. A write that was given up can
+    /// still land.
     pub(super) fn has_confirmed(&self, raft: &Replica, standby: Option<RaftId>) -> bool {
         self.naming.is_some_and(|naming| {
             Some(naming.group) == raft.group() && naming.term == raft.term() && naming.standby == standby
         })
     }
 
-    /// **SAFETY (named seats stay)** Records that this leader has three or more seats. That proves as much as a confirmed
-    /// write without a standby, because no leader gets a third seat while a standby is named.
+    /// **SAFETY (named seats stay)** Records that this leader has three or more seats. That proves as much as
+    /// a confirmed write without a standby, because no leader gets a third seat while a standby is named.
     pub(super) fn notice_third_seat(&mut self, raft: &Replica) {
-        let (term, standby) = (raft.term(), None);
-        self.naming = raft.group().map(|group| Naming { group, term, standby });
+        self.naming = raft.group().map(|group| Naming {
+            group,
+            term: raft.term(),
+            standby: None,
+        });
     }
 
-    /// Records the start of a campaign of the replica. `now` must be read before its requests for votes are sent.
+    /// Records the start of the replica's campaign. `now` must be read before its vote requests are sent.
     pub(super) fn notice_campaign(&mut self, now: Instant, raft: &Replica) {
-        let (Some(group), Some(RaftRole::Candidate { .. })) = (raft.group(), raft.role()) else {
+        let Some(group) = raft.group() else {
             return;
         };
+        if !matches!(raft.role(), Some(RaftRole::Candidate { .. })) {
+            return;
+        }
+
+        // Only the first call for a campaign is sure to precede its vote requests.
         let term = raft.term();
         if self
             .campaign
-            .is_none_or(|last| (last.group, last.term) != (group, term))
+            .is_none_or(|last| last.group != group || last.term != term)
         {
-            let began = Some(now);
-            self.campaign = Some(Campaign { group, term, began });
+            self.campaign = Some(Campaign {
+                group,
+                term,
+                began: Some(now),
+            });
         }
     }
 
-    /// **SAFETY (inherit)** Returns the message that passes the mandate of a leader to a candidate of `term`. Only the
-    /// next term gets it, because the leader of a term in between may have released the record.
+    /// **SAFETY (inherit)** Returns the message that passes a leader's mandate to a candidate for `term`.
+    /// Only the next term gets it, because the leader of a term in between may have released the record.
     pub(super) fn bequest(&self, now: Instant, raft: &Replica, term: Term) -> Option<Message> {
         let Allowance { millis, ceiling } = self.allowance(now, raft);
         let is_successor = raft.leadership().is_some() && term == raft.term() + 1;
-        (is_successor && millis > 0).then_some(Message::Mandate {
-            term,
-            left: millis,
-            ceiling,
-        })
+
+        if is_successor && millis > 0 {
+            Some(Message::Mandate {
+                term,
+                left: millis,
+                ceiling,
+            })
+        } else {
+            None
+        }
     }
 
-    /// **SAFETY (inherit)** Takes over the mandate that the leader of the term before has passed on. That leader
+    /// **SAFETY (inherit)** Takes over the mandate that the previous term's leader has passed on. That leader
     /// measured `left` after the campaign had begun, so the mandate counts from the start of the campaign.
     pub(super) fn inherit(
         &mut self,
@@ -282,36 +306,46 @@ impl WitnessState {
         let Some(campaign) = &mut self.campaign else {
             return;
         };
-        if (campaign.group, campaign.term) == (group, term)
-            && let Some(began) = campaign.began.take()
-        {
-            let length = u64::from(left.min(limits.max_ttl)) * u64::from(1000 - limits.drift_permille);
-            self.mandate = Some(Mandate {
-                group,
-                term,
-                until: began + Duration::from_micros(length),
-                ceiling,
-            });
+        if campaign.group != group || campaign.term != term {
+            return;
         }
+
+        // A campaign inherits at most once.
+        let Some(began) = campaign.began.take() else {
+            return;
+        };
+
+        // This clock may run slow, so shorten the mandate by the maximum drift.
+        let length = u64::from(left.min(limits.max_ttl)) * u64::from(1000 - limits.drift_permille);
+        self.mandate = Some(Mandate {
+            group,
+            term,
+            until: began + Duration::from_micros(length),
+            ceiling,
+        });
     }
 
-    /// Ignores a mandate that is passed on later.
+    /// Makes the current campaign ignore any mandate that is passed on from now on.
     fn refuse_inheritance(&mut self) {
         if let Some(campaign) = &mut self.campaign {
             campaign.began = None;
         }
     }
 
-    /// Stores the answer to a read. A read never gives a mandate. `floor` is the floor of this process.
+    /// Stores the answer to a read. A read never gives a mandate. `floor` is this process's token floor.
     pub(super) fn on_read(&mut self, now: Instant, text: Option<&str>, floor: u64) {
         self.give_up_write();
+
         let Some(text) = text else {
             self.content = Content::Empty;
             return;
         };
+
+        // An unchanged record keeps its arrival time, from which the wait for a takeover counts.
         if self.seen().is_some_and(|seen| seen.text == text) {
             return;
         }
+
         self.content = match WitnessRecord::parse(text) {
             Some(record) if is_plausible_token(record.ceiling, floor, MAX_CLOCK_BASE) => {
                 Content::Record(Box::new(Seen {
@@ -324,11 +358,11 @@ impl WitnessState {
         };
     }
 
-    /// **SAFETY (takeover)** Returns when all leases under the record have ended: `hold` after the record has arrived,
-    /// on a clock that may be fast.
+    /// **SAFETY (takeover)** Returns when all leases under the record will have ended: `hold` after the
+    /// record arrived, allowing for a clock that runs fast.
     ///
-    /// A process that has lost the answer to its takeover need not wait again. Only this process could have created
-    /// the group in that record.
+    /// A process that has lost the answer to its takeover need not wait again, because no other process could
+    /// have created the group in that record.
     pub(super) fn takeover_at(&self, me: NodeId, limits: LockLimits) -> Option<Instant> {
         let Seen { record, arrived, .. } = self.seen()?;
         let is_unused = |group: GroupId| group.creator.node == me && group.attempt > self.created;
@@ -342,7 +376,7 @@ impl WitnessState {
         self.attempts + 1
     }
 
-    /// **SAFETY (hold)** Returns the time within which all leases under the present record end.
+    /// **SAFETY (hold)** Returns the time within which all leases under the current record end.
     fn rest_of_hold(&self, now: Instant, limits: LockLimits) -> Duration {
         self.seen().map_or(Duration::ZERO, |seen| {
             let counted = u64::try_from((now - seen.arrived).as_millis()).unwrap_or(u64::MAX);
@@ -366,6 +400,7 @@ impl WitnessState {
             Content::Empty => (None, 0),
             Content::Unknown | Content::Invalid => return None,
         };
+
         let rest = self.rest_of_hold(now, limits);
         let hold = match purpose {
             Purpose::Release => {
@@ -377,8 +412,16 @@ impl WitnessState {
             // SAFETY (hold): the writer of the old record may have had a higher `max_ttl` than this writer.
             _ => rest.max(Duration::from_millis(limits.max_ttl.into())),
         };
-        self.attempts += u64::from(purpose == Purpose::TakeOver);
-        self.naming.take_if(|naming| naming.standby != claim.standby);
+
+        if purpose == Purpose::TakeOver {
+            self.attempts += 1;
+        }
+
+        // This write may land even if it is never confirmed, so the old naming is no longer certain.
+        if self.naming.is_some_and(|naming| naming.standby != claim.standby) {
+            self.naming = None;
+        }
+
         let record = WitnessRecord {
             group: claim.group,
             term: claim.term,
@@ -393,7 +436,9 @@ impl WitnessState {
             runs,
         };
         let new = record.to_string();
-        // SAFETY (mandate): the mandate counts from before the write is sent, on a clock that may be slow.
+
+        // SAFETY (mandate): the mandate counts from before the write is sent, allowing for a clock that runs
+        // slow.
         let length = u64::from(limits.max_ttl) * u64::from(1000 - limits.drift_permille);
         self.write = Some(Box::new(OpenWrite {
             purpose,
@@ -401,6 +446,7 @@ impl WitnessState {
             token: claim.token,
             until: now + Duration::from_micros(length),
         }));
+
         Some(WitnessCall::Swap { old, new })
     }
 
@@ -408,14 +454,20 @@ impl WitnessState {
         self.write = None;
     }
 
+    /// Ends the mandate, and makes sure that neither a renewal in flight nor an inheritance restores it.
     pub(super) fn end_mandate(&mut self) {
         self.mandate = None;
         self.refuse_inheritance();
-        self.write
-            .take_if(|write| matches!(write.purpose, Purpose::Renew | Purpose::NameStandby));
+
+        if let Some(write) = &self.write
+            && matches!(write.purpose, Purpose::Renew | Purpose::NameStandby)
+        {
+            self.write = None;
+        }
     }
 
-    /// Handles the confirmation of the open write. Returns the step that a takeover or a promotion allows.
+    /// Handles the confirmation of the write in flight. Returns the step that a takeover or a promotion
+    /// allows.
     pub(super) fn confirm_write(&mut self, now: Instant) -> Option<Permission> {
         let OpenWrite {
             purpose,
@@ -423,9 +475,12 @@ impl WitnessState {
             token,
             until,
         } = *self.write.take()?;
-        let (group, term, standby) = (record.group, record.term, record.standby);
+        let WitnessRecord {
+            group, term, standby, ..
+        } = record;
         self.naming = group.map(|group| Naming { group, term, standby });
-        // This process may have led again since it sent the write, and have inherited a mandate.
+
+        // This process may have been re-elected since it sent the write, and inherited a later mandate.
         let is_later = |mandate: &Mandate| Some(mandate.group) == group && mandate.term > record.term;
         if let Some(group) = group
             && purpose != Purpose::Release
@@ -439,11 +494,13 @@ impl WitnessState {
                 ceiling: record.ceiling,
             });
         }
+
         self.content = Content::Record(Box::new(Seen {
             text: record.to_string(),
             record,
             arrived: now,
         }));
+
         match purpose {
             Purpose::TakeOver => Some(Permission::Create {
                 group: group?,

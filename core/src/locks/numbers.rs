@@ -1,6 +1,6 @@
-//! The numbers in lock messages. Each has its own type, because a message often has several of them in a row.
+//! The numbers in lock messages. Each has its own type, because a message often carries several in a row.
 
-use crate::base::Instant;
+use crate::base::{Instant, RaftId};
 use crate::wire::wire;
 use core::fmt;
 
@@ -27,7 +27,7 @@ macro_rules! number {
 }
 
 number! {
-    /// Fencing token of a grant. Applications get it as a `u64`.
+    /// Fencing token of a grant. Applications see it as a `u64`.
     Token
 }
 
@@ -37,22 +37,29 @@ number! {
 }
 
 number! {
-    /// When a client sent a call, in nanoseconds on the client's clock. The leader has another clock, so it only
-    /// repeats this number in its reply.
+    /// When a client sent a call, in nanoseconds on the client's clock. The leader has another clock, so it
+    /// only echoes this number in its reply.
     SentAt
 }
 
-/// Identifies a lock request, and the lock once it is granted. Lists, revocations and watches have such an id too.
-/// Unique in this process.
+/// Identifies a lock request and, once it is granted, the lock. Lists, revocations and watches get such an id
+/// too. Ids are unique within this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockId(pub(crate) u64);
 
 #[cfg(feature = "simulation")]
 impl LockId {
-    /// Returns the number of the request, as the table of locks has it.
+    /// Returns the request number, as it appears in the lock table.
     pub const fn number(self) -> u64 {
         self.0
     }
+}
+
+/// Identifies a request across all clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct ClientRequest {
+    pub(super) owner: RaftId,
+    pub(super) request: RequestNumber,
 }
 
 impl Token {
@@ -61,13 +68,13 @@ impl Token {
 }
 
 impl RequestNumber {
-    /// Moves this counter to the next number, and returns that number.
+    /// Increments this counter and returns the new number.
     pub(super) const fn advance(&mut self) -> Self {
         *self = self.after(1);
         *self
     }
 
-    /// Returns the id of the request or query that began with this number.
+    /// Returns the id of the request or query that was first given this number.
     pub const fn id(self) -> LockId {
         LockId(self.0)
     }

@@ -38,7 +38,7 @@ impl fmt::Display for LostReason {
     }
 }
 
-/// Event of a lock, a request or a watch of this node.
+/// An event for one of this node's locks, requests or watches.
 ///
 /// Each lock request is granted or fails, exactly once. Each granted lock is released or lost, exactly once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -57,7 +57,8 @@ pub enum LockEvent {
         /// Length of each renewed lease. The first one is shorter if the request has waited in the queue.
         ttl: Duration,
     },
-    /// The lease was renewed. `until` is later than before, unless the ttl was shortened before this event was read.
+    /// The lease was renewed. `until` is later than before, unless the ttl was shortened before this event
+    /// was read.
     Renewed {
         /// Id of the lock.
         id: LockId,
@@ -78,16 +79,18 @@ pub enum LockEvent {
         /// End of the lease, unless it is renewed.
         until: Instant,
     },
-    /// A [resumable](crate::LockRequest::resumable) lease has run out. The lock is not held, but the node goes on renewing it.
+    /// A [resumable](crate::LockRequest::resumable) lease has run out. The lock is not held, but the node
+    /// keeps trying to renew it.
     ///
-    /// [`Renewed`](Self::Renewed) follows if no other holder has had the lock meanwhile, and otherwise [`Lost`](Self::Lost). The
-    /// node gives the lock up when it has heard of a working leader for twice the ttl.
+    /// [`Renewed`](Self::Renewed) follows if no other holder has had the lock in the meantime, and
+    /// [`Lost`](Self::Lost) otherwise. The node gives up the lock once it has known of a working leader for
+    /// twice the ttl.
     Suspended {
         /// Id of the lock.
         id: LockId,
     },
-    /// The holder has to stop and to release the lock, because the lock was revoked, its group was
-    /// abandoned, or this node is leaving.
+    /// The holder must stop and release the lock, because the lock was revoked, its group was abandoned, or
+    /// this node is leaving.
     ///
     /// The lease is not renewed. The next holder gets the lock when it is released, or else after `until`.
     Stop {
@@ -107,21 +110,21 @@ pub enum LockEvent {
         /// Reason.
         reason: LostReason,
     },
-    /// The lock was released at this node. The group may not know it yet.
+    /// The lock was released at this node. The group may not know yet.
     Released {
         /// Id of the lock.
         id: LockId,
     },
-    /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has committed the end of the
-    /// lock.
+    /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has committed the
+    /// end of the lock.
     ReleaseConfirmed {
         /// Id of the lock.
         id: LockId,
         /// Token of the lock.
         token: u64,
     },
-    /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has not answered in time, or
-    /// has ended. The lock may stay taken until its lease ends.
+    /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has not answered in
+    /// time, or has ended. The lock may stay held until its lease ends.
     ReleaseUnconfirmed {
         /// Id of the lock.
         id: LockId,
@@ -130,7 +133,7 @@ pub enum LockEvent {
     RunRead {
         /// Id of the request, not of its lock.
         id: LockId,
-        /// The record of the job, and the time of the cluster.
+        /// The job's record and the cluster time.
         state: RunState,
     },
     /// Result of [`Node::list_runs`](crate::Node::list_runs).
@@ -149,15 +152,16 @@ pub enum LockEvent {
     },
     /// The holders or waiters of a watched lock have changed, or may have changed.
     ///
-    /// Several quick changes may cause only one event. [`Node::list_locks`](crate::Node::list_locks) returns the
-    /// current state.
+    /// Several quick changes may cause only one event. [`Node::list_locks`](crate::Node::list_locks) returns
+    /// the current state.
     Changed {
         /// Id of the watch, from [`Node::watch_lock`](crate::Node::watch_lock).
         id: LockId,
     },
     /// Result of [`Node::revoke_lock`](crate::Node::revoke_lock).
     ///
-    /// The holder may use the lock until it has stopped or its lease ends. No other process gets the lock before.
+    /// The holder may use the lock until it has stopped or its lease ends. No other process gets the lock
+    /// before then.
     Revoked {
         /// Id of the request.
         id: LockId,

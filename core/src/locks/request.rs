@@ -1,4 +1,4 @@
-//! Lock requests of the application.
+//! Lock requests from the application.
 
 use super::call::LockSpec;
 use super::error::LockError;
@@ -8,22 +8,22 @@ use crate::base::{Config, DEFAULT_LOCK_TTL, Duration, Instant};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Maximum number of pairs of metadata.
+/// Maximum number of metadata pairs.
 const MAX_PAIRS: usize = 16;
 
-/// When a lock request ends without a lock.
+/// The times at which a lock request gives up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Deadline {
-    /// While no leader has answered it.
+    /// Applies while no leader has answered the request.
     pub answer: Instant,
-    /// While it waits in the queue.
+    /// Applies while the request is waiting in the queue.
     pub queue: Instant,
 }
 
 /// A request for a lock, see [`Node::lock`](crate::Node::lock).
 ///
-/// All users of a key have to give the same capacity: `u32::MAX` with [`new`](Self::new) and [`read`](Self::read), any
-/// number with [`units`](Self::units).
+/// All users of a key must specify the same capacity: `u32::MAX` with [`new`](Self::new) and
+/// [`read`](Self::read), any number with [`units`](Self::units).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct LockRequest {
@@ -70,25 +70,27 @@ impl LockRequest {
         }
     }
 
-    /// Waits in the queue for the lock, for at most this time. By default, and with zero, the request does not wait: it
-    /// fails if the lock is not free.
+    /// Waits in the queue for the lock, for at most this time. By default, and with zero, the request does
+    /// not wait: it fails if the lock is not free.
     ///
-    /// The first answer of the leader is awaited for `message_timeout`, also if the wait is shorter.
+    /// The request always allows `message_timeout` for the leader's first answer, even if the wait is
+    /// shorter.
     #[must_use]
     pub const fn wait(mut self, at_most: Duration) -> Self {
         self.wait = Some(at_most);
         self
     }
 
-    /// Sets the priority. Waiters with a higher priority get the lock first, so low priorities can starve. Default 0.
+    /// Sets the priority. Waiters with a higher priority get the lock first, so low priorities can starve.
+    /// Defaults to 0.
     #[must_use]
     pub const fn priority(mut self, priority: u8) -> Self {
         self.priority = priority;
         self
     }
 
-    /// Sets the length of the lease, 1 s to `max_ttl`. If this process dies with the lock, others wait for the end of
-    /// the lease. The lease is renewed automatically. Default `lock_ttl` of the settings.
+    /// Sets the length of the lease, 1 s to `max_ttl`. If this process dies while holding the lock, others
+    /// wait until the lease ends. The lease is renewed automatically. Defaults to the `lock_ttl` setting.
     #[must_use]
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
@@ -97,24 +99,25 @@ impl LockRequest {
 
     /// Adds a name and a value that other nodes can see.
     ///
-    /// At most 16 pairs, with at most 511 bytes in total. Each pair counts three bytes more than its name and value.
-    /// A name has 1 to 255 bytes.
+    /// At most 16 pairs, with at most 511 bytes in total. Each pair counts three bytes more than its name and
+    /// value. A name has 1 to 255 bytes.
     #[must_use]
     pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.metadata.push((name.into(), value.into()));
         self
     }
 
-    /// Suspends the lease when it runs out, instead of losing the lock: see [`LockEvent::Suspended`](super::LockEvent::Suspended).
-    /// This is the *jeopardy* of Chubby (Burrows, OSDI 2006, section 2.8).
+    /// Suspends the lease when it runs out, instead of losing the lock: see
+    /// [`LockEvent::Suspended`](super::LockEvent::Suspended). This is the *jeopardy* of Chubby (Burrows, OSDI
+    /// 2006, section 2.8).
     #[must_use]
     pub const fn resumable(mut self) -> Self {
         self.is_resumable = true;
         self
     }
 
-    /// Checks the request. Returns its parameters, and the deadline after which it fails. `max_ttl` is the limit of
-    /// this node, in milliseconds.
+    /// Validates the request, and returns its parameters and the deadline after which it fails. `max_ttl` is
+    /// this node's limit, in milliseconds.
     pub(crate) fn check(
         self,
         now: Instant,
@@ -122,6 +125,7 @@ impl LockRequest {
         max_ttl: u32,
     ) -> Result<(LockSpec, Option<Deadline>), LockError> {
         let key = Key::new(&self.key).ok_or(LockError::Key { len: self.key.len() })?;
+
         let longest = Duration::from_millis(max_ttl.into());
         let default = || DEFAULT_LOCK_TTL.min(longest);
         let ttl = self.ttl.or(config.lock_ttl).unwrap_or_else(default);
@@ -130,11 +134,13 @@ impl LockRequest {
             max_ms: max_ttl,
         };
         let millis = u32::try_from(ttl.as_millis()).map_err(too_long)?;
+
         let wait = self.wait.filter(|wait| !wait.is_zero());
         let deadline = Deadline {
             answer: now + config.message_timeout,
             queue: now + wait.unwrap_or(config.message_timeout),
         };
+
         let spec = LockSpec {
             key,
             units: self.units,
@@ -145,41 +151,47 @@ impl LockRequest {
             ttl: millis,
             metadata: encode(&self.metadata)?.into(),
         };
-        Ok((
-            spec,
-            Some(deadline).filter(|deadline| deadline.queue < Instant::FAR_FUTURE),
-        ))
+
+        // A wait that reaches the far future has no time limit.
+        if deadline.queue < Instant::FAR_FUTURE {
+            Ok((spec, Some(deadline)))
+        } else {
+            Ok((spec, None))
+        }
     }
 }
 
-/// The end of the work on a job, see [`Node::finish_run`](crate::Node::finish_run).
+/// The result of working on a job, see [`Node::finish_run`](crate::Node::finish_run).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FinishedRun {
     /// Name of the lock, which is the name of the job.
     pub key: Key,
     /// Token of the lock.
     pub token: u64,
-    /// How the run has ended. `None` removes the record of the job.
+    /// How the run ended. `None` removes the job's record.
     pub attempt: Option<Attempt>,
 }
 
-/// Encodes the metadata: the number of pairs, then each name with its length in one byte, and each value with its
-/// length in two bytes.
+/// Encodes the metadata: the number of pairs, then each name with its length in one byte, and each value with
+/// its length in two bytes.
 fn encode(pairs: &[(String, String)]) -> Result<Vec<u8>, LockError> {
     if pairs.is_empty() {
         return Ok(Vec::new());
     }
+
     let len = 1 + pairs
         .iter()
         .map(|(name, value)| 3 + name.len() + value.len())
         .sum::<usize>();
     let valid_names = pairs.iter().all(|(name, _)| (1..=255).contains(&name.len()));
     if len > MAX_METADATA_BYTES || pairs.len() > MAX_PAIRS || !valid_names {
-        let pairs = pairs.len();
-        // The documented limit does not include the number of pairs.
-        let len = len - 1;
-        return Err(LockError::Metadata { len, pairs });
+        return Err(LockError::Metadata {
+            // The documented limit does not include the byte for the number of pairs.
+            len: len - 1,
+            pairs: pairs.len(),
+        });
     }
+
     let mut buf = Vec::with_capacity(len);
     buf.push(pairs.len() as u8);
     for (name, value) in pairs {

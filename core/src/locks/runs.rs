@@ -1,8 +1,8 @@
 //! The last finished run of each planned job (docs/design/safety.md, "Planned runs").
 //!
-//! A job is known by the key of its lock, and a run by the time for which it is planned, its `due`. The lock table has
-//! a set of records, and so has each process. Two sets can be merged any number of times, so a process can hand its
-//! records over to each new group.
+//! A job is identified by its lock's key, and a run by the time it is planned for, its `due`. The lock table
+//! has a set of records, and so does each process. Merging is idempotent, so a process can hand its records
+//! over to every new group.
 
 mod record;
 #[cfg(test)]
@@ -24,10 +24,11 @@ pub use record::{Attempt, RunOutcome, RunRecord};
 /// How long before its `due` a run may begin. This allows for small differences between wall clocks.
 pub const MAX_EARLY_START: Duration = Duration::from_secs(5);
 
-/// Some records of one process or table.
+/// A batch of records from one process or table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct RunBatch {
-    /// The highest `due` of all records that the source has dropped for lack of room; `None` if it has dropped none.
+    /// The highest `due` of all records that the source has dropped for lack of space; `None` if it has
+    /// dropped none.
     pub forgotten: Option<WallTime>,
     /// The records, each with the key of its job.
     pub records: Vec<(Key, RunRecord)>,
@@ -43,6 +44,7 @@ impl RunBatch {
             forgotten,
             records: Vec::new(),
         };
+
         let mut bytes = batch.wire_len();
         while let Some(record) = records.next_if(|record| bytes + record.wire_len() <= MAX_BATCH_BYTES) {
             bytes += record.wire_len();
@@ -52,17 +54,18 @@ impl RunBatch {
     }
 }
 
-/// The record of a job and the time of the cluster, from [`Node::read_run`](crate::Node::read_run).
+/// A job's record and the cluster time, from [`Node::read_run`](crate::Node::read_run).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub struct RunState {
     /// When the last finished run was planned; `None` if there is no record of a run.
     pub finished: Option<WallTime>,
-    /// When the last run that has succeeded was planned. It is earlier than `finished` if that run has failed.
+    /// When the last successful run was planned. It is earlier than `finished` if the last finished run
+    /// failed.
     pub succeeded: Option<WallTime>,
-    /// Runs that were planned for this time or earlier may have lost their records for lack of room.
+    /// Runs that were planned for this time or earlier may have lost their records for lack of space.
     pub forgotten: Option<WallTime>,
-    /// The time of the cluster: the median of the wall clocks of the voters that the leader hears.
+    /// The cluster time: the median wall clock of the voters that the leader hears from.
     pub now: WallTime,
 }
 
@@ -70,26 +73,37 @@ impl RunState {
     /// Checks whether the run that is planned for `due` may begin, at most `max_delay` late.
     ///
     /// # Errors
-    /// The first one that applies of [`LockError::RunInFuture`], [`LockError::RunFinished`],
+    /// The first that applies of [`LockError::RunInFuture`], [`LockError::RunFinished`],
     /// [`LockError::RunTooEarly`], [`LockError::RunTooLate`] and [`LockError::RunForgotten`].
     pub fn check(&self, due: WallTime, max_delay: Duration) -> Result<(), LockError> {
         let now = self.now;
         let is_in_future = |time: WallTime| time.saturating_since(now) > MAX_EARLY_START;
-        match self.finished {
-            Some(finished) if is_in_future(finished) => return Err(LockError::RunInFuture { finished, now }),
-            Some(finished) if finished >= due => return Err(LockError::RunFinished),
-            _ => {}
+
+        if let Some(finished) = self.finished {
+            // A record in the future points to a wrong clock, so don't just report the run as finished.
+            if is_in_future(finished) {
+                return Err(LockError::RunInFuture { finished, now });
+            }
+            if finished >= due {
+                return Err(LockError::RunFinished);
+            }
         }
+
         if is_in_future(due) {
             return Err(LockError::RunTooEarly { due, now });
         }
         if now.saturating_since(due) > max_delay {
             return Err(LockError::RunTooLate { due, now, max_delay });
         }
-        match self.forgotten {
-            Some(forgotten) if forgotten >= due => Err(LockError::RunForgotten { due, forgotten }),
-            _ => Ok(()),
+
+        // The run may have finished even though no record of it is left.
+        if let Some(forgotten) = self.forgotten
+            && forgotten >= due
+        {
+            return Err(LockError::RunForgotten { due, forgotten });
         }
+
+        Ok(())
     }
 }
 
@@ -101,7 +115,8 @@ pub(crate) struct Runs {
     by_due: BTreeSet<(Option<WallTime>, Key)>,
     /// Sum of [`size`] over all records.
     bytes: usize,
-    /// The highest `due` of all records that were dropped for lack of room, here or in a set that was merged.
+    /// The highest `due` of all records that were dropped for lack of space, here or in a set that was
+    /// merged.
     forgotten: Option<WallTime>,
 }
 
@@ -115,10 +130,12 @@ impl Runs {
         self.by_key.iter()
     }
 
-    /// Returns the records in the reverse order of their removal for lack of room.
+    /// Returns the records in reverse eviction order.
     fn newest_first(&self) -> impl Iterator<Item = (&Key, &RunRecord)> {
-        let keys = self.by_due.iter().rev();
-        keys.filter_map(|(_, key)| self.by_key.get_key_value(key))
+        self.by_due
+            .iter()
+            .rev()
+            .filter_map(|(_, key)| self.by_key.get_key_value(key))
     }
 
     pub(super) const fn bytes(&self) -> usize {
@@ -140,28 +157,32 @@ impl Runs {
         }
     }
 
-    /// Returns the records behind the key `after`, without the removals.
+    /// Returns the records after the key `after`, without the removals.
     pub(super) fn with_attempts(
         &self,
         after: Option<&Key>,
     ) -> impl Iterator<Item = (Key, RunRecord)> + use<'_> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let records = self.by_key.range::<Key, _>((from, Bound::Unbounded));
-        let records = records.filter(|(_, record)| record.last_attempt().is_some());
-        records.map(|(key, record)| (key.clone(), record.clone()))
+        self.by_key
+            .range::<Key, _>((from, Bound::Unbounded))
+            .filter(|(_, record)| record.last_attempt().is_some())
+            .map(|(key, record)| (key.clone(), record.clone()))
     }
 
-    /// Returns the records of the jobs behind the key `after`, as many as fit into one frame.
+    /// Returns the records of the jobs after the key `after`, as many as fit into one frame.
     pub(super) fn page(&self, after: Option<&Key>) -> Vec<(Key, RunRecord)> {
+        let mut page = Vec::new();
         let mut bytes = 0;
-        let fits = |run: &(Key, RunRecord)| {
+
+        for run in self.with_attempts(after).take(MAX_LIST) {
             bytes += run.wire_len();
-            bytes <= MAX_PAGE_BYTES
-        };
-        self.with_attempts(after)
-            .take(MAX_LIST)
-            .take_while(fits)
-            .collect()
+            if bytes > MAX_PAGE_BYTES {
+                break;
+            }
+            page.push(run);
+        }
+
+        page
     }
 
     /// Returns whether [`merge`](Self::merge) would learn nothing from a batch.
@@ -172,7 +193,7 @@ impl Runs {
         batch.forgotten <= self.forgotten && batch.records.iter().all(is_known)
     }
 
-    /// Merges a batch into this set, which may take `room` bytes.
+    /// Merges a batch into this set, which may take up to `room` bytes.
     pub(super) fn merge(&mut self, batch: &RunBatch, room: usize) {
         self.forgotten = self.forgotten.max(batch.forgotten);
         for (key, record) in &batch.records {
@@ -180,17 +201,22 @@ impl Runs {
         }
     }
 
-    /// Merges one record into this set, and returns the result. To make room for a new key, it drops other records.
+    /// Merges one record into this set, and returns the result. Other records are evicted to make room for a
+    /// new key.
     pub(super) fn insert(&mut self, key: &Key, record: &RunRecord, room: usize) -> RunRecord {
-        let record = self
-            .remove(key)
-            .map_or_else(|| record.clone(), |known| known.merge(record));
+        let record = match self.remove(key) {
+            Some(known) => known.merge(record),
+            None => record.clone(),
+        };
+
+        // Remember how recent the evicted runs were, so that they are refused instead of run again.
         while self.bytes + size(key, &record) > room
             && let Some((due, oldest)) = self.by_due.first().cloned()
         {
             self.remove(&oldest);
             self.forgotten = self.forgotten.max(due);
         }
+
         self.bytes += size(key, &record);
         self.by_due.insert((record.due, key.clone()));
         self.by_key.insert(key.clone(), record.clone());
@@ -206,12 +232,13 @@ impl Runs {
     }
 }
 
-/// Returns the bytes that a record takes of `max_lock_bytes`.
+/// Returns how many bytes a record counts towards `max_lock_bytes`.
 fn size(key: &Key, record: &RunRecord) -> usize {
     cost(key, &[]) + record.name_bytes()
 }
 
-/// Returns the median of some wall clocks; of two middle values, the earlier one. `None` if there are no clocks.
+/// Returns the median of some wall clocks, taking the earlier of two middle values. `None` if there are no
+/// clocks.
 pub(crate) fn median(mut clocks: Vec<WallTime>) -> Option<WallTime> {
     clocks.sort_unstable();
     clocks.get(clocks.len().checked_sub(1)? / 2).copied()

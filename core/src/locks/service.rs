@@ -20,10 +20,23 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use runs::StoredRuns;
 
-/// The lock service of one node.
-///
-/// It is a plain value without timers, so the exhaustive search runs the same code as a node. Every change of its
-/// replica goes through it, and it applies the committed entries before it returns.
+/// A leader's leases, and the term that they belong to.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct TermLeases {
+    term: Term,
+    leases: Box<Leases>,
+}
+
+/// A reading of the wall clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct WallReading {
+    taken_at: Instant,
+    wall: WallTime,
+}
+
+/// The lock service of one node. It is a plain value without timers, so the exhaustive search runs the same
+/// code as a node. Every change to the replica goes through the service, which applies the committed entries
+/// before it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Service {
     raft: Replica,
@@ -32,13 +45,13 @@ pub struct Service {
     group: Option<GroupId>,
     table: Table,
     ages: Ages,
-    /// **SAFETY (own term)** The leases and their term. They exist only while this replica leads and has applied an
-    /// entry of its own term. No call is answered without them.
-    leases: Option<(Term, Box<Leases>)>,
+    /// **SAFETY (own term)** Present only while this replica leads and has applied an entry from its own
+    /// term. No call is answered without the leases.
+    serving: Option<TermLeases>,
     witness: WitnessState,
     stored_runs: StoredRuns,
-    /// The last reading of the wall clock, and its instant.
-    clock: (Instant, WallTime),
+    /// The last reading of the wall clock.
+    clock: WallReading,
 }
 
 impl Service {
@@ -50,14 +63,14 @@ impl Service {
             group: None,
             table: Table::default(),
             ages: Ages::default(),
-            leases: None,
+            serving: None,
             witness: WitnessState::default(),
             stored_runs: StoredRuns::default(),
-            clock: (now, wall),
+            clock: WallReading { taken_at: now, wall },
         }
     }
 
-    /// Returns the replica. [`drive`](Self::drive) changes it.
+    /// Returns the replica. Use [`drive`](Self::drive) to change it.
     pub const fn raft(&self) -> &Replica {
         &self.raft
     }
@@ -69,22 +82,22 @@ impl Service {
 
     /// Returns the leases, if this replica leads and answers calls.
     pub fn leases(&self) -> Option<&Leases> {
-        self.leases.as_ref().map(|(_, leases)| &**leases)
+        self.serving.as_ref().map(|serving| &*serving.leases)
     }
 
-    /// Returns the limits of leases and of the table.
+    /// Returns the limits on leases and on the table.
     pub const fn limits(&self) -> LockLimits {
         self.limits
     }
 
     /// Returns the wall clock at `now`.
     pub(crate) fn wall(&self, now: Instant) -> WallTime {
-        self.clock.1.after(now - self.clock.0)
+        self.clock.wall.after(now - self.clock.taken_at)
     }
 
     /// Sets the wall clock at `now`.
     pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
-        self.clock = (now, wall);
+        self.clock = WallReading { taken_at: now, wall };
     }
 
     /// Lets the replica take a step, such as a campaign or a heartbeat, and applies the consequences.
@@ -99,12 +112,12 @@ impl Service {
         result
     }
 
-    /// Sets the state of the path to a follower or learner. That commits nothing, so there are no actions.
+    /// Sets the state of the path to a follower or learner. This commits nothing, so there are no actions.
     pub(crate) fn set_flow(&mut self, peer: RaftId, flow: Flow) {
         self.raft.set_flow(peer, flow);
     }
 
-    /// Handles a message of another replica.
+    /// Handles a message from another replica.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -112,7 +125,9 @@ impl Service {
         observed: Observations,
         actions: &mut Actions,
     ) {
+        // A vote request can end this replica's leadership, so pass the mandate on before Raft sees it.
         self.pass_mandate_on(now, envelope, actions);
+
         let restore = |bootstrap: &Bootstrap, data: &[u8]| {
             let Some(table) = Table::restore(bootstrap.token_base, data) else {
                 return false;
@@ -124,11 +139,12 @@ impl Service {
         };
         self.raft
             .receive(now, envelope, observed, restore, &mut actions.sends);
+
         self.settle(now, actions);
         self.inherit_mandate(now, envelope, actions);
     }
 
-    /// Handles the call of a client, which may be this node's own. Calls for another group are ignored.
+    /// Handles a call from a client, which may be this node's own. Calls for another group are ignored.
     pub fn handle_call(
         &mut self,
         now: Instant,
@@ -141,8 +157,10 @@ impl Service {
             return;
         }
         let Some(leadership) = self.raft.leadership() else {
-            return actions.replies.push((from, LockReply::Elsewhere));
+            actions.reply(from, LockReply::Elsewhere);
+            return;
         };
+
         let log = LogState {
             round: leadership.round(),
             open: self.raft.is_open(),
@@ -153,7 +171,7 @@ impl Service {
         });
     }
 
-    /// Records a token or token base of any group. Later groups with this node begin above it.
+    /// Records a token or token base from any group. Later groups that include this node start above it.
     pub fn record_token(&mut self, token: u64) {
         self.raft.raise_floor(tokens::floor_of_token(token));
     }
@@ -172,7 +190,8 @@ impl Service {
         self.drive(now, actions, |raft, out| raft.create_group(now, floor, out))
     }
 
-    /// Returns the token base of a group that this node creates alone: above `floor`, the wall clock and its own floor.
+    /// Returns the token base of a group that this node creates alone: above `floor`, the wall clock and its
+    /// own floor.
     fn token_base(&self, wall: WallTime, floor: u64) -> Result<u64, BootstrapError> {
         let clock = tokens::floor_of_clock(wall).ok_or(BootstrapError::TokensExhausted)?;
         self.raft.token_base(floor.max(clock))
@@ -189,23 +208,32 @@ impl Service {
     ) -> Result<(), BootstrapError> {
         let base = tokens::separate_base(self.token_base(self.wall(now), 0)?, self.raft.id().node);
         let group = self.raft.next_group(1);
+
         let created = self.drive(now, actions, |raft, out| raft.create_alone(now, group, base, out));
-        created.then_some(()).ok_or(BootstrapError::TokensExhausted)
+        if created {
+            Ok(())
+        } else {
+            Err(BootstrapError::TokensExhausted)
+        }
     }
 
-    /// Returns a new base for the tokens of this group, if the floor of this node comes from another group.
+    /// Returns a new base for this group's tokens, if this node's floor comes from another group.
     pub(crate) fn lifted_base(&self) -> Option<u64> {
         let is_foreign = self.raft.floor() > tokens::floor_of_token(self.table.last_token());
+        if !is_foreign {
+            return None;
+        }
+
         let base = tokens::separate_base(self.raft.floor(), self.raft.id().node);
-        self.raft.token_base(base).ok().filter(|_| is_foreign)
+        self.raft.token_base(base).ok()
     }
 
-    /// Appends that all further tokens are above `floor`.
+    /// Appends an entry that lifts all further tokens above `floor`.
     pub(crate) fn lift_tokens(&mut self, floor: u64) {
         self.raft.propose(&Change::LiftTokens { floor }.to_entry());
     }
 
-    /// Raises the floor of this node to that of a peer.
+    /// Raises this node's floor to a peer's.
     pub(crate) fn raise_floor(&mut self, floor: u64) {
         self.raft.raise_floor(floor);
     }
@@ -220,7 +248,7 @@ impl Service {
         self.leases()?.poll_timeout()
     }
 
-    /// Returns whether replies wait for a quorum round that has not begun.
+    /// Returns whether replies are waiting for a quorum round that has not begun.
     pub fn needs_round(&self) -> bool {
         self.leases().and_then(Leases::awaited_round) > self.raft.leadership().map(Leadership::round)
     }
@@ -239,24 +267,34 @@ impl Service {
         });
     }
 
-    /// Brings table and leases up to date with the replica.
+    /// Brings the table and the leases up to date with the replica.
     fn settle(&mut self, now: Instant, actions: &mut Actions) {
+        // The table belongs to one group, so start afresh if the replica has joined or left one.
         if self.group != self.raft.group() {
             self.table = Table::new(self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base));
             self.ages = Ages::default();
             self.group = self.raft.group();
-            self.leases = None;
+            self.serving = None;
         }
+
         if self.limits.needs_mandate {
             self.witness.notice_campaign(now, &self.raft);
         }
-        self.leases
-            .take_if(|(term, _)| self.raft.leadership().is_none() || *term != self.raft.term());
+
+        // Leases do not outlive the leadership under which they were created.
+        if let Some(serving) = &self.serving
+            && (self.raft.leadership().is_none() || serving.term != self.raft.term())
+        {
+            self.serving = None;
+        }
+
         if self.raft.applied() < self.raft.commit() {
             self.apply_committed(now, actions);
         }
         debug_assert_eq!(self.raft.applied(), self.raft.commit());
         self.record_token(self.table.last_token());
+
+        // Deferred replies come last, so that they are answered from the updated table.
         if self.leases().and_then(Leases::awaited_round).is_some() {
             let round = self.raft.completed_round();
             self.with_leases(now, actions, |leases, cx, actions| {
@@ -265,15 +303,18 @@ impl Service {
         }
     }
 
+    /// Applies the newly committed entries to the table, and lets a leader act on their effects.
     fn apply_committed(&mut self, now: Instant, actions: &mut Actions) {
-        let (term, limits) = (self.raft.term(), self.limits);
+        let term = self.raft.term();
         let mandate = self.mandate(now);
-        let mut effects = Vec::new();
-        let mut has_runs = false;
         let last = self.raft.last().index;
         let paired_as = self.raft.paired_leader().map(|_| self.raft.id());
+
+        let mut effects = Vec::new();
+        let mut has_runs = false;
         while let Some(entry) = self.raft.poll_committed() {
             effects.clear();
+
             // `is_readable` keeps unknown changes out of the log.
             if let Some(change) = entry.data.and_then(Change::from_entry) {
                 self.table.apply_into(&change, &mut effects);
@@ -285,24 +326,28 @@ impl Service {
             for effect in &effects {
                 self.ages.record(now, effect);
             }
-            // SAFETY (own term): a leader replies only for entries that it appended itself in the current term.
+
+            // SAFETY (own term): a leader replies only for entries that it appended itself in the current
+            // term.
             if entry.own_term {
                 let cx = LeaseContext {
                     now,
-                    limits,
+                    limits: self.limits,
                     table: &self.table,
                     ages: &self.ages,
                     cap: mandate.cap(self.table.last_token()),
                     spare_tokens: mandate.spare_tokens(self.table.last_token(), last - entry.index),
                 };
-                let (_, leases) = self
-                    .leases
-                    .get_or_insert_with(|| (term, Box::new(Leases::serve(&cx))));
+                let serving = self.serving.get_or_insert_with(|| TermLeases {
+                    term,
+                    leases: Box::new(Leases::serve(&cx)),
+                });
                 for effect in &effects {
-                    leases.applied(&cx, effect, actions);
+                    serving.leases.applied(&cx, effect, actions);
                 }
             }
         }
+
         if has_runs {
             self.compare_runs();
         }
@@ -311,20 +356,23 @@ impl Service {
         self.with_leases(now, actions, Leases::notify_watchers);
     }
 
-    /// Returns whether a call is an acquire that the table, as it is now, would refuse before the log.
+    /// Returns whether a call is an acquire that, given the current table, would be denied without reaching
+    /// the log.
     pub(crate) fn refuses(&self, now: Instant, from: RaftId, call: &LockCall) -> bool {
-        let (
-            Some(leases),
-            LockCall::Acquire {
-                request,
-                lowest_open,
-                spec,
-                ..
-            },
-        ) = (self.leases(), call)
+        let Some(leases) = self.leases() else {
+            return false;
+        };
+        let LockCall::Acquire {
+            request,
+            lowest_open,
+            spec,
+            ..
+        } = call
         else {
             return false;
         };
+
+        // The limits do not depend on the mandate.
         let cx = LeaseContext {
             now,
             limits: self.limits,
@@ -336,7 +384,7 @@ impl Service {
         leases.denial(&cx, from, *request, *lowest_open, spec).is_some()
     }
 
-    /// Lets the leases act, if this replica answers calls, and appends their changes.
+    /// Runs `act` on the leases, if this replica answers calls, and appends the resulting changes.
     fn with_leases(
         &mut self,
         now: Instant,
@@ -353,8 +401,9 @@ impl Service {
             cap: mandate.cap(self.table.last_token()),
             spare_tokens: mandate.spare_tokens(self.table.last_token(), unapplied),
         };
-        if let Some((_, leases)) = &mut self.leases {
-            act(leases, &cx, actions);
+
+        if let Some(serving) = &mut self.serving {
+            act(&mut serving.leases, &cx, actions);
             self.propose(actions);
         }
     }
@@ -366,29 +415,30 @@ impl Service {
     }
 }
 
-/// **SAFETY (lease in the log)** Gives the client of a follower the grants and the releases in a committed entry, one round
-/// trip before the replies of the leader arrive.
+/// **SAFETY (lease in the log)** Gives a follower's own client the grants and releases in a committed entry,
+/// one round trip before the leader's replies arrive.
 fn reply_from_log(me: RaftId, change: &Change, effects: &[Effect], actions: &mut Actions) {
     for effect in effects {
-        match (effect, change.offer()) {
-            (
-                &Effect::Granted {
-                    owner,
-                    request,
-                    token,
-                    ..
-                },
-                Some(offer),
-            ) if owner == me => {
+        match *effect {
+            Effect::Granted {
+                owner,
+                request,
+                token,
+                ..
+            } if owner == me => {
+                // Without an offer, the client has to wait for the leader's reply.
+                let Some(offer) = change.offer() else {
+                    continue;
+                };
                 let grant = Grant {
                     request,
                     token,
                     sent_at: offer.sent_at,
                     lease: offer.lease,
                 };
-                actions.replies.push((me, LockReply::Granted(grant)));
+                actions.reply(me, LockReply::Granted(grant));
             }
-            (&Effect::Freed { owner, token, .. }, _) if owner == me => actions.confirm_release(me, token),
+            Effect::Freed { owner, token, .. } if owner == me => actions.confirm_release(me, token),
             _ => {}
         }
     }

@@ -1,6 +1,6 @@
 //! The replicated lock table: locks with holders and queues, and the requests that have ended.
 //!
-//! It has no clock and no randomness, so all replicas compute the same table.
+//! The table uses no clock and no randomness, so all replicas compute the same table.
 
 mod snapshot;
 #[cfg(test)]
@@ -25,7 +25,7 @@ use core::cmp::Reverse;
 /// Maximum number of revocation records. Only the newest are kept.
 const MAX_RECORDS: usize = 64;
 
-/// Holder of a lock, or of some of its units.
+/// The holder of a lock, or of some of its units.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Holder {
     /// Replica that holds the lock.
@@ -44,7 +44,7 @@ pub struct Holder {
     pub metadata: Bytes,
 }
 
-/// Waiter for a lock.
+/// A request that is waiting for a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Waiter {
     /// Replica that waits.
@@ -70,7 +70,7 @@ impl QueuePosition {
         }
     }
 
-    /// Returns two numbers that have the same order as the places.
+    /// Returns a pair of numbers that sorts the same way as the positions.
     pub(super) fn order(self) -> (u64, u64) {
         (u64::from(u8::MAX - self.priority.0), self.arrival)
     }
@@ -108,19 +108,46 @@ impl Lock {
         self.queue.values()
     }
 
-    /// Returns the waiters with their places, the next waiter first.
+    /// Returns the waiters with their positions, the next waiter first.
     pub(super) fn places(&self) -> impl Iterator<Item = (&QueuePosition, &Waiter)> {
         self.queue.iter()
     }
 
-    /// Gives free units to the token after `last_token`, and returns that token.
+    /// Assigns free units to the token after `last_token`, and returns that token.
     fn take_units(&mut self, units: u32, last_token: &mut u64) -> Token {
         debug_assert!(units <= self.free(), "held units stay within the capacity");
         // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
         *last_token = last_token.saturating_add(1);
+
         let token = Token(*last_token);
         self.holders.push(token, units);
         token
+    }
+
+    /// Returns the reason to deny a request whose capacity or units do not suit this lock, if there is one.
+    fn check_units(&self, spec: &LockSpec) -> Option<Denial> {
+        if spec.capacity != self.capacity {
+            Some(Denial::OtherCapacity(self.capacity))
+        } else if spec.units == 0 || spec.units > self.capacity {
+            Some(Denial::Invalid)
+        } else {
+            None
+        }
+    }
+
+    /// Describes who has this lock, for a requester that is not willing to wait for it.
+    fn held_denial(&self, holders: &RisingMap<Token, Holding>, requester: RaftId) -> Denial {
+        let token = self.holders.first().unwrap_or(Token::NONE);
+        let first_holder = holders.get(&token).map(|holding| holding.holder.owner);
+        let first_waiter = self.queue().next().map(|waiter| waiter.owner);
+
+        Denial::Held {
+            token,
+            owner: first_holder.or(first_waiter).unwrap_or(requester).node,
+            // The table has no clock, so the leader fills in the remaining time.
+            left: 0,
+            waiting: u32::try_from(self.queue.len()).unwrap_or(u32::MAX),
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -137,7 +164,7 @@ impl Lock {
         self.free_without(0)
     }
 
-    /// Returns the free units after holders have released this many units.
+    /// Returns how many units would be free if the holders released `units` of theirs.
     pub(super) fn free_without(&self, units: u64) -> u32 {
         let held = self.holders.units().saturating_sub(units);
         // The held units never exceed the capacity.
@@ -149,14 +176,14 @@ impl Lock {
 /// State of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Request {
-    /// Waits for this lock, at this place in the queue.
+    /// Waits for this lock, at this position in the queue.
     Waits(Key, QueuePosition),
     /// Holds the lock with this token.
     Granted(Token),
     Ended,
 }
 
-/// Requests of one replica.
+/// The requests of one replica.
 ///
 /// A request below `lowest_open` has ended, unless it is in `requests`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
@@ -168,17 +195,23 @@ struct Owner {
 impl Owner {
     /// Raises `lowest_open`, and drops the ended requests below it. Waiting and granted requests stay.
     fn raise_lowest_open(&mut self, lowest_open: RequestNumber) {
-        if lowest_open > self.lowest_open {
-            // There are no ended requests below the old value.
-            let later = self.requests.iter_from(self.lowest_open);
-            let passed = later.take_while(|&(&id, _)| id < lowest_open);
-            let ended = passed.filter(|(_, request)| matches!(request, Request::Ended));
-            let ended: Vec<_> = ended.map(|(&id, _)| id).collect();
-            for id in ended {
-                self.requests.remove(&id);
-            }
-            self.lowest_open = lowest_open;
+        if lowest_open <= self.lowest_open {
+            return;
         }
+
+        // There are no ended requests below the old value, so the search can start there.
+        let ended: Vec<_> = self
+            .requests
+            .iter_from(self.lowest_open)
+            .take_while(|&(&id, _)| id < lowest_open)
+            .filter(|(_, request)| matches!(request, Request::Ended))
+            .map(|(&id, _)| id)
+            .collect();
+        for id in ended {
+            self.requests.remove(&id);
+        }
+
+        self.lowest_open = lowest_open;
     }
 
     /// Ends a request. Below `lowest_open`, ended requests are not stored.
@@ -204,18 +237,27 @@ pub struct Record {
     pub owner: RaftId,
 }
 
+/// A holder, together with the name of its lock.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Holding {
+    key: Key,
+    holder: Holder,
+}
+
 /// The replicated lock table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Table {
     locks: BTreeMap<Key, Lock>,
-    /// The holder of each token in `locks`, and the name of its lock.
-    holders: RisingMap<Token, (Key, Holder)>,
+    /// The holder of each token in `locks`.
+    holders: RisingMap<Token, Holding>,
     owners: BTreeMap<RaftId, Owner>,
+    /// The most recent revocations, oldest first.
     records: VecDeque<Record>,
     runs: Runs,
-    /// Whether the members have handed over their records of planned runs to this group. No run begins before that.
+    /// Whether the members have handed over their records of planned runs to this group. No run begins until
+    /// they have.
     is_handed_over: bool,
-    /// The last token that was granted, or the token base of the group before the first grant.
+    /// The last token that was granted, or the group's token base before the first grant.
     last_token: u64,
     /// Number of requests that have ever waited.
     arrivals: u64,
@@ -234,7 +276,7 @@ impl Table {
 
     /// Decodes the table in a snapshot of the group with this token base. `None` if it is malformed.
     pub fn restore(token_base: u64, data: &[u8]) -> Option<Self> {
-        // Tokens are below 2^63. Near the end of `u64`, two grants could get the same token.
+        // Tokens stay below 2^63. Near the top of `u64`, two grants could get the same token.
         Self::decode(data).filter(|table| (token_base..1 << 63).contains(&table.last_token))
     }
 
@@ -259,6 +301,7 @@ impl Table {
     /// Applies a change, and writes its effects into an empty vector.
     pub(super) fn apply_into(&mut self, change: &Change, effects: &mut Vec<Effect>) {
         debug_assert!(effects.is_empty());
+
         match change {
             &Change::Acquire {
                 owner,
@@ -267,19 +310,28 @@ impl Table {
                 ref spec,
                 ..
             } => effects.extend(self.acquire(owner, request, lowest_open, spec)),
-            Change::Grant {
-                key, owner, request, ..
+            &Change::Grant {
+                ref key,
+                owner,
+                request,
+                ..
             } => {
-                let granted = self.grant(key, *owner, *request);
-                effects.push(granted.unwrap_or_else(|| Effect::NotGranted {
-                    owner: *owner,
-                    request: *request,
-                    key: key.clone(),
-                }));
+                let effect = self
+                    .grant(key, owner, request)
+                    .unwrap_or_else(|| Effect::NotGranted {
+                        owner,
+                        request,
+                        key: key.clone(),
+                    });
+                effects.push(effect);
             }
             &Change::Release { owner, token } => {
-                let owns = |holder: &Holder| holder.owner == owner;
-                effects.extend(self.free(token, owns));
+                if self
+                    .holder(token)
+                    .is_some_and(|(_, holder)| holder.owner == owner)
+                {
+                    effects.extend(self.free(token));
+                }
             }
             &Change::Record {
                 owner,
@@ -293,7 +345,7 @@ impl Table {
             Change::HandedOver => self.is_handed_over = true,
             &Change::LiftTokens { floor } => self.last_token = self.last_token.max(floor),
             &Change::Raise { owner, token, ttl } => {
-                if let Some((_, holder)) = self.holders.get_mut(&token)
+                if let Some(Holding { holder, .. }) = self.holders.get_mut(&token)
                     && holder.owner == owner
                 {
                     holder.ttl = holder.ttl.max(ttl);
@@ -305,7 +357,7 @@ impl Table {
                 request,
                 lowest_open,
             } => self.cancel(owner, request, lowest_open, effects),
-            &Change::Expire { token } => effects.extend(self.free(token, |_| true)),
+            &Change::Expire { token } => effects.extend(self.free(token)),
             &Change::Revoke { by, token } => self.revoke(by, token, effects),
             &Change::DropWaiter { owner, request } => effects.extend(self.end_waiting(owner, request)),
             &Change::DropOwner { node } => self.drop_owner(node, effects),
@@ -315,10 +367,11 @@ impl Table {
                 }
             }
         }
+
         debug_assert!(effects.iter().all(|effect| self.shows(effect)), "{effects:?}");
     }
 
-    /// Returns whether the locks, the holders and the requests of the owners all show an effect.
+    /// Returns whether the locks, the holders and the owners' requests are all consistent with an effect.
     fn shows(&self, effect: &Effect) -> bool {
         match *effect {
             Effect::Granted {
@@ -344,6 +397,7 @@ impl Table {
         }
     }
 
+    /// Grants, queues or denies a request. Returns `None` if it is already queued or granted.
     fn acquire(
         &mut self,
         owner: RaftId,
@@ -353,69 +407,68 @@ impl Table {
     ) -> Option<Effect> {
         let entry = self.owners.entry(owner).or_default();
         entry.raise_lowest_open(lowest_open);
-        // A late copy of a request that waits, is granted or has ended changes nothing.
+
+        // A late copy of a request that is queued, granted or has ended changes nothing.
         let state = entry.requests.get(&request);
         let has_ended = match state {
             Some(state) => matches!(state, Request::Ended),
             None => request < entry.lowest_open,
         };
         if has_ended {
-            let key = None;
-            return Some(Effect::Ended { owner, request, key });
+            return Some(Effect::Ended {
+                owner,
+                request,
+                key: None,
+            });
         }
         if state.is_some() {
             return None;
         }
-        let denied = |reason| {
-            Some(Effect::Denied {
+
+        let lock = self
+            .locks
+            .entry(spec.key.clone())
+            .or_insert_with(|| Lock::new(spec.capacity));
+        if let Some(reason) = lock.check_units(spec) {
+            entry.requests.insert(request, Request::Ended);
+            // The lock may have been created just for this request.
+            self.remove_if_idle(&spec.key);
+            return Some(Effect::Denied {
                 owner,
                 request,
                 reason,
-            })
-        };
-        let lock = self.locks.entry(spec.key.clone());
-        let lock = lock.or_insert_with(|| Lock::new(spec.capacity));
-        let capacity = lock.capacity;
-        if capacity != spec.capacity || spec.units == 0 || spec.units > capacity {
-            entry.requests.insert(request, Request::Ended);
-            self.remove_if_idle(&spec.key);
-            let differs = capacity != spec.capacity;
-            return denied(if differs {
-                Denial::OtherCapacity(capacity)
-            } else {
-                Denial::Invalid
             });
         }
-        let fits = lock.queue.is_empty() && lock.free() >= spec.units;
-        if !fits && !spec.wait {
-            entry.requests.insert(request, Request::Ended);
-            let token = lock.holders.first().unwrap_or(Token::NONE);
-            let holder = self.holders.get(&token).map(|(_, holder)| holder.owner);
-            let first_waiter = lock.queue().next().map(|waiter| waiter.owner);
-            return denied(Denial::Held {
-                token,
-                owner: holder.or(first_waiter).unwrap_or(owner).node,
-                // The leader adds the remaining time, because the table has no clock.
-                left: 0,
-                waiting: u32::try_from(lock.queue.len()).unwrap_or(u32::MAX),
-            });
-        }
-        if fits {
+
+        // A new request never overtakes the queue, even if there are enough free units for it.
+        if lock.queue.is_empty() && lock.free() >= spec.units {
             let token = lock.take_units(spec.units, &mut self.last_token);
             return Some(self.add_holder(token, owner, request, spec, false));
         }
+
+        if !spec.wait {
+            entry.requests.insert(request, Request::Ended);
+            let reason = lock.held_denial(&self.holders, owner);
+            return Some(Effect::Denied {
+                owner,
+                request,
+                reason,
+            });
+        }
+
         self.arrivals = self.arrivals.saturating_add(1);
         let place = QueuePosition::new(spec.priority, self.arrivals);
-        entry
-            .requests
-            .insert(request, Request::Waits(spec.key.clone(), place));
-        self.bytes += cost(&spec.key, &spec.metadata);
         let waiter = Waiter {
             owner,
             request,
             spec: spec.clone(),
         };
+        entry
+            .requests
+            .insert(request, Request::Waits(spec.key.clone(), place));
         lock.queue.insert(place, waiter);
+        self.bytes += cost(&spec.key, &spec.metadata);
+
         Some(Effect::Queued {
             owner,
             request,
@@ -442,9 +495,17 @@ impl Table {
             metadata: spec.metadata.clone(),
         };
         self.bytes += cost(&spec.key, &spec.metadata);
-        self.holders.insert(token, (spec.key.clone(), holder));
+        self.holders.insert(
+            token,
+            Holding {
+                key: spec.key.clone(),
+                holder,
+            },
+        );
+
         let entry = self.owners.entry(owner).or_default();
         entry.requests.insert(request, Request::Granted(token));
+
         Effect::Granted {
             owner,
             request,
@@ -454,37 +515,44 @@ impl Table {
         }
     }
 
+    /// Grants a lock to a waiter, provided that it is first in the queue and its units are free.
     fn grant(&mut self, key: &Key, owner: RaftId, request: RequestNumber) -> Option<Effect> {
         let lock = self.locks.get_mut(key)?;
+
+        // The queue may have changed since the leader appended the grant.
         let first = lock.queue.first_entry()?;
         let waiter = first.get();
-        if (waiter.owner, waiter.request) != (owner, request) {
+        if waiter.owner != owner || waiter.request != request {
             return None;
         }
         let spec = waiter.spec.clone();
         if lock.free() < spec.units {
             return None;
         }
+
         lock.queue.pop_first();
         self.bytes = self.bytes.saturating_sub(cost(&spec.key, &spec.metadata));
         let token = lock.take_units(spec.units, &mut self.last_token);
         Some(self.add_holder(token, owner, request, &spec, true))
     }
 
-    fn free(&mut self, token: Token, may_free: impl FnOnce(&Holder) -> bool) -> Option<Effect> {
-        self.holder(token).filter(|&(_, holder)| may_free(holder))?;
-        let (key, holder) = self.holders.remove(&token)?;
+    /// Removes the holder of a token, and ends its request.
+    fn free(&mut self, token: Token) -> Option<Effect> {
+        let Holding { key, holder } = self.holders.remove(&token)?;
         let owner = holder.owner;
         self.bytes = self.bytes.saturating_sub(cost(&key, &holder.metadata));
+
         if let Some(entry) = self.owners.get_mut(&owner) {
             entry.end(holder.request);
         }
+
         if let Entry::Occupied(mut lock) = self.locks.entry(key.clone()) {
             lock.get_mut().holders.remove(token, holder.units);
             if lock.get().is_idle() {
                 lock.remove();
             }
         }
+
         Some(Effect::Freed { owner, key, token })
     }
 
@@ -503,13 +571,15 @@ impl Table {
     ) {
         let entry = self.owners.entry(owner).or_default();
         entry.raise_lowest_open(lowest_open);
+
         match entry.requests.get(&request) {
             Some(Request::Waits(..)) => effects.extend(self.end_waiting(owner, request)),
-            Some(&Request::Granted(token)) => effects.extend(self.free(token, |_| true)),
+            Some(&Request::Granted(token)) => effects.extend(self.free(token)),
             Some(Request::Ended) => {}
-            // The acquire may still arrive. It must not be granted then.
+            // The acquire may still arrive, and must not be granted when it does.
             None => entry.end(request),
         }
+
         effects.push(Effect::Ended {
             owner,
             request,
@@ -517,16 +587,20 @@ impl Table {
         });
     }
 
+    /// Removes a request from its queue. Returns `None` if it is not queued.
     fn end_waiting(&mut self, owner: RaftId, request: RequestNumber) -> Option<Effect> {
         let entry = self.owners.get_mut(&owner)?;
         let Request::Waits(key, place) = entry.requests.get(&request)? else {
             return None;
         };
-        let (key, place) = (key.clone(), *place);
+        let key = key.clone();
+        let place = *place;
         entry.end(request);
+
         let waiter = self.locks.get_mut(&key)?.queue.remove(&place)?;
         self.bytes = self.bytes.saturating_sub(cost(&key, &waiter.spec.metadata));
         self.remove_if_idle(&key);
+
         Some(Effect::Ended {
             owner,
             request,
@@ -534,34 +608,37 @@ impl Table {
         })
     }
 
+    /// Marks a holder as revoked. It keeps the lock until it releases it or its lease ends.
     fn revoke(&mut self, by: NodeId, token: Token, effects: &mut Vec<Effect>) {
-        let Some((key, holder)) = self.holders.get_mut(&token) else {
+        let Some(Holding { key, holder }) = self.holders.get_mut(&token) else {
             return;
         };
-        let (key, owner, was_revoked) = (key.clone(), holder.owner, holder.revoked);
-        holder.revoked = true;
-        if !was_revoked {
-            let record = Record {
-                by,
-                key,
-                token,
-                owner,
-            };
+        let owner = holder.owner;
+
+        if !holder.revoked {
+            holder.revoked = true;
             if self.records.len() >= MAX_RECORDS {
                 self.records.pop_front();
             }
-            self.records.push_back(record);
+            self.records.push_back(Record {
+                by,
+                key: key.clone(),
+                token,
+                owner,
+            });
         }
+
         effects.push(Effect::Revoked { owner, token });
     }
 
+    /// Ends all leases and requests of a process, and forgets its replicas.
     fn drop_owner(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
         let raft_ids: Vec<RaftId> = self.owners_of(node).collect();
         for owner in raft_ids {
-            let held = self.tokens_of(owner);
-            for token in held {
-                effects.extend(self.free(token, |_| true));
+            for token in self.tokens_of(owner) {
+                effects.extend(self.free(token));
             }
+
             let requests: Vec<RequestNumber> = self
                 .owners
                 .get(&owner)
@@ -569,15 +646,15 @@ impl Table {
             for request in requests {
                 effects.extend(self.end_waiting(owner, request));
             }
+
             self.owners.remove(&owner);
         }
     }
 
     /// Returns the replicas of a process that are in the table.
     pub(super) fn owners_of(&self, node: NodeId) -> impl Iterator<Item = RaftId> {
-        let first = RaftId::first(node);
-        let range = self.owners.range(first..);
-        range
+        self.owners
+            .range(RaftId::first(node)..)
             .map(|(&raft_id, _)| raft_id)
             .take_while(move |raft_id| raft_id.node == node)
     }

@@ -1,4 +1,4 @@
-//! Lock requests that are not granted yet, and their cancels.
+//! Lock requests that have not been granted yet, and their cancellation.
 
 use super::backlog::Backlog;
 use super::link::Link;
@@ -13,15 +13,19 @@ use crate::locks::outcome::LockEvent;
 use crate::locks::request::Deadline;
 use alloc::vec::Vec;
 
-/// The first retransmission of a new request waits one more timeout for each `BURST` requests that are open.
+/// A new request delays its first retransmission by one more timeout for every `BURST` open requests.
 const BURST: u32 = 32;
 /// Time after which a request without a reply counts as unanswered.
 const UNANSWERED_AFTER: Duration = Duration::from_secs(1);
-/// Minimum time between the acquires of two new numbers. If each denial is lost, the leader answers the second copy of
-/// each acquire with a cancel, and the request would be renumbered in each round trip.
+/// Minimum time between the acquires for two successive new numbers. If every denial is lost, the leader
+/// answers the second copy of each acquire with `Cancelled`, and the request would be renumbered on every
+/// round trip.
 const RENUMBER_AFTER: Duration = Duration::from_millis(10);
 
-/// The facts that a granted request passes on to its local lease.
+/// Keepalives that are due within this time are sent early, along with other calls.
+const KEEPALIVE_SLACK: Duration = Duration::from_millis(100);
+
+/// The parts of a request that its local lease needs once it is granted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenRequest<'a> {
     pub(super) id: LockId,
@@ -30,6 +34,7 @@ pub(super) struct OpenRequest<'a> {
     pub(super) is_resumable: bool,
 }
 
+/// A lock request that has been neither granted nor failed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Acquire {
     id: LockId,
@@ -41,29 +46,30 @@ struct Acquire {
     is_resumable: bool,
     /// Whether the leader has queued the request.
     queued: bool,
-    /// Number of acquires sent under the current number; 2 stands for more.
+    /// Number of acquires sent under the current number; saturates at 2.
     copies: u8,
+    /// When to send the next acquire or, once queued, the next keepalive.
     send_at: Instant,
     backoff: Backoff,
 }
 
 impl Acquire {
-    /// Returns when the request fails with a timeout. A request with a short wait still gets a free lock, because the
+    /// Returns when the request times out. A request with a short wait still gets a free lock, because the
     /// first answer has its own deadline.
     fn ends_at(&self) -> Option<Instant> {
         let deadline = self.deadline?;
-        Some(if self.queued {
-            deadline.queue
+        if self.queued {
+            Some(deadline.queue)
         } else {
-            deadline.queue.max(deadline.answer)
-        })
+            Some(deadline.queue.max(deadline.answer))
+        }
     }
 
     fn has_timed_out(&self, now: Instant) -> bool {
         self.ends_at().is_some_and(|at| at <= now)
     }
 
-    /// Returns the interval at which a waiter shows that it still waits.
+    /// Returns the interval between a waiter's keepalives.
     fn keepalive_interval(&self) -> Duration {
         Duration::from_millis(u64::from(self.spec.ttl / 4).min(1000))
     }
@@ -85,6 +91,9 @@ impl Acquires {
         deadline: Option<Deadline>,
         link: &Link,
     ) {
+        // The leader answers a burst in order, and retransmitting all of it would only delay the answers.
+        let first_retry = RESEND_AFTER.min(link.resend_after() * (1 + self.open.len() as u32 / BURST));
+
         let acquire = Acquire {
             id: request.id(),
             spec,
@@ -94,11 +103,7 @@ impl Acquires {
             queued: false,
             copies: 0,
             send_at: now,
-            // The leader answers a burst in order, and copies of all its requests would delay it further.
-            backoff: Backoff::new(
-                RESEND_AFTER.min(link.resend_after() * (1 + self.open.len() as u32 / BURST)),
-                MAX_RESEND_AFTER,
-            ),
+            backoff: Backoff::new(first_retry, MAX_RESEND_AFTER),
         };
         let previous = self.open.insert(request, acquire);
         debug_assert!(previous.is_none(), "a number is used once");
@@ -119,7 +124,7 @@ impl Acquires {
         }
     }
 
-    /// Returns the key of a request, also if the request was cancelled.
+    /// Returns the key of a request, even if the request was cancelled.
     pub(super) fn key_of(&self, request: RequestNumber) -> Option<Key> {
         let key = self.open.get(&request).map(|acquire| &acquire.spec.key);
         key.or_else(|| self.cancels.key(request)).cloned()
@@ -131,22 +136,27 @@ impl Acquires {
     }
 
     pub(super) fn on_queued(&mut self, now: Instant, request: RequestNumber) {
-        // Further copies of the reply may be old, so they must not delay a keepalive.
-        if let Some(acquire) = self.open.get_mut(&request).filter(|acquire| !acquire.queued) {
+        // Further copies of the reply may be stale, so they must not delay a keepalive.
+        if let Some(acquire) = self.open.get_mut(&request)
+            && !acquire.queued
+        {
             acquire.queued = true;
             acquire.send_at = now + acquire.keepalive_interval();
         }
     }
 
-    /// Brings the next keepalive of a waiter forward, because only a new call gets a new lease, and the lock is idle
-    /// until then. The pause after the answered call keeps very short leases from making the client spin.
+    /// Brings a waiter's next keepalive forward, because only a new call gets a new lease and the lock sits
+    /// idle until then. Pausing after the answered call keeps very short leases from making the client spin.
     pub(super) fn on_unusable_grant(&mut self, now: Instant, grant: Grant) {
-        if let Some(acquire) = self.open.get_mut(&grant.request).filter(|acquire| acquire.queued) {
+        if let Some(acquire) = self.open.get_mut(&grant.request)
+            && acquire.queued
+        {
             let earliest = now.max(grant.sent_at.instant() + RESEND_AFTER);
             acquire.send_at = acquire.send_at.min(earliest);
         }
     }
 
+    /// Falls back from keepalives to full acquires for the requests that the leader does not know.
     pub(super) fn on_unknown(&mut self, now: Instant, requests: &[RequestNumber]) {
         for request in requests {
             if let Some(acquire) = self.open.get_mut(request) {
@@ -167,12 +177,15 @@ impl Acquires {
         let Some(acquire) = self.open.get_mut(&request) else {
             return;
         };
-        // A node within its limits has too many open requests only until the group learns that some have ended.
+
+        // A node that is within its limits only has too many open requests until the group learns that some
+        // have ended.
         let is_temporary = matches!(denial, Denial::NotOpen | Denial::TooManyRequests);
         if is_temporary && acquire.spec.wait {
             acquire.send_at = now + acquire.backoff.delay();
             return;
         }
+
         // The denial answers one copy of the acquire. Another copy may still be granted.
         acquire.copies = acquire.copies.saturating_sub(1);
         let error = error_of(denial, &acquire.spec);
@@ -180,7 +193,8 @@ impl Acquires {
     }
 
     pub(super) fn on_cancelled(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
-        if !self.cancels.acknowledge(now, request) {
+        let was_cancelled_here = self.cancels.acknowledge(now, request);
+        if !was_cancelled_here {
             // The leader has ended the request, as if this replica had departed.
             self.renumber(now, request, last);
         }
@@ -194,29 +208,36 @@ impl Acquires {
             _ => return None,
         };
         let acquire = self.open.get(&request).filter(|acquire| !acquire.queued)?;
-        // Karn's rule (RFC 6298, section 3): a reply that does not name its copy may answer any of them.
-        let sent_at = sent_at.or((acquire.copies == 1).then_some(acquire.numbered_at))?;
-        Some(now - sent_at)
-    }
 
-    /// Sends a request again under the number after `last`, because its old number can no longer be granted.
-    pub(super) fn renumber(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
-        if let Some(old) = self.open.remove(&request) {
-            // A request that has just had another new number waits, so that refusals cannot make the client spin.
-            let is_repeated = old.id != request.id() && now - old.numbered_at < 2 * RENUMBER_AFTER;
-            let acquire = Acquire {
-                numbered_at: now,
-                queued: false,
-                copies: 0,
-                send_at: if is_repeated { now + RENUMBER_AFTER } else { now },
-                backoff: RESEND_BACKOFF,
-                ..old
-            };
-            self.open.insert(last.advance(), acquire);
+        match sent_at {
+            Some(sent_at) => Some(now - sent_at),
+            None if acquire.copies == 1 => Some(now - acquire.numbered_at),
+            // Karn's rule (RFC 6298, section 3): a reply that does not identify its copy may answer any of
+            // them.
+            None => None,
         }
     }
 
-    /// Drops the cancels of a replica that ends, and renumbers its requests for the next replica.
+    /// Retries a request under the number after `last`, because its old number can no longer be granted.
+    pub(super) fn renumber(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
+        let Some(old) = self.open.remove(&request) else {
+            return;
+        };
+
+        // Delay a request that was only just renumbered, so that refusals cannot make the client spin.
+        let is_repeated = old.id != request.id() && now - old.numbered_at < 2 * RENUMBER_AFTER;
+        let acquire = Acquire {
+            numbered_at: now,
+            queued: false,
+            copies: 0,
+            send_at: if is_repeated { now + RENUMBER_AFTER } else { now },
+            backoff: RESEND_BACKOFF,
+            ..old
+        };
+        self.open.insert(last.advance(), acquire);
+    }
+
+    /// Drops the cancels of a replica that is ending, and renumbers its requests for the next replica.
     pub(super) fn abandon(&mut self, now: Instant, last: &mut RequestNumber) {
         self.cancels = Backlog::default();
         for request in self.select(|_| true) {
@@ -231,10 +252,13 @@ impl Acquires {
         link: &Link,
         out: &mut Actions,
     ) -> Result<(), LockError> {
-        // A request begins with the number of its id, and most requests keep that number.
-        let has_id = |(_, acquire): &(_, &Acquire)| acquire.id == id;
-        let found = self.open.iter_from(RequestNumber(id.0)).find(has_id);
-        let (&request, _) = found.ok_or(LockError::UnknownId)?;
+        // A request starts out with its id as its number, and most requests keep that number.
+        let (&request, _) = self
+            .open
+            .iter_from(RequestNumber(id.0))
+            .find(|(_, acquire)| acquire.id == id)
+            .ok_or(LockError::UnknownId)?;
+
         self.fail(now, request, LockError::Cancelled, link, out);
         Ok(())
     }
@@ -267,12 +291,16 @@ impl Acquires {
         }
     }
 
-    fn select(&self, selects: impl Fn(&Acquire) -> bool) -> Vec<RequestNumber> {
-        let selected = self.open.iter().filter(|(_, acquire)| selects(acquire));
-        selected.map(|(&request, _)| request).collect()
+    /// Collects the numbers of the matching requests, so that the caller can change them in a loop.
+    fn select(&self, predicate: impl Fn(&Acquire) -> bool) -> Vec<RequestNumber> {
+        self.open
+            .iter()
+            .filter(|(_, acquire)| predicate(acquire))
+            .map(|(&request, _)| request)
+            .collect()
     }
 
-    /// Ends a request, and cancels it at the group if a copy of it may arrive there.
+    /// Fails a request, and asks the group to cancel it if a copy may get there.
     fn fail(
         &mut self,
         now: Instant,
@@ -281,16 +309,18 @@ impl Acquires {
         link: &Link,
         out: &mut Actions,
     ) {
-        if let Some(Acquire { id, spec, copies, .. }) = self.open.remove(&request) {
-            if copies > 0 {
-                self.cancels
-                    .insert(now, request, Some(spec.key), link.resend_after());
-            }
-            out.events.push(LockEvent::Failed { id, error });
+        let Some(Acquire { id, spec, copies, .. }) = self.open.remove(&request) else {
+            return;
+        };
+
+        if copies > 0 {
+            self.cancels
+                .insert(now, request, Some(spec.key), link.resend_after());
         }
+        out.events.push(LockEvent::Failed { id, error });
     }
 
-    /// Sends all requests and cancels again, to a new leader. The requests are spread over 16 ms.
+    /// Schedules all requests and cancels to be resent to a new leader. The requests are spread over 16 ms.
     pub(super) fn resend(&mut self, now: Instant) {
         for (request, acquire) in self.open.iter_mut() {
             acquire.send_at = acquire.send_at.min(now + Duration::from_millis(request.0 % 16));
@@ -309,55 +339,81 @@ impl Acquires {
     ///
     /// Queued requests do not count, because the group remembers all ended requests above this number.
     fn lowest_open(&self, last: RequestNumber) -> RequestNumber {
-        let open = self.open.iter().find(|(_, acquire)| !acquire.queued);
-        let numbers = [open.map(|(&request, _)| request), self.cancels.first()];
-        numbers.into_iter().flatten().min().unwrap_or(last.after(1))
+        let first_unqueued = self
+            .open
+            .iter()
+            .find(|(_, acquire)| !acquire.queued)
+            .map(|(&request, _)| request);
+        let first_cancelled = self.cancels.first();
+
+        [first_unqueued, first_cancelled]
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or(last.after(1))
     }
 
     /// Sends the cancels, acquires and keepalives that are due. `last` is the last number in use.
     pub(super) fn send_due(&mut self, now: Instant, last: RequestNumber, link: &Link, out: &mut Actions) {
-        let (sent_at, lowest_open) = (SentAt::new(now), self.lowest_open(last));
+        let sent_at = SentAt::new(now);
+        let lowest_open = self.lowest_open(last);
+
         for request in self.cancels.take_due(now) {
             debug_assert!(lowest_open <= request && !self.open.contains_key(&request));
             out.calls.push(LockCall::Cancel { request, lowest_open });
         }
-        if link.leader().is_none() || self.open.values().all(|acquire| acquire.send_at > now) {
+
+        if self.open.values().all(|acquire| acquire.send_at > now) {
+            return;
+        }
+
+        // Without a leader, postpone the requests without counting a copy or backing off.
+        if link.leader().is_none() {
             for acquire in self.open.values_mut().filter(|acquire| acquire.send_at <= now) {
                 acquire.send_at = now + RESEND_AFTER;
             }
             return;
         }
+
         // Keepalives go first, because a burst of acquires can fill the outbox.
         self.send_keepalives(now, out);
+
         for (&request, acquire) in self.open.iter_mut() {
-            if acquire.send_at <= now && request >= lowest_open.after(MAX_OPEN) {
-                // The leader would refuse this number until it has acknowledged earlier requests.
-                acquire.send_at = now + RESEND_AFTER;
-            } else if acquire.send_at <= now {
-                debug_assert!(lowest_open <= request && request <= last);
-                acquire.send_at = now + acquire.backoff.advance();
-                acquire.copies = (acquire.copies + 1).min(2);
-                out.calls.push(LockCall::Acquire {
-                    sent_at,
-                    request,
-                    lowest_open,
-                    spec: acquire.spec.clone(),
-                });
+            if acquire.send_at > now {
+                continue;
             }
+
+            // The leader would refuse this number until it has acknowledged earlier requests.
+            if request >= lowest_open.after(MAX_OPEN) {
+                acquire.send_at = now + RESEND_AFTER;
+                continue;
+            }
+
+            debug_assert!(lowest_open <= request && request <= last);
+            acquire.send_at = now + acquire.backoff.advance();
+            acquire.copies = (acquire.copies + 1).min(2);
+            out.calls.push(LockCall::Acquire {
+                sent_at,
+                request,
+                lowest_open,
+                spec: acquire.spec.clone(),
+            });
         }
     }
 
-    /// Sends the keepalives that are due, and with them those that would be due soon.
+    /// Sends the keepalives that are due, along with those that will be due soon.
     fn send_keepalives(&mut self, now: Instant, out: &mut Actions) {
         let mut waiting = Vec::new();
         for (&request, acquire) in self.open.iter_mut() {
-            if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
+            if acquire.queued && acquire.send_at <= now + KEEPALIVE_SLACK {
                 acquire.send_at = now + acquire.keepalive_interval();
                 waiting.push(request);
             }
         }
+
+        let sent_at = SentAt::new(now);
         for requests in waiting.chunks(MAX_LIST) {
-            let (sent_at, requests) = (SentAt::new(now), requests.to_vec());
+            let requests = requests.to_vec();
             out.calls.push(LockCall::Wait { sent_at, requests });
         }
     }
@@ -395,7 +451,7 @@ impl Acquires {
     }
 }
 
-/// Returns the error that the application gets for a denial.
+/// Returns the error that the application sees for a denial.
 fn error_of(denial: Denial, spec: &LockSpec) -> LockError {
     match denial {
         Denial::Held {

@@ -7,14 +7,16 @@ use crate::locks::limits::MAX_LIST;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Maximum length of a backlog: the highest possible number of locks in a cluster. A lock that finds no room is free
-/// only when its lease ends.
+/// Maximum length of a backlog: the highest possible number of locks in a cluster. A lock whose release does
+/// not fit is only freed when its lease ends.
 pub(super) const MAX_PENDING: usize = 1 << 16;
-/// Maximum number of releases in flight, because a leader with a thousand uncommitted changes ignores further releases.
+/// Maximum number of releases in flight, because a leader with a thousand uncommitted changes ignores further
+/// releases.
 pub(super) const MAX_IN_FLIGHT: usize = 512;
 
+/// A release or cancel that has not been acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Release {
+struct PendingCall {
     /// `None` if the client no longer has the key.
     key: Option<Key>,
     backoff: Backoff,
@@ -22,14 +24,14 @@ struct Release {
 
 /// Releases by token, or cancels by request number.
 ///
-/// Each is retransmitted until it is acknowledged, without a limit: after a change of leader the lock would otherwise
-/// stay taken for a whole lease.
+/// Each is retransmitted indefinitely until it is acknowledged. After a leader change, the lock would
+/// otherwise stay held for a whole lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Backlog<N: Copy + Ord> {
-    releases: RisingMap<N, Release>,
-    /// Not sent to the current leader yet.
+    calls: RisingMap<N, PendingCall>,
+    /// The calls that have not been sent to the current leader yet.
     unsent: RisingSet<N>,
-    /// When the pending releases last changed.
+    /// When the set of pending calls last changed.
     changed_at: Option<Instant>,
     retransmissions: Timers<N>,
     by_key: BTreeSet<(Key, N)>,
@@ -37,28 +39,31 @@ pub(super) struct Backlog<N: Copy + Ord> {
 
 impl<N: Copy + Ord + Default> Backlog<N> {
     pub(super) fn insert(&mut self, now: Instant, id: N, key: Option<Key>, resend_after: Duration) {
+        // Start over if the call is already pending.
         self.acknowledge(now, id);
-        if self.releases.len() >= MAX_PENDING {
+        if self.calls.len() >= MAX_PENDING {
             return;
         }
+
         if let Some(key) = &key {
             self.by_key.insert((key.clone(), id));
         }
         let backoff = Backoff::new(resend_after, MAX_RESEND_AFTER);
-        let release = Release { key, backoff };
+        let call = PendingCall { key, backoff };
         self.unsent.insert(id);
-        self.releases.insert(id, release);
+        self.calls.insert(id, call);
         self.changed_at = Some(now);
     }
 
-    /// Removes a release. Returns whether it was pending.
+    /// Removes a call. Returns whether it was pending.
     pub(super) fn acknowledge(&mut self, now: Instant, id: N) -> bool {
-        let Some(release) = self.releases.remove(&id) else {
+        let Some(call) = self.calls.remove(&id) else {
             return false;
         };
+
         self.unsent.remove(&id);
         self.retransmissions.clear(id);
-        if let Some(key) = release.key {
+        if let Some(key) = call.key {
             self.by_key.remove(&(key, id));
         }
         self.changed_at = Some(now);
@@ -66,44 +71,50 @@ impl<N: Copy + Ord + Default> Backlog<N> {
     }
 
     pub(super) fn key(&self, id: N) -> Option<&Key> {
-        self.releases.get(&id)?.key.as_ref()
+        self.calls.get(&id)?.key.as_ref()
     }
 
     pub(super) fn contains(&self, id: N) -> bool {
-        self.releases.contains_key(&id)
+        self.calls.contains_key(&id)
     }
 
     pub(super) fn first(&self) -> Option<N> {
-        self.releases.first_key()
+        self.calls.first_key()
     }
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.releases.len()
+        self.calls.len()
     }
 
-    /// Sends everything again, to a new leader.
+    /// Makes every call due, so that it is resent to a new leader.
     pub(super) fn resend(&mut self, now: Instant) {
         self.changed_at = Some(now);
         self.retransmissions = Timers::default();
-        for (&id, release) in self.releases.iter_mut() {
-            release.backoff = RESEND_BACKOFF;
+        for (&id, call) in self.calls.iter_mut() {
+            call.backoff = RESEND_BACKOFF;
             self.unsent.insert(id);
         }
     }
 
-    /// Sends the releases of `key` with the next message, regardless of their back-off. At most [`MAX_LIST`] are
-    /// sent.
+    /// Sends the releases of `key` with the next message, regardless of their backoff. At most [`MAX_LIST`]
+    /// are sent.
     pub(super) fn expedite(&mut self, now: Instant, key: &Key) {
-        let of_key = self.by_key.range((key.clone(), N::default())..);
-        for &(_, id) in of_key.take_while(|(other, _)| other == key).take(MAX_LIST) {
-            if let Some(release) = self.releases.get_mut(&id) {
-                if release.backoff.delay() > RESEND_AFTER {
-                    release.backoff = RESEND_BACKOFF;
-                }
-                self.unsent.remove(&id);
-                self.retransmissions.set(id, now);
+        let of_key = self
+            .by_key
+            .range((key.clone(), N::default())..)
+            .take_while(|(other, _)| other == key);
+
+        for &(_, id) in of_key.take(MAX_LIST) {
+            let Some(call) = self.calls.get_mut(&id) else {
+                continue;
+            };
+
+            if call.backoff.delay() > RESEND_AFTER {
+                call.backoff = RESEND_BACKOFF;
             }
+            self.unsent.remove(&id);
+            self.retransmissions.set(id, now);
         }
     }
 
@@ -113,28 +124,33 @@ impl<N: Copy + Ord + Default> Backlog<N> {
         while let Some(id) = self.retransmissions.pop_due(now) {
             due.push(id);
         }
+
+        // Retransmissions are already in flight, so only first transmissions need room.
         while self.has_room()
             && let Some(id) = self.unsent.pop_first()
         {
             due.push(id);
         }
+
         for &id in &due {
-            if let Some(release) = self.releases.get_mut(&id) {
-                self.retransmissions.set(id, now + release.backoff.advance());
+            if let Some(call) = self.calls.get_mut(&id) {
+                self.retransmissions.set(id, now + call.backoff.advance());
             }
         }
-        debug_assert!(self.unsent.len() <= self.releases.len() && self.by_key.len() <= self.releases.len());
+        debug_assert!(self.unsent.len() <= self.calls.len() && self.by_key.len() <= self.calls.len());
+
         due.sort_unstable();
         due
     }
 
-    /// Returns whether the next call of [`take_due`](Self::take_due) returns all numbers, because none was sent yet.
+    /// Returns whether the next call to [`take_due`](Self::take_due) will return every number, because none
+    /// has been sent yet.
     pub(super) fn is_all_due(&self) -> bool {
-        self.unsent.len() == self.releases.len() && self.releases.len() <= MAX_IN_FLIGHT
+        self.unsent.len() == self.calls.len() && self.calls.len() <= MAX_IN_FLIGHT
     }
 
     fn has_room(&self) -> bool {
-        self.releases.len() - self.unsent.len() < MAX_IN_FLIGHT
+        self.calls.len() - self.unsent.len() < MAX_IN_FLIGHT
     }
 
     /// Returns when [`take_due`](Self::take_due) should be called next.

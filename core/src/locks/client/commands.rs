@@ -1,4 +1,4 @@
-//! Commands of the application.
+//! Commands from the application.
 
 use super::{Actions, Client};
 use crate::base::Instant;
@@ -21,17 +21,21 @@ impl Client {
         if self.acquires.len() >= MAX_OPEN_REQUESTS {
             return Err(LockError::TooManyRequests);
         }
-        // The first condition saves the search.
+        // Check the total first, which usually avoids counting the requests for this key.
         if self.acquires.len() >= MAX_REQUESTS_PER_KEY
             && self.acquires.count(&spec.key) >= MAX_REQUESTS_PER_KEY
         {
             return Err(LockError::TooManyWaiters(MAX_REQUESTS_PER_KEY as u32));
         }
+
         if spec.units == 0 || spec.units > spec.capacity {
-            let (units, capacity) = (spec.units, spec.capacity);
-            return Err(LockError::Units { units, capacity });
+            return Err(LockError::Units {
+                units: spec.units,
+                capacity: spec.capacity,
+            });
         }
         self.check_ttl(spec.ttl)?;
+
         let request = self.last_number.advance();
         self.acquires.insert(now, request, spec, deadline, &self.link);
         Ok(request.id())
@@ -52,9 +56,12 @@ impl Client {
             }
             return Ok(());
         }
-        if self.queries.cancel(id, out) {
+
+        let was_query = self.queries.cancel(id, out);
+        if was_query {
             return Ok(());
         }
+
         self.acquires.cancel(now, id, &self.link, out)
     }
 
@@ -74,7 +81,7 @@ impl Client {
 
     /// Changes the length of a lease, in milliseconds, and returns the current end of the local lease.
     ///
-    /// A shorter lease applies at once, a longer lease when the leader has confirmed it.
+    /// A shorter lease applies immediately, a longer one once the leader has confirmed it.
     pub fn set_ttl(&mut self, now: Instant, id: LockId, ttl: u32) -> Result<Instant, LockError> {
         self.check_ttl(ttl)?;
         self.leases.set_ttl(now, id, ttl)
@@ -105,17 +112,18 @@ impl Client {
         self.leases.stop_renewing(id)
     }
 
-    /// Records a finished run. Its lock is released when the group has committed the record, so that the next holder
-    /// reads the record.
+    /// Records a finished run. Its lock is released once the group has committed the record, so that the next
+    /// holder sees it.
     ///
     /// # Errors
-    /// [`LockError::UnknownId`] if the lock is no longer held. The record is sent to the group all the same.
+    /// [`LockError::UnknownId`] if the lock is no longer held. The record is sent to the group regardless.
     pub fn finish_run(&mut self, now: Instant, id: LockId, run: &FinishedRun) -> Result<(), LockError> {
         self.records.finish(now, run);
         self.leases.finish(id)
     }
 
-    /// Reads the record of the job whose lock this client holds. The query fails with a timeout at `deadline`.
+    /// Reads the record of the job whose lock this client holds. The query fails with a timeout at
+    /// `deadline`.
     pub fn read_run(&mut self, now: Instant, id: LockId, deadline: Instant) -> Result<LockId, LockError> {
         let token = self.leases.token_of(id)?;
         let call = |request| LockCall::Run(RunCall::Read { request, token });

@@ -1,4 +1,4 @@
-//! The local leases of held locks: their beginning, their renewal and their end.
+//! The client's side of leases: when the local lease on a held lock begins, is renewed, and ends.
 
 use super::acquires::OpenRequest;
 use super::{Actions, MAX_RESEND_AFTER, burst};
@@ -16,15 +16,27 @@ use alloc::vec::Vec;
 /// Minimum interval between two renewals of a lease.
 const MIN_INTERVAL: Duration = Duration::from_millis(80);
 
-/// The effect of the end of a lease that is still renewed.
+/// What happens when a lease runs out while it is still being renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Expiry {
+    /// The lock is lost.
     Loses,
+    /// The lease is resumable, and will be suspended.
     Suspends,
+    /// The lease is resumable, and is suspended now.
     HasSuspended,
 }
 
-/// Lock that this node holds, or whose lease is suspended.
+/// The effect of a reply on a local lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Renewal {
+    /// The lease ends later than before.
+    Extended,
+    /// The reply was invalid, came too late, or promised no additional time.
+    Unchanged,
+}
+
+/// A lock that this node holds, or whose lease is suspended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Held {
     id: LockId,
@@ -34,20 +46,23 @@ struct Held {
     numbered_at: Instant,
     /// Requested length of the lease, in milliseconds.
     ttl: u32,
-    /// Length of the lease in the last renewal, in milliseconds; at first `ttl`. It is below `ttl` if the leader has a
-    /// lower `max_ttl`, or if its mandate ends earlier.
+    /// Length of the lease in the last renewal, in milliseconds; initially `ttl`. It is less than `ttl` if
+    /// the leader has a lower `max_ttl`, or if its mandate ends sooner.
     lease: u32,
     /// End of the local lease.
     until: Instant,
+    /// When to send the next renewal.
     renew_at: Instant,
-    /// When two thirds of the lease have passed without a renewal, and whether that was reported.
+    /// When two thirds of the lease will have passed without a renewal.
     risk_at: Instant,
+    /// Whether the holder has been warned, or needs no warning because renewals have stopped.
     at_risk: bool,
-    /// Whether a longer `ttl` still has to be confirmed by the leader.
+    /// Whether the leader has yet to confirm a longer `ttl`.
     raising: bool,
-    /// Whether the group of the lock, or the replica that was granted the lock, has ended. No leader takes calls about the lock then.
+    /// Whether the lock's group, or the replica it was granted to, has ended. If so, no leader accepts calls
+    /// about the lock.
     abandoned: bool,
-    /// Why the lease is no longer renewed; `None` if it is renewed.
+    /// Why the lease is no longer renewed; `None` while it still is.
     end_reason: Option<LostReason>,
     /// Whether renewals are paused. Unlike `end_reason`, this can be undone.
     is_withheld: bool,
@@ -55,11 +70,13 @@ struct Held {
 }
 
 impl Held {
-    /// Returns when the lock has to be renewed, reported as at risk, or ended.
+    /// Returns when the lease next needs to be renewed, reported as at risk, or ended.
     fn due_at(&self) -> Instant {
+        // A suspended lease is already past its end, so only its renewals are left.
         if self.is_suspended() && self.end_reason.is_none() {
             return self.renew_at;
         }
+
         let next = self.renew_at.min(self.until);
         if self.at_risk {
             next
@@ -72,13 +89,13 @@ impl Held {
         self.expiry == Expiry::HasSuspended
     }
 
-    /// **SAFETY (resume)** Returns whether the lease stays after its end. Each other end of a lease is final, because a
-    /// release follows it.
+    /// **SAFETY (resume)** Returns whether the lease is kept when it runs out. Every other way for a lease to
+    /// end is final, because a release follows it.
     fn may_resume(&self) -> bool {
         self.expiry != Expiry::Loses && self.end_reason.is_none() && !self.is_withheld
     }
 
-    /// Suspends a lease that has run out, and reports that once.
+    /// Suspends a lease that has run out, and reports this once.
     fn suspend(&mut self, out: &mut Actions) {
         if !self.is_suspended() {
             self.expiry = Expiry::HasSuspended;
@@ -87,33 +104,38 @@ impl Held {
         }
     }
 
-    /// Returns how long a renewal waits for its reply before it is sent again.
+    /// Returns how long to wait for a reply before resending a renewal.
     ///
-    /// The leader does not answer the first call for a longer ttl. That call is repeated soon, while the current,
-    /// shorter lease lasts.
+    /// The leader does not answer the first call for a longer ttl, so that call is retried quickly, while the
+    /// current, shorter lease still lasts.
     fn resend_after(&self) -> Duration {
         let lease = if self.raising { 0 } else { self.lease.min(self.ttl) };
         Duration::from_millis(u64::from(lease / 12)).clamp(MIN_INTERVAL, MAX_RESEND_AFTER)
     }
 
-    /// Plans the next renewal by the length of the lease in a reply.
-    fn follow(&mut self, now: Instant, sent_at: Instant, lease: u32, has_extended: bool) {
+    /// Schedules the next renewal from the lease length in a reply.
+    fn schedule_renewal(&mut self, now: Instant, sent_at: Instant, lease: u32, renewal: Renewal) {
         let lease = lease.min(self.ttl);
-        // On a slow path, several renewals are in flight, and the next one is overdue when a reply arrives. If each reply
-        // caused a renewal at once, their number would keep growing.
+        let has_extended = renewal == Renewal::Extended;
+
+        // On a slow path, several renewals are in flight and the next one is overdue by the time a reply
+        // arrives. If every reply triggered a renewal immediately, their number would keep growing.
         let earliest = self.renew_at.min(now + MIN_INTERVAL);
         let next = (sent_at + third(lease).max(MIN_INTERVAL)).max(earliest);
+
         if has_extended && !self.raising {
             self.renew_at = next;
         } else if lease < self.ttl {
-            // The present lease is longer than any that this leader gives. The next renewal must not come too late.
+            // The current lease is longer than any this leader gives, so don't renew too late.
             self.renew_at = self.renew_at.min(next);
         }
+
         if has_extended || lease < self.lease {
             self.lease = lease;
         }
     }
 
+    /// Returns whether the next renewal is at most one retry interval away, as it is while one is in flight.
     fn is_due_soon(&self, now: Instant) -> bool {
         self.renew_at <= now + self.resend_after()
     }
@@ -122,17 +144,21 @@ impl Held {
         self.end_reason = Some(reason);
         self.is_withheld = false;
         self.at_risk = true;
-        // The leader does not extend a revoked lease. Renewals are sent all the same: the reply shows when another
-        // holder may already have the lock.
+
+        // The leader does not extend a revoked lease, but keep sending renewals anyway: the reply reveals
+        // when another holder may already have the lock.
         if reason != LostReason::Revoked {
             self.renew_at = Instant::FAR_FUTURE;
         }
     }
 
-    /// Returns the event for the loss of the lock, for the reason why its renewals stopped.
-    fn lost(&self, Token(token): Token) -> LockEvent {
-        let (id, reason) = (self.id, self.end_reason.unwrap_or(LostReason::Expired));
-        LockEvent::Lost { id, token, reason }
+    /// Returns the event that reports the loss of the lock, with the reason its renewals stopped.
+    fn lost(&self, token: Token) -> LockEvent {
+        LockEvent::Lost {
+            id: self.id,
+            token: token.0,
+            reason: self.end_reason.unwrap_or(LostReason::Expired),
+        }
     }
 }
 
@@ -143,11 +169,11 @@ pub(super) struct LocalLeases {
     held: RisingMap<Token, Held>,
     /// The token of each lock in `held`.
     tokens: RisingMap<LockId, Token>,
-    /// The locks in `held`, by [`Held::due_at`].
+    /// The locks in `held`, ordered by [`Held::due_at`].
     due: RisingSet<(Instant, Token)>,
-    /// Held locks whose runs have finished. Each is released when the group has committed its record.
+    /// Held locks whose runs have finished. Each is released once the group has committed its record.
     finishing: BTreeSet<LockId>,
-    /// Since when the node has heard of a leader that answers renewals, without a break.
+    /// Since when the node has continuously known of a leader that answers renewals.
     served_since: Option<Instant>,
 }
 
@@ -164,17 +190,21 @@ impl LocalLeases {
     }
 
     pub(super) fn set_served(&mut self, now: Instant, is_served: bool) {
-        self.served_since = is_served.then(|| self.served_since.unwrap_or(now));
+        if !is_served {
+            self.served_since = None;
+        } else if self.served_since.is_none() {
+            self.served_since = Some(now);
+        }
     }
 
-    /// **SAFETY (holder's clock)** Returns the end of a lease that counts from `sent_at`. This clock may be slow, so
-    /// the lease is shortened by the maximum drift.
+    /// **SAFETY (holder's clock)** Returns the end of a lease that counts from `sent_at`. The local clock may
+    /// run slow, so the lease is shortened by the maximum drift.
     fn local_expiry(&self, sent_at: Instant, lease: u32) -> Instant {
         sent_at + Duration::from_nanos(u64::from(lease) * 1000 * u64::from(1000 - self.drift_permille))
     }
 
-    /// Begins the local lease of a request, by the same rule as [`extend`](Self::extend). Returns `false` if the grant
-    /// is of no use, so that the request stays open.
+    /// Begins the local lease for a granted request, by the same rule as [`extend`](Self::extend). Returns
+    /// `false` if the grant is unusable, in which case the request stays open.
     pub(super) fn begin(
         &mut self,
         now: Instant,
@@ -183,11 +213,15 @@ impl LocalLeases {
         request: OpenRequest<'_>,
         out: &mut Actions,
     ) -> bool {
-        let (token, ttl) = (grant.token, request.spec.ttl);
+        let token = grant.token;
+        let ttl = request.spec.ttl;
+
+        // A valid grant answers a call that was sent for this request, and not in the future.
         let sent_at = grant.sent_at.instant();
         if sent_at < request.numbered_at || sent_at > now {
             return false;
         }
+
         let lease = grant.lease.min(ttl);
         let until = self.local_expiry(sent_at, lease);
         if until <= now {
@@ -195,6 +229,7 @@ impl LocalLeases {
             // The lease ended before the grant arrived. The next acquire or keepalive renews it.
             return false;
         }
+
         let held = Held {
             id: request.id,
             key: request.spec.key.clone(),
@@ -203,7 +238,7 @@ impl LocalLeases {
             ttl,
             lease: ttl,
             until,
-            // A lease that was granted from the queue is short, so it is renewed at once.
+            // A lease granted from the queue is short, so renew it immediately.
             renew_at: if lease < ttl { now } else { sent_at + third(ttl) },
             risk_at: sent_at + 2 * third(lease),
             at_risk: false,
@@ -211,11 +246,13 @@ impl LocalLeases {
             abandoned: false,
             end_reason: None,
             is_withheld: false,
-            expiry: match request.is_resumable {
-                true => Expiry::Suspends,
-                false => Expiry::Loses,
+            expiry: if request.is_resumable {
+                Expiry::Suspends
+            } else {
+                Expiry::Loses
             },
         };
+
         out.events.push(LockEvent::Granted {
             id: held.id,
             key: held.key.clone(),
@@ -223,6 +260,7 @@ impl LocalLeases {
             until,
             ttl: Duration::from_millis(ttl.into()),
         });
+
         self.due.insert((held.due_at(), token));
         self.tokens.insert(held.id, token);
         self.held.insert(token, held);
@@ -230,6 +268,7 @@ impl LocalLeases {
         true
     }
 
+    /// Extends the leases in a renewal reply, and schedules their next renewals.
     pub(super) fn on_renewed(
         &mut self,
         now: Instant,
@@ -239,29 +278,43 @@ impl LocalLeases {
         out: &mut Actions,
     ) {
         let sent_at = sent_at.instant();
+
         for &(token, lease) in leases {
-            let renewed = self.extend(now, group, token, sent_at, lease, out);
-            let is_current = |held: &Held| held.group == group && held.end_reason.is_none() && sent_at <= now;
-            if self.held.get(&token).is_some_and(is_current) {
-                self.change(token, |held| held.follow(now, sent_at, lease, renewed));
+            let renewal = self.extend(now, group, token, sent_at, lease, out);
+
+            // Even a reply that extends nothing shows how long this leader's leases are.
+            if let Some(held) = self.held.get(&token)
+                && held.group == group
+                && held.end_reason.is_none()
+                && sent_at <= now
+            {
+                self.change(token, |held| held.schedule_renewal(now, sent_at, lease, renewal));
             }
         }
     }
 
-    /// Handles a late copy of a grant. It may have a shorter lease, so the renewal that is under way goes on.
+    /// Handles a late duplicate of a grant. Its lease may be shorter, so any renewal in progress continues.
     pub(super) fn on_granted_again(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
         self.extend(now, group, grant.token, grant.sent_at.instant(), grant.lease, out);
     }
 
+    /// Handles the leader's confirmation of a longer ttl.
     pub(super) fn on_raised(&mut self, group: GroupId, token: Token, ttl: u32) {
-        if self.is_of_group(token, group) {
-            self.change(token, |held| held.raising &= ttl < held.ttl);
+        if !self.is_of_group(token, group) {
+            return;
         }
+
+        self.change(token, |held| {
+            // A lower ttl confirms an earlier raise, not the current one.
+            if ttl >= held.ttl {
+                held.raising = false;
+            }
+        });
     }
 
-    /// **SAFETY (stamps)** Extends a local lease. The lease counts from the `sent_at` that the leader answers, and
-    /// lasts no longer than the reply allows. A lease that has ended is extended only if it is resumable.
-    /// Returns whether the lease was extended.
+    /// **SAFETY (stamps)** Extends a local lease. The lease counts from the `sent_at` that the leader echoes,
+    /// and lasts no longer than the reply allows. A lease that has run out is extended only if it is
+    /// resumable.
     fn extend(
         &mut self,
         now: Instant,
@@ -270,29 +323,35 @@ impl LocalLeases {
         sent_at: Instant,
         lease: u32,
         out: &mut Actions,
-    ) -> bool {
+    ) -> Renewal {
         let Some(held) = self.held.get(&token) else {
-            return false;
+            return Renewal::Unchanged;
         };
+
+        let is_invalid = held.group != group || sent_at < held.numbered_at || sent_at > now;
         let has_expired = held.until <= now && !held.may_resume();
-        // A lease that is no longer renewed keeps the end that the holder received.
+        // A lease that is no longer renewed keeps the end that its holder was told.
         let is_ending = held.end_reason.is_some();
-        if held.group != group || sent_at < held.numbered_at || sent_at > now || has_expired || is_ending {
-            return false;
+        if is_invalid || has_expired || is_ending {
+            return Renewal::Unchanged;
         }
+
+        // A reply never shortens a lease, and only resumes a suspended one if there is time left.
         let lease = lease.min(held.ttl);
         let until = self.local_expiry(sent_at, lease);
         if until <= held.until.max(now) {
-            return false;
+            return Renewal::Unchanged;
         }
+
         self.change(token, |held| {
+            // After a pause, the reply can be handled before the timer, so report the gap before resuming.
             if held.until <= now && held.may_resume() {
-                // After a pause, the reply can come before the timer.
                 held.suspend(out);
                 held.expiry = Expiry::Suspends;
             }
-            // While the mandate of the leader runs out, each renewal names almost the same end, with an ever shorter
-            // lease. The warning then keeps its distance from the end.
+
+            // While the leader's mandate is running out, each renewal gives almost the same end with an ever
+            // shorter lease. In that case, keep the warning at the same distance from the end.
             let extension = until - held.until;
             let is_full = lease == held.ttl || extension >= third(lease) / 2;
             held.risk_at = if is_full {
@@ -300,22 +359,29 @@ impl LocalLeases {
             } else {
                 held.risk_at + extension
             };
-            held.at_risk &= !is_full && held.risk_at <= now;
+            if is_full || held.risk_at > now {
+                held.at_risk = false;
+            }
+
             held.until = until;
             out.events.push(LockEvent::Renewed { id: held.id, until });
         });
-        true
+        Renewal::Extended
     }
 
     /// Changes the length of a lease, and returns its current end.
     pub(super) fn set_ttl(&mut self, now: Instant, id: LockId, ttl: u32) -> Result<Instant, LockError> {
         let until = self.local_expiry(now, ttl);
+
         self.change_renewed(id, |held| {
-            held.raising |= ttl > held.ttl;
-            if ttl < held.ttl {
+            // A longer lease needs the leader's confirmation, whereas a shorter one applies immediately.
+            if ttl > held.ttl {
+                held.raising = true;
+            } else if ttl < held.ttl {
                 held.until = held.until.min(until);
                 held.risk_at = held.risk_at.min(now + 2 * third(ttl));
             }
+
             held.ttl = ttl;
             held.renew_at = now;
             held.until
@@ -328,6 +394,7 @@ impl LocalLeases {
         if !self.due_tokens(now).any(is_due) {
             return;
         }
+
         let sent_at = SentAt::new(now);
         let mut tokens = Vec::new();
         for (token, delay) in self.next_burst(now) {
@@ -336,6 +403,8 @@ impl LocalLeases {
                     held.renew_at = now + delay;
                     return;
                 }
+
+                // Schedule the retry now. A reply replaces it with the next regular renewal.
                 held.renew_at = now + held.resend_after();
                 if held.is_withheld {
                     return;
@@ -349,32 +418,43 @@ impl LocalLeases {
                 }
             });
         }
+
         for tokens in tokens.chunks(MAX_LIST) {
             let tokens = tokens.to_vec();
             out.calls.push(LockCall::Renew { sent_at, tokens });
         }
     }
 
-    /// Returns the leases that are due, each with the time that its renewal has to wait. If there is room, it adds the
-    /// leases that will be due soon.
+    /// Returns the leases that are due, each with how long its renewal has to wait. Leases that will be due
+    /// soon are included if there is room.
     fn next_burst(&self, now: Instant) -> Vec<(Token, Duration)> {
-        let leases = self.due_tokens(now + MAX_RESEND_AFTER);
-        let leases = leases.filter_map(|token| Some((token, self.held.get(&token)?)));
-        let (mut planned, mut places) = (Vec::new(), 0);
-        for (token, held) in leases.filter(|(_, held)| held.is_due_soon(now)) {
+        let mut planned = Vec::new();
+        let mut places = 0;
+
+        for token in self.due_tokens(now + MAX_RESEND_AFTER) {
+            let Some(held) = self.held.get(&token) else {
+                continue;
+            };
+            if !held.is_due_soon(now) {
+                continue;
+            }
+
+            // Renewing early is only worthwhile if the renewal can go out right away.
             let delay = burst::delay(places / MAX_LIST);
             if !delay.is_zero() && held.renew_at > now {
                 break;
             }
+
             // A longer ttl needs a call of its own.
             places += if held.raising { MAX_LIST } else { 1 };
             planned.push((token, delay));
         }
+
         planned.sort_unstable();
         planned
     }
 
-    /// Sends the unanswered renewals again, to a new leader.
+    /// Makes the unanswered renewals due, so that they are resent to a new leader.
     pub(super) fn resend(&mut self, now: Instant) {
         for token in self.select(|held| held.is_due_soon(now)) {
             self.change(token, |held| held.renew_at = now);
@@ -402,14 +482,20 @@ impl LocalLeases {
     /// Stops renewing a lock, and emits [`LockEvent::Stop`] once, so that its holder releases the lock.
     pub(super) fn stop_holder(&mut self, token: Token, reason: LostReason, out: &mut Actions) {
         self.change(token, |held| {
+            // Any reason other than `Expired` means that the holder has already been told to stop.
             if held
                 .end_reason
-                .is_none_or(|earlier| earlier == LostReason::Expired)
+                .is_some_and(|earlier| earlier != LostReason::Expired)
             {
-                let (id, until) = (held.id, held.until);
-                out.events.push(LockEvent::Stop { id, reason, until });
-                held.stop_renewing(reason);
+                return;
             }
+
+            out.events.push(LockEvent::Stop {
+                id: held.id,
+                reason,
+                until: held.until,
+            });
+            held.stop_renewing(reason);
         });
     }
 
@@ -419,7 +505,7 @@ impl LocalLeases {
         }
     }
 
-    /// Stops the holders of all groups except `kept`. Their leases stay, but no further call mentions them.
+    /// Stops the holders of all groups except `kept`. Their leases run on, but no further call mentions them.
     pub(super) fn abandon(&mut self, kept: Option<GroupId>, reason: LostReason, out: &mut Actions) {
         for token in self.select(|held| Some(held.group) != kept) {
             self.stop_holder(token, reason, out);
@@ -439,55 +525,73 @@ impl LocalLeases {
 
     /// Returns the locks whose runs have finished and are recorded.
     pub(super) fn finished(&self, is_recorded: impl Fn(&Key) -> bool) -> Vec<LockId> {
-        let key = |id| self.key_of(self.token_of(id).ok()?);
-        let finishing = self.finishing.iter().copied();
-        finishing
-            .filter(|&id| key(id).is_some_and(&is_recorded))
-            .collect()
+        let mut recorded = Vec::new();
+        for &id in &self.finishing {
+            if let Ok(token) = self.token_of(id)
+                && let Some(key) = self.key_of(token)
+                && is_recorded(key)
+            {
+                recorded.push(id);
+            }
+        }
+        recorded
     }
 
-    /// Ends a local lease. Returns the key if the lock has to be released at its group.
+    /// Ends a local lease. Returns the key if the group must be told to release the lock.
     pub(super) fn release(&mut self, now: Instant, token: Token, out: &mut Actions) -> Option<Key> {
         let held = self.remove(token)?;
-        // After a pause, the lease may have ended unnoticed. Then the lock was lost before it was released.
-        out.events.push(match held.until <= now {
-            true => held.lost(token),
-            false => LockEvent::Released { id: held.id },
-        });
-        (!held.abandoned).then_some(held.key)
+
+        // After a pause, the lease may have run out unnoticed, so the lock was lost before its release.
+        let event = if held.until <= now {
+            held.lost(token)
+        } else {
+            LockEvent::Released { id: held.id }
+        };
+        out.events.push(event);
+
+        if held.abandoned { None } else { Some(held.key) }
     }
 
-    /// **SAFETY (expiry)** Ends local leases on time, before any other work. Returns the locks that have to be released
-    /// at their group.
+    /// **SAFETY (expiry)** Ends local leases on time, before any other work. Returns the locks that their
+    /// group must be told to release.
     pub(super) fn expire(&mut self, now: Instant, out: &mut Actions) -> Vec<(Token, Key)> {
         let mut ended = Vec::new();
-        for token in self.due_tokens(now).collect::<Vec<_>>() {
+        let due: Vec<Token> = self.due_tokens(now).collect();
+
+        for token in due {
             let Some(held) = self.held.get(&token) else {
                 continue;
             };
-            let (id, until) = (held.id, held.until);
-            // If its renewals arrive and their replies come too late, a suspended lease would block the lock forever.
+            let Held { id, until, .. } = *held;
+
+            // A suspended lease would block the lock forever if its renewals arrived but the replies always
+            // came too late. So give it up once a leader has been available for twice the ttl.
             let patience = 2 * Duration::from_millis(held.ttl.into());
-            if held.may_resume() && !held.is_suspended() && until + patience <= now {
-                // This process was paused, so it has sent no renewal that a leader could have answered.
-                self.served_since = self.served_since.map(|_| now);
+            let was_paused = held.may_resume() && !held.is_suspended() && until + patience <= now;
+            if was_paused && self.served_since.is_some() {
+                // While paused, this process sent no renewal that a leader could have answered.
+                self.served_since = Some(now);
             }
             let is_hopeless = self
                 .served_since
                 .is_some_and(|since| since.max(until) + patience <= now);
+
             if until <= now && held.may_resume() && !is_hopeless {
                 self.change(token, |held| held.suspend(out));
             } else if until <= now {
-                ended.extend(self.release(now, token, out).map(|key| (token, key)));
+                if let Some(key) = self.release(now, token, out) {
+                    ended.push((token, key));
+                }
             } else if held.risk_at <= now && !held.at_risk {
                 self.change(token, |held| held.at_risk = true);
                 out.events.push(LockEvent::AtRisk { id, until });
             }
         }
+
         ended
     }
 
-    /// Ends a local lease that the leader of `group` does not have. Returns its key.
+    /// Ends a local lease that the leader of `group` no longer has. Returns the lock's key.
     pub(super) fn lose(
         &mut self,
         group: GroupId,
@@ -498,8 +602,10 @@ impl LocalLeases {
         if !self.is_of_group(token, group) {
             return None;
         }
+
         let mut held = self.remove(token)?;
         debug!("locks", ?token, revoked, "the leader no longer has this lease");
+
         if revoked {
             held.end_reason = Some(LostReason::Revoked);
         }
@@ -527,23 +633,31 @@ impl LocalLeases {
         self.held.get(&token).map(|held| &held.key)
     }
 
-    /// Returns id, key, token and end of each lease that is not suspended.
+    /// Returns the id, key, token and end of each lease that is not suspended.
     pub(super) fn iter(&self) -> impl Iterator<Item = (LockId, &Key, Token, Instant)> {
-        let held = self.held.iter().filter(|(_, held)| !held.is_suspended());
-        held.map(|(&token, held)| (held.id, &held.key, token, held.until))
+        self.held
+            .iter()
+            .filter(|(_, held)| !held.is_suspended())
+            .map(|(&token, held)| (held.id, &held.key, token, held.until))
     }
 
-    fn select(&self, selects: impl Fn(&Held) -> bool) -> Vec<Token> {
-        let selected = self.held.iter().filter(|(_, held)| selects(held));
-        selected.map(|(&token, _)| token).collect()
+    /// Collects the tokens of the matching locks, so that the caller can change them in a loop.
+    fn select(&self, predicate: impl Fn(&Held) -> bool) -> Vec<Token> {
+        self.held
+            .iter()
+            .filter(|(_, held)| predicate(held))
+            .map(|(&token, _)| token)
+            .collect()
     }
 
     fn due_tokens(&self, now: Instant) -> impl Iterator<Item = Token> {
-        let due = self.due.iter().take_while(move |&&(at, _)| at <= now);
-        due.map(|&(_, token)| token)
+        self.due
+            .iter()
+            .take_while(move |&&(at, _)| at <= now)
+            .map(|&(_, token)| token)
     }
 
-    /// Changes a held lock, and updates `due`.
+    /// Changes a held lock, keeping its entry in `due` up to date.
     fn change<T>(&mut self, token: Token, change: impl FnOnce(&mut Held) -> T) -> Option<T> {
         let held = self.held.get_mut(&token)?;
         self.due.remove(&(held.due_at(), token));
@@ -553,11 +667,18 @@ impl LocalLeases {
         Some(result)
     }
 
-    /// Changes a lock that is still renewed.
+    /// Changes a lock that is still being renewed. Any other lock counts as unknown.
     fn change_renewed<T>(&mut self, id: LockId, change: impl FnOnce(&mut Held) -> T) -> Result<T, LockError> {
-        let if_renewed = |held: &mut Held| held.end_reason.is_none().then(|| change(held));
-        let result = self.change(self.token_of(id)?, if_renewed);
-        result.flatten().ok_or(LockError::UnknownId)
+        let token = self.token_of(id)?;
+        if self
+            .held
+            .get(&token)
+            .is_some_and(|held| held.end_reason.is_some())
+        {
+            return Err(LockError::UnknownId);
+        }
+
+        self.change(token, change).ok_or(LockError::UnknownId)
     }
 
     fn remove(&mut self, token: Token) -> Option<Held> {
@@ -569,6 +690,7 @@ impl LocalLeases {
         Some(held)
     }
 
+    /// Returns whether the sizes of the indexes are consistent with `held`.
     fn has_mirrored_indexes(&self) -> bool {
         let len = self.held.len();
         self.tokens.len() == len && self.due.len() == len && self.finishing.len() <= len
@@ -600,10 +722,13 @@ mod tests {
             numbered_at: at(0),
             is_resumable: false,
         };
-        let (mut leases, mut out) = (LocalLeases::default(), Actions::default());
+
+        let mut leases = LocalLeases::default();
+        let mut out = Actions::default();
         assert!(leases.begin(at(10), group(), grant, request, &mut out));
         leases.finish(request.id).unwrap();
         assert_eq!(leases.expire(at(2999), &mut out), []);
+
         let mut abandoned = leases.clone();
         abandoned.abandon(None, LostReason::Abandoned, &mut out);
         assert_eq!(

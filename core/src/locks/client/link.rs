@@ -1,24 +1,25 @@
-//! The client's contact with one leader.
+//! The state of the client's path to one leader.
 
 use super::RESEND_AFTER;
 use crate::base::{Duration, GroupId, Instant, RaftId, Rtt};
 use crate::log::debug;
 
-/// Time without a direct reply from the leader after which other nodes relay the calls.
+/// How long the leader may fail to reply directly before calls are relayed through other nodes.
 const RELAY_AFTER: Duration = Duration::from_millis(400);
 
-/// Time for which calls are still relayed after a direct reply. That reply may answer a relayed call, if only the way
-/// to the leader is cut.
+/// How long calls are still relayed after a direct reply. If only the path to the leader is broken, that
+/// reply may be the answer to a relayed call.
 const RELAY_FOR: Duration = Duration::from_secs(3);
 
 /// The leader that receives the calls, and how well it answers. A new leader gets a new link.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Link {
     leader: Option<(GroupId, RaftId)>,
-    /// When the first call was sent since the last direct reply of the leader.
+    /// When the first call since the leader's last direct reply was sent.
     unanswered_since: Option<Instant>,
+    /// Until when calls are relayed even though the leader is answering directly again.
     relay_until: Instant,
-    /// Time that the leader needs to answer an acquire.
+    /// How long the leader takes to answer an acquire.
     rtt: Rtt,
 }
 
@@ -38,16 +39,18 @@ impl Link {
         self.unanswered_since.get_or_insert(now);
     }
 
-    /// Records a reply that no other node has relayed, with its round-trip time if that is known.
+    /// Records a reply that was not relayed, with its round-trip time if known.
     pub(super) fn on_direct_reply(&mut self, now: Instant, from: RaftId, round_trip: Option<Duration>) {
         if self.leader.is_none_or(|(_, leader)| leader != from) {
             return;
         }
+
         if self.is_silent(now) {
             debug!("locks", leader = ?from, "the leader answers directly again");
             self.relay_until = now + RELAY_FOR;
         }
         self.unanswered_since = None;
+
         if let Some(round_trip) = round_trip {
             self.rtt.sample(round_trip);
         }

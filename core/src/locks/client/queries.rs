@@ -1,4 +1,5 @@
-//! Lists, revocations, watches and reads of runs: calls that do not change the leases and requests of this client.
+//! Queries: lists, revocations, watches and run reads. These calls do not change this client's leases or
+//! requests.
 
 use super::{Actions, MAX_RESEND_AFTER, RESEND_BACKOFF, burst};
 use crate::base::{Backoff, Instant};
@@ -13,22 +14,36 @@ use crate::locks::runs::RunRecord;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+/// A call that is retransmitted until it is answered, or a watch that is repeated until it is cancelled.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Query {
     call: LockCall,
-    /// When the query fails; `None` for a watch.
+    /// When the query times out; `None` for a watch.
     deadline: Option<Instant>,
-    /// When the call was last sent, and when it is sent again.
+    /// When the call was last sent.
     sent_at: Instant,
+    /// When to send the call next.
     send_at: Instant,
     backoff: Backoff,
-    /// Last reported state of a watched lock.
+    /// The last reported version of a watched lock.
     last_version: Option<u64>,
+}
+
+impl Query {
+    fn is_watch(&self) -> bool {
+        self.deadline.is_none()
+    }
+
+    fn has_timed_out(&self, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= now)
+    }
 }
 
 /// The open queries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Queries(BTreeMap<RequestNumber, Query>);
+pub(super) struct Queries {
+    open: BTreeMap<RequestNumber, Query>,
+}
 
 impl Queries {
     /// Opens a query under the number after `last`.
@@ -40,10 +55,11 @@ impl Queries {
         call: impl FnOnce(RequestNumber) -> LockCall,
     ) -> Result<LockId, LockError> {
         // Watches stay open, so they have a limit of their own.
-        let is_same_kind = |query: &&Query| query.deadline.is_some() == deadline.is_some();
-        if self.0.values().filter(is_same_kind).count() >= MAX_OPEN_REQUESTS {
+        let is_same_kind = |query: &&Query| query.is_watch() == deadline.is_none();
+        if self.open.values().filter(is_same_kind).count() >= MAX_OPEN_REQUESTS {
             return Err(LockError::TooManyRequests);
         }
+
         let request = last.advance();
         let query = Query {
             call: call(request),
@@ -53,34 +69,39 @@ impl Queries {
             backoff: RESEND_BACKOFF,
             last_version: None,
         };
-        self.0.insert(request, query);
+        self.open.insert(request, query);
         Ok(request.id())
     }
 
     /// Cancels a query or a watch, and returns whether it was open. A watch ends without an event.
     pub(super) fn cancel(&mut self, id: LockId, out: &mut Actions) -> bool {
-        let query = self.0.remove(&RequestNumber(id.0));
-        if query.as_ref().is_some_and(|query| query.deadline.is_some()) {
+        let Some(query) = self.open.remove(&RequestNumber(id.0)) else {
+            return false;
+        };
+
+        if !query.is_watch() {
             let error = LockError::Cancelled;
             out.events.push(LockEvent::Failed { id, error });
         }
-        query.is_some()
+        true
     }
 
-    /// Fails all queries, because this node leaves or may no longer use locks.
+    /// Fails all queries, because this node is leaving or may no longer use locks.
     ///
-    /// Each watch reports a change. The application then lists the lock, and gets the error. Watches stay open in
-    /// case the cluster accepts them again.
+    /// Each watch reports a change, which makes the application list the lock and run into the error. Watches
+    /// stay open in case the cluster accepts them again.
     pub(super) fn fail_all(&mut self, error: LockError, out: &mut Actions) {
-        self.0.retain(|&request, query| {
-            let (id, is_watch) = (request.id(), query.deadline.is_none());
-            query.last_version = None;
-            out.events.push(match is_watch {
-                true => LockEvent::Changed { id },
-                false => LockEvent::Failed { id, error },
-            });
-            is_watch
-        });
+        for (request, query) in &mut self.open {
+            let id = request.id();
+            if query.is_watch() {
+                query.last_version = None;
+                out.events.push(LockEvent::Changed { id });
+            } else {
+                out.events.push(LockEvent::Failed { id, error });
+            }
+        }
+
+        self.open.retain(|_, query| query.is_watch());
     }
 
     pub(super) fn on_revoked(&mut self, request: RequestNumber, revoked: bool, out: &mut Actions) {
@@ -92,7 +113,8 @@ impl Queries {
 
     pub(super) fn on_page(&mut self, request: RequestNumber, page: &LockPage, out: &mut Actions) {
         if let Some(LockCall::List { .. }) = self.call(request) {
-            let (id, page) = (self.close(request), page.clone());
+            let id = self.close(request);
+            let page = page.clone();
             out.events.push(LockEvent::Listed { id, page });
         }
     }
@@ -120,52 +142,67 @@ impl Queries {
     }
 
     pub(super) fn on_watched(&mut self, request: RequestNumber, version: u64, out: &mut Actions) {
-        let is_watch = |query: &&mut Query| matches!(query.call, LockCall::Watch { .. });
-        let Some(watch) = self.0.get_mut(&request).filter(is_watch) else {
+        let Some(watch) = self.open.get_mut(&request) else {
             return;
         };
-        // The watch is sent again, because the leader drops silent clients and its notifications may be lost. The
-        // interval counts from the call, because a notification does not keep the watch at the leader.
+        if !matches!(watch.call, LockCall::Watch { .. }) {
+            return;
+        }
+
+        // Keep repeating the watch, because the leader drops silent clients and its notifications may be
+        // lost. The interval counts from the call, since a notification does not keep the watch alive at the
+        // leader.
         watch.send_at = watch.sent_at + MAX_RESEND_AFTER;
         watch.backoff = RESEND_BACKOFF;
-        if watch.last_version.replace(version) != Some(version) {
+
+        if watch.last_version != Some(version) {
+            watch.last_version = Some(version);
             out.events.push(LockEvent::Changed { id: request.id() });
         }
     }
 
     fn call(&self, request: RequestNumber) -> Option<&LockCall> {
-        self.0.get(&request).map(|query| &query.call)
+        self.open.get(&request).map(|query| &query.call)
     }
 
     fn close(&mut self, request: RequestNumber) -> LockId {
-        self.0.remove(&request);
+        self.open.remove(&request);
         request.id()
     }
 
-    /// Sends every query again, to a new leader.
+    /// Makes every query due, so that it is resent to a new leader.
     pub(super) fn resend(&mut self, now: Instant) {
-        for query in self.0.values_mut() {
+        for query in self.open.values_mut() {
             query.send_at = query.send_at.min(now);
         }
     }
 
     /// Fails the queries whose deadlines have passed, and sends the queries that are due.
     pub(super) fn send_due(&mut self, now: Instant, out: &mut Actions) {
-        self.0.retain(|&request, query| {
-            let timed_out = query.deadline.is_some_and(|deadline| deadline <= now);
-            if timed_out {
-                let (id, error) = (request.id(), LockError::Timeout);
-                out.events.push(LockEvent::Failed { id, error });
+        for (request, query) in &self.open {
+            if query.has_timed_out(now) {
+                out.events.push(LockEvent::Failed {
+                    id: request.id(),
+                    error: LockError::Timeout,
+                });
             }
-            !timed_out
-        });
-        let mut due: Vec<_> = self.0.values_mut().filter(|query| query.send_at <= now).collect();
+        }
+        self.open.retain(|_, query| !query.has_timed_out(now));
+
+        // Send the most overdue queries first, and postpone those that do not fit into this burst.
+        let mut due: Vec<_> = self
+            .open
+            .values_mut()
+            .filter(|query| query.send_at <= now)
+            .collect();
         due.sort_by_key(|query| query.send_at);
+
         for (place, query) in due.into_iter().enumerate() {
             query.send_at = now + burst::delay(place);
             if query.send_at > now {
                 continue;
             }
+
             query.sent_at = now;
             query.send_at = now + query.backoff.advance();
             out.calls.push(query.call.clone());
@@ -174,7 +211,7 @@ impl Queries {
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let due_at = |query: &Query| query.send_at.min(query.deadline.unwrap_or(query.send_at));
-        self.0.values().map(due_at).min()
+        self.open.values().map(due_at).min()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The records of planned runs that this process knows, and their transfer to the group.
 //!
-//! One mechanism serves two purposes. It sends the record of a run that has just finished, and it hands all records
-//! over to a new group.
+//! One mechanism serves two purposes: it sends the record of a run that has just finished, and it hands all
+//! records over to a new group.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,8 @@ use crate::locks::request::FinishedRun;
 use crate::locks::runs::{RunBatch, RunRecord, Runs};
 use alloc::collections::BTreeMap;
 
-/// The records of this process. It sends one batch at a time, until the group has committed that batch.
+/// This process's run records. They are sent one batch at a time, and each batch is retried until the group
+/// has committed it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Records {
     known: Runs,
@@ -24,12 +25,12 @@ pub(super) struct Records {
     group: Option<GroupId>,
     /// Records that `group` has not committed.
     pending: BTreeMap<Key, RunRecord>,
-    /// The batch that waits for its acknowledgement. Its number is `last_number`.
+    /// The batch that is awaiting acknowledgement. Its number is `last_number`.
     in_flight: Option<RunBatch>,
     last_number: u64,
     /// Whether calls can be sent to `group` now.
     is_connected: bool,
-    /// Whether the leader waits for the news that this process has handed over all records.
+    /// Whether the leader is waiting to hear that this process has handed over all records.
     is_awaited: bool,
     send_at: Instant,
     backoff: Backoff,
@@ -44,7 +45,7 @@ impl Records {
         &self.known
     }
 
-    /// Merges the record that a leader has sent, and returns the record that this process has now.
+    /// Merges in the record that a leader has sent, and returns the result.
     pub(super) fn learn(&mut self, key: &Key, record: Option<RunRecord>) -> Option<RunRecord> {
         match record {
             Some(record) => Some(self.known.insert(key, &record, self.room)),
@@ -57,12 +58,15 @@ impl Records {
         let record = RunRecord::after(self.known.get(&run.key), run.token, run.attempt.as_ref());
         let record = self.known.insert(&run.key, &record, self.room);
         self.pending.insert(run.key.clone(), record);
+
+        // With a batch in flight, the record goes out once that batch is acknowledged.
         if self.in_flight.is_none() {
             self.resend(now);
         }
     }
 
-    /// Adds the records of a replica that ends. The next group gets all records, even if it is the same group again.
+    /// Adds the records of a replica that is ending. The next group gets all records, even if it is the same
+    /// group again.
     pub(super) fn keep(&mut self, batches: &[RunBatch]) {
         for batch in batches {
             self.known.merge(batch, self.room);
@@ -79,27 +83,32 @@ impl Records {
             self.in_flight = None;
             self.pending.extend(self.known.to_batch().records);
         }
+
         if is_new_group || (is_awaited && !self.is_awaited) {
             self.resend(now);
         }
+
         self.is_connected = group.is_some();
         self.is_awaited = is_awaited;
     }
 
-    /// Makes the next call due at once.
+    /// Makes the next call due immediately.
     pub(super) const fn resend(&mut self, now: Instant) {
         self.send_at = now;
         self.backoff = RESEND_BACKOFF;
     }
 
-    /// Handles the reply that a group has committed a batch.
+    /// Handles a group's confirmation that it has committed a batch.
     pub(super) fn acknowledge(&mut self, now: Instant, group: GroupId, number: u64) {
-        let is_current = self.group == Some(group) && number == self.last_number;
-        let Some(batch) = self.in_flight.take_if(|_| is_current) else {
+        if self.group != Some(group) || number != self.last_number {
+            return;
+        }
+        let Some(batch) = self.in_flight.take() else {
             return;
         };
+
         for (key, record) in batch.records {
-            // Another run of the job may have finished meanwhile.
+            // Another run of the job may have finished in the meantime.
             if self.pending.get(&key) == Some(&record) {
                 self.pending.remove(&key);
             }
@@ -115,27 +124,33 @@ impl Records {
         !self.pending.is_empty()
     }
 
-    /// Sends the current batch if it is due. After the last batch, reports the end to a leader that waits for it.
+    /// Sends the current batch if it is due. After the last batch, reports that the handover is complete if
+    /// the leader is waiting for that.
     pub(super) fn send_due(&mut self, now: Instant, out: &mut Actions) {
         if self.next_timeout().is_none_or(|at| at > now) {
             return;
         }
         self.send_at = now + self.backoff.advance();
+
         if self.in_flight.is_none() && self.has_pending() {
             self.last_number += 1;
             self.in_flight = Some(self.next_batch());
         }
+
         let number = self.last_number;
-        out.calls.push(LockCall::Run(match self.in_flight.clone() {
+        let call = match self.in_flight.clone() {
             Some(batch) => RunCall::Record { number, batch },
             None => RunCall::HandedOver,
-        }));
+        };
+        out.calls.push(LockCall::Run(call));
     }
 
     /// Returns as many pending records as fit into a log entry.
     fn next_batch(&self) -> RunBatch {
-        let pending = self.pending.iter();
-        let pending = pending.map(|(key, record)| (key.clone(), record.clone()));
+        let pending = self
+            .pending
+            .iter()
+            .map(|(key, record)| (key.clone(), record.clone()));
         RunBatch::fill(self.known.forgotten(), &mut pending.peekable())
     }
 

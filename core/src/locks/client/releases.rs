@@ -1,4 +1,4 @@
-//! Locks that this client releases, and revocations that arrive before their grants.
+//! Locks that this client is releasing, and revocations that arrive before their grants.
 
 use super::Actions;
 use super::backlog::Backlog;
@@ -12,15 +12,25 @@ use crate::locks::numbers::{LockId, Token};
 use crate::locks::outcome::LockEvent;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The tokens that must not begin a local lease, because the client releases them or may have released them.
+/// A summary of the revocations in one group that arrived before their grants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct EarlyRevocations {
+    group: GroupId,
+    highest_token: Token,
+    /// When the latest of these revocations arrived.
+    latest_at: Instant,
+}
+
+/// The tokens that must not begin a local lease, because the client is releasing them or may have released
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Releases {
     backlog: Backlog<Token>,
-    /// The releases whose confirmation the application waits for, and when each wait ends.
+    /// The releases whose confirmation the application is waiting for.
     awaited: BTreeMap<Token, LockId>,
+    /// When each wait in `awaited` times out.
     deadlines: Timers<Token>,
-    /// Highest token of a group that was revoked before its grant arrived, and when the latest such revocation arrived.
-    highest_revoked: Option<(GroupId, Token, Instant)>,
+    early_revocations: Option<EarlyRevocations>,
 }
 
 impl Releases {
@@ -48,8 +58,10 @@ impl Releases {
     ) {
         // The release is not sent if its group has ended, or if the backlog is full.
         if !self.backlog.contains(token) {
-            return out.events.push(LockEvent::ReleaseUnconfirmed { id });
+            out.events.push(LockEvent::ReleaseUnconfirmed { id });
+            return;
         }
+
         self.awaited.insert(token, id);
         self.deadlines.set(token, deadline);
     }
@@ -69,66 +81,79 @@ impl Releases {
         }
     }
 
-    /// Ends the waits for confirmations whose deadlines are at or before `until`. Their releases are still retransmitted.
+    /// Stops waiting for the confirmations that are due by `until`. The releases themselves are still
+    /// retransmitted.
     pub(super) fn expire(&mut self, until: Instant, out: &mut Actions) {
         while let Some(token) = self.deadlines.pop_due(until) {
-            let id = self.awaited.remove(&token);
-            out.events
-                .extend(id.map(|id| LockEvent::ReleaseUnconfirmed { id }));
+            if let Some(id) = self.awaited.remove(&token) {
+                out.events.push(LockEvent::ReleaseUnconfirmed { id });
+            }
         }
     }
 
-    /// Records the revocation of a token without a local lease. A release with a key shows that the grant has arrived.
+    /// Records the revocation of a token that has no local lease.
     pub(super) fn on_early_revocation(&mut self, now: Instant, group: GroupId, token: Token) {
-        if self.backlog.key(token).is_none() {
-            let before = self
-                .highest_revoked
-                .filter(|&(revoked_in, ..)| revoked_in == group);
-            let highest = before.map_or(token, |(_, highest, _)| highest.max(token));
-            self.highest_revoked = Some((group, highest, now));
+        // A release with a key shows that the grant has already arrived.
+        if self.backlog.key(token).is_some() {
+            return;
         }
+
+        let highest_token = match self.early_revocations {
+            Some(earlier) if earlier.group == group => earlier.highest_token.max(token),
+            _ => token,
+        };
+        self.early_revocations = Some(EarlyRevocations {
+            group,
+            highest_token,
+            latest_at: now,
+        });
     }
 
-    /// Returns whether the revocation of a token may have overtaken its grant to a request from `numbered_at`.
+    /// Returns whether the revocation of a token may have overtaken its grant to a request from
+    /// `numbered_at`.
     ///
-    /// A request that is newer than the revocation was granted after the revocation. So a revocation with an absurd
-    /// token costs at most one more round trip.
+    /// A request that is newer than the revocation must also have been granted after it, so a revocation with
+    /// an absurd token costs at most one extra round trip.
     pub(super) fn may_be_revoked(&self, group: GroupId, token: Token, numbered_at: Instant) -> bool {
-        self.highest_revoked
-            .is_some_and(|(revoked_in, highest, revoked_at)| {
-                revoked_in == group && token <= highest && numbered_at <= revoked_at
-            })
+        self.early_revocations.is_some_and(|revoked| {
+            revoked.group == group && token <= revoked.highest_token && numbered_at <= revoked.latest_at
+        })
     }
 
-    /// Drops all releases, because no leader takes calls about the locks of a replica that has ended.
+    /// Drops all releases, because no leader accepts calls about the locks of a replica that has ended.
     pub(super) fn abandon(&mut self, out: &mut Actions) {
         self.expire(Instant::FAR_FUTURE, out);
         self.backlog = Backlog::default();
     }
 
-    /// Sends all releases again, to a new leader.
+    /// Makes all releases due, so that they are resent to a new leader.
     pub(super) fn resend(&mut self, now: Instant) {
         self.backlog.resend(now);
     }
 
     /// Makes the releases of these locks due, because the locks are about to be requested again.
     ///
-    /// An earlier release may be lost or late, and the acquire would then find this client's own lock. On a network
-    /// that reorders datagrams, or through relays, the acquire may still arrive first. Then a request that does not
-    /// wait is refused, and a request that waits is granted when the release arrives.
+    /// An earlier release may be lost or late, and the acquire would then find this client's own lock. On a
+    /// network that reorders datagrams, or through relays, the acquire may still arrive first. In that case a
+    /// request that does not wait is denied, and one that waits is granted when the release arrives.
     pub(super) fn expedite<'a>(&mut self, now: Instant, keys: impl Iterator<Item = &'a Key>) {
-        if !self.backlog.is_all_due() {
-            for key in keys.collect::<BTreeSet<_>>() {
-                self.backlog.expedite(now, key);
-            }
+        if self.backlog.is_all_due() {
+            return;
+        }
+
+        for key in keys.collect::<BTreeSet<_>>() {
+            self.backlog.expedite(now, key);
         }
     }
 
-    /// Sends the releases that are due. A release must not overtake the record of a run, or the next holder would
-    /// repeat the run. Such a release is retransmitted later, like a lost release.
+    /// Sends the releases that are due.
     pub(super) fn send_due(&mut self, now: Instant, records: &Records, out: &mut Actions) {
         let mut due = self.backlog.take_due(now);
+
+        // A release must not overtake the record of a run, or the next holder would repeat the run. Such a
+        // release is retransmitted later, as if it had been lost.
         due.retain(|&token| self.backlog.key(token).is_none_or(|key| !records.is_pending(key)));
+
         for tokens in due.chunks(MAX_LIST) {
             let tokens = tokens.to_vec();
             out.calls.push(LockCall::Release { tokens });

@@ -1,4 +1,4 @@
-//! Replies of the leader, and their effects on the client.
+//! The leader's replies, and their effects on the client.
 
 use super::{Actions, Client};
 use crate::base::{GroupId, Instant, RaftId, WallTime};
@@ -10,11 +10,12 @@ use crate::locks::outcome::{LockEvent, LostReason};
 use crate::locks::runs::{RunRecord, RunState};
 
 impl Client {
-    /// Applies a reply of the leader of `group`.
+    /// Handles a reply from the leader of `group`.
     pub fn handle_reply(&mut self, now: Instant, group: GroupId, reply: &LockReply, out: &mut Actions) {
         if !self.accepts(group, reply) {
             return;
         }
+
         match *reply {
             LockReply::Granted(grant) => self.on_granted(now, group, grant, out),
             LockReply::Queued { request } => self.acquires.on_queued(now, request),
@@ -47,25 +48,27 @@ impl Client {
         }
     }
 
-    /// Returns whether a reply of `group` counts.
+    /// Returns whether a reply from `group` should be handled.
     fn accepts(&self, group: GroupId, reply: &LockReply) -> bool {
         let is_current = self.link.leader().is_some_and(|(current, _)| current == group);
+
         match reply {
-            // No leader would renew the lease of an earlier group. The request goes to the current group instead.
+            // No leader would renew a lease from an earlier group. The request goes to the current group
+            // instead.
             LockReply::Granted(_) => is_current || self.link.leader().is_none(),
             LockReply::Released { .. } => true,
-            // Only the current group decides about open requests.
+            // Only the current group can decide the fate of open requests.
             LockReply::Queued { .. }
             | LockReply::Denied { .. }
             | LockReply::Unknown { .. }
             | LockReply::Cancelled { .. } => is_current,
-            // Each lease and each batch of records has its own group, which its part compares.
+            // Each lease and each batch of records remembers its own group, which is checked later.
             LockReply::Renewed { .. }
             | LockReply::Raised { .. }
             | LockReply::NotHeld { .. }
             | LockReply::Stop { .. }
             | LockReply::Recorded { .. } => true,
-            // A query takes its first answer.
+            // A query accepts whichever answer comes first.
             LockReply::Revoked { .. }
             | LockReply::Page { .. }
             | LockReply::Watched { .. }
@@ -77,35 +80,47 @@ impl Client {
 
     /// Records a reply that was not relayed by another node.
     pub(crate) fn on_direct_reply(&mut self, now: Instant, from: RaftId, reply: &LockReply) {
-        self.link
-            .on_direct_reply(now, from, self.acquires.round_trip(now, reply));
+        let round_trip = self.acquires.round_trip(now, reply);
+        self.link.on_direct_reply(now, from, round_trip);
     }
 
     /// Records a reply that this node has taken from the log of `leader`.
     pub(crate) fn on_reply_from_log(&mut self, now: Instant, leader: RaftId, reply: &LockReply) {
-        // A denial or a place in the queue still takes two round trips, and must not cause a retransmission.
+        // Double the sample: being denied or queued still takes two round trips, and must not trigger a
+        // retransmission.
         let round_trip = self.acquires.round_trip(now, reply).map(|time| time * 2);
         self.link.on_direct_reply(now, leader, round_trip);
     }
 
+    /// Begins the local lease for a grant, or releases the lock if the client must not use it.
     fn on_granted(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
         let Grant { request, token, .. } = grant;
+
         // SAFETY (resume): this also finds a suspended lease, whose lock must not be released.
         if self.leases.contains(token) {
-            return self.leases.on_granted_again(now, group, grant, out);
+            self.leases.on_granted_again(now, group, grant, out);
+            return;
         }
         if self.releases.contains(token) {
             return;
         }
+
+        // The request has already ended here, so nobody wants the lock.
         let Some(open) = self.acquires.get(request) else {
-            return self.release_token(now, token, self.acquires.key_of(request));
+            self.release_token(now, token, self.acquires.key_of(request));
+            return;
         };
+
+        // **SAFETY (local lease ends first)** This client has released the lock, or may have, so another
+        // replica may hold it by now.
         if self.releases.may_be_revoked(group, token, open.numbered_at) {
-            // **SAFETY (local lease ends first)** This client has, or may have, released the lock. So another replica
-            // may hold it.
             self.release_token(now, token, self.acquires.key_of(request));
             self.acquires.renumber(now, request, &mut self.last_number);
-        } else if self.leases.begin(now, group, grant, open, out) {
+            return;
+        }
+
+        let has_begun = self.leases.begin(now, group, grant, open, out);
+        if has_begun {
             self.acquires.remove(request);
         } else {
             self.acquires.on_unusable_grant(now, grant);
@@ -128,7 +143,8 @@ impl Client {
         }
     }
 
-    /// **SAFETY (revoke)** The release, which answers this reply, is sent only when the holder has stopped.
+    /// **SAFETY (revoke)** Handles a revocation. The release that answers it is only sent once the holder has
+    /// stopped.
     fn on_stop(&mut self, now: Instant, group: GroupId, tokens: &[Token], out: &mut Actions) {
         for &token in tokens {
             if self.leases.is_of_group(token, group) {
@@ -138,12 +154,14 @@ impl Client {
         }
     }
 
-    /// Releases a revoked lock that this client does not hold. Its grant may be in transit, and arrive later.
+    /// Releases a revoked lock that this client does not hold. Its grant may still be in flight.
     fn release_revoked(&mut self, now: Instant, group: GroupId, token: Token, key: Option<Key>) {
         if self.leases.contains(token) {
             return;
         }
-        // The client knows the key only if the grant has arrived. Then no open request can be granted this token.
+
+        // The client only knows the key if the grant has arrived, in which case no open request can be
+        // granted this token.
         if key.is_none() {
             self.releases.on_early_revocation(now, group, token);
         }
@@ -161,11 +179,14 @@ impl Client {
         let Some(token) = self.queries.take_read(request) else {
             return;
         };
+
         let id = request.id();
         let Some(key) = self.leases.key_of(token) else {
             let error = LockError::UnknownId;
-            return out.events.push(LockEvent::Failed { id, error });
+            out.events.push(LockEvent::Failed { id, error });
+            return;
         };
+
         // This process may know of a run whose record has not reached the group yet.
         let record = self.records.learn(key, record);
         let state = RunState {
@@ -179,6 +200,8 @@ impl Client {
 
     fn on_recorded(&mut self, now: Instant, group: GroupId, number: u64, out: &mut Actions) {
         self.records.acknowledge(now, group, number);
+
+        // The lock of a finished run is only held until its record is committed.
         for id in self.leases.finished(|key| !self.records.is_pending(key)) {
             let released = self.release(now, id, out);
             debug_assert_eq!(released, Ok(()));

@@ -127,7 +127,8 @@ fn lease_counts_from_sent_at_up_to_requested_ttl() {
             until: at(12_900)
         }]
     );
-    // Older replies and shorter leases take nothing away. A longer lease than requested counts as the requested one.
+    // Older replies and shorter leases take nothing away. A longer lease than requested counts as the
+    // requested one.
     assert_eq!(handle_reply(&mut client, 4100, &renewed(2000, 10_000)), []);
     assert_eq!(handle_reply(&mut client, 4100, &renewed(4050, 2000)), []);
     handle_reply(&mut client, 5000, &renewed(5000, 30_000));
@@ -332,8 +333,8 @@ fn lock_is_released_when_its_holder_has_stopped() {
         );
         assert_eq!(stop_holder(&mut client, reason), [], "the event is emitted once");
         assert_eq!(timeout(&mut client, 100).calls, [], "it is still used");
-        // A revoked lease is still renewed, because the leader may have freed the lock without waiting for its
-        // holder.
+        // A revoked lease is still renewed, because the leader may have freed the lock without waiting for
+        // its holder.
         let calls = !timeout(&mut client, 5_000).calls.is_empty();
         assert_eq!(calls, reason == LostReason::Revoked);
         // The reply to an earlier renewal does not move the end that the holder received.
@@ -469,6 +470,7 @@ fn queued_requests_do_not_hold_lowest_open_down() {
         ] => Some(lowest_open.0),
         _ => None,
     };
+
     // The first acquire may not have arrived.
     assert_eq!(lowest_open(&mut client, 1), Some(1));
     handle_reply(
@@ -479,6 +481,7 @@ fn queued_requests_do_not_hold_lowest_open_down() {
         },
     );
     assert_eq!(lowest_open(&mut client, 202), Some(2));
+
     // The leader does not have request 1, so the client sends it again. It is no longer below `lowest_open`.
     let requests = vec![RequestNumber(1)];
     handle_reply(&mut client, 203, &LockReply::Unknown { requests });
@@ -490,6 +493,7 @@ fn queued_requests_do_not_hold_lowest_open_down() {
             ..
         }]
     ));
+
     // A cancelled request is not below `lowest_open` until the leader has acknowledged the cancel.
     handle_reply(
         &mut client,
@@ -670,9 +674,12 @@ fn suspended_lease_never_resumes_after_another_end() {
             )
         },
     ];
+
     for end in ends {
-        let ((mut client, id), mut out) = (suspended_holder(), Actions::default());
+        let (mut client, id) = suspended_holder();
+        let mut out = Actions::default();
         end(&mut client, id, &mut out);
+
         assert_eq!(handle_reply(&mut client, 10_001, &renewed(9900, 10_000)), []);
         client.handle_timeout(at(10_002), &mut out);
         assert!(matches!(

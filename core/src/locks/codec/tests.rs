@@ -55,11 +55,11 @@ fn list<N>(g: &mut Gen, number: fn(u64) -> N) -> Vec<N> {
 }
 
 fn change(g: &mut Gen) -> Change {
-    let (owner, request) = (raft_id(g), RequestNumber(u64::arbitrary(g) % 8));
-    let (token, lowest_open) = (
-        Token(101 + u64::arbitrary(g) % 8),
-        RequestNumber(u64::arbitrary(g) % 4),
-    );
+    let owner = raft_id(g);
+    let request = RequestNumber(u64::arbitrary(g) % 8);
+    let token = Token(101 + u64::arbitrary(g) % 8);
+    let lowest_open = RequestNumber(u64::arbitrary(g) % 4);
+
     match u8::arbitrary(g) % 16 {
         14 => Change::HandedOver,
         13 => Change::Record {
@@ -138,11 +138,10 @@ fn batch(g: &mut Gen) -> RunBatch {
 }
 
 fn call(g: &mut Gen) -> LockCall {
-    let (sent_at, request, token) = (
-        SentAt(u64::arbitrary(g)),
-        RequestNumber(u64::arbitrary(g)),
-        Token(u64::arbitrary(g)),
-    );
+    let sent_at = SentAt(u64::arbitrary(g));
+    let request = RequestNumber(u64::arbitrary(g));
+    let token = Token(u64::arbitrary(g));
+
     match u8::arbitrary(g) % 14 {
         13 => LockCall::Run(RunCall::List {
             request,
@@ -234,11 +233,10 @@ fn denial(g: &mut Gen) -> Denial {
 }
 
 fn reply(g: &mut Gen) -> LockReply {
-    let (sent_at, request, token) = (
-        SentAt(u64::arbitrary(g)),
-        RequestNumber(u64::arbitrary(g)),
-        Token(u64::arbitrary(g)),
-    );
+    let sent_at = SentAt(u64::arbitrary(g));
+    let request = RequestNumber(u64::arbitrary(g));
+    let token = Token(u64::arbitrary(g));
+
     match u8::arbitrary(g) % 16 {
         15 => LockReply::RunsListed {
             request,
@@ -284,14 +282,17 @@ fn reply(g: &mut Gen) -> LockReply {
             tokens: list(g, Token),
             revoked: bool::arbitrary(g),
         },
-        6 => match bool::arbitrary(g) {
-            true => LockReply::Released {
-                tokens: list(g, Token),
-            },
-            false => LockReply::Stop {
-                tokens: list(g, Token),
-            },
-        },
+        6 => {
+            if bool::arbitrary(g) {
+                LockReply::Released {
+                    tokens: list(g, Token),
+                }
+            } else {
+                LockReply::Stop {
+                    tokens: list(g, Token),
+                }
+            }
+        }
         7 => LockReply::Cancelled { request },
         8 => LockReply::Revoked {
             request,
@@ -328,15 +329,15 @@ fn sample_spec() -> LockSpec {
 /// Returns the changes, calls and replies that docs/design/wire.md shows as examples.
 fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     let key = Key::new("jobs").unwrap();
-    let (request, lowest_open, token, sent_at, ttl) = (
-        RequestNumber(6),
-        RequestNumber(5),
-        Token(0x1002),
-        SentAt(1 << 32),
-        20_000,
-    );
-    let (by, node) = (owner.node, owner.node);
+    let request = RequestNumber(6);
+    let lowest_open = RequestNumber(5);
+    let token = Token(0x1002);
+    let sent_at = SentAt(1 << 32);
+    let ttl = 20_000;
+    let by = owner.node;
+    let node = owner.node;
     let offer = Offer { sent_at, lease: ttl };
+
     let changes = vec![
         Change::Acquire {
             owner,
@@ -373,7 +374,10 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         Change::LiftTokens { floor: 1 << 40 },
         Change::LiftTokens { floor: 1 << 40 },
     ];
-    let (tokens, requests, spec) = (vec![token], vec![request], sample_spec());
+
+    let tokens = vec![token];
+    let requests = vec![request];
+    let spec = sample_spec();
     let calls = vec![
         LockCall::Acquire {
             sent_at,
@@ -424,6 +428,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             after: Key::new("jobs"),
         }),
     ];
+
     let denials = [
         Denial::Held {
             token,
@@ -484,6 +489,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             runs: sample_batch().records,
         },
     ]);
+
     (changes, calls, replies)
 }
 
@@ -518,6 +524,7 @@ fn history(owner: RaftId) -> Vec<Change> {
         owner,
         token: Token(0x1002),
     };
+
     vec![
         acquire(RequestNumber(1), 2),
         acquire(RequestNumber(2), 1),
@@ -605,6 +612,7 @@ fn fault(table: &Table) -> Option<String> {
         if lock.tokens().next().is_none() && lock.waiting() == 0 {
             return Some(format!("{key} is stored without a holder or waiter"));
         }
+
         bytes += table
             .holders_of(lock)
             .map(|(_, holder)| 64 + key.len() + holder.metadata.len())
@@ -615,18 +623,21 @@ fn fault(table: &Table) -> Option<String> {
                 return Some(format!("{key}: a waiter is missing from the waiting requests"));
             }
         }
+
         for token in lock.tokens() {
             if table.holder(token).is_none() {
                 return Some(format!("{key}: token {token} is not found"));
             }
         }
     }
+
     let waiting = table.waiting_requests();
     if waiting != table.waiters().count() {
         return Some(format!(
             "{waiting} requests wait, but the queues contain another number"
         ));
     }
+
     for (key, record) in table.runs().iter() {
         let hosts = record
             .success
@@ -635,6 +646,7 @@ fn fault(table: &Table) -> Option<String> {
             .filter_map(|attempt| attempt.host.as_ref());
         bytes += 64 + key.len() + hosts.map(|host| host.len()).sum::<usize>();
     }
+
     (bytes != table.bytes()).then(|| format!("counts {} bytes of {bytes}", table.bytes()))
 }
 
@@ -661,8 +673,8 @@ fn has_one_encoding<T: Wire + PartialEq>(value: &T) -> bool {
 }
 
 quickcheck! {
-    /// The holders never have more units than the lock, tokens rise, and the table counts its bytes correctly.
-    /// Applying a change again, other than a grant, gives no further token.
+    /// The holders never have more units than the lock, tokens rise, and the table counts its bytes
+    /// correctly. Applying a change again, other than a grant, gives no further token.
     fn random_changes_keep_table_valid(changes: RandomChanges) -> Result<(), String> {
         let mut table = Table::new(100);
         for change in &changes.0 {
@@ -734,12 +746,14 @@ fn snapshot_is_refused_when_its_tokens_or_keys_contradict_each_other() {
             offer: Offer::default(),
         });
     }
+
     let valid = table.encode();
     let with_last_token = |token: u64| [&token.to_be_bytes(), &valid[8..]].concat();
     assert_eq!(Table::restore(100, &with_last_token(101)), Some(table));
     for last_token in [100, 1 << 63] {
         assert_eq!(Table::restore(100, &with_last_token(last_token)), None);
     }
+
     let key_of_waiter = valid.windows(3).rposition(|bytes| bytes == b"KEY").unwrap();
     let mut other_key = valid;
     other_key[key_of_waiter] = b'X';
@@ -756,6 +770,7 @@ fn frames_match_the_documented_vectors() {
         creator: from,
         attempt: 3,
     };
+
     let frame = |message: LockMessage| {
         let mut buf = Vec::new();
         put_frame(&mut buf, message.tag(), |buf| {
@@ -773,9 +788,12 @@ fn frames_match_the_documented_vectors() {
     };
     let table = |changes: &[Change]| {
         let mut table = Table::new(0x1000);
-        changes.iter().for_each(|change| drop(table.apply(change)));
+        for change in changes {
+            table.apply(change);
+        }
         table.encode()
     };
+
     let (changes, calls, replies) = samples(owner);
     vectors::check(
         "locks",

@@ -1,27 +1,27 @@
-//! Calls of clients, and the limits that apply to them.
+//! The leader's handling of client calls, and the limits it enforces on them.
 
-use super::{Actions, LeaseContext, Leases, LogState, Query, Receipt};
+use super::{Actions, AppendedAcquire, ClientState, DeferredCall, LeaseContext, Leases, LogState, Receipt};
 use crate::base::RaftId;
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::key::MAX_METADATA_BYTES;
 use crate::locks::limits::{MAX_COST, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, cost};
-use crate::locks::numbers::{RequestNumber, SentAt, Token};
+use crate::locks::numbers::{ClientRequest, RequestNumber, SentAt, Token};
 use crate::locks::table::{Lock, Table};
 use crate::raft::Round;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Maximum number of calls that wait for the revocation of one token. Further calls get their reply when their clients
-/// repeat them.
+/// Maximum number of calls waiting for the revocation of one token. Further calls are answered when their
+/// clients retry.
 pub(super) const MAX_REVOKERS: usize = 64;
 
 impl Leases {
-    /// Handles a call of a client.
+    /// Handles a call from a client.
     ///
-    /// Uncommitted entries cannot be compacted. So a full log takes no call that needs an entry, and the client
-    /// retransmits it. Renewals and keepalives still count, so leases and places in the queue do not expire. A leader
-    /// without a mandate drops new requests and queries in the same way.
+    /// Uncommitted entries cannot be compacted, so while the log is full, calls that need an entry are
+    /// dropped and their clients retry. Renewals and keepalives are still handled, so that leases and queue
+    /// positions do not expire. A leader without a mandate drops new requests and queries in the same way.
     pub(in crate::locks) fn handle_call(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -35,6 +35,7 @@ impl Leases {
             sent_at,
             received_at: cx.now,
         };
+
         match *call {
             LockCall::Acquire {
                 sent_at,
@@ -42,88 +43,82 @@ impl Leases {
                 lowest_open,
                 ref spec,
             } => {
-                if self.handle_retransmission(cx, from, request, receipt(sent_at), round, actions)
-                    || request < lowest_open
-                    || log.full
-                    || cx.cap.is_none()
-                {
+                let receipt = receipt(sent_at);
+                let is_known = self.handle_retransmission(cx, from, request, receipt, round, actions);
+                if is_known || request < lowest_open || log.full || cx.cap.is_none() {
                     return;
                 }
-                if !log.open {
+
+                if log.open {
+                    self.acquire(cx, from, request, lowest_open, spec, receipt, actions);
+                } else {
                     let reason = Denial::NotOpen;
-                    return actions
-                        .replies
-                        .push((from, LockReply::Denied { request, reason }));
+                    actions.reply(from, LockReply::Denied { request, reason });
                 }
-                self.acquire(cx, from, request, lowest_open, spec, receipt(sent_at), actions);
             }
             LockCall::Wait {
                 sent_at,
                 ref requests,
             } => {
-                let mut unknown = Vec::new();
-                for &request in requests {
-                    if !self.handle_retransmission(cx, from, request, receipt(sent_at), round, actions) {
-                        unknown.push(request);
-                    }
-                }
-                if !unknown.is_empty() {
-                    actions
-                        .replies
-                        .push((from, LockReply::Unknown { requests: unknown }));
-                }
+                self.handle_keepalive(cx, from, requests, receipt(sent_at), round, actions);
             }
             LockCall::Renew { sent_at, ref tokens } => {
                 let mut leases = Vec::with_capacity(tokens.len());
                 for &token in tokens {
-                    leases.push((token, self.renew(cx, from, token, receipt(sent_at), true)));
+                    let lease = self.renew(cx, from, token, receipt(sent_at), ClientState::Holding);
+                    leases.push((token, lease));
                 }
                 self.defer_renewal_reply(from, sent_at, leases, None, round);
             }
             LockCall::Raise { sent_at, token, ttl } => {
-                let lease = self.renew(cx, from, token, receipt(sent_at), true);
+                // A raise also renews the lease, at the length that is already committed.
+                let lease = self.renew(cx, from, token, receipt(sent_at), ClientState::Holding);
                 let allowed = ttl.min(cx.limits.max_ttl);
-                if allowed <= lease {
-                    actions.replies.push((from, LockReply::Raised { token, ttl }));
+                let is_raised = allowed <= lease;
+                if is_raised {
+                    actions.reply(from, LockReply::Raised { token, ttl });
                 }
-                if allowed <= lease || lease == 0 || log.full {
+
+                if is_raised || lease == 0 || log.full {
                     self.defer_renewal_reply(from, sent_at, [(token, lease)].into(), None, round);
                 } else {
-                    // SAFETY (raise): a longer lease is promised only when it is committed.
-                    let (owner, ttl) = (from, allowed);
-                    actions.changes.push(Change::Raise { owner, token, ttl });
+                    // SAFETY (raise): a longer lease is promised only once it is committed.
+                    let raise = Change::Raise {
+                        owner: from,
+                        token,
+                        ttl: allowed,
+                    };
+                    actions.changes.push(raise);
                 }
             }
+
+            // Drop the calls that need a mandate or room in the log. Their clients retry.
             LockCall::Revoke { .. } | LockCall::List { .. } | LockCall::Watch { .. } if cx.cap.is_none() => {}
             LockCall::Release { .. } | LockCall::Cancel { .. } | LockCall::Revoke { .. } if log.full => {}
+
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, round, actions),
             LockCall::Cancel { request, lowest_open } => self.cancel(cx, from, request, lowest_open, actions),
-            LockCall::Revoke { request, token } => {
-                self.revoke(cx, from, request, token, actions);
-                let query = Query::Revoke { request, token };
-                if cx.holder(token).is_none_or(|holder| holder.revoked) {
-                    self.defer_reply(round, from, query);
-                }
-            }
+            LockCall::Revoke { request, token } => self.revoke(cx, from, request, token, round, actions),
             LockCall::List {
                 request,
                 ref filter,
                 ref after,
             } => {
-                let query = Query::List {
+                let list = DeferredCall::List {
                     request,
                     at: cx.now,
                     filter: filter.clone(),
                     after: after.clone(),
                 };
-                self.defer_reply(round, from, query);
+                self.defer_reply(round, from, list);
             }
             LockCall::Watch { request, ref key } => self.watches.watch(cx, from, request, key, actions),
-            // The service answers these calls, because they concern no lease.
+            // These calls involve no lease, so the service answers them itself.
             LockCall::Run(_) => {}
         }
     }
 
+    /// Appends a new request to the log, or denies it.
     #[expect(clippy::too_many_arguments, reason = "the parts of one message")]
     fn acquire(
         &mut self,
@@ -136,17 +131,24 @@ impl Leases {
         actions: &mut Actions,
     ) {
         if let Some(reason) = self.denial(cx, from, request, lowest_open, spec) {
-            return actions
-                .replies
-                .push((from, LockReply::Denied { request, reason }));
+            actions.reply(from, LockReply::Denied { request, reason });
+            return;
         }
+
         let spec = LockSpec {
             // The client may have a higher `max_ttl` than this leader.
             ttl: spec.ttl.min(cx.limits.max_ttl),
             ..spec.clone()
         };
-        // The lease counts from the first copy of the acquire, so it is no longer than its client expects.
-        self.appended.insert((from, request), (receipt, spec.clone()));
+
+        // The lease counts from the first copy of the acquire, so it is no longer than the client expects.
+        let id = ClientRequest { owner: from, request };
+        let appended = AppendedAcquire {
+            receipt,
+            spec: spec.clone(),
+        };
+        self.appended.insert(id, appended);
+
         let offer = cx.offer(receipt, spec.ttl, actions);
         actions.changes.push(Change::Acquire {
             owner: from,
@@ -157,7 +159,7 @@ impl Leases {
         });
     }
 
-    /// Returns why a request is refused before it is appended.
+    /// Returns the reason to deny a request without appending it, if there is one.
     pub(in crate::locks) fn denial(
         &self,
         cx: &LeaseContext<'_>,
@@ -166,77 +168,129 @@ impl Leases {
         lowest_open: RequestNumber,
         spec: &LockSpec,
     ) -> Option<Denial> {
-        let (table, limits) = (cx.table, cx.limits);
-        let units = (1..=spec.capacity).contains(&spec.units);
-        if !units || spec.metadata.len() > MAX_METADATA_BYTES || spec.ttl < MIN_TTL {
+        let LeaseContext { table, limits, .. } = *cx;
+
+        let has_valid_units = (1..=spec.capacity).contains(&spec.units);
+        if !has_valid_units || spec.metadata.len() > MAX_METADATA_BYTES || spec.ttl < MIN_TTL {
             return Some(Denial::Invalid);
         }
         if exceeds_limits(cx, from, request, lowest_open) {
             return Some(Denial::TooManyRequests);
         }
+
+        // Unapplied requests count towards the limits too. There is usually plenty of room, so each check
+        // starts with a cheap upper bound and only counts exactly when that bound reaches the limit.
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let lock = table.lock(&spec.key);
-        // Usually there is enough room. The requests that are not applied yet are counted exactly only if space is
-        // short.
+
         let waiting = lock.map_or(0, Lock::waiting);
         let near_limit = count(waiting + self.appended.len()) >= limits.max_waiters;
         if spec.wait && near_limit && count(self.projected_waiters(lock, spec)) > limits.max_waiters {
             return Some(Denial::TooManyWaiters(limits.max_waiters));
         }
+
         let near_limit = count(table.locks().len() + self.appended.len()) >= limits.max_locks;
         if lock.is_none() && near_limit && count(self.projected_locks(table, spec)) > limits.max_locks {
             return Some(Denial::TableFull);
         }
+
         let near_limit = count(table.bytes() + (self.appended.len() + 1) * MAX_COST) > limits.max_bytes;
-        let full = near_limit && count(self.projected_bytes(table, spec)) > limits.max_bytes;
-        full.then_some(Denial::TableFull)
+        if near_limit && count(self.projected_bytes(table, spec)) > limits.max_bytes {
+            return Some(Denial::TableFull);
+        }
+
+        None
     }
 
-    /// Returns the maximum number of waiters for a lock after all appended requests and this one are applied.
+    /// Returns the requests that have been appended but not yet applied.
+    fn appended_specs(&self) -> impl Iterator<Item = &LockSpec> {
+        self.appended.values().map(|acquire| &acquire.spec)
+    }
+
+    /// Returns an upper bound on a lock's waiters once all appended requests and this one are applied.
     fn projected_waiters(&self, lock: Option<&Lock>, spec: &LockSpec) -> usize {
-        // A request with another capacity is refused, unless the lock is free by then. In both cases the current
-        // waiters do not count.
+        // A request with a different capacity is denied, unless the lock is free by then. Either way, the
+        // current waiters do not count.
         let lock = lock.filter(|lock| lock.capacity() == spec.capacity);
         let waiting = lock.map_or(0, Lock::waiting);
-        let same = |other: &&LockSpec| (&other.key, other.capacity) == (&spec.key, spec.capacity);
-        let others = self.appended.values().map(|(_, other)| other).filter(same);
-        let (mut units, mut without_wait) = (alloc::vec![spec.units], 0);
-        for other in others {
-            units.push(other.units);
-            without_wait += usize::from(!other.wait);
+
+        let mut requested_units = alloc::vec![spec.units];
+        let mut without_wait = 0;
+        for other in self.appended_specs() {
+            if other.key == spec.key && other.capacity == spec.capacity {
+                requested_units.push(other.units);
+                without_wait += usize::from(!other.wait);
+            }
         }
-        // No request is granted directly while others wait.
-        let free = if waiting == 0 {
+
+        // No request is granted directly while others are waiting.
+        let mut free = if waiting == 0 {
             lock.map_or(spec.capacity, Lock::free)
         } else {
             0
         };
-        // If the largest requests come first, the fewest are granted directly. The real order can only be better.
-        units.sort_unstable_by(|a, b| b.cmp(a));
-        let left = units.iter().scan(free, |left, &units| {
-            *left = left.checked_sub(units)?;
-            Some(*left)
-        });
-        let direct_grants = left.count();
-        // All direct grants may go to requests that do not wait.
-        waiting + units.len() - without_wait - direct_grants.saturating_sub(without_wait)
+
+        // Assume the worst order: the fewest requests are granted directly when the largest come first.
+        requested_units.sort_unstable_by(|left, right| right.cmp(left));
+        let mut direct_grants: usize = 0;
+        for &units in &requested_units {
+            if units > free {
+                break;
+            }
+            free -= units;
+            direct_grants += 1;
+        }
+
+        // In the worst case, the direct grants go to the requests that would not have waited anyway.
+        waiting + requested_units.len() - without_wait - direct_grants.saturating_sub(without_wait)
     }
 
-    /// Returns the maximum number of locks after all appended requests and this one are applied.
+    /// Returns an upper bound on the number of locks once all appended requests and this one are applied.
     fn projected_locks(&self, table: &Table, spec: &LockSpec) -> usize {
-        let keys = self.appended.values().map(|(_, other)| &other.key);
-        let keys = keys.chain([&spec.key]).filter(|key| table.lock(key).is_none());
-        table.locks().len() + keys.collect::<BTreeSet<_>>().len()
+        let new_keys: BTreeSet<_> = self
+            .appended_specs()
+            .chain([spec])
+            .map(|spec| &spec.key)
+            .filter(|key| table.lock(key).is_none())
+            .collect();
+        table.locks().len() + new_keys.len()
     }
 
-    /// Returns the maximum size of the table after all appended requests and this one are applied, in bytes.
+    /// Returns an upper bound on the table's size in bytes once all appended requests and this one are
+    /// applied.
     fn projected_bytes(&self, table: &Table, spec: &LockSpec) -> usize {
-        let specs = self.appended.values().map(|(_, other)| other).chain([spec]);
-        let bytes = specs.map(|spec| cost(&spec.key, &spec.metadata));
-        table.bytes() + bytes.sum::<usize>()
+        let new_bytes: usize = self
+            .appended_specs()
+            .chain([spec])
+            .map(|spec| cost(&spec.key, &spec.metadata))
+            .sum();
+        table.bytes() + new_bytes
     }
 
-    /// Handles another copy of a request. Returns `false` if the leader does not have the request yet.
+    /// Handles a keepalive for queued requests, and tells the client which of them this leader does not know.
+    fn handle_keepalive(
+        &mut self,
+        cx: &LeaseContext<'_>,
+        from: RaftId,
+        requests: &[RequestNumber],
+        receipt: Receipt,
+        round: Round,
+        actions: &mut Actions,
+    ) {
+        let mut unknown = Vec::new();
+        for &request in requests {
+            let is_known = self.handle_retransmission(cx, from, request, receipt, round, actions);
+            if !is_known {
+                unknown.push(request);
+            }
+        }
+
+        if !unknown.is_empty() {
+            actions.reply(from, LockReply::Unknown { requests: unknown });
+        }
+    }
+
+    /// Handles a retransmission of a request. Returns `false` if the leader does not know the request yet.
     fn handle_retransmission(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -246,46 +300,60 @@ impl Leases {
         round: Round,
         actions: &mut Actions,
     ) -> bool {
-        if self.appended.contains_key(&(from, request)) {
+        // The client is answered when the entry is applied.
+        if self
+            .appended
+            .contains_key(&ClientRequest { owner: from, request })
+        {
             return true;
         }
+
+        // A waiter is only granted a lock after a recent message, so this one may unblock the queue.
         if let Some(key) = cx.table.waits_for(from, request) {
             self.record_waiter(cx, from, request, Some(receipt));
             self.grant_next(cx, key, actions);
-            actions.replies.push((from, LockReply::Queued { request }));
+            actions.reply(from, LockReply::Queued { request });
             return true;
         }
-        // **SAFETY (retransmission)** Another copy of a granted request renews the lease, but only for a short time:
-        // it proves that the client sends, not that it receives. The reply contains the same length.
+
+        // **SAFETY (retransmission)** Retransmitting a granted request renews the lease, but only briefly: it
+        // proves that the client can send, not that it can receive. The reply carries the same length.
         if let Some(token) = cx.table.granted(from, request) {
-            let lease = self.renew(cx, from, token, receipt, false);
+            let lease = self.renew(cx, from, token, receipt, ClientState::Waiting);
             let leases = [(token, lease)].into();
             self.defer_renewal_reply(from, receipt.sent_at, leases, Some(request), round);
             return true;
         }
+
         if cx.table.has_ended(from, request) {
-            actions.replies.push((from, LockReply::Cancelled { request }));
+            actions.reply(from, LockReply::Cancelled { request });
             return true;
         }
+
         false
     }
 
-    /// **SAFETY (renewal)** Extends a lease at once. Returns its length in milliseconds, or 0 if the client does not
-    /// hold the lock. The reply waits for a round that begins later. Only a client that knows its grant gets the
-    /// whole lease.
+    /// **SAFETY (renewal)** Extends a lease immediately, and returns its length in milliseconds, or 0 if the
+    /// client does not hold the lock.
+    ///
+    /// The reply must wait for a round that begins later. Only a client that knows of its grant gets the full
+    /// lease.
     fn renew(
         &mut self,
         cx: &LeaseContext<'_>,
         from: RaftId,
         token: Token,
         receipt: Receipt,
-        knows_grant: bool,
+        client: ClientState,
     ) -> u32 {
-        let may_hold = self.may_hold(cx, from, token);
-        let Some(holder) = cx.holder(token).filter(|_| may_hold) else {
+        if !self.may_hold(cx, from, token) {
+            return 0;
+        }
+        let Some(holder) = cx.holder(token) else {
             return 0;
         };
-        let lease = cx.limits.first_lease(holder.ttl, !knows_grant);
+
+        let lease = cx.limits.first_lease(holder.ttl, client);
         self.extend(token, cx.limits.deadline(receipt.received_at, lease));
         lease
     }
@@ -298,40 +366,44 @@ impl Leases {
         request: Option<RequestNumber>,
         round: Round,
     ) {
-        let query = Query::Renew {
+        let renewal = DeferredCall::Renew {
             sent_at,
             leases,
             request,
         };
-        self.defer_reply(round, to, query);
+        self.defer_reply(round, to, renewal);
     }
 
-    /// Revokes a lock. Another copy of the call has no effect while the first one is not committed.
+    /// Revokes a lock. Retransmissions append nothing while the first entry is uncommitted.
     fn revoke(
         &mut self,
         cx: &LeaseContext<'_>,
         from: RaftId,
         request: RequestNumber,
         token: Token,
+        round: Round,
         actions: &mut Actions,
     ) {
+        // With nothing to append, it takes a quorum round to show that this leader's table is current.
         if cx.holder(token).is_none_or(|holder| holder.revoked) {
+            self.defer_reply(round, from, DeferredCall::Revoke { request, token });
             return;
         }
+
         let revokers = self.revokers.entry(token).or_default();
         let is_first = revokers.is_empty();
         if revokers.len() < MAX_REVOKERS {
-            revokers.insert((from, request));
+            revokers.insert(ClientRequest { owner: from, request });
         }
-        // The client gets its reply when the earlier entry is applied.
+
+        // If an earlier entry revokes or ends the lease, the client is answered when that one is applied.
         if !is_first || self.ended.contains_key(&token) {
             return;
         }
-        let by = from.node;
-        actions.changes.push(Change::Revoke { by, token });
+        actions.changes.push(Change::Revoke { by: from.node, token });
     }
 
-    /// Releases locks. The reply for a token means that its end is committed.
+    /// Releases locks. A token is only confirmed once the end of its lease is committed.
     fn release(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -344,21 +416,24 @@ impl Leases {
         for &token in tokens {
             match cx.holder(token) {
                 Some(holder) if holder.owner == from => {
-                    if self.end(cx, token) {
+                    let is_first_end = self.end(cx, token);
+                    if is_first_end {
                         actions.changes.push(Change::Release { owner: from, token });
                         self.grant_next_of(cx, token, actions);
                     }
                 }
-                // A later leader may have granted this token. A quorum round shows that no such leader exists.
+                // A later leader may have granted this token. A quorum round rules that out.
                 None if token.0 > cx.table.last_token() => unknown.push(token),
                 _ => actions.confirm_release(from, token),
             }
         }
+
         if !unknown.is_empty() {
-            self.defer_reply(round, from, Query::Release { tokens: unknown });
+            self.defer_reply(round, from, DeferredCall::Release { tokens: unknown });
         }
     }
 
+    /// Ends a request, whether it is queued, granted, or has not arrived yet.
     fn cancel(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -367,13 +442,17 @@ impl Leases {
         lowest_open: RequestNumber,
         actions: &mut Actions,
     ) {
-        let is_appended = self.appended.contains_key(&(from, request));
-        // An acquire beyond the same limit is not appended either, so there is no need to remember this cancel.
+        let id = ClientRequest { owner: from, request };
+        let is_appended = self.appended.contains_key(&id);
+
+        // An acquire beyond these limits is not appended either, so its cancel need not be remembered.
         let has_ended = cx.table.has_ended(from, request) || exceeds_limits(cx, from, request, lowest_open);
         if has_ended && !is_appended {
-            return actions.replies.push((from, LockReply::Cancelled { request }));
+            actions.reply(from, LockReply::Cancelled { request });
+            return;
         }
-        if let Some(waiting) = self.waiting.get_mut(&(from, request)) {
+
+        if let Some(waiting) = self.waiting.get_mut(&id) {
             if waiting.ending {
                 return;
             }
@@ -384,6 +463,8 @@ impl Leases {
             request,
             lowest_open,
         });
+
+        // If the cancel crossed with the grant, it also acts as a release.
         if let Some(token) = cx.table.granted(from, request) {
             self.end(cx, token);
             self.grant_next_of(cx, token, actions);
@@ -391,18 +472,18 @@ impl Leases {
     }
 }
 
-/// Returns whether a request is beyond the memory of the table: its number is too far above `lowest_open`, or its
-/// process has too many replicas.
+/// Returns whether the table has no room to remember a request: its number is too far above `lowest_open`, or
+/// its process has too many replicas.
 ///
-/// No replica is dropped to make room, because late copies of its requests would then be granted again.
+/// No replica is evicted to make room, because late copies of its requests would then be granted again.
 fn exceeds_limits(
     cx: &LeaseContext<'_>,
     owner: RaftId,
     request: RequestNumber,
     lowest_open: RequestNumber,
 ) -> bool {
-    let raft_ids = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
-    let too_many = raft_ids == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
+    let replicas = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
+    let too_many = replicas == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
     let too_far = request >= lowest_open.max(cx.table.lowest_open_of(owner)).after(MAX_OPEN);
     too_far || too_many
 }

@@ -252,6 +252,7 @@ fn lease_is_not_renewed_when_its_end_is_appended() {
         leader.acquire(0, 1, 1, spec("a"));
         leader.commit(0);
         leader.replies();
+
         // One renewal waits for its round, another one arrives after the end is appended.
         leader.renew(4000, 1, 101);
         match end {
@@ -263,6 +264,7 @@ fn lease_is_not_renewed_when_its_end_is_appended() {
         }
         leader.renew(20_001, 1, 101);
         leader.round();
+
         let is_refused = |(to, reply): &Reply| {
             *to == raft_id(2) || matches!(reply, LockReply::NotHeld { tokens, .. } if tokens == &[Token(101)])
         };
@@ -322,9 +324,11 @@ fn list_contains_time_held_and_waited() {
     leader.commit(2000);
     leader.acquire(3000, 2, 1, spec("a"));
     leader.commit(4000);
+
     // Neither a renewal nor a keepalive starts the time again.
     leader.renew(5000, 1, 101);
     leader.wait(5000, 2, 1);
+
     let ages = |leader: &mut Leader, now| {
         let list = LockCall::List {
             request: RequestNumber(9),
@@ -344,10 +348,12 @@ fn list_contains_time_held_and_waited() {
             .map(|row| row.age_ms)
             .collect::<Vec<_>>()
     };
+
     assert_eq!(ages(&mut leader, 6000), [4000, 2000]);
     leader.release(6000, 1, 101);
     leader.commit(6500);
     assert_eq!(ages(&mut leader, 7000), [500]);
+
     // A new leader has applied the same entries.
     leader.serve(8000);
     assert_eq!(ages(&mut leader, 8100), [1600]);
@@ -471,6 +477,7 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
         leader.acquire(0, 2, 1, spec("a"));
         leader.commit(0);
         leader.wait(900, 2, 1);
+
         leader.call(1000, 3, &revoke);
         leader.commit(1000);
         let replies = leader.replies();
@@ -478,11 +485,13 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
             tokens: vec![Token(101)],
         };
         assert!(replies.contains(&(raft_id(1), stop_reply.clone())));
+
         // Renewals do not extend a revoked lease.
         leader.renew(1100, 1, 101);
         leader.round();
         assert_eq!(leader.replies(), [(raft_id(1), stop_reply)]);
         assert_eq!(leader.deadline(101), Some(10_100));
+
         if stops {
             leader.release(1200, 1, 101);
         } else {
@@ -506,6 +515,7 @@ fn every_revocation_is_answered_when_there_are_many() {
     }
     leader.commit(0);
     leader.replies();
+
     for request in 1..=MANY {
         let token = 100 + request;
         leader.call(
@@ -518,6 +528,7 @@ fn every_revocation_is_answered_when_there_are_many() {
         );
     }
     leader.commit(1000);
+
     let replies = leader.replies();
     let is_answered = |&request: &u64| {
         replies.contains(&(
@@ -529,6 +540,7 @@ fn every_revocation_is_answered_when_there_are_many() {
         ))
     };
     assert_eq!((1..=MANY).filter(is_answered).count() as u64, MANY);
+
     // A reply may be lost. Another copy of the call gets the same reply while the lock is held.
     leader.call(
         1200,
@@ -565,8 +577,8 @@ fn waiters_are_not_granted_while_group_is_closed() {
     assert_eq!(leader.token_of(2, 1), Some(102));
 }
 
-/// The lock is granted to the next waiter when the cancel is appended. So the cancel has to free the lock when it is
-/// applied.
+/// The lock is granted to the next waiter when the cancel is appended. So the cancel has to free the lock
+/// when it is applied.
 #[test]
 fn late_cancel_frees_lock_below_lowest_open() {
     let mut leader = Leader::new(0);
@@ -599,16 +611,19 @@ fn unknown_request_is_reported_to_client() {
     assert_eq!(leader.replies(), [(raft_id(1), LockReply::Unknown { requests })]);
 }
 
-/// Like [`Client`](crate::locks::Client), the waiter sends a `lowest_open` above its waiting request.
-/// So that request does not block later requests.
+/// Like [`Client`](crate::locks::Client), the waiter sends a `lowest_open` above its waiting request. So that
+/// request does not block later requests.
 #[test]
 fn long_waiter_can_request_other_locks() {
     let mut leader = Leader::new(0);
     leader.acquire(0, 1, 1, spec("a"));
     leader.acquire(0, 2, 1, spec("a"));
     leader.commit(0);
+
     for request in 2..=3 * MAX_OPEN {
-        let (sent_at, lowest_open, spec) = (SentAt(0), request, spec("b"));
+        let sent_at = SentAt(0);
+        let lowest_open = request;
+        let spec = spec("b");
         leader.call(
             0,
             2,
@@ -624,6 +639,7 @@ fn long_waiter_can_request_other_locks() {
         leader.release(0, 2, token);
         leader.commit(0);
     }
+
     // A message with a lower `lowest_open` has no effect on the table.
     leader.acquire(0, 2, 3 * MAX_OPEN + 1, spec("b"));
     leader.wait(1, 2, 1);

@@ -1,8 +1,8 @@
 //! Watches: clients that are notified when a lock changes.
 //!
-//! A notification is only a hint, so it does not wait for a quorum round. A leader that was replaced without noticing
-//! it reports no changes, and the client repeats the watch at the next leader. Clients that need the exact state
-//! request a list.
+//! A notification is only a hint, so it does not wait for a quorum round. A leader that has been replaced
+//! without noticing reports no changes, and the client repeats its watch with the next leader. Clients that
+//! need the exact state request a list.
 
 use super::{Actions, LeaseContext};
 use crate::base::{Duration, Instant, NodeId, RaftId};
@@ -13,17 +13,26 @@ use crate::locks::numbers::RequestNumber;
 use crate::locks::table::Table;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of watches. Beyond it, the leader reports a possible change each time a client repeats its call.
+/// Maximum number of watches. Beyond it, the leader reports a possible change whenever a client repeats its
+/// call.
 const MAX_WATCHES: usize = 4096;
-/// How long a watch is kept after the last call of its client.
+/// How long a watch is kept after its client's last call.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The watch of one client.
+/// Identifies a watch. Ordered by key first, so that all watches of a lock are adjacent.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct WatchId {
+    key: Key,
+    owner: RaftId,
+    request: RequestNumber,
+}
+
+/// One client's watch of one lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Watch {
-    /// Rises with each change of the lock. It begins at the leader's clock, so that a client receives a new number from
-    /// a new leader too. A number that followed from the state of the lock would not do: the client may have read the
-    /// lock in another state in between, whose notification was lost.
+    /// Increases with every change to the lock. It starts from the leader's clock, so that a new leader also
+    /// gives the client a new number. Deriving it from the lock's state would not work: the client may have
+    /// read the lock in an intermediate state whose notification was lost.
     version: u64,
     /// When the client last repeated its call.
     called_at: Instant,
@@ -32,16 +41,15 @@ struct Watch {
 /// The watches at a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Watches {
-    /// The watches by lock, client and request number.
-    watches: BTreeMap<(Key, RaftId, RequestNumber), Watch>,
+    watches: BTreeMap<WatchId, Watch>,
     /// The locks that have changed since the last notification.
     changed: BTreeSet<Key>,
 }
 
 impl Watches {
-    /// Reports the current version of a lock, and from now on each change.
+    /// Reports the current version of a lock, and every change from now on.
     ///
-    /// There is always a reply, because the client would take silence for a leader that is unreachable.
+    /// There is always a reply, because the client would take silence to mean that the leader is unreachable.
     pub(super) fn watch(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -50,51 +58,64 @@ impl Watches {
         key: &Key,
         actions: &mut Actions,
     ) {
-        let id = (key.clone(), from, request);
-        let version = self
-            .watches
-            .remove(&id)
-            .map_or(cx.now.as_nanos(), |watch| watch.version);
+        let id = WatchId {
+            key: key.clone(),
+            owner: from,
+            request,
+        };
+        let version = match self.watches.remove(&id) {
+            Some(watch) => watch.version,
+            None => cx.now.as_nanos(),
+        };
+
+        // Watches have no timer. Stale ones are only removed when their room is needed.
         if self.watches.len() >= MAX_WATCHES {
             self.watches
                 .retain(|_, watch| cx.now - watch.called_at < WATCH_TIMEOUT);
         }
         if self.watches.len() < MAX_WATCHES {
-            self.watches.insert(
-                id,
-                Watch {
-                    version,
-                    called_at: cx.now,
-                },
-            );
+            let watch = Watch {
+                version,
+                called_at: cx.now,
+            };
+            self.watches.insert(id, watch);
         }
-        actions
-            .replies
-            .push((from, LockReply::Watched { request, version }));
+
+        actions.reply(from, LockReply::Watched { request, version });
     }
 
     /// Records which lock an effect has changed.
     pub(super) fn record(&mut self, cx: &LeaseContext<'_>, effect: &Effect) {
-        if !self.watches.is_empty() {
-            self.changed.extend(changed_key(effect, cx.table).cloned());
+        if !self.watches.is_empty()
+            && let Some(key) = changed_key(effect, cx.table)
+        {
+            self.changed.insert(key.clone());
         }
     }
 
-    /// Notifies the clients that watch a changed lock. Each watch gets one notification for all recorded changes,
-    /// because one entry can free thousands of units of a lock.
+    /// Notifies the clients that watch a changed lock. Each watch gets one notification for all recorded
+    /// changes, because one entry can free thousands of units of a lock.
     pub(super) fn notify(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
-        let lowest_id = RaftId::first(NodeId::from_bytes([0; 16]));
         while let Some(key) = self.changed.pop_first() {
-            let watches = self
-                .watches
-                .range_mut((key.clone(), lowest_id, RequestNumber(0))..);
-            for (&(_, owner, request), watch) in watches.take_while(|((watched, ..), _)| *watched == key) {
-                let version = watch.version + 1;
-                watch.version = version;
+            let first = WatchId {
+                key: key.clone(),
+                owner: RaftId::first(NodeId::from_bytes([0; 16])),
+                request: RequestNumber(0),
+            };
+
+            for (id, watch) in self.watches.range_mut(first..) {
+                if id.key != key {
+                    break;
+                }
+
+                // A stale watch is not notified, but its client sees the new version if it calls again.
+                watch.version += 1;
                 if cx.now - watch.called_at < WATCH_TIMEOUT {
-                    actions
-                        .replies
-                        .push((owner, LockReply::Watched { request, version }));
+                    let reply = LockReply::Watched {
+                        request: id.request,
+                        version: watch.version,
+                    };
+                    actions.reply(id.owner, reply);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The record of a witness, as one line of text (docs/design/wire.md).
+//! The witness record, encoded as one line of text (docs/design/wire.md).
 
 use crate::base::{
     Config, Duration, GroupId, MAX_CLUSTER_SIZE, MAX_NAME, MAX_TTL, NodeId, RaftId, RecordVersion, canonical,
@@ -32,35 +32,41 @@ pub struct WitnessRecord {
     pub term: Term,
     /// A random number, so that no record is written twice.
     pub nonce: u128,
-    /// Higher than the number of each write of the group that the writer knew of. 0 if the record has none.
+    /// A sequence number, higher than that of every write by the group that the writer knew of. 0 if the
+    /// record has none.
     pub number: u64,
-    /// While this is the record, each lease ends at most this long after the record was stored. Whole milliseconds.
+    /// While this record is current, every lease ends at most this long after it was stored. A whole number
+    /// of milliseconds.
     pub hold: Duration,
-    /// No token of the group, or of an earlier group, is higher.
+    /// An upper bound on the tokens of this group and all earlier ones.
     pub ceiling: u64,
-    /// The name of the node that wrote the record, for people.
+    /// The name of the node that wrote the record, for human readers.
     pub leader: String,
-    /// The `cluster_name` of that node, for people. Empty if the record has none.
+    /// The `cluster_name` of that node, for human readers. Empty if the record has none.
     pub cluster_name: String,
-    /// The processes that have a seat, with their addresses. The writer comes first, with up to four addresses.
+    /// The processes that have a seat, with their addresses. The writer comes first, with up to four
+    /// addresses.
     pub seats: Vec<(NodeId, SocketAddr)>,
     /// The replica that may promote itself to the leader of a later term, if the group has two seats.
     pub standby: Option<RaftId>,
-    /// The records of jobs, as text.
+    /// The job records, encoded as text.
     pub(crate) runs: String,
 }
 
 impl WitnessRecord {
-    /// Reads a record. Fields at the end that this version does not know are ignored. A `hold` above the limit of
-    /// `max_ttl`, 300 s, counts as that limit. Returns `None` if the text is not a record.
+    /// Parses a record. Trailing fields that this version does not know are ignored. A `hold` above 300 s,
+    /// the limit for `max_ttl`, is clamped to that limit. Returns `None` if the text is not a record.
     pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         if text.len() > MAX_LEN || words.next() != Some(FORMAT) {
             return None;
         }
+
+        // Optional fields can be anywhere in the line, whereas required ones come first, in a fixed order.
         let optional = |name: &str| text.split(' ').find_map(|word| word.strip_prefix(name));
         let seats = optional("seats=").unwrap_or_default().split(',');
         let mut field = |name: &str| words.next()?.strip_prefix(name)?.strip_prefix('=');
+
         Some(Self {
             group: match field("group")? {
                 "none" => None,
@@ -68,7 +74,9 @@ impl WitnessRecord {
             },
             term: field("term")?.parse().ok()?,
             nonce: u128::from_str_radix(field("write")?, 16).ok()?,
-            number: optional("number=").and_then(|it| it.parse().ok()).unwrap_or(0),
+            number: optional("number=")
+                .and_then(|number| number.parse().ok())
+                .unwrap_or(0),
             hold: Duration::from_millis(field("hold_ms")?.parse().ok()?).min(*MAX_TTL.end()),
             ceiling: field("ceiling")?.parse().ok()?,
             leader: Self::printable(field("leader")?),
@@ -79,12 +87,12 @@ impl WitnessRecord {
         })
     }
 
-    /// Returns the records of jobs that this record carries.
+    /// Returns the job records that this record carries.
     pub fn runs(&self) -> impl Iterator<Item = (Key, RunRecord)> {
         text::parse(&self.runs)
     }
 
-    /// Returns the name and the first address of the node that wrote the record, for people.
+    /// Returns the name and the first address of the node that wrote the record, for human readers.
     pub fn writer(&self) -> String {
         match self.seats.first() {
             Some((_, addr)) => format!("{:?} at {addr}", self.leader),
@@ -103,10 +111,13 @@ impl WitnessRecord {
     /// Returns the `cluster_name` of the writer, if it differs from the name in these settings.
     pub(crate) fn other_cluster(&self, config: &Config) -> Option<&str> {
         let name = self.cluster_name.as_str();
-        (!name.is_empty() && name != Self::printable(&config.cluster_name)).then_some(name)
+        if name.is_empty() || name == Self::printable(&config.cluster_name) {
+            return None;
+        }
+        Some(name)
     }
 
-    /// Returns a name as one word of ASCII that is safe in a log.
+    /// Returns a name as a single ASCII word that is safe to log.
     pub(crate) fn printable(name: &str) -> String {
         let replace = |char: char| if char.is_ascii_graphic() { char } else { '_' };
         name.chars().take(MAX_NAME).map(replace).collect()
@@ -116,8 +127,10 @@ impl WitnessRecord {
 fn parse_seat(text: &str) -> Option<(NodeId, SocketAddr)> {
     let (node, addr) = text.split_once('@')?;
     let addr = canonical(addr.parse().ok()?);
-    let is_usable = addr.port() != 0 && is_shareable(addr.ip());
-    is_usable.then_some((node.parse().ok()?, addr))
+    if addr.port() == 0 || !is_shareable(addr.ip()) {
+        return None;
+    }
+    Some((node.parse().ok()?, addr))
 }
 
 fn parse_replica(text: &str) -> Option<RaftId> {
@@ -151,6 +164,8 @@ impl fmt::Display for WitnessRecord {
             self.ceiling,
             self.leader
         )?;
+
+        // The remaining fields are optional, and left out when they are empty.
         if !self.cluster_name.is_empty() {
             write!(f, " cluster={}", self.cluster_name)?;
         }

@@ -251,7 +251,8 @@ fn invalid_record_is_never_replaced() {
     }
 }
 
-/// The leader before may allow for less drift than this process. The search gives all processes the same bound.
+/// The leader before may allow for less drift than this process. The search gives all processes the same
+/// bound.
 #[test]
 fn inherited_mandate_counts_from_campaign_and_allows_for_drift() {
     let creator = RaftId::first(NodeId::from_bytes([1; 16]));

@@ -1,15 +1,15 @@
-//! The record of one job: its last finished run, and how its latest attempts have ended.
+//! The record of one job: its last finished run, and how its latest attempts ended.
 
 use crate::base::WallTime;
 use crate::locks::key::Key;
 use core::fmt;
 
-/// How an attempt at a run has ended.
+/// How an attempt at a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RunOutcome {
     /// The work is done. The run has finished, and is not repeated.
     Succeeded,
-    /// The work has returned an error, or has exceeded its time limit.
+    /// The work returned an error or exceeded its time limit.
     Failed {
         /// Whether the next replica repeats the run. Otherwise the run has finished.
         retry: bool,
@@ -36,12 +36,12 @@ impl fmt::Display for RunOutcome {
     }
 }
 
-/// An attempt at a run that has ended.
+/// A completed attempt at a run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt {
     /// When the run was planned.
     pub due: WallTime,
-    /// When the attempt ended, by the clock of its node.
+    /// When the attempt ended, by its node's clock.
     pub ended: Option<WallTime>,
     /// How it ended.
     pub outcome: RunOutcome,
@@ -52,7 +52,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns an attempt of which nothing else is known.
+    /// Returns an attempt about which nothing else is known.
     pub const fn new(due: WallTime, outcome: RunOutcome) -> Self {
         Self {
             due,
@@ -69,22 +69,23 @@ impl Attempt {
 pub struct RunRecord {
     /// When the last finished run was planned. `None` if no run has finished since the last removal.
     pub due: Option<WallTime>,
-    /// Token of the lock under which that run has finished or the record was removed. It is the token of the previous
-    /// record if tokens have fallen.
+    /// Token of the lock under which that run finished or the record was removed. If tokens have fallen, this
+    /// is the previous record's token.
     pub token: u64,
     /// The last removal before this record: the highest token that it cancels. 0 if there was no removal.
     pub removal: u64,
-    /// The last attempt that has succeeded.
+    /// The last successful attempt.
     pub success: Option<Attempt>,
-    /// The last attempt that has failed or was interrupted, unless its run or a later run has succeeded.
+    /// The last attempt that failed or was interrupted, unless its run or a later run has succeeded.
     pub setback: Option<Attempt>,
 }
 
 impl RunRecord {
-    /// Returns the record that the holder of `token` writes. `last` is the record that it has read. Without an attempt,
-    /// the result is a removal.
+    /// Returns the record that the holder of `token` writes. `last` is the record that it has read. Without
+    /// an attempt, the result is a removal.
     pub(in crate::locks) fn after(last: Option<&Self>, token: u64, attempt: Option<&Attempt>) -> Self {
         let mut record = last.cloned().unwrap_or_default();
+
         // Tokens can fall from one group to the next, and a removal has to cancel all earlier records.
         let token = token.max(record.token);
         let Some(attempt) = attempt else {
@@ -94,7 +95,9 @@ impl RunRecord {
                 ..Self::default()
             };
         };
-        // The token of another attempt would save the earlier run from a removal that this holder does not know.
+
+        // Only a final attempt updates the token. Any other would shield the earlier run from a removal that
+        // this holder does not know about.
         if attempt.outcome.is_final() {
             record.due = record.due.max(Some(attempt.due));
             record.token = token;
@@ -114,8 +117,10 @@ impl RunRecord {
 
     /// Returns the length of the names in this record, in bytes.
     pub(super) fn name_bytes(&self) -> usize {
-        let hosts = self.attempts().filter_map(|attempt| attempt.host.as_ref());
-        hosts.map(|host| host.len()).sum()
+        self.attempts()
+            .filter_map(|attempt| attempt.host.as_ref())
+            .map(|host| host.len())
+            .sum()
     }
 
     fn add(&mut self, attempt: &Attempt) {
@@ -123,7 +128,8 @@ impl RunRecord {
             RunOutcome::Succeeded => &mut self.success,
             RunOutcome::Failed { .. } | RunOutcome::Interrupted => &mut self.setback,
         };
-        // The attempt that has finished a run is its last one, even if the clocks of the hosts differ.
+
+        // The attempt that finished a run counts as its last, even if the hosts' clocks disagree.
         let rank = |attempt: &Attempt| (attempt.due, attempt.outcome.is_final());
         if slot
             .as_ref()
@@ -131,26 +137,36 @@ impl RunRecord {
         {
             *slot = Some(attempt.clone());
         }
-        let succeeded = self.success.as_ref().map(|success| success.due);
-        self.setback.take_if(|setback| Some(setback.due) <= succeeded);
+
+        // A setback is obsolete once its run, or a later one, has succeeded.
+        if let Some(success) = &self.success
+            && let Some(setback) = &self.setback
+            && setback.due <= success.due
+        {
+            self.setback = None;
+        }
     }
 
-    /// Returns the record with the later `due`, and with the latest attempts of both. A removal cancels a record with a
-    /// lower token, unless the writer of that record knew of the removal.
+    /// Returns the record with the later `due`, and with the latest attempts of both. A removal cancels a
+    /// record with a lower token, unless that record's writer knew of the removal.
     pub(super) fn merge(&self, other: &Self) -> Self {
         let removal = self.removal.max(other.removal);
         let is_valid = |record: &Self| record.removal == removal || record.token > removal;
         let rank = |record: &&Self| (is_valid(record), record.due, record.token);
-        let [loser, winner] = match rank(&self) <= rank(&other) {
-            true => [self, other],
-            false => [other, self],
+        let (loser, winner) = if rank(&self) <= rank(&other) {
+            (self, other)
+        } else {
+            (other, self)
         };
+
         let mut merged = Self {
             removal,
             ..winner.clone()
         };
         if is_valid(loser) {
-            loser.attempts().for_each(|attempt| merged.add(attempt));
+            for attempt in loser.attempts() {
+                merged.add(attempt);
+            }
         }
         merged
     }

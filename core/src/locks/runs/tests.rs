@@ -80,7 +80,8 @@ fn only_final_outcome_finishes_a_run_and_last_success_stays() {
 }
 
 quickcheck! {
-    /// Each record is written by a holder that has read the one before. Processes hand them over in any order.
+    /// Each record is written by a holder that has read the one before. Processes hand them over in any
+    /// order.
     fn last_record_wins_in_any_order(steps: Vec<(u8, bool)>, order: Vec<usize>) -> bool {
         let mut records = Vec::from([run(0, 1)]);
         for (number, (token, is_removal)) in (1..).zip(steps) {
@@ -168,10 +169,12 @@ fn pages_list_each_finished_run_once_when_keys_are_short_or_long() {
         for number in 0..300 {
             runs.insert(&key(number), &run(number, 1), 1 << 20);
         }
+
         // More removals than a page has rows must not look like the end of the list.
         for number in 0..100 {
             runs.insert(&key(number), &after(None, 2, None), 1 << 20);
         }
+
         let mut listed: Vec<(Key, RunRecord)> = Vec::new();
         loop {
             let page = runs.page(listed.last().map(|(key, _)| key));
@@ -181,6 +184,7 @@ fn pages_list_each_finished_run_once_when_keys_are_short_or_long() {
             }
             listed.extend(page);
         }
+
         assert!(
             listed
                 .into_iter()

@@ -1,4 +1,4 @@
-//! The records of jobs in the record of a witness, as one word (docs/design/wire.md).
+//! The job records inside the witness record, encoded as one word (docs/design/wire.md).
 
 use super::{Attempt, RunOutcome, RunRecord, Runs};
 use crate::base::WallTime;
@@ -7,11 +7,18 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Maximum length of the text, in bytes. With the other fields, a record of a witness stays below 8,192 bytes.
+/// Maximum length of the text, in bytes. With the other fields, a witness record stays below 8,192 bytes.
 pub(crate) const ROOM: usize = 3400;
-/// More records than this never fit.
+/// An upper bound on the number of records that fit.
 const MAX_RECORDS: usize = ROOM / 8;
 const MICROS_PER_SECOND: u64 = 1_000_000;
+
+/// Whether an entry includes the last attempt that left its run unfinished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Setback {
+    Include,
+    Omit,
+}
 
 /// The records that a write to the witness carries.
 #[derive(Debug)]
@@ -22,7 +29,7 @@ pub(crate) struct Carried {
 }
 
 impl Carried {
-    /// Merges the records of a table with the `stored` records of the witness, and keeps the latest runs that fit.
+    /// Merges a table's records with those `stored` in the witness, and keeps the latest runs that fit.
     pub(crate) fn new(table: &Runs, stored: impl Iterator<Item = (Key, RunRecord)>) -> Self {
         let mut merged = Runs::default();
         let newest = table.newest_first().take(MAX_RECORDS);
@@ -30,9 +37,10 @@ impl Carried {
             let record = table.get(&key).map_or(given.clone(), |known| known.merge(&given));
             merged.insert(&key, &record, usize::MAX);
         }
+
         let all: String = merged
             .newest_first()
-            .map(|(key, record)| encode(key, record, true))
+            .map(|(key, record)| encode(key, record, Setback::Include))
             .collect();
         if all.len() <= ROOM {
             return Self {
@@ -40,102 +48,123 @@ impl Carried {
                 is_full: false,
             };
         }
-        // An attempt that did not finish its run decides nothing, so those attempts are left out first.
+
+        // An attempt that did not finish its run decides nothing, so leave those out first, and then the
+        // oldest runs.
         let mut text = String::new();
         for (key, record) in merged.newest_first() {
-            let entry = encode(key, record, false);
+            let entry = encode(key, record, Setback::Omit);
             if text.len() + entry.len() > ROOM {
                 let is_full = record.due.is_some();
                 return Self { text, is_full };
             }
             text.push_str(&entry);
         }
+
         Self { text, is_full: false }
     }
 }
 
-/// Returns the entry of a job, which is empty if there is nothing to keep.
-fn encode(key: &Key, record: &RunRecord, with_setback: bool) -> String {
-    let escape = |byte: u8| match byte.is_ascii_graphic() && !b"%,;".contains(&byte) {
-        true => String::from(char::from(byte)),
-        false => format!("%{byte:02x}"),
-    };
-    let setback = match record
-        .setback
-        .as_ref()
-        .map(|setback| (setback.outcome, setback.due))
-    {
-        Some((RunOutcome::Failed { retry: true }, due)) if with_setback => {
-            format!(",f{}", encode_time(Some(due)))
-        }
-        Some((RunOutcome::Interrupted, due)) if with_setback => format!(",i{}", encode_time(Some(due))),
-        _ if record.due.is_none() && record.removal == 0 => return String::new(),
+/// Returns a job's entry, which is empty if there is nothing to keep.
+fn encode(key: &Key, record: &RunRecord, setback: Setback) -> String {
+    let setback = match &record.setback {
+        Some(attempt) if setback == Setback::Include => encode_setback(attempt),
         _ => String::new(),
     };
+    if setback.is_empty() && record.due.is_none() && record.removal == 0 {
+        return String::new();
+    }
+
+    // `+` abbreviates the case in which the last finished run is also the last success.
     let success = record.success.as_ref();
     let succeeded = match success.map(|success| success.due) {
         due if due.is_some() && due == record.due => "+".into(),
         due => encode_time(due),
     };
-    let whole_seconds = |time: WallTime| {
-        WallTime::from_unix_micros(time.as_unix_micros() / MICROS_PER_SECOND * MICROS_PER_SECOND)
-    };
+    let ended = success.and_then(|success| success.ended).map(whole_seconds);
+
     format!(
         "{},{},{:x},{:x},{succeeded},{}{setback};",
-        key.bytes().map(escape).collect::<String>(),
+        escape(key),
         encode_time(record.due),
         record.token,
         record.removal,
-        encode_time(success.and_then(|success| success.ended).map(whole_seconds)),
+        encode_time(ended),
     )
+}
+
+/// Returns the field for an attempt that left its run unfinished, or nothing for a final attempt.
+fn encode_setback(attempt: &Attempt) -> String {
+    match attempt.outcome {
+        RunOutcome::Failed { retry: true } => format!(",f{}", encode_time(Some(attempt.due))),
+        RunOutcome::Interrupted => format!(",i{}", encode_time(Some(attempt.due))),
+        RunOutcome::Failed { retry: false } | RunOutcome::Succeeded => String::new(),
+    }
+}
+
+fn whole_seconds(time: WallTime) -> WallTime {
+    WallTime::from_unix_micros(time.as_unix_micros() / MICROS_PER_SECOND * MICROS_PER_SECOND)
+}
+
+/// Percent-encodes the separators in a key, and every byte that is not a visible ASCII character.
+fn escape(key: &Key) -> String {
+    let mut text = String::new();
+    for byte in key.bytes() {
+        if byte.is_ascii_graphic() && !b"%,;".contains(&byte) {
+            text.push(char::from(byte));
+        } else {
+            text.push_str(&format!("%{byte:02x}"));
+        }
+    }
+    text
 }
 
 fn encode_time(time: Option<WallTime>) -> String {
     let Some(micros) = time.map(WallTime::as_unix_micros) else {
         return String::new();
     };
-    match (micros / MICROS_PER_SECOND, micros % MICROS_PER_SECOND) {
-        (seconds, 0) => format!("{seconds:x}"),
-        (seconds, rest) => format!("{seconds:x}.{rest:x}"),
+
+    let seconds = micros / MICROS_PER_SECOND;
+    match micros % MICROS_PER_SECOND {
+        0 => format!("{seconds:x}"),
+        rest => format!("{seconds:x}.{rest:x}"),
     }
 }
 
-/// Returns the records in a text. It skips malformed entries, and the fields that later versions add to an entry.
+/// Parses the records in a text, skipping malformed entries and any fields that later versions add to an
+/// entry.
 pub(crate) fn parse(text: &str) -> impl Iterator<Item = (Key, RunRecord)> {
     text.split_terminator(';').filter_map(decode)
 }
 
 fn decode(entry: &str) -> Option<(Key, RunRecord)> {
-    let number = |text: &str| u64::from_str_radix(text, 16).ok();
-    let time = |text: &str| {
-        if text.is_empty() {
-            return Some(None);
-        }
-        let (seconds, rest) = text.split_once('.').unwrap_or((text, "0"));
-        let micros = number(seconds)?
-            .checked_mul(MICROS_PER_SECOND)?
-            .checked_add(number(rest)?)?;
-        Some(Some(WallTime::from_unix_micros(micros)))
-    };
     let mut fields = entry.split(',');
     let key = unescape(fields.next()?)?;
-    let due = time(fields.next()?)?;
-    let (token, removal) = (number(fields.next()?)?, number(fields.next()?)?);
+    let due = decode_optional_time(fields.next()?)?;
+    let token = decode_number(fields.next()?)?;
+    let removal = decode_number(fields.next()?)?;
+
     let succeeded = match fields.next()? {
         "+" => due,
-        text => time(text)?.min(due),
+        text => decode_optional_time(text)?.min(due),
     };
-    let ended = time(fields.next()?)?;
+    let ended = decode_optional_time(fields.next()?)?;
     let success = succeeded.map(|due| Attempt {
         ended,
         ..Attempt::new(due, RunOutcome::Succeeded)
     });
+
     let setback = match fields.next().and_then(|text| text.split_at_checked(1)) {
-        Some(("f", text)) => Some(Attempt::new(time(text)??, RunOutcome::Failed { retry: true })),
-        Some(("i", text)) => Some(Attempt::new(time(text)??, RunOutcome::Interrupted)),
+        Some(("f", text)) => Some(Attempt::new(
+            decode_time(text)?,
+            RunOutcome::Failed { retry: true },
+        )),
+        Some(("i", text)) => Some(Attempt::new(decode_time(text)?, RunOutcome::Interrupted)),
+        // A final failure has no field: it is implied by a finished run that is later than the last success.
         _ if succeeded < due => Some(Attempt::new(due?, RunOutcome::Failed { retry: false })),
         _ => None,
     };
+
     let record = RunRecord {
         due,
         token,
@@ -144,6 +173,27 @@ fn decode(entry: &str) -> Option<(Key, RunRecord)> {
         setback,
     };
     Some((key, record))
+}
+
+fn decode_number(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+fn decode_time(text: &str) -> Option<WallTime> {
+    let (seconds, rest) = text.split_once('.').unwrap_or((text, "0"));
+    let micros = decode_number(seconds)?
+        .checked_mul(MICROS_PER_SECOND)?
+        .checked_add(decode_number(rest)?)?;
+    Some(WallTime::from_unix_micros(micros))
+}
+
+/// Decodes a time field that may be empty. Returns `None` if it is malformed, and `Some(None)` if it is
+/// empty.
+fn decode_optional_time(text: &str) -> Option<Option<WallTime>> {
+    if text.is_empty() {
+        return Some(None);
+    }
+    decode_time(text).map(Some)
 }
 
 fn unescape(text: &str) -> Option<Key> {
@@ -178,7 +228,7 @@ mod tests {
             finished(0, RunOutcome::Succeeded, None),
         );
         assert_eq!(
-            encode(&key, &record, true),
+            encode(&key, &record, Setback::Include),
             "a%20job,6b49d200,1000000000000000,0,+,6b49d200;"
         );
     }
@@ -220,7 +270,7 @@ mod tests {
     #[test]
     fn stored_run_is_kept_unless_table_has_its_removal() {
         let (key, record) = (Key::new("a").unwrap(), finished(0, RunOutcome::Succeeded, None));
-        let (stored, mut table) = (encode(&key, &record, true), Runs::default());
+        let (stored, mut table) = (encode(&key, &record, Setback::Include), Runs::default());
         assert_eq!(Carried::new(&table, parse(&stored)).text, stored);
         let removal = RunRecord::after(Some(&record), 5, None);
         table.insert(&key, &removal, usize::MAX);
@@ -236,7 +286,7 @@ mod tests {
                 let outcome = [RunOutcome::Succeeded, RunOutcome::Interrupted, failed, retried][outcome % 4];
                 record = finished(due, outcome, Some(&record));
             }
-            let text = encode(&key, &record, true);
+            let text = encode(&key, &record, Setback::Include);
             text.bytes().all(|byte| byte.is_ascii_graphic()) && parse(&text).eq([(key, record)])
         }
 

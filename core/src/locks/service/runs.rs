@@ -1,4 +1,4 @@
-//! The records of planned runs in the lock service.
+//! The lock service's handling of the records of planned runs.
 
 use super::Service;
 use crate::base::{RaftId, WallTime};
@@ -14,20 +14,21 @@ use crate::locks::tokens::{MAX_CLOCK_BASE, is_plausible_token};
 use crate::raft::Command;
 use alloc::vec::Vec;
 
-/// How the records of jobs in the witness differ from those of a leader.
+/// How the job records in the witness differ from the leader's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct StoredRuns {
     /// Whether the next write would change them.
     are_outdated: bool,
-    /// Whether a job does not fit.
+    /// Whether some job does not fit into the witness record.
     is_full: bool,
 }
 
 impl Service {
-    /// Answers the holder of `token` with the record of its job. `now` is the time of the cluster. There is no answer
-    /// before the members have handed over their records.
+    /// Answers the holder of `token` with the record of its job. `now` is the cluster time. There is no
+    /// answer until the members have handed over their records.
     ///
-    /// The answer needs no quorum round. A table that contains the grant contains all records from before the grant.
+    /// The answer needs no quorum round: a table that contains the grant also contains every record from
+    /// before it.
     pub(crate) fn read_run(
         &self,
         from: RaftId,
@@ -39,6 +40,7 @@ impl Service {
         if !self.table.is_handed_over() {
             return;
         }
+
         if let Some((key, holder)) = self.table.holder(token)
             && holder.owner == from
         {
@@ -48,11 +50,11 @@ impl Service {
                 forgotten: self.table.runs().forgotten(),
                 now,
             };
-            actions.replies.push((from, reply));
+            actions.reply(from, reply);
         }
     }
 
-    /// Answers with one page of the records. There is no answer before the members have handed over their
+    /// Answers with one page of the records. There is no answer until the members have handed over their
     /// records. No lease depends on the answer, so it does not wait for a quorum round.
     pub(crate) fn list_runs(
         &self,
@@ -63,14 +65,12 @@ impl Service {
     ) {
         if self.table.is_handed_over() {
             let runs = self.table.runs().page(after);
-            actions
-                .replies
-                .push((from, LockReply::RunsListed { request, runs }));
+            actions.reply(from, LockReply::RunsListed { request, runs });
         }
     }
 
-    /// Appends the records of a client, unless the table has them. `now` is the time of the cluster. A group takes
-    /// records during its grace too.
+    /// Appends a client's records, unless the table already has them. `now` is the cluster time. A group
+    /// accepts records even during its grace.
     pub(crate) fn record_runs(
         &mut self,
         owner: RaftId,
@@ -84,8 +84,9 @@ impl Service {
             forgotten: batch.forgotten.min(Some(now)),
             records: batch.records.clone(),
         };
+
         if self.table.runs().covers(&batch) {
-            actions.replies.push((owner, LockReply::Recorded { number }));
+            actions.reply(owner, LockReply::Recorded { number });
         } else if !self.raft.is_full() {
             let change = Change::Record {
                 owner,
@@ -97,13 +98,14 @@ impl Service {
         }
     }
 
-    /// Returns whether this leader knows the records that earlier groups have left in the witness. Each record of its
-    /// own group has them.
+    /// Returns whether this leader knows the records that earlier groups have left in the witness. Every
+    /// witness record of its own group carries them.
     pub(crate) fn may_end_handover(&self) -> bool {
         !self.limits.needs_mandate || self.has_own_record()
     }
 
-    /// Appends the records of the witness, and then that each member has handed over its records or has failed.
+    /// Appends the records stored in the witness, followed by the entry stating that every member has handed
+    /// over its records or failed.
     pub(crate) fn end_handover(&mut self) {
         let stored: Vec<_> = self.runs_in_witness().collect();
         let mut stored = stored.into_iter().peekable();
@@ -117,14 +119,19 @@ impl Service {
             };
             self.raft.propose(&change.to_entry());
         }
+
         self.raft.propose(&Change::HandedOver.to_entry());
     }
 
+    /// Returns the job records stored in the witness, skipping those with implausible tokens.
     fn runs_in_witness(&self) -> impl Iterator<Item = (Key, RunRecord)> {
-        let stored = self.witness.record().into_iter().flat_map(|record| record.runs());
-        stored.filter(|(_, run)| {
-            is_plausible_token(run.token.max(run.removal), self.raft.floor(), MAX_CLOCK_BASE)
-        })
+        self.witness
+            .record()
+            .into_iter()
+            .flat_map(|record| record.runs())
+            .filter(|(_, run)| {
+                is_plausible_token(run.token.max(run.removal), self.raft.floor(), MAX_CLOCK_BASE)
+            })
     }
 
     /// Returns the records for the next write to the witness.
@@ -132,14 +139,13 @@ impl Service {
         Carried::new(self.table.runs(), self.runs_in_witness())
     }
 
-    /// Compares the records in the table with those in the witness, after a change of either.
+    /// Compares the records in the table with those in the witness, after either has changed.
     pub(super) fn compare_runs(&mut self) {
         self.stored_runs = match self.witness.record() {
             Some(record) if self.raft.leadership().is_some() => {
                 let Carried { text, is_full } = self.carried_runs();
-                let are_outdated = text != record.runs;
                 StoredRuns {
-                    are_outdated,
+                    are_outdated: text != record.runs,
                     is_full,
                 }
             }
@@ -152,31 +158,37 @@ impl Service {
         self.stored_runs.are_outdated && self.has_own_record()
     }
 
-    /// Returns whether this leader has more jobs than fit into the record of the witness.
+    /// Returns whether this leader has more jobs than fit into the witness record.
     pub(crate) const fn has_too_many_jobs(&self) -> bool {
         self.stored_runs.is_full
     }
 
-    /// Returns the records of the first jobs by key, from all sources that this process has.
+    /// Returns the records of the first `limit` jobs in key order, merged from every source that this process
+    /// has.
     pub(crate) fn local_runs(&self, client: &Client, limit: usize) -> Vec<(Key, RunRecord)> {
-        let (mut merged, sources) = (Runs::default(), [self.table.runs(), client.known_runs()]);
+        let sources = [self.table.runs(), client.known_runs()];
         let stored = self.runs_in_witness();
         let first = sources
             .iter()
             .flat_map(|runs| runs.with_attempts(None).take(limit));
+
+        let mut merged = Runs::default();
         for (key, record) in first.chain(stored) {
-            // Another source can have the removal of the record.
+            // Another source may know that the record was removed.
             for record in sources.iter().filter_map(|runs| runs.get(&key)).chain([&record]) {
                 merged.insert(&key, record, usize::MAX);
             }
         }
+
         merged.with_attempts(None).take(limit).collect()
     }
 
-    /// Returns all records that this replica has. Those in unapplied entries count too: the run has finished, whether
-    /// or not its entry is ever committed, and a follower learns of a commit only with the next message.
+    /// Returns all records that this replica has. Those in unapplied entries count too: the run has finished,
+    /// whether or not its entry is ever committed, and a follower only learns of a commit from the next
+    /// message.
     pub(crate) fn known_runs(&self) -> Vec<RunBatch> {
         let mut batches = Vec::from([self.table.runs().to_batch()]);
+
         let entries = self.raft.log().into_iter().flat_map(|log| log.iter());
         for (_, entry) in entries.filter(|&(index, _)| index > self.raft.applied()) {
             if let Command::Data(data) = &entry.command

@@ -163,6 +163,7 @@ fn renewals_and_keepalives_work_when_log_is_full() {
     for _ in 0..LOG_LIMIT {
         full.raft.propose(&Change::Expire { token: Token(0) }.to_entry());
     }
+
     let send = |sent: LockCall, renews: bool| {
         let mut leader = full.clone();
         let replies = call(&mut leader, NOW + Duration::from_secs(4), &sent);
@@ -171,9 +172,13 @@ fn renewals_and_keepalives_work_when_log_is_full() {
         assert_eq!(deadline(&leader) > deadline(&full), renews);
         replies
     };
-    let (sent_at, leases) = (SentAt(2), vec![(token, 5_000)]);
+
+    let sent_at = SentAt(2);
+    let leases = vec![(token, 5_000)];
     let renewed = [LockReply::Renewed { sent_at, leases }];
-    let (tokens, ttl, requests) = (vec![token], 8_000, vec![RequestNumber(2)]);
+    let tokens = vec![token];
+    let ttl = 8_000;
+    let requests = vec![RequestNumber(2)];
     assert_eq!(send(LockCall::Renew { sent_at, tokens }, true), renewed);
     assert_eq!(send(LockCall::Raise { sent_at, token, ttl }, true), renewed);
     assert_eq!(send(acquire(1, "a"), true)[0].granted_token(), Some(token));
@@ -183,6 +188,7 @@ fn renewals_and_keepalives_work_when_log_is_full() {
             request: RequestNumber(2)
         }]
     );
+
     for ignored in [
         acquire(3, "b"),
         LockCall::Release { tokens: vec![token] },
@@ -199,7 +205,8 @@ fn renewals_and_keepalives_work_when_log_is_full() {
     }
 }
 
-/// The work for a snapshot grows with the number of locks. So the log may grow to that length before the next snapshot.
+/// The work for a snapshot grows with the number of locks. So the log may grow to that length before the next
+/// snapshot.
 #[test]
 fn log_is_compacted_when_longer_than_lock_table() {
     let mut leader = leader(1);

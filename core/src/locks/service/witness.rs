@@ -1,14 +1,14 @@
-//! The witness in the lock service: the writes that a replica may send, and the effects of their answers.
+//! The lock service's use of the witness: which writes a replica may send, and what their answers allow.
 
 use super::Service;
-use crate::base::{Duration, Instant, RaftId};
+use crate::base::{Duration, Instant, RaftId, WallTime};
 use crate::event::WitnessCall;
 use crate::locks::mandate::{Allowance, Claim, Permission, Purpose, Signature, WitnessState};
 use crate::locks::{Actions, Leases};
 use crate::raft::{Envelope, Message, SeatChange, Term};
 
-/// Maximum distance from the term of a standby to the term of its record. Only promotions whose answers were lost make
-/// it larger. The limit keeps a damaged record from using up the terms.
+/// How far the record's term may be ahead of the standby's. Only promotions whose answers were lost widen the
+/// gap. The limit keeps a damaged record from using up the terms.
 const MAX_TERM_LEAD: Term = 1 << 20;
 
 impl Service {
@@ -18,9 +18,10 @@ impl Service {
     }
 
     pub(super) fn mandate(&self, now: Instant) -> Allowance {
-        match self.limits.needs_mandate {
-            true => self.witness.allowance(now, &self.raft),
-            false => Allowance::UNLIMITED,
+        if self.limits.needs_mandate {
+            self.witness.allowance(now, &self.raft)
+        } else {
+            Allowance::UNLIMITED
         }
     }
 
@@ -28,37 +29,47 @@ impl Service {
         self.mandate(now).cap(self.table.last_token())
     }
 
-    /// Returns whether this replica may grant locks if it leads. Only a leader with a witness can lack a mandate.
+    /// Returns whether this replica may grant locks if it leads. Only a leader with a witness can lack a
+    /// mandate.
     pub fn has_mandate(&self, now: Instant) -> bool {
         self.cap(now).is_some()
     }
 
-    /// Returns the rest of the mandate, if this replica leads a group with a witness.
+    /// Returns the time left on the mandate, if this replica leads a group with a witness.
     pub fn mandate_left(&self, now: Instant) -> Option<Duration> {
-        let needs_mandate = self.limits.needs_mandate && self.raft.leadership().is_some();
-        needs_mandate.then(|| Duration::from_millis(self.cap(now).unwrap_or(0).into()))
+        if !self.limits.needs_mandate || self.raft.leadership().is_none() {
+            return None;
+        }
+        Some(Duration::from_millis(self.cap(now).unwrap_or(0).into()))
     }
 
-    /// Handles the answer to a read. `now` must be read after the answer has arrived. Returns whether another group
-    /// has replaced the group of this replica, which the caller then abandons.
+    /// Handles the answer to a read. `now` must be read after the answer has arrived. Returns whether another
+    /// group has replaced this replica's group, which the caller then abandons.
     pub fn on_witness_read(&mut self, now: Instant, text: Option<&str>, actions: &mut Actions) -> bool {
         self.witness.on_read(now, text, self.raft.floor());
         self.compare_runs();
-        let (Some(record), Some(ours)) = (self.witness.record(), self.raft.bootstrap()) else {
+
+        let Some(record) = self.witness.record() else {
             return false;
         };
+        let Some(ours) = self.raft.bootstrap() else {
+            return false;
+        };
+
         if record.group != Some(ours.group) {
-            // The ceiling of an earlier group is at most the token base of this group, so such a read is stale.
+            // A stale read shows an earlier group, whose ceiling is at most this group's token base.
             return record.group.is_some() && record.ceiling > ours.token_base;
         }
+
+        // A leader of a later term has written the record, so this one has been replaced.
         if record.term > self.raft.term() && self.raft.leadership().is_some() {
             self.drive(now, actions, |raft, _| raft.step_down());
         }
         false
     }
 
-    /// **SAFETY (own record)** Returns whether this replica leads, and the record is of its group, and of its term or
-    /// an earlier term. A leader writes only over such a record.
+    /// **SAFETY (own record)** Returns whether this replica leads, and the record names its group and either
+    /// its term or an earlier one. A leader only overwrites such a record.
     pub fn has_own_record(&self) -> bool {
         self.raft.leadership().is_some()
             && self
@@ -67,62 +78,80 @@ impl Service {
                 .is_some_and(|record| record.group == self.raft.group() && record.term <= self.raft.term())
     }
 
-    /// **SAFETY (release)** Returns whether all leases of the group have ended, as far as a leader that has written to
-    /// the witness can have given them: this leader has applied its whole log, and the table has no holder.
+    /// **SAFETY (release)** Returns whether all leases that a leader of this group can have given after
+    /// writing to the witness have ended. That is so when this leader has applied its whole log and the table
+    /// has no holders.
     pub fn may_release_witness(&self) -> bool {
-        self.leases.is_some()
+        self.serving.is_some()
             && self.raft.applied() == self.raft.last().index
             && self.table.tokens().next().is_none()
     }
 
-    /// **SAFETY (naming)** Returns the replica that this leader may name as its standby: the other one of exactly two
-    /// seats, once these seats and an entry of the leader's term are committed.
+    /// **SAFETY (naming)** Returns the replica that this leader may name as its standby: the other of exactly
+    /// two seats, once these seats and an entry from the leader's term are committed.
     pub fn possible_standby(&self) -> Option<RaftId> {
-        self.raft.other_seat().filter(|_| self.raft.has_settled_seats())
+        let other = self.raft.other_seat()?;
+        if self.raft.has_settled_seats() {
+            Some(other)
+        } else {
+            None
+        }
     }
 
-    /// Returns whether this leader has written this standby, or that it has none, and no write in flight changes that.
+    /// Returns whether this leader has written this standby (or none) to the witness, and no write in flight
+    /// changes that.
     pub fn has_confirmed_standby(&self, standby: Option<RaftId>) -> bool {
         self.witness.has_confirmed(&self.raft, standby)
     }
 
-    /// **SAFETY (named seats stay)** Returns whether a record can name a standby of this leader, now or later. The
-    /// leader then changes no seat, so each commit, round and election needs that standby.
+    /// **SAFETY (named seats stay)** Returns whether a record can name a standby of this leader, now or
+    /// later. If so, the leader changes no seats, so every commit, round and election needs that standby.
     pub fn may_have_standby(&self) -> bool {
         let seats = self.raft.seats().map_or(0, |seats| seats.len());
         self.limits.needs_mandate && seats < 3 && !self.has_confirmed_standby(None)
     }
 
-    /// Fills or empties a seat. Returns whether the change was appended; after `false` the caller may try again later.
+    /// Fills or empties a seat. Returns whether the change was appended; after `false` the caller may try
+    /// again later.
     pub fn change_seat(&mut self, now: Instant, change: SeatChange, actions: &mut Actions) -> bool {
+        if self.may_have_standby() {
+            return false;
+        }
+
         let had_third_seat = self.raft.seats().is_some_and(|seats| seats.len() >= 3);
-        let is_appended = !self.may_have_standby()
-            && self.drive(now, actions, |raft, out| match change {
-                SeatChange::Fill(replica) => raft.fill_seat(replica),
-                SeatChange::Empty(replica) => raft.empty_seat(replica, out),
-            });
+        let is_appended = self.drive(now, actions, |raft, out| match change {
+            SeatChange::Fill(replica) => raft.fill_seat(replica),
+            SeatChange::Empty(replica) => raft.empty_seat(replica, out),
+        });
+
+        // The change may leave only two seats, so remember that no standby can have been named.
         if is_appended && had_third_seat && self.limits.needs_mandate {
             self.witness.notice_third_seat(&self.raft);
         }
         is_appended
     }
 
-    /// **SAFETY (promotion)** Returns the term that this replica may promote itself to, if the record names it as the
-    /// standby. That term is above the term of the record, and above the replica's own term.
+    /// **SAFETY (promotion)** Returns the term that this replica may promote itself to, if the record names
+    /// it as the standby. That term is above both the record's term and the replica's own term.
     pub fn promotion_term(&self) -> Option<Term> {
         let record = self.witness.record()?;
         let is_named = record.standby == Some(self.raft.id()) && record.group == self.raft.group();
         let is_plausible = record.term <= self.raft.term() + MAX_TERM_LEAD;
-        (is_named && is_plausible).then(|| record.term.max(self.raft.term()) + 1)
+        if !is_named || !is_plausible {
+            return None;
+        }
+
+        Some(record.term.max(self.raft.term()) + 1)
     }
 
-    /// Returns when this process may replace the record that it has read; `None` if it has no record to replace.
+    /// Returns when this process may replace the record that it has read; `None` if it has no record to
+    /// replace.
     pub fn takeover_at(&self) -> Option<Instant> {
         self.witness.takeover_at(self.raft.id().node, self.limits)
     }
 
-    /// Begins a write, and gives up the previous one. `now` must be read before the call is sent. Returns `None` if
-    /// the rules forbid a write with this purpose now.
+    /// Begins a write, giving up on the previous one. `now` must be read before the call is sent. Returns
+    /// `None` if the rules forbid a write with this purpose right now.
     pub fn begin_write(
         &mut self,
         now: Instant,
@@ -132,12 +161,23 @@ impl Service {
         if !self.limits.needs_mandate || !self.raft.is_eligible() {
             return None;
         }
+
+        let claim = self.claim_for(now, purpose, signature.wall)?;
+        let runs = self.carried_runs().text;
+        self.witness
+            .begin_write(now, purpose, claim, runs, signature, self.limits)
+    }
+
+    /// Returns what a write with this purpose would claim, or `None` if the rules forbid that write right
+    /// now.
+    fn claim_for(&self, now: Instant, purpose: Purpose, wall: WallTime) -> Option<Claim> {
         let own = || Claim {
             group: self.raft.group(),
             term: self.raft.term(),
             standby: None,
             token: self.table.last_token(),
         };
+
         let claim = match purpose {
             Purpose::Fill if self.witness.is_empty() => Claim {
                 group: None,
@@ -156,7 +196,7 @@ impl Service {
                 standby: Some(self.possible_standby()?),
                 ..own()
             },
-            // The standby stays named, so that it can repeat a promotion whose answer is lost.
+            // The standby stays named, so that it can retry a promotion whose answer is lost.
             Purpose::Promote => Claim {
                 term: self.promotion_term()?,
                 standby: Some(self.raft.id()),
@@ -167,37 +207,36 @@ impl Service {
                 group: Some(self.raft.next_group(self.witness.next_attempt())),
                 term: 1,
                 standby: None,
-                // SAFETY (ceiling): the tokens of a new group begin above those that the old group could grant.
-                token: self
-                    .token_base(signature.wall, self.witness.record()?.ceiling)
-                    .ok()?,
+                // SAFETY (ceiling): the tokens of a new group begin above those that the old group could
+                // grant.
+                token: self.token_base(wall, self.witness.record()?.ceiling).ok()?,
             },
             _ => return None,
         };
-        let runs = self.carried_runs().text;
-        self.witness
-            .begin_write(now, purpose, claim, runs, signature, self.limits)
+        Some(claim)
     }
 
-    /// Ignores the answer to the open write from now on. The write may still take effect.
+    /// Stops waiting for the answer to the write in flight. The write may still take effect.
     pub fn give_up_write(&mut self) {
         self.witness.give_up_write();
     }
 
-    /// Ends the mandate, and gives up a write that would begin another one.
+    /// Ends the mandate, and gives up on any write that would begin a new one.
     pub fn end_mandate(&mut self) {
         self.witness.end_mandate();
     }
 
-    /// Handles the confirmation of the open write. `now` must be read after it has arrived. If the write
-    /// [takes over](WitnessState::is_taking_over), the caller first abandons the present group.
+    /// Handles the confirmation of the write in flight. `now` must be read after it has arrived. If the write
+    /// [takes over](WitnessState::is_taking_over), the caller first abandons the current group.
     pub fn confirm_write(&mut self, now: Instant, actions: &mut Actions) {
         let had_mandate = self.has_mandate(now);
+
         match self.witness.confirm_write(now) {
-            Some(Permission::Create { group, token_base })
-                if self.raft.create_alone(now, group, token_base, &mut actions.sends) =>
-            {
-                self.witness.on_group_created(group);
+            Some(Permission::Create { group, token_base }) => {
+                let is_created = self.raft.create_alone(now, group, token_base, &mut actions.sends);
+                if is_created {
+                    self.witness.on_group_created(group);
+                }
             }
             // SAFETY (promotion): a later replica of this process may lack committed entries.
             Some(Permission::Promote { standby, term }) if standby == self.raft.id() => {
@@ -205,11 +244,12 @@ impl Service {
             }
             _ => {}
         }
+
         self.resume(now, had_mandate, actions);
         self.compare_runs();
     }
 
-    /// Passes the mandate to the sender of a request for a vote. The request then ends the leadership of this replica.
+    /// Passes the mandate to the sender of a vote request. The request then ends this replica's leadership.
     pub(super) fn pass_mandate_on(&self, now: Instant, request: &Envelope, actions: &mut Actions) {
         if let Message::RequestVote { term, .. } = request.message
             && self.is_addressee(request)
@@ -243,7 +283,7 @@ impl Service {
             && Some(envelope.group) == self.raft.group()
     }
 
-    /// Sends the replies and makes the grants that have waited for a mandate.
+    /// Sends the replies and makes the grants that were waiting for a mandate.
     fn resume(&mut self, now: Instant, had_mandate: bool, actions: &mut Actions) {
         self.settle(now, actions);
         if !had_mandate {

@@ -1,6 +1,6 @@
 //! Encoding of the lock table in snapshots.
 
-use super::{Holder, Lock, Owner, QueuePosition, Record, Request, Table, Waiter};
+use super::{Holder, Holding, Lock, Owner, QueuePosition, Record, Request, Table, Waiter};
 use crate::base::RaftId;
 use crate::locks::codec::metadata;
 use crate::locks::key::Key;
@@ -60,9 +60,10 @@ impl Wire for Runs {
                 .map(|_| Wire::read(reader))
                 .collect::<Option<_>>()?,
         };
-        if !batch.records.is_sorted_by(|(a, _), (b, _)| a < b) {
+        if !batch.records.is_sorted_by(|(left, _), (right, _)| left < right) {
             return None;
         }
+
         let mut runs = Self::default();
         runs.merge(&batch, usize::MAX);
         Some(runs)
@@ -74,25 +75,18 @@ impl Wire for Table {
     fn put(&self, out: &mut impl Output) {
         self.last_token.put(out);
         self.arrivals.put(out);
+
         put_count(self.locks.len(), out);
         for (key, lock) in &self.locks {
             key.put(out);
-            lock.capacity.put(out);
-            put_count(lock.holders.len(), out);
-            for (token, holder) in self.holders_of(lock) {
-                token.put(out);
-                holder.put(out);
-            }
-            put_count(lock.queue.len(), out);
-            for (place, waiter) in &lock.queue {
-                place.arrival.put(out);
-                waiter.put(out);
-            }
+            put_lock(self, lock, out);
         }
+
         put_count(self.owners.len(), out);
         for (raft_id, owner) in &self.owners {
             raft_id.put(out);
             owner.lowest_open.put(out);
+
             // Waiting requests are already in the queues.
             let rest = owner.requests.iter().filter_map(|(&id, request)| match request {
                 Request::Granted(token) => Some((id, *token)),
@@ -100,10 +94,16 @@ impl Wire for Table {
                 Request::Waits(..) => None,
             });
             put_count(rest.clone().count(), out);
-            rest.for_each(|request| request.put(out));
+            for request in rest {
+                request.put(out);
+            }
         }
+
         put_count(self.records.len(), out);
-        self.records.iter().for_each(|record| record.put(out));
+        for record in &self.records {
+            record.put(out);
+        }
+
         self.runs.put(out);
         self.is_handed_over.put(out);
     }
@@ -114,6 +114,7 @@ impl Wire for Table {
             arrivals: reader.u64()?,
             ..Self::default()
         };
+
         for _ in 0..reader.u32()? {
             let key = Key::read(reader)?;
             if table.locks.last_key_value().is_some_and(|(last, _)| *last >= key) {
@@ -122,57 +123,105 @@ impl Wire for Table {
             let lock = read_lock(reader, &key, &mut table)?;
             table.locks.insert(key, lock);
         }
+
         let mut last = None;
         for _ in 0..reader.u32()? {
             let raft_id = RaftId::read(reader)?;
-            if last.replace(raft_id).is_some_and(|last| last >= raft_id) {
+            if last.is_some_and(|last| last >= raft_id) {
                 return None;
             }
-            let owner: &mut Owner = table.owners.entry(raft_id).or_default();
-            owner.lowest_open = Wire::read(reader)?;
-            let mut last = None;
-            for _ in 0..reader.u32()? {
-                let (id, token) = <(RequestNumber, Token)>::read(reader)?;
-                if last.replace(id).is_some_and(|last| last >= id) {
-                    return None;
-                }
-                let request = match token {
-                    Token::NONE => Request::Ended,
-                    token => Request::Granted(token),
-                };
-                if owner.requests.insert(id, request).is_some() {
-                    return None;
-                }
-            }
+            last = Some(raft_id);
+
+            // The entry already exists if the replica is waiting in one of the queues.
+            read_owner(reader, table.owners.entry(raft_id).or_default())?;
         }
+
         for _ in 0..reader.u32()? {
             table.records.push_back(Record::read(reader)?);
         }
+
         table.runs = Wire::read(reader)?;
         table.is_handed_over = Wire::read(reader)?;
         Some(table)
     }
 }
 
-/// Reads the holders and the queue of a lock, and adds them to the other indexes of the table.
+/// Writes a lock's capacity, holders and queue.
+fn put_lock(table: &Table, lock: &Lock, out: &mut impl Output) {
+    lock.capacity.put(out);
+
+    put_count(lock.holders.len(), out);
+    for (token, holder) in table.holders_of(lock) {
+        token.put(out);
+        holder.put(out);
+    }
+
+    put_count(lock.queue.len(), out);
+    for (place, waiter) in &lock.queue {
+        place.arrival.put(out);
+        waiter.put(out);
+    }
+}
+
+/// Reads a replica's granted and ended requests into `owner`.
+fn read_owner(reader: &mut Reader<'_>, owner: &mut Owner) -> Option<()> {
+    owner.lowest_open = Wire::read(reader)?;
+
+    let mut last = None;
+    for _ in 0..reader.u32()? {
+        let (id, token) = <(RequestNumber, Token)>::read(reader)?;
+        if last.is_some_and(|last| last >= id) {
+            return None;
+        }
+        last = Some(id);
+
+        let request = match token {
+            Token::NONE => Request::Ended,
+            token => Request::Granted(token),
+        };
+
+        // The request must not be in a queue as well.
+        let previous = owner.requests.insert(id, request);
+        if previous.is_some() {
+            return None;
+        }
+    }
+
+    Some(())
+}
+
+/// Reads a lock's holders and queue, and adds them to the table's other indexes.
 fn read_lock(reader: &mut Reader<'_>, key: &Key, table: &mut Table) -> Option<Lock> {
     let mut lock = Lock::new(reader.u32()?);
+
     for _ in 0..reader.u32()? {
         let (token, holder) = <(Token, Holder)>::read(reader)?;
         table.bytes += cost(key, &holder.metadata);
+
+        // Each token must have been granted, appear only once, and be in ascending order within its lock.
         if token.0 > table.last_token
             || table.holders.contains_key(&token)
             || lock.holders.last() >= Some(token)
         {
             return None;
         }
+
         lock.holders.push(token, holder.units);
-        table.holders.insert(token, (key.clone(), holder));
+        table.holders.insert(
+            token,
+            Holding {
+                key: key.clone(),
+                holder,
+            },
+        );
     }
+
     for _ in 0..reader.u32()? {
         let (arrival, waiter) = <(u64, Waiter)>::read(reader)?;
         let place = QueuePosition::new(waiter.spec.priority, arrival);
         table.bytes += cost(key, &waiter.spec.metadata);
+
+        // Each waiter must belong to this lock, appear only once, and be in queue order.
         let requests = &mut table.owners.entry(waiter.owner).or_default().requests;
         let previous = requests.insert(waiter.request, Request::Waits(key.clone(), place));
         let last = lock.queue.last_key_value();
@@ -181,5 +230,6 @@ fn read_lock(reader: &mut Reader<'_>, key: &Key, table: &mut Table) -> Option<Lo
         }
         lock.queue.insert(place, waiter);
     }
+
     Some(lock)
 }

@@ -112,7 +112,8 @@ fn free_lock_is_granted_and_held_lock_is_queued() {
         world.acquire(2, 1, spec("a"))[..],
         [Effect::Queued { .. }]
     ));
-    // The table grants nothing while the lock is held, and nothing by itself when it is free: the leader decides.
+    // The table grants nothing while the lock is held, and nothing by itself when it is free: the leader
+    // decides.
     assert!(matches!(world.grant(2, 1, "a")[..], [Effect::NotGranted { .. }]));
     assert!(matches!(
         world.release(1, 101)[..],
@@ -145,9 +146,11 @@ fn request_without_wait_is_denied_with_owner() {
             waiting,
         },
     };
+
     assert_eq!(world.acquire(2, 1, no_wait.clone()), [held(0)]);
     world.acquire(3, 1, spec("a"));
     assert_eq!(world.acquire(2, 2, no_wait.clone()), [held(1)]);
+
     world.acquire(4, 1, spec("a"));
     world.release(1, 101);
     let reason = Denial::Held {
@@ -156,7 +159,8 @@ fn request_without_wait_is_denied_with_owner() {
         left: 0,
         waiting: 2,
     };
-    let (owner, request) = (raft_id(2), RequestNumber(3));
+    let owner = raft_id(2);
+    let request = RequestNumber(3);
     let first = Effect::Denied {
         owner,
         request,
@@ -240,12 +244,14 @@ fn readers_share_lock_and_writer_takes_all() {
 fn request_is_denied_when_capacity_differs() {
     let mut world = World::new();
     world.acquire(1, 1, spec("a"));
+
     let other = LockSpec {
         capacity: 4,
         ..spec("a")
     };
     let reason = Denial::OtherCapacity(1);
-    let (owner, request) = (raft_id(2), RequestNumber(1));
+    let owner = raft_id(2);
+    let request = RequestNumber(1);
     assert_eq!(
         world.acquire(2, 1, other),
         [Effect::Denied {
@@ -254,6 +260,7 @@ fn request_is_denied_when_capacity_differs() {
             reason
         }]
     );
+
     let no_units = LockSpec {
         units: 0,
         ..spec("b")
@@ -287,12 +294,15 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
         request,
         key: None,
     };
+
     world.acquire(1, 1, spec("a"));
     world.release(1, 101);
     assert_eq!(world.acquire(1, 1, spec("a")), [ended(RequestNumber(1))]);
+
     // The same holds for a request that was cancelled before it arrived.
     world.cancel(1, 2);
     assert_eq!(world.acquire(1, 2, spec("a")), [ended(RequestNumber(2))]);
+
     // The same holds for a request below `lowest_open`.
     world.apply(Change::Acquire {
         owner: raft_id(1),
@@ -449,7 +459,9 @@ fn open_requests_below_lowest_open_are_kept() {
         Some(Token(101))
     );
     assert!(world.table.waits_for(raft_id(2), RequestNumber(1)).is_some());
-    // A cancel frees the lock, also below `lowest_open`. Requests that end below `lowest_open` are not stored.
+
+    // A cancel frees the lock, also below `lowest_open`. Requests that end below `lowest_open` are not
+    // stored.
     let effects = world.apply(Change::Cancel {
         owner: raft_id(1),
         request: RequestNumber(1),
@@ -462,6 +474,7 @@ fn open_requests_below_lowest_open_are_kept() {
             ..
         }
     ));
+
     assert_eq!(granted(&world.grant(2, 1, "a")), Some(103));
     world.release(2, 103);
     for node in [1, 2] {
@@ -483,7 +496,8 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         ..raft_id(1)
     };
     world.acquire(1, 1, spec("a"));
-    let (request, lowest_open) = (RequestNumber(1), RequestNumber(0));
+    let request = RequestNumber(1);
+    let lowest_open = RequestNumber(0);
     world.apply(Change::Acquire {
         owner,
         request,
@@ -491,6 +505,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         spec: spec("b"),
         offer: Offer::default(),
     });
+
     // A later replica cannot release the locks of an earlier one.
     assert_eq!(
         world.apply(Change::Release {
@@ -499,6 +514,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         }),
         []
     );
+
     world.apply(Change::DropOwner { node: owner.node });
     assert_eq!(world.table.locks().len(), 0);
     assert!(!world.table.contains_node(owner.node));
@@ -514,9 +530,13 @@ fn newest_records_are_kept_and_lowest_open_ends_requests() {
         world.apply(Change::Revoke { by, token });
         world.apply(Change::Expire { token });
     }
+
     let tokens: Vec<u64> = world.table.records().map(|record| record.token.0).collect();
     assert_eq!(tokens, (102..=101 + MAX_RECORDS as u64).collect::<Vec<_>>());
-    let (owner, request, lowest_open) = (raft_id(1), RequestNumber(900), RequestNumber(900));
+
+    let owner = raft_id(1);
+    let request = RequestNumber(900);
+    let lowest_open = RequestNumber(900);
     world.apply(Change::Cancel {
         owner,
         request,
@@ -530,6 +550,7 @@ fn newest_records_are_kept_and_lowest_open_ends_requests() {
     assert!(
         !world.table.has_ended(owner, RequestNumber(902)) && world.table.has_ended(owner, RequestNumber(899))
     );
+
     let lowest_open = RequestNumber(902);
     world.apply(Change::Cancel {
         owner,

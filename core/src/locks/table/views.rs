@@ -11,24 +11,31 @@ use core::ops::Bound;
 impl Table {
     /// Returns the tokens that a replica holds.
     pub fn tokens_of(&self, owner: RaftId) -> Vec<Token> {
-        let entry = self.owners.get(&owner).into_iter();
-        let held = entry.flat_map(|entry| entry.requests.values());
-        let held = held.filter_map(|request| match request {
-            &Request::Granted(token) => Some(token),
-            Request::Waits(..) | Request::Ended => None,
-        });
-        held.collect()
+        let Some(entry) = self.owners.get(&owner) else {
+            return Vec::new();
+        };
+
+        entry
+            .requests
+            .values()
+            .filter_map(|request| match request {
+                &Request::Granted(token) => Some(token),
+                Request::Waits(..) | Request::Ended => None,
+            })
+            .collect()
     }
 
     /// Returns the holder of a token, and the name of its lock.
     pub fn holder(&self, token: Token) -> Option<(&Key, &Holder)> {
-        self.holders.get(&token).map(|(key, holder)| (key, holder))
+        self.holders
+            .get(&token)
+            .map(|holding| (&holding.key, &holding.holder))
     }
 
     /// Returns the holders of a lock with their tokens, in the order of their grants.
     pub fn holders_of<'a>(&'a self, lock: &'a Lock) -> impl Iterator<Item = (Token, &'a Holder)> {
         lock.tokens()
-            .filter_map(|token| Some((token, self.holder(token)?.1)))
+            .filter_map(|token| Some((token, &self.holders.get(&token)?.holder)))
     }
 
     /// Returns a lock that is held or waited for.
@@ -47,7 +54,8 @@ impl Table {
             .range::<str, _>((Bound::Included(first), Bound::Unbounded))
     }
 
-    /// Returns the process of each replica in the table. A process with several replicas occurs several times.
+    /// Returns the process of each replica in the table. A process with several replicas appears several
+    /// times.
     pub fn owners(&self) -> impl Iterator<Item = NodeId> {
         self.owners.keys().map(|raft_id| raft_id.node)
     }
@@ -62,17 +70,22 @@ impl Table {
         self.owners.contains_key(&raft_id)
     }
 
-    /// Returns the highest number of replicas of one process.
+    /// Returns the largest number of replicas that any one process has in the table.
     pub(crate) fn most_replicas(&self) -> usize {
-        let (mut most, mut last, mut raft_ids) = (0, None, 0);
+        let mut most = 0;
+        let mut current_node = None;
+        let mut replicas = 0;
+
+        // The replicas of one process are adjacent, so look for the longest run.
         for node in self.owners() {
-            raft_ids = if last.replace(node) == Some(node) {
-                raft_ids + 1
-            } else {
-                1
-            };
-            most = most.max(raft_ids);
+            if current_node != Some(node) {
+                current_node = Some(node);
+                replicas = 0;
+            }
+            replicas += 1;
+            most = most.max(replicas);
         }
+
         most
     }
 
@@ -88,7 +101,7 @@ impl Table {
             .flat_map(|(key, lock)| lock.queue.values().map(move |waiter| (key, waiter)))
     }
 
-    /// Returns the number of waiters according to the requests of the owners.
+    /// Returns the number of waiters according to the owners' requests.
     #[cfg(test)]
     pub(crate) fn waiting_requests(&self) -> usize {
         let requests = self.owners.values().flat_map(|entry| entry.requests.values());
@@ -121,7 +134,8 @@ impl Table {
         })
     }
 
-    /// Returns the lowest open request of a replica. Every lower request has ended, unless the table still has it.
+    /// Returns the lowest open request of a replica. Every lower request has ended, unless the table still
+    /// has it.
     pub fn lowest_open_of(&self, owner: RaftId) -> RequestNumber {
         self.owners
             .get(&owner)
@@ -130,14 +144,13 @@ impl Table {
 
     /// Returns whether a process neither holds nor waits for a lock.
     pub fn is_idle(&self, node: NodeId) -> bool {
-        let mut entries = self
-            .owners_of(node)
-            .filter_map(|raft_id| self.owners.get(&raft_id));
-        entries.all(|entry| entry.requests.values().all(|request| *request == Request::Ended))
+        self.owners_of(node)
+            .filter_map(|raft_id| self.owners.get(&raft_id))
+            .all(|entry| entry.requests.values().all(|request| *request == Request::Ended))
     }
 
-    /// Returns the size of the table in bytes: keys and metadata of all holders and waiters, keys of the finished
-    /// runs, and 64 for each of them.
+    /// Returns the size of the table in bytes: the keys and metadata of all holders and waiters, the keys of
+    /// finished runs, and 64 bytes for each of them.
     pub const fn bytes(&self) -> usize {
         self.bytes + self.runs.bytes()
     }
@@ -157,7 +170,7 @@ impl Table {
         self.is_handed_over
     }
 
-    /// Returns the last revocations, the oldest first.
+    /// Returns the most recent revocations, oldest first.
     pub fn records(&self) -> impl Iterator<Item = &Record> {
         self.records.iter()
     }

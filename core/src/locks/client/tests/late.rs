@@ -127,8 +127,8 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
     );
     assert_eq!(acknowledged.poll_timeout(), None);
 
-    // A later leader extends every lease again, also that of a grant which the client never received. So the client
-    // never drops its releases.
+    // A later leader extends every lease again, also that of a grant which the client never received. So the
+    // client never drops its releases.
     let mut unanswered = client_with_pending_releases();
     unanswered.set_leader(at(100), None);
     while let Some(next) = unanswered.poll_timeout().filter(|&next| next < at(60_000)) {
@@ -258,6 +258,7 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
     let mut client = client();
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
+
     client.set_leader(at(10), None);
     client.release(at(10), id, &mut Actions::default()).unwrap();
     for _ in 0..MAX_OPEN - 1 {
@@ -265,6 +266,7 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
         client.release(at(20), id, &mut Actions::default()).unwrap();
     }
     client.acquire(at(20), spec(10_000), None).unwrap();
+
     client.set_leader(at(30), Some((group(), raft_id(2))));
     let mut calls = timeout(&mut client, 50).calls;
     assert!(
@@ -277,6 +279,7 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
         ),
         "{calls:?}"
     );
+
     handle_reply(
         &mut client,
         60,
@@ -296,8 +299,8 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
     );
 }
 
-/// The leader may refuse one copy of an acquire and grant another. Without the cancel, the lock would stay granted,
-/// and no client would use it.
+/// The leader may refuse one copy of an acquire and grant another. Without the cancel, the lock would stay
+/// granted, and no client would use it.
 #[test]
 fn refused_acquire_is_cancelled_when_sent_twice() {
     for copies in 1..=2 {
@@ -344,21 +347,25 @@ fn open_request_ignores_replies_of_other_groups() {
     }
 }
 
-/// The lock is revoked before its grant arrives. The client has released it, so another replica may already hold it.
+/// The lock is revoked before its grant arrives. The client has released it, so another replica may already
+/// hold it.
 #[test]
 fn grant_is_refused_when_revocation_arrived_first() {
     for revoked in [100, 101] {
         let mut client = client();
         client.acquire(at(0), spec(10_000), None).unwrap();
         timeout(&mut client, 0);
+
         assert_eq!(handle_reply(&mut client, 50, &not_held(revoked, true)), []);
         let released = LockReply::Released {
             tokens: vec![Token(revoked)],
         };
         assert_eq!(handle_reply(&mut client, 60, &released), []);
+
         let events = handle_reply(&mut client, 70, &granted(0, 10_000));
         assert_eq!(events.is_empty(), revoked == 101);
         assert_eq!(client.open_requests(), usize::from(revoked == 101));
+
         if revoked == 101 {
             let calls = timeout(&mut client, 70).calls;
             assert!(matches!(
@@ -402,6 +409,7 @@ fn release_is_resent_before_acquire_of_same_lock() {
         timeout(&mut client, 150).calls[..],
         [LockCall::Acquire { .. }]
     ));
+
     // Without the release, this request would be refused because of the client's own lock.
     let spec = LockSpec {
         wait: false,
@@ -423,9 +431,12 @@ fn release_is_resent_before_acquire_of_same_lock() {
         );
         assert!(expected, "{calls:?}");
     }
-    // A new leader may receive the acquire without the release, or the release without the acquire. So both are sent.
+
+    // A new leader may receive the acquire without the release, or the release without the acquire. So both
+    // are sent.
     client.set_leader(at(400), Some((group(), raft_id(2))));
     assert_eq!(timeout(&mut client, 410).calls.len(), 4);
+
     handle_reply(
         &mut client,
         420,

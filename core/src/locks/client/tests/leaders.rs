@@ -13,7 +13,8 @@ fn is_renewal(calls: &[LockCall]) -> bool {
     matches!(calls, [LockCall::Renew { .. }])
 }
 
-/// Without this answer, a best-effort node would search all its leases in each pass for those of other groups.
+/// Without this answer, a best-effort node would search all its leases in each pass for those of other
+/// groups.
 #[test]
 fn client_names_the_group_of_its_present_leader() {
     let mut client = client();

@@ -9,6 +9,7 @@ fn queries_end_with_reply_or_timeout() {
     let list = client.list(at(0), LockFilter::new(), None, at(5000)).unwrap();
     let revoke = client.revoke(at(0), Token(7), at(5000)).unwrap();
     assert_eq!(timeout(&mut client, 0).calls.len(), 2);
+
     // A reply of another kind has no effect.
     let held = true;
     assert_eq!(
@@ -22,7 +23,9 @@ fn queries_end_with_reply_or_timeout() {
         ),
         []
     );
-    let (id, revoked) = (revoke, true);
+
+    let id = revoke;
+    let revoked = true;
     assert_eq!(
         handle_reply(
             &mut client,
@@ -34,7 +37,9 @@ fn queries_end_with_reply_or_timeout() {
         ),
         [LockEvent::Revoked { id, revoked }]
     );
-    let (id, error) = (list, LockError::Timeout);
+
+    let id = list;
+    let error = LockError::Timeout;
     assert_eq!(
         timeout(&mut client, 5000).events,
         [LockEvent::Failed { id, error }]
@@ -53,23 +58,27 @@ fn watch_reports_each_version_once_until_cancelled() {
         request: RequestNumber(id.0),
         version,
     };
+
     assert_eq!(timeout(&mut client, 0).calls, core::slice::from_ref(&call));
     assert_eq!(
         timeout(&mut client, 200).calls,
         core::slice::from_ref(&call),
         "no reply has arrived yet"
     );
+
     let changed = [LockEvent::Changed { id }];
     assert_eq!(handle_reply(&mut client, 210, &watched(1)), changed);
     assert_eq!(handle_reply(&mut client, 220, &watched(1)), []);
     assert_eq!(handle_reply(&mut client, 230, &watched(7)), changed);
     assert_eq!(client.poll_timeout(), Some(at(1200)), "a second after the call");
     assert_eq!(timeout(&mut client, 1200).calls, [call]);
+
     let mut out = Actions::default();
     client.release(at(1240), id, &mut out).unwrap();
     assert_eq!(out, Actions::default());
     assert_eq!(handle_reply(&mut client, 1250, &watched(8)), []);
     assert_eq!(client.poll_timeout(), None);
+
     let mut out = Actions::default();
     assert_eq!(client.release(at(1260), id, &mut out), Err(LockError::UnknownId));
 }

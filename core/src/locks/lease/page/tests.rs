@@ -1,6 +1,7 @@
 //! Tests of filters and pages.
 
 use super::*;
+use crate::base::NodeId;
 use crate::locks::change::{Change, Offer};
 use crate::locks::{LockError, LockRequest, LockSpec};
 use alloc::format;
@@ -81,6 +82,7 @@ fn rows_meet_all_conditions_of_filter() {
             "2 holds jobs/bb"
         ]
     );
+
     assert_eq!(all(&table, &LockFilter::new().held()), holders);
     assert_eq!(all(&table, &LockFilter::new().held().key("jobs/*")), holders[1..]);
     assert_eq!(all(&table, &LockFilter::new().key("jobs/??")), holders[2..]);
@@ -93,8 +95,10 @@ fn rows_meet_all_conditions_of_filter() {
         all(&table, &LockFilter::new().metadata("on", "web-*")),
         ["1 holds jobs/a", "3 waits for jobs/a"]
     );
+
     // An empty value does not match every value.
     assert_eq!(all(&table, &LockFilter::new().metadata("on", "")), [""; 0]);
+
     let error = |filter: LockFilter| filter.error;
     let pattern_error = |field, len, least| Some(LockError::Pattern { field, len, least });
     assert_eq!(error(LockFilter::new().key("")), pattern_error("key", 0, 1));
@@ -109,6 +113,7 @@ fn rows_meet_all_conditions_of_filter() {
         error(LockFilter::new().metadata("", "")),
         pattern_error("name of metadata", 0, 1)
     );
+
     // The tokens are 101, 202 and 303, and so are the remaining milliseconds.
     let soon = LockFilter::new().expires_within(Duration::from_millis(101));
     assert_eq!(all(&table, &soon), holders[1..2]);
@@ -125,10 +130,12 @@ fn pages_contain_each_row_once_despite_changes() {
     }
     let all_rows = all(&table, &LockFilter::new());
     assert_eq!(all_rows.len(), 60);
+
     let mut after = None;
     let mut seen = Vec::new();
     for round in 0.. {
-        let (filter, now) = (LockFilter::new(), Instant::ZERO);
+        let filter = LockFilter::new();
+        let now = Instant::ZERO;
         let page = page(&table, &filter, after.as_ref(), now, |_| None, |_, _| None);
         assert!((1..=2).contains(&page.rows.len()));
         seen.extend(page.rows.iter().map(|row| row.owner.node.to_bytes()[0]));
@@ -136,12 +143,14 @@ fn pages_contain_each_row_once_despite_changes() {
         if after.is_none() {
             break;
         }
+
         // Between two pages, a new lock appears and the first listed process leaves.
         acquire(&mut table, 100, round, &format!("a-{round}"), 0, &[]);
         table.apply(&Change::DropOwner {
             node: raft_id(seen[0]).node,
         });
     }
+
     seen.sort_unstable();
     assert_eq!(seen, (0..60).collect::<Vec<_>>());
 }

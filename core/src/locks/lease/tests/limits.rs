@@ -35,6 +35,7 @@ fn requests_beyond_limits_change_nothing() {
     leader.commit(0);
     leader.replies();
     let before = leader.table.clone();
+
     let short = LockSpec {
         ttl: 999,
         ..spec("a")
@@ -52,6 +53,7 @@ fn requests_beyond_limits_change_nothing() {
         },
     );
     leader.acquire(1, 4, MAX_OPEN, spec("a"));
+
     let denied = |request, reason| (raft_id(4), LockReply::Denied { request, reason });
     assert_eq!(
         leader.replies(),
@@ -63,6 +65,7 @@ fn requests_beyond_limits_change_nothing() {
             denied(RequestNumber(MAX_OPEN), Denial::TooManyRequests),
         ]
     );
+
     leader.commit(1);
     assert_eq!(leader.table, before);
 }
@@ -76,6 +79,7 @@ fn appended_requests_count_for_limits() {
     }
     leader.limits.max_locks = 1;
     leader.acquire(0, 4, 1, spec("b"));
+
     let denied = |client, reason| {
         (
             raft_id(client),
@@ -89,6 +93,7 @@ fn appended_requests_count_for_limits() {
         leader.replies(),
         [denied(3, Denial::TooManyWaiters(1)), denied(4, Denial::TableFull)]
     );
+
     leader.commit(0);
     for _ in 0..=MAX_PENDING {
         leader.renew(0, 1, 101);
@@ -136,8 +141,8 @@ fn requests_without_wait_do_not_count_as_waiters() {
     assert_eq!(waiting(&leader), 1);
 }
 
-/// Tests all sequences of four requests that arrive before any of them is applied. The lock is free, held or waited
-/// for.
+/// Tests all sequences of four requests that arrive before any of them is applied. The lock is free, held or
+/// waited for.
 #[test]
 fn queue_never_exceeds_max_waiters() {
     let kinds = [
@@ -148,6 +153,7 @@ fn queue_never_exceeds_max_waiters() {
         without_wait(units(3, 3)),
         units(1, 1),
     ];
+
     let mut full = 0;
     for number in 0..6_u32.pow(4) {
         let pick = |place: u32| kinds[(number / 6_u32.pow(place) % 6) as usize].clone();
@@ -158,14 +164,17 @@ fn queue_never_exceeds_max_waiters() {
                 leader.acquire(0, client, 1, units(2, 3));
                 leader.commit(0);
             }
+
             for place in 0..4 {
                 leader.acquire(0, 10 + place, 1, pick(place.into()));
             }
             leader.commit(0);
+
             assert!(waiting(&leader) <= limit as usize, "{number} after {before}");
             full += usize::from(waiting(&leader) == limit as usize);
         }
     }
+
     assert!(full > 1000, "{full}");
 }
 
@@ -181,8 +190,8 @@ fn full_table_accepts_waiters_for_existing_locks() {
     assert_eq!(waiting(&leader), 1);
 }
 
-/// Readers hold the lock. When the new requests are applied, it may be free, and be created again with another
-/// capacity.
+/// Readers hold the lock. When the new requests are applied, it may be free, and be created again with
+/// another capacity.
 #[test]
 fn queue_never_exceeds_max_waiters_when_capacity_changes() {
     let mut leader = Leader::new(0);
@@ -230,10 +239,12 @@ fn table_never_exceeds_max_bytes() {
         metadata: Bytes::from_static(metadata),
         ..spec(key)
     };
+
     for (request, spec) in [(1, with("bbb", b"12")), (2, with("b", b"1234"))] {
         leader.acquire(0, 2, request, spec);
         assert_eq!(refused(&mut leader), [(raft_id(2), Denial::TableFull)]);
     }
+
     leader.acquire(0, 2, 3, with("b", b"123"));
     leader.acquire(0, 3, 1, spec("c"));
     assert_eq!(
@@ -241,6 +252,7 @@ fn table_never_exceeds_max_bytes() {
         [(raft_id(3), Denial::TableFull)],
         "pending requests count"
     );
+
     leader.commit(0);
     assert!(leader.token_of(2, 3).is_some());
     leader.acquire(0, 3, 2, spec("a"));
@@ -276,6 +288,7 @@ fn cancel_appends_nothing_when_too_many_replicas_are_known() {
         request: RequestNumber(1),
         lowest_open: RequestNumber(1),
     };
+
     for generation in 0..=MAX_REPLICAS_PER_NODE as u32 {
         leader.with(0, |leases, cx, actions| {
             leases.handle_call(
@@ -293,6 +306,7 @@ fn cancel_appends_nothing_when_too_many_replicas_are_known() {
         leader.commit(0);
     }
     assert_eq!(leader.table.owners().count(), MAX_REPLICAS_PER_NODE);
+
     // The last one is answered as well. Known replicas and other processes can still lock.
     assert_eq!(leader.replies().len(), MAX_REPLICAS_PER_NODE + 1);
     for client in 1..=2 {

@@ -130,14 +130,17 @@ fn overtaken_waiter_is_granted_next_or_dropped_when_silent() {
         leader.acquire(2900, 3, 1, first);
         leader.release(2900, 1, 101);
         assert_eq!(leader.appended.back(), Some(&grant(2, 0)));
+
         // A waiter is not dropped while its grant is appended.
         leader.timeout(3100);
         assert_eq!(leader.appended.back(), Some(&grant(2, 0)));
         leader.commit(3100);
         assert_eq!(leader.token_of(3, 1), Some(102));
+
         if silent {
             leader.timeout(3100);
-            let (owner, request) = (raft_id(2), RequestNumber(1));
+            let owner = raft_id(2);
+            let request = RequestNumber(1);
             assert_eq!(leader.appended, [Change::DropWaiter { owner, request }]);
         } else {
             leader.wait(3200, 2, 1);
@@ -232,17 +235,20 @@ fn no_state_remains_when_all_requests_have_ended() {
             lowest_open: RequestNumber(1),
         },
     );
+
     let revoke = LockCall::Revoke {
         request: RequestNumber(9),
         token: Token(101),
     };
     leader.call(0, 4, &revoke);
     leader.commit(0);
+
     leader.release(10, 1, 101);
     leader.commit(10);
     leader.release(20, 2, 102);
     leader.commit(20);
     leader.round();
+
     assert_eq!(leader.leases, Leader::new(0).leases);
 }
 

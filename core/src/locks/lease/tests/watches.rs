@@ -22,6 +22,7 @@ fn clients_are_notified_only_of_watched_locks() {
     watch(&mut leader, 0, 8, "b");
     watch(&mut leader, 0, 9, "a");
     assert_eq!(notifications(&mut leader), [(7, 0), (8, 0), (9, 0)]);
+
     let mut seen = vec![0];
     let mut expect = |leader: &mut Leader| {
         let notified = notifications(leader);
@@ -33,23 +34,27 @@ fn clients_are_notified_only_of_watched_locks() {
         seen.push(version);
         version
     };
+
     leader.acquire(1000, 1, 1, spec("a"));
     leader.commit(1000);
     expect(&mut leader);
     leader.acquire(1100, 2, 1, spec("a"));
     leader.commit(1100);
     let before = expect(&mut leader);
+
     watch(&mut leader, 1200, 7, "a");
     assert_eq!(
         notifications(&mut leader),
         [(7, before)],
         "the same state is sent again"
     );
+
     let token = leader.table.tokens().next().unwrap();
     leader.call(1300, 1, &LockCall::Release { tokens: vec![token] });
     leader.commit(1300);
     // The release and the grant to the waiter are applied together, so each watch gets one notification.
     expect(&mut leader);
+
     leader.acquire(1400, 3, 1, spec("c"));
     leader.commit(1400);
     assert_eq!(leader.replies().len(), 1, "only the grant");
