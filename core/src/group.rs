@@ -1,11 +1,12 @@
-//! Decides when a node acts in its group: when it creates a group, campaigns, changes seats, abandons and leaves.
+//! Decides when a node creates a group, campaigns, changes seats, abandons its group or leaves.
 //!
-//! No code here can make two groups grant locks side by side: the lock service itself refuses each unsafe step.
+//! Nothing here can make two groups grant locks at the same time, because the lock service itself refuses
+//! every unsafe step.
 //!
-//! [`Participant`] owns the parts. A part keeps its own state, reads all other state through a [`View`](view::View),
-//! and returns the steps that it wants the replica to take. The participant takes these steps. This file has its
-//! inputs, `duties.rs` its timed steps, `locks.rs` the path of lock calls, and `witness/duties.rs` its calls to the
-//! witness.
+//! A [`Participant`] is made of parts. Each part keeps its own state, reads everything else through a
+//! [`View`](view::View), and returns the steps that it wants the replica to take. The participant then
+//! carries them out. This file handles its inputs, `duties.rs` its timers, `locks.rs` the routing of lock
+//! calls, and `witness/duties.rs` its witness calls.
 
 mod announce;
 mod announcement;
@@ -38,18 +39,18 @@ mod view;
 mod witness;
 
 use crate::base::{
-    Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, Usage, WallTime,
+    Config, ConsensusStatus, DropReason, Duration, GroupId, Instant, LockMode, NodeId, Role, Usage, WallTime,
 };
 use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, CatchUp, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
-use crate::raft::{Envelope, Message, Observations, Replica, Rules, codec};
+use crate::raft::{Envelope, Message, Observations, Replica, Rules, Term, codec};
 use crate::wire::{Wire as _, kind};
 use alloc::string::String;
 use alloc::vec::Vec;
 use announce::Announcer;
-use announcement::Announcement;
+use announcement::{AgedSighting, Announcement};
 use bootstrap::Search;
 use core::net::SocketAddr;
 use failover::{Failover, Stance};
@@ -66,20 +67,20 @@ use standby::Probation;
 use view::{ReplicaState, View, view};
 use witness::{Transfer, WitnessCalls};
 
-/// State of discovery, sessions and membership that consensus depends on.
+/// The discovery, session and membership state that consensus depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterView {
-    /// Whether all seeds were tried, and the peers that answered were asked for their members.
+    /// Whether all seeds have been tried, and the peers that answered have been asked for their members.
     pub(crate) ready: bool,
     /// Number of voters present, including this node.
     pub(crate) voters: usize,
-    /// A voter of this cluster that is in quarantine, if there is one.
+    /// One of this cluster's quarantined voters, if there are any.
     pub(crate) quarantined: Option<NodeId>,
-    /// Whether this node has no member, although its seeds name other addresses.
+    /// Whether this node knows no members, even though its seeds name other addresses.
     pub(crate) is_cut_off: bool,
 }
 
-/// The activity of a node, with the state that only this activity needs. `handle_changes` selects the phase.
+/// What a node is currently doing, with the state that it needs only for that. Selected by `handle_changes`.
 #[derive(Debug)]
 enum Phase {
     /// The node has no group.
@@ -122,10 +123,10 @@ pub(crate) struct Participant {
     reports: Reports,
     witness: WitnessCalls,
     probation: Probation,
-    /// The addresses for the record of the witness, unless `advertise` is set.
+    /// The addresses to list in the witness record, unless `advertise` is set.
     local_addrs: Vec<SocketAddr>,
     leaving: Option<Leaving>,
-    /// State of the replica at the last call of `handle_changes`. The next five fields belong to that state.
+    /// The replica's state as of the last `handle_changes`. The next five fields belong to that state.
     last_state: ReplicaState,
     monitor: Monitor,
     founding: Founding,
@@ -136,30 +137,32 @@ pub(crate) struct Participant {
     /// When this replica campaigns, or becomes a bootstrap candidate.
     election_at: Instant,
     failover: Failover,
-    /// Whether a heartbeat of Raft was just sent or answered.
+    /// Whether a Raft heartbeat was just sent or answered.
     has_heartbeat: bool,
     /// Whether the wait for `Open` began in the last `handle_timeout`.
     wait_began: bool,
-    /// Whether `handle_timeout` has to run at once, because a change may have made further steps due.
+    /// Whether `handle_timeout` must run immediately, because a change may have made further steps due.
     wake_now: bool,
     wake_at: Instant,
     /// When `handle_timeout` last ran.
     handled_at: Instant,
-    /// The lock service just before it last abandoned a group.
+    /// A copy of the lock service from just before it last abandoned a group.
     #[cfg(feature = "simulation")]
     abandoned: Option<alloc::boxed::Box<Service>>,
 }
 
-/// Draws an election timeout, one to two times `base`.
+/// Draws a random election timeout between one and two times `base`.
 fn election_timeout(rng: &mut Rng, base: Duration) -> Duration {
     base + Duration::from_nanos(rng.below(base.as_nanos() as u64))
 }
 
 impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
-        let (rules, limits) = (Rules::new(config), LockLimits::new(config));
+        let rules = Rules::new(config);
+        let limits = LockLimits::new(config);
         let is_eligible = config.role == Role::Eligible && config.locks.mode() != LockMode::Off;
         let raft = Replica::new(rules, me, is_eligible);
+
         Self {
             locks: Service::new(raft, limits, now, wall),
             client: Client::new(limits),
@@ -201,15 +204,16 @@ impl Participant {
         }
     }
 
-    /// Sets the wall clock at `now`.
+    /// Sets the wall clock's reading at `now`.
     pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.locks.set_wall(now, wall);
     }
 
-    /// Handles the opening of a session with a peer.
+    /// Handles a newly opened session with a peer.
     pub(crate) fn peer_up(&mut self, cx: &mut Context<'_>, id: NodeId, role: Role) {
         self.peers.session_opened(id, role);
-        // The peer may be waiting only for the news that there is a group.
+
+        // The peer may only be waiting to hear that a group exists.
         self.announce_to(cx, [id]);
     }
 
@@ -237,12 +241,17 @@ impl Participant {
         if reason == LeaveReason::Left {
             self.witness.on_goodbye(id);
         }
+
+        // Only a goodbye frees the member's locks at once. A failed member keeps them until its leases end.
         self.departed_owners
             .insert(cx.now, &self.locks, id, reason == LeaveReason::Left);
-        if reason.is_final() && view!(self, cx).is_node_seated(id) {
-            self.monitor.record_departure(id);
+
+        if reason.is_final() {
+            if view!(self, cx).is_node_seated(id) {
+                self.monitor.record_departure(id);
+            }
+            self.wake_now = true;
         }
-        self.wake_now |= reason.is_final();
     }
 
     /// Handles a hint that a datagram could not be delivered to a member.
@@ -251,22 +260,26 @@ impl Participant {
             .on_hint(view!(self, now, config), self.phase.leader(), id);
     }
 
-    /// Handles a datagram of a peer, before its frames.
+    /// Handles a datagram from a peer, before its frames are processed.
     pub(crate) fn peer_heard(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if self.failover.on_datagram(cx.now, cx.config, id) {
+        let leader_is_back = self.failover.on_datagram(cx.now, cx.config, id);
+        if leader_is_back {
             self.restart_election_timer(cx);
         }
     }
 
-    /// Returns the leader if it has to be probed now, and the other seats, which have to probe it too.
+    /// Returns the leader if a probe is due, along with the other seats, which should probe it too.
     pub(crate) fn take_probe(&mut self, now: Instant, config: &Config) -> Option<(NodeId, Vec<NodeId>)> {
         self.failover.take_probe(view!(self, now, config))
     }
 
-    /// Updates the view of the cluster, and the time of the next `handle_timeout`. The node calls this once after each
-    /// input, however many frames the input had.
+    /// Updates the cluster view and the time of the next `handle_timeout`.
+    ///
+    /// The node calls this once after each input, however many frames that input contained.
     pub(crate) fn set_view(&mut self, cx: &mut Context<'_>, cluster: ClusterView) {
-        self.wake_now |= core::mem::replace(&mut self.cluster, cluster) != cluster;
+        self.wake_now |= self.cluster != cluster;
+        self.cluster = cluster;
+
         self.reports.report_surplus(cx, view!(self, cx));
         self.rearm(cx);
     }
@@ -274,10 +287,12 @@ impl Participant {
     /// Sends this node's announcement to these peers.
     pub(crate) fn announce_to(&mut self, cx: &mut Context<'_>, to: impl IntoIterator<Item = NodeId>) {
         let view = view!(self, cx);
-        // An observer without a setting for locks passes on the leader of its cluster, if the cluster has one.
+        // An observer without a lock setting still passes on its cluster's leader, if there is one.
         if view.mode() == LockMode::Off && !view.has_sighting() {
             return;
         }
+
+        // Build the announcement lazily, because there may be no recipients.
         let mut own = None;
         for id in to {
             let own =
@@ -286,7 +301,7 @@ impl Participant {
         }
     }
 
-    /// Handles an announcement or a message of Raft, from a peer with an open session.
+    /// Handles an announcement or a Raft message from a peer with an open session.
     pub(crate) fn handle_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -295,7 +310,8 @@ impl Participant {
         body: &[u8],
     ) -> Result<(), BadFrame> {
         if kind == kind::ANNOUNCEMENT {
-            self.handle_announcement(cx, Announcement::read(from, body).ok_or(BadFrame)?);
+            let announcement = Announcement::read(from, body).ok_or(BadFrame)?;
+            self.handle_announcement(cx, announcement);
         } else if kind == kind::KEPT {
             let end = u64::decode(body).ok_or(BadFrame)?;
             self.repair.on_kept(cx.now, &mut self.locks, from, end);
@@ -303,97 +319,139 @@ impl Participant {
             let envelope = codec::read_envelope(from, self.locks.raft().id().node, kind, body)
                 .filter(|envelope| is_readable(&envelope.message))
                 .ok_or(BadFrame)?;
+
             // SAFETY (observers): observers hold no seat, and their messages do not count.
             if self.peers.is_voter(from) {
                 self.handle_message(cx, &envelope);
+
+                // The message may have closed the gap in front of appends that arrived early.
                 while let Some(early) = self.repair.take_early(self.locks.raft()) {
                     self.handle_message(cx, &early);
                 }
             }
         }
+
         self.handle_changes(cx);
         Ok(())
     }
 
     fn handle_announcement(&mut self, cx: &mut Context<'_>, announcement: Announcement) {
         if !plausible::is_plausible_announcement(self.locks.raft(), &announcement) {
-            return cx.stats.drop(DropReason::ImplausibleNumber);
+            cx.stats.drop(DropReason::ImplausibleNumber);
+            return;
         }
         if !self.peers.is_peer(announcement.raft_id.node) {
             return;
         }
+
         let from = announcement.raft_id;
         if cx.config.locks.mode() == LockMode::BestEffort {
             self.locks.raise_floor(announcement.floor);
         }
-        if let Some((sighting, age)) = announcement.sighting {
+
+        if let Some(AgedSighting { sighting, age }) = announcement.sighting {
             self.on_sighting(cx, sighting, age);
             self.announcer.hear(cx, self.locks.raft().group(), &announcement);
+
+            // In a large cluster, this reply is how the leader finds voters that could take a seat.
             if sighting.leader == from && announce::is_unknown_to_leader(view!(self, cx), from.node) {
                 self.announce_to(cx, [from.node]);
             }
         }
+
         self.hear_version(cx, announcement.version);
         if announcement.has_copy
             && let Some(addr) = self.peers.voter_addr(from.node)
         {
             self.hear_of_copy(cx, addr);
         }
-        self.wake_now |= announcement.has_outage && self.witness.hear_of_outage();
-        self.wake_now |= self.peers.record(cx, self.locks.wall(cx.now), announcement);
+        if announcement.has_outage {
+            self.wake_now |= self.witness.hear_of_outage();
+        }
+
+        let has_changed = self.peers.record(cx, self.locks.wall(cx.now), announcement);
+        self.wake_now |= has_changed;
     }
 
     fn on_sighting(&mut self, cx: &Context<'_>, sighting: Sighting, age: Duration) {
         let ours = self.locks.raft().group();
-        let before = self.sightings.get(sighting.group).map(|known| known.leader);
+        let previous_leader = self.sightings.get(sighting.group).map(|known| known.leader);
         self.sightings.learn(cx.now, cx.config, sighting, age);
         let Some(newest) = self.sightings.get(sighting.group) else {
             return;
         };
+
         if ours.is_none_or(|ours| ours == sighting.group) {
             self.monitor.record_sighting(newest.confirmed);
         }
-        // The leader has dropped the calls that arrived before its mandate.
-        if cx.config.locks.mode() == LockMode::Witness && before != Some(newest.leader) {
+
+        // A new leader drops the calls that arrive before it has a mandate, so send them again.
+        if cx.config.locks.mode() == LockMode::Witness && previous_leader != Some(newest.leader) {
             self.client.resend(cx.now);
             self.wake_now = true;
         }
         self.wake_now |= sighting.awaits_runs || sighting.mandate_left.is_some();
-        // The lock calls of a node without a seat follow the sightings.
+
+        // A node without a seat relies on sightings to know where to send its lock calls.
         let leader = locks::leader_for_calls(view!(self, cx));
         self.wake_now |= leader.map(|(_, leader)| leader.node) != self.client.leader();
     }
 
+    /// Passes a Raft message to the replica, and updates the timers that depend on it.
     fn handle_message(&mut self, cx: &mut Context<'_>, envelope: &Envelope) {
         let view = view!(self, cx);
         if conflict::is_outranked(view, envelope) {
             return;
         }
         if !plausible::is_plausible_message(view, envelope) {
-            return cx.stats.drop(DropReason::ImplausibleNumber);
+            cx.stats.drop(DropReason::ImplausibleNumber);
+            return;
         }
+
+        // A seat that has yielded to a better candidate must not count its own pre-votes.
         let stance = self.failover.stance(view, envelope);
         if stance == Stance::Yields && matches!(envelope.message, Message::PreVoteReply { .. }) {
             return;
         }
+
+        // The replica has no election timers, so tell it whether it is free to vote.
+        let fresh = match &self.phase {
+            Phase::Searching(search) if envelope.message == Message::BootstrapRequest => {
+                search.would_vote_for(view, envelope.from)
+            }
+            _ => false,
+        };
         let observed = Observations {
-            fresh: envelope.message == Message::BootstrapRequest
-                && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
+            fresh,
             leader_contact: stance.defends_leader(view),
         };
+
         let term_before = view.raft.term();
         let mut actions = Actions::default();
         self.locks.receive(cx.now, envelope, observed, &mut actions);
-        if stance == Stance::GoesFirst {
-            self.election_at = cx.now;
-        } else if stance == Stance::Supports
-            && (self.failover.on_replies(&actions.sends) || self.locks.raft().term() > term_before)
-        {
-            // The rest of a short timeout would end before the votes arrive.
-            self.restart_election_timer(cx);
+
+        match stance {
+            Stance::GoesFirst => self.election_at = cx.now,
+            Stance::Supports => {
+                // What remains of a short timeout would run out before the votes arrive.
+                let granted_pre_vote = self.failover.on_replies(&actions.sends);
+                if granted_pre_vote || self.locks.raft().term() > term_before {
+                    self.restart_election_timer(cx);
+                }
+            }
+            Stance::Ordinary | Stance::Yields => {}
         }
+
+        self.track_received(cx, envelope, term_before);
+        self.track_replies(cx, envelope, &actions.sends);
+        self.apply(cx, actions);
+    }
+
+    /// Records what a message says about its sender, after the replica has processed it.
+    fn track_received(&mut self, cx: &Context<'_>, envelope: &Envelope, term_before: Term) {
         let raft = self.locks.raft();
         let is_ours = raft.group() == Some(envelope.group);
+
         match envelope.message {
             Message::Append { .. } | Message::Snapshot { .. }
                 if is_ours && raft.leader() == Some(envelope.from) =>
@@ -415,7 +473,11 @@ impl Participant {
             }
             _ => {}
         }
-        for sent in &actions.sends {
+    }
+
+    /// Reacts to the replica's replies to `envelope`: records its votes, and keeps a message that came early.
+    fn track_replies(&mut self, cx: &mut Context<'_>, envelope: &Envelope, replies: &[Envelope]) {
+        for sent in replies {
             match (&sent.message, &mut self.phase) {
                 (Message::BootstrapVote { .. }, Phase::Searching(search)) => {
                     search.on_vote_sent(cx.now, sent.to)
@@ -424,22 +486,23 @@ impl Participant {
                 (reply, _) => self.repair.keep_if_early(cx, self.locks.raft(), envelope, reply),
             }
         }
-        self.apply(cx, actions);
     }
 
     fn on_follower_reply(&mut self, cx: &Context<'_>, reply: &Envelope) {
         self.repair.on_reply(cx.now, &mut self.locks, reply);
+
         if let Phase::Leading(leader) = &mut self.phase {
             if let Some(began) = leader.on_reply(view!(self, cx), reply.from) {
                 self.monitor.record_quorum(began);
             }
-            // A change of the seats or of the leader should not wait for the next heartbeat.
+
+            // A seat change or a handover should not have to wait for the next heartbeat.
             self.wake_now |=
                 leader.awaits_seat_change() || self.leaving.is_some() || self.witness.is_failing();
         }
     }
 
-    /// Lets the replica take a step, and applies the actions that follow.
+    /// Runs one step on the replica, and applies the resulting actions.
     fn drive<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -451,37 +514,37 @@ impl Participant {
         result
     }
 
-    /// Reacts to changes of the replica since the last call. Each part whose lifetime has ended is replaced as a whole.
+    /// Reacts to whatever has changed in the replica since the last call.
+    ///
+    /// Parts that belong to a group or a phase that has ended are replaced as a whole.
     fn handle_changes(&mut self, cx: &mut Context<'_>) {
         let state = ReplicaState::of(view!(self, cx));
         let before = core::mem::replace(&mut self.last_state, state);
+
         if state.group != before.group {
-            self.monitor = match state.group {
-                Some(_) => Monitor::of_group(
-                    cx.now,
-                    election_timeout(&mut self.rng, cx.config.tuning.election_timeout),
-                ),
-                None => Monitor::without_group(cx.now),
-            };
-            self.founding = Founding::new(cx.config.locks.mode());
-            self.follow_versions(cx);
-            self.restart_election_timer(cx);
+            self.on_group_changed(cx, state.group);
         }
+
         if !state.has_phase_of(&before) {
             self.phase = Phase::begin(view!(self, cx));
             self.repair = Repair::default();
             self.transfer = Transfer::default();
-            // The creator of a group knows the record, because it has just written it.
+
+            // An elected leader has to read the record first. A group's creator has only just written it.
             if state.leads && state.group == before.group {
                 self.witness.on_elected(cx.now);
             }
         }
+
         if state.committed {
             self.monitor.record_commit();
         }
+
+        // Calls that the leader has dropped or refused so far can now succeed.
         if state.accepts_more_than(&before) {
             self.client.resend(cx.now);
         }
+
         if state.fresh
             && !before.fresh
             && let Phase::Searching(search) = &mut self.phase
@@ -489,11 +552,26 @@ impl Participant {
             search.on_fresh();
             self.restart_election_timer(cx);
         }
+
         self.reports.report_changes(cx, view!(self, cx), &before);
         if state.is_news_after(&before) {
             self.announcer.announce_news(cx.now);
         }
         self.wake_now |= state != before;
+    }
+
+    /// Resets the state that belongs to one group, or to the time between two groups.
+    fn on_group_changed(&mut self, cx: &Context<'_>, group: Option<GroupId>) {
+        self.monitor = if group.is_some() {
+            let timeout = election_timeout(&mut self.rng, cx.config.tuning.election_timeout);
+            Monitor::of_group(cx.now, timeout)
+        } else {
+            Monitor::without_group(cx.now)
+        };
+
+        self.founding = Founding::new(cx.config.locks.mode());
+        self.follow_versions(cx);
+        self.restart_election_timer(cx);
     }
 
     fn restart_election_timer(&mut self, cx: &Context<'_>) {
@@ -506,10 +584,13 @@ impl Participant {
 
     /// Updates the time of the next `handle_timeout`.
     fn rearm(&mut self, cx: &Context<'_>) {
-        let (now, view) = (cx.now, view!(self, cx));
-        let phase = match &self.phase {
+        let now = cx.now;
+        let view = view!(self, cx);
+
+        let phase_at = match &self.phase {
             Phase::Searching(search) => search.poll_timeout(view, self.election_at),
-            Phase::Following => view.raft.is_seated().then_some(self.election_at),
+            Phase::Following if view.raft.is_seated() => Some(self.election_at),
+            Phase::Following => None,
             Phase::Leading(leader) => Some(leader.poll_timeout()),
         };
         let opens_at = if self.last_state.is_open {
@@ -517,27 +598,34 @@ impl Participant {
         } else {
             view.raft.opens_at()
         };
-        // These instants stay after they have passed, if something else prevents a new group.
-        let replace_at = [
-            self.founding.poll_timeout(),
-            witness::wait_ends_at(view).filter(|_| !view.is_served()),
-        ];
+
+        // These deadlines remain set after they have passed if something else prevents a new group. Skip the
+        // ones that were already handled, or the timer would spin.
+        let takeover_wait_ends_at = if view.is_served() {
+            None
+        } else {
+            witness::wait_ends_at(view)
+        };
+        let replace_group_at = [self.founding.poll_timeout(), takeover_wait_ends_at]
+            .into_iter()
+            .flatten()
+            .filter(|&at| at > self.handled_at)
+            .min();
+
         let deadlines = [
-            phase,
+            phase_at,
             opens_at.map(|at| at.max(now)),
             self.monitor.poll_timeout(),
             self.failover.poll_timeout(),
-            replace_at
-                .into_iter()
-                .flatten()
-                .filter(|&at| at > self.handled_at)
-                .min(),
+            replace_group_at,
             witness::poll_timeout(view, self.phase.leader(), self.leaving.as_ref()),
             self.client.poll_timeout(),
             self.leases_timeout(now),
             self.repair.poll_timeout().map(|at| at.max(now)),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
         ];
+
+        // The announcement timer is always running, so there is always a next wake-up.
         let is_due = self.wake_now || view.raft.has_unsent();
         let latest = if is_due {
             now
@@ -552,7 +640,7 @@ impl Participant {
         Some(self.wake_at)
     }
 
-    /// Returns whether a heartbeat of Raft was sent or answered since the last call.
+    /// Returns whether a Raft heartbeat was sent or answered since the last call.
     pub(crate) fn take_heartbeat(&mut self) -> bool {
         core::mem::take(&mut self.has_heartbeat)
     }
@@ -566,7 +654,7 @@ impl Participant {
         self.abandoned.as_deref()
     }
 
-    /// Returns the next call to the witness.
+    /// Returns the next witness call for the driver to make.
     pub(crate) fn poll_witness(&mut self) -> Option<(WitnessCallId, WitnessCall)> {
         self.witness.take_call()
     }
@@ -576,7 +664,8 @@ impl Participant {
         view!(self, now, config).is_served()
     }
 
-    /// Returns whether a voter has fully joined its cluster, see [`Node::is_settled`](crate::Node::is_settled).
+    /// Returns whether a voter has fully joined its cluster. See
+    /// [`Node::is_settled`](crate::Node::is_settled).
     pub(crate) fn is_settled(&self) -> bool {
         let raft = self.locks.raft();
         match self.founding {
@@ -585,7 +674,7 @@ impl Participant {
         }
     }
 
-    /// Returns the status. `describe` returns the name and the address of a member.
+    /// Returns the consensus status. `describe` formats a member's name and address.
     pub(crate) fn status(
         &self,
         now: Instant,
@@ -597,12 +686,13 @@ impl Participant {
     }
 
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        let max_voters = usize::from(crate::base::MAX_CLUSTER_SIZE);
         self.peers.usage(config, usage);
         self.sightings.usage(usage);
         self.routes.usage(usage);
         self.repair.usage(usage);
         self.catch_up.usage(usage);
+
+        let max_voters = usize::from(crate::base::MAX_CLUSTER_SIZE);
         usage.row("ended processes", self.monitor.departed_count(), max_voters);
         let followers = self.phase.leader().map_or(0, Leader::follower_count);
         usage.row("followers", followers, max_voters * 2 + leader::MAX_LEARNERS);

@@ -1,4 +1,4 @@
-//! The frame ANNOUNCEMENT: the state of a node, and its latest sighting of a leader.
+//! The ANNOUNCEMENT frame, which carries a node's state and its latest sighting of a leader.
 
 use super::sightings::Sighting;
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, RecordVersion, WallTime};
@@ -6,7 +6,7 @@ use crate::raft::{Position, Replica, Seats};
 use crate::wire::{Reader, Wire, known_flags, put_flags, wire};
 use alloc::vec::Vec;
 
-/// The sender's group, with the end of its log and the seats there.
+/// The sender's group, the last position in its log, and the seats as of that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AnnouncedLog {
     pub(super) group: GroupId,
@@ -17,13 +17,90 @@ pub(super) struct AnnouncedLog {
 wire! { struct AnnouncedLog { group, last, seats } }
 
 impl AnnouncedLog {
-    /// Returns the log of a replica, if the replica has a group.
+    /// Describes a replica's log. Returns `None` if the replica has no group.
     pub(super) fn of(raft: &Replica) -> Option<Self> {
         Some(Self {
             group: raft.group()?,
             last: raft.last(),
             seats: raft.seats()?.clone(),
         })
+    }
+}
+
+/// A sighting as it travels between nodes.
+///
+/// Instants mean nothing on another node's clock, so the recipient computes `confirmed` from the age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AgedSighting {
+    pub(super) sighting: Sighting,
+    pub(super) age: Duration,
+}
+
+impl AgedSighting {
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let duration = |millis: u32| Duration::from_millis(millis.into());
+
+        let (group, leader, term) = Wire::read(reader)?;
+        let (age, token_base) = Wire::read(reader)?;
+        let [
+            is_open,
+            witness_fails,
+            awaits_runs,
+            has_standby,
+            has_too_many_jobs,
+        ] = known_flags(reader.u8()?);
+
+        let opens_after = if is_open {
+            Duration::ZERO
+        } else {
+            duration(reader.u32()?)
+        };
+        let mandate_left = if witness_fails {
+            Some(duration(reader.u32()?))
+        } else {
+            None
+        };
+
+        let sighting = Sighting {
+            group,
+            leader,
+            term,
+            confirmed: Instant::ZERO,
+            token_base,
+            is_open,
+            opens_after,
+            awaits_runs,
+            has_standby,
+            has_too_many_jobs,
+            mandate_left,
+        };
+        Some(Self {
+            sighting,
+            age: duration(age),
+        })
+    }
+
+    fn put(&self, buf: &mut Vec<u8>) {
+        let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
+        let sighting = &self.sighting;
+
+        (sighting.group, sighting.leader, sighting.term).put(buf);
+        (millis(self.age), sighting.token_base).put(buf);
+        let flags = [
+            sighting.is_open,
+            sighting.mandate_left.is_some(),
+            sighting.awaits_runs,
+            sighting.has_standby,
+            sighting.has_too_many_jobs,
+        ];
+        put_flags(flags, buf);
+
+        if !sighting.is_open {
+            millis(sighting.opens_after).put(buf);
+        }
+        if let Some(left) = sighting.mandate_left {
+            millis(left).put(buf);
+        }
     }
 }
 
@@ -37,24 +114,24 @@ pub(super) struct Announcement {
     /// Whether the sender's group is lost.
     pub(super) lost: bool,
     pub(super) leaving: bool,
-    /// Whether the sender has just read the record of its group, and may write to the witness.
+    /// Whether the sender has just read its group's record, and may write to the witness.
     pub(super) reaches_witness: bool,
-    /// Whether the sender uses another record than its leader, so that it takes no seat.
+    /// Whether the sender uses a different record from its leader, and therefore takes no seat.
     pub(super) has_other_record: bool,
-    /// Whether the witness fails for the sender's leader, and no other replica can take its place.
+    /// Whether the witness is failing for the sender's leader, and no other replica can take its place.
     pub(super) has_outage: bool,
-    /// Whether the sender's last call to the witness has succeeded, it may write, and the record names its group.
+    /// Whether the sender's last witness call succeeded, it may write, and the record names its group.
     pub(super) can_stand_by: bool,
-    /// Whether the record of the sender is a copy.
+    /// Whether the sender's record is a copy.
     pub(super) has_copy: bool,
     /// The newest version of the record that the sender knows of.
     pub(super) version: RecordVersion,
-    /// The floor of the sender in a best-effort cluster, otherwise 0.
+    /// The sender's token floor in a best-effort cluster, otherwise 0.
     pub(super) floor: u64,
     pub(super) log: Option<AnnouncedLog>,
-    /// The latest sighting of a leader, and its age. The recipient computes `confirmed` from the age.
-    pub(super) sighting: Option<(Sighting, Duration)>,
-    /// If the sender leads: the time in which a quorum answers it.
+    /// The sender's latest sighting of a leader.
+    pub(super) sighting: Option<AgedSighting>,
+    /// How long a quorum takes to answer the sender, if it is the leader.
     pub(super) round_trip: Option<Duration>,
 }
 
@@ -68,10 +145,13 @@ impl Announcement {
         self.log.as_ref().filter(|log| log.group == group)
     }
 
-    /// Returns whether both announcements agree in the fields that other nodes react to at once.
+    /// Returns whether both announcements agree on the fields that other nodes react to immediately.
     pub(super) fn has_state_of(&self, other: &Self) -> bool {
-        let state = |it: &Self| (it.raft_id, it.fresh, it.lost, it.stays(), it.log.is_some());
-        state(self) == state(other)
+        self.raft_id == other.raft_id
+            && self.fresh == other.fresh
+            && self.lost == other.lost
+            && self.stays() == other.stays()
+            && self.log.is_some() == other.log.is_some()
     }
 
     /// Returns whether the sender may have a seat in the future.
@@ -92,83 +172,67 @@ impl Announcement {
             has_floor,
             has_round_trip,
         ] = known_flags(reader.u8()?);
-        let mut announcement = Self {
+
+        let log = if has_log { Some(Wire::read(reader)?) } else { None };
+        let sighting = if has_sighting {
+            Some(AgedSighting::read(reader)?)
+        } else {
+            None
+        };
+        let floor = if has_floor { reader.u64()? } else { 0 };
+        let round_trip = if has_round_trip {
+            Some(Duration::from_micros(reader.u32()?.into()))
+        } else {
+            None
+        };
+
+        // The second flags byte is omitted if it is 0.
+        let [has_other_record, has_outage, can_stand_by, has_copy, has_version] =
+            known_flags(reader.u8().unwrap_or(0));
+        let version = if has_version {
+            Wire::read(reader)?
+        } else {
+            RecordVersion::default()
+        };
+
+        Some(Self {
             raft_id: RaftId { node, generation },
             wall: WallTime::from_unix_micros(micros),
             fresh,
             lost,
             leaving,
-            log: if has_log { Some(Wire::read(reader)?) } else { None },
-            sighting: if has_sighting {
-                Some(read_sighting(reader)?)
-            } else {
-                None
-            },
             reaches_witness,
-            has_other_record: false,
-            has_outage: false,
-            can_stand_by: false,
-            has_copy: false,
-            version: RecordVersion::default(),
-            floor: if has_floor { reader.u64()? } else { 0 },
-            round_trip: if has_round_trip {
-                Some(Duration::from_micros(reader.u32()?.into()))
-            } else {
-                None
-            },
-        };
-        // The last byte is left out if it is 0.
-        let has_version;
-        [
-            announcement.has_other_record,
-            announcement.has_outage,
-            announcement.can_stand_by,
-            announcement.has_copy,
-            has_version,
-        ] = known_flags(reader.u8().unwrap_or(0));
-        if has_version {
-            announcement.version = Wire::read(reader)?;
-        }
-        Some(announcement)
+            has_other_record,
+            has_outage,
+            can_stand_by,
+            has_copy,
+            version,
+            floor,
+            log,
+            sighting,
+            round_trip,
+        })
     }
 
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
         (self.raft_id.generation, self.wall.as_unix_micros()).put(buf);
-        let (has_log, has_sighting) = (self.log.is_some(), self.sighting.is_some());
         let flags = [
             self.fresh,
             self.lost,
             self.leaving,
-            has_log,
-            has_sighting,
+            self.log.is_some(),
+            self.sighting.is_some(),
             self.reaches_witness,
             self.floor > 0,
             self.round_trip.is_some(),
         ];
         put_flags(flags, buf);
+
         if let Some(log) = &self.log {
             log.put(buf);
         }
-        if let Some((sighting, age)) = self.sighting {
-            let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
-            (sighting.group, sighting.leader, sighting.term).put(buf);
-            (millis(age), sighting.token_base).put(buf);
-            put_flags(
-                [
-                    sighting.is_open,
-                    sighting.mandate_left.is_some(),
-                    sighting.awaits_runs,
-                    sighting.has_standby,
-                    sighting.has_too_many_jobs,
-                ],
-                buf,
-            );
-            if !sighting.is_open {
-                millis(sighting.opens_after).put(buf);
-            }
-            if let Some(left) = sighting.mandate_left {
-                millis(left).put(buf);
-            }
+        if let Some(sighting) = &self.sighting {
+            sighting.put(buf);
         }
         if self.floor > 0 {
             self.floor.put(buf);
@@ -176,6 +240,8 @@ impl Announcement {
         if let Some(round_trip) = self.round_trip {
             u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX).put(buf);
         }
+
+        // The second flags byte is omitted if it is 0.
         let has_version = self.version != RecordVersion::default();
         let last_flags = [
             self.has_other_record,
@@ -193,40 +259,9 @@ impl Announcement {
     }
 }
 
-fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
-    let duration = |millis: u32| Duration::from_millis(millis.into());
-    let (group, leader, term) = Wire::read(reader)?;
-    let (age, token_base) = Wire::read(reader)?;
-    let [
-        is_open,
-        witness_fails,
-        awaits_runs,
-        has_standby,
-        has_too_many_jobs,
-    ] = known_flags(reader.u8()?);
-    let sighting = Sighting {
-        group,
-        leader,
-        term,
-        confirmed: Instant::ZERO,
-        token_base,
-        is_open,
-        opens_after: duration(if is_open { 0 } else { reader.u32()? }),
-        awaits_runs,
-        has_standby,
-        has_too_many_jobs,
-        mandate_left: if witness_fails {
-            Some(duration(reader.u32()?))
-        } else {
-            None
-        },
-    };
-    Some((sighting, duration(age)))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{node, sighting};
+    use super::super::testing::{just_seen, node, sighting};
     use super::*;
 
     #[test]
@@ -236,6 +271,7 @@ mod tests {
             generation: name.into(),
         });
         let group = GroupId { creator, attempt: 7 };
+
         let bare = Announcement {
             raft_id: sender,
             wall: WallTime::from_unix_micros(1 << 50),
@@ -268,7 +304,10 @@ mod tests {
                 last: Position { term: 3, index: 9 },
                 seats: [creator, sender].into_iter().collect(),
             }),
-            sighting: Some((failing, Duration::from_millis(123))),
+            sighting: Some(AgedSighting {
+                sighting: failing,
+                age: Duration::from_millis(123),
+            }),
             round_trip: Some(Duration::from_micros(258)),
             ..bare
         };
@@ -284,9 +323,10 @@ mod tests {
         let standby = Announcement {
             can_stand_by: true,
             version: RecordVersion::new(Some(group), 258),
-            sighting: Some((named, Duration::ZERO)),
+            sighting: Some(just_seen(named)),
             ..bare.clone()
         };
+
         let mut vectors = Vec::new();
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
@@ -298,6 +338,7 @@ mod tests {
             }
             vectors.push((name, buf));
         }
+
         for (name, announcement) in [
             ("announcement.other_record", troubled),
             ("announcement.standby", standby),
@@ -307,6 +348,7 @@ mod tests {
             assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
             vectors.push((name, buf));
         }
+
         crate::wire::vectors::check("announcement", &vectors);
     }
 }

@@ -1,4 +1,4 @@
-//! The bootstrap of a group with fixed seats: when a fresh node becomes a candidate, and which candidate it votes for.
+//! Bootstraps a group with fixed seats: decides when a fresh node becomes a candidate, and whom it votes for.
 
 use super::election_timeout;
 use super::founding::{fresh_peers, is_fresh};
@@ -15,46 +15,77 @@ use alloc::vec::Vec;
 pub(super) enum Step {
     BecomeCandidate,
     RequestVote(RaftId),
-    /// Remove the vote of a voter that has become silent.
+    /// Discard the vote of a voter that has gone silent.
     RemoveVote(RaftId),
     /// Withdraw for lack of votes.
     GiveUp,
     CreateGroup,
 }
 
-/// An attempt of this replica to bootstrap a group.
+/// One attempt by this replica to bootstrap a group.
 #[derive(Debug)]
 struct Candidacy {
     since: Instant,
-    /// When the candidate gives up if it lacks votes.
+    /// When the candidate gives up if it still lacks votes.
     until: Instant,
-    /// When the next requests for votes are sent.
+    /// When the next vote requests are sent.
     request_at: Instant,
-    /// Since when the candidate has enough votes.
+    /// When the candidate reached a quorum, as long as it still has one.
     quorum_since: Option<Instant>,
-    /// When the last vote of each voter arrived.
+    /// When each voter's last vote arrived.
     voters: BTreeMap<RaftId, Instant>,
 }
 
 impl Candidacy {
-    /// Counts the votes. Returns the step that ends the candidacy, if the result is certain.
+    /// Forgets the voters that have not repeated their vote in time, and adds a step for each of them.
+    fn remove_silent_voters(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
+        let is_silent = |voted_at: Instant| voted_at <= view.now - view.config.tuning.election_timeout;
+
+        for (&voter, &voted_at) in &self.voters {
+            if is_silent(voted_at) {
+                steps.push(Step::RemoveVote(voter));
+            }
+        }
+        self.voters.retain(|_, voted_at| !is_silent(*voted_at));
+    }
+
+    /// Counts the votes. Returns the step that ends the candidacy, once the outcome is decided.
     fn count_votes(&mut self, view: &View<'_>) -> Option<Step> {
-        let (votes, rules) = (self.voters.len() + 1, view.raft.rules());
+        let rules = view.raft.rules();
+        // The candidate votes for itself.
+        let votes = self.voters.len() + 1;
         if votes < rules.bootstrap_quorum() {
             self.quorum_since = None;
-            return (self.until <= view.now).then_some(Step::GiveUp);
+            return if self.until <= view.now {
+                Some(Step::GiveUp)
+            } else {
+                None
+            };
         }
-        let waited = view.now - *self.quorum_since.get_or_insert(view.now);
-        (votes >= rules.seats() || waited >= view.config.tuning.bootstrap_wait).then_some(Step::CreateGroup)
+
+        // A quorum is enough, but wait a little for the votes that would fill the remaining seats.
+        let quorum_since = *self.quorum_since.get_or_insert(view.now);
+        if votes >= rules.seats() || view.now - quorum_since >= view.config.tuning.bootstrap_wait {
+            Some(Step::CreateGroup)
+        } else {
+            None
+        }
     }
+}
+
+/// A bootstrap vote that this replica has cast.
+#[derive(Clone, Copy, Debug)]
+struct Vote {
+    candidate: RaftId,
+    sent_at: Instant,
 }
 
 /// The state of a node while it has no group.
 #[derive(Debug, Default)]
 pub(super) struct Search {
     candidacy: Option<Candidacy>,
-    /// The last candidate that this replica voted for, and the time of the vote.
-    vote: Option<(RaftId, Instant)>,
+    /// This replica's most recent vote.
+    vote: Option<Vote>,
     /// Whether the last candidacy failed for lack of votes. Other nodes then get the next chance.
     has_given_up: bool,
 }
@@ -68,19 +99,21 @@ impl Search {
         self.candidacy = None;
     }
 
-    /// Handles that this node has become [fresh](is_fresh).
+    /// Handles this node becoming [fresh](is_fresh).
     pub(super) const fn on_fresh(&mut self) {
         self.has_given_up = false;
     }
 
-    /// Returns the candidate that this replica is bound to by its vote. The candidate repeats its requests, and each
-    /// new vote binds for another `election_timeout`.
+    /// Returns the candidate that this replica's vote still binds it to.
+    ///
+    /// A candidate keeps repeating its requests, and each new vote is binding for another `election_timeout`.
     fn voted_candidate(&self, view: &View<'_>) -> Option<RaftId> {
-        let (candidate, voted_at) = self.vote?;
-        (view.now - voted_at < view.config.tuning.election_timeout).then_some(candidate)
+        let vote = self.vote?;
+        let is_binding = view.now - vote.sent_at < view.config.tuning.election_timeout;
+        is_binding.then_some(vote.candidate)
     }
 
-    /// Returns whether this replica votes for a candidate now.
+    /// Returns whether this replica would vote for `candidate` now.
     pub(super) fn would_vote_for(&self, view: &View<'_>, candidate: RaftId) -> bool {
         if !is_fresh(view) {
             return false;
@@ -88,8 +121,9 @@ impl Search {
         let Some(own) = &self.candidacy else {
             return self.voted_candidate(view).is_none_or(|voted| voted == candidate);
         };
-        // A candidate without enough votes votes for a rival with a lower id. It also votes for a rival with a higher
-        // id if it has received no vote within two heartbeats, because the rival then has the votes.
+
+        // A candidate without a quorum votes for a rival with a lower id. It also votes for a rival with a
+        // higher id if it has received no votes within two heartbeats, because the rival must have them.
         let is_late = view.now - own.since >= view.config.tuning.consensus_heartbeat * 2;
         let is_outvoted = is_late && own.voters.is_empty();
         own.quorum_since.is_none() && (candidate < view.raft.id() || is_outvoted)
@@ -98,10 +132,13 @@ impl Search {
     /// Records that this replica has voted for a candidate.
     pub(super) fn on_vote_sent(&mut self, now: Instant, candidate: RaftId) {
         self.candidacy = None;
-        self.vote = Some((candidate, now));
+        self.vote = Some(Vote {
+            candidate,
+            sent_at: now,
+        });
     }
 
-    /// Records a vote for this replica, if the replica has counted it. Returns whether it has.
+    /// Records a vote for this replica, provided that Raft has counted it. Returns whether it was recorded.
     pub(super) fn on_vote_received(&mut self, now: Instant, raft: &Replica, voter: RaftId) -> bool {
         if let Some(candidacy) = &mut self.candidacy
             && counted_voters(raft).any(|counted| counted == voter)
@@ -112,7 +149,7 @@ impl Search {
         false
     }
 
-    /// Lets a fresh node become a candidate, continue as a candidate, or end its candidacy.
+    /// Starts, continues or ends the candidacy of a fresh node.
     pub(super) fn handle_timeout(
         &mut self,
         view: &View<'_>,
@@ -120,8 +157,10 @@ impl Search {
         rng: &mut Rng,
     ) -> Vec<Step> {
         debug_assert!(is_fresh(view));
-        let (now, tuning) = (view.now, &view.config.tuning);
+        let now = view.now;
+        let tuning = &view.config.tuning;
         let mut steps = Vec::new();
+
         if let Some(candidacy) = &self.candidacy {
             debug_assert!(candidacy.voters.keys().copied().eq(counted_voters(view.raft)));
         } else if self.should_become_candidate(view, election_at) {
@@ -133,7 +172,7 @@ impl Search {
             steps.push(Step::BecomeCandidate);
             self.candidacy = Some(Candidacy {
                 since: now,
-                until: now + election_timeout(rng, view.config.tuning.election_timeout) * 2,
+                until: now + election_timeout(rng, tuning.election_timeout) * 2,
                 request_at: now,
                 quorum_since: None,
                 voters: BTreeMap::new(),
@@ -142,11 +181,8 @@ impl Search {
         let Some(candidacy) = &mut self.candidacy else {
             return steps;
         };
-        candidacy.voters.retain(|&voter, &mut voted_at| {
-            let is_silent = voted_at <= now - tuning.election_timeout;
-            steps.extend(is_silent.then_some(Step::RemoveVote(voter)));
-            !is_silent
-        });
+
+        candidacy.remove_silent_voters(view, &mut steps);
         if let Some(end) = candidacy.count_votes(view) {
             debug!("group", outcome = ?end, voters = ?candidacy.voters.keys(), "bootstrap votes counted");
             self.candidacy = None;
@@ -156,30 +192,40 @@ impl Search {
             candidacy.request_at = now + tuning.consensus_heartbeat;
             steps.extend(fresh_peers(view).map(Step::RequestVote));
         }
+
         steps
     }
 
-    /// Once all N voters are fresh, the voter with the lowest id becomes the candidate. Before that, nodes may disagree
-    /// on which id is the lowest. Then, and after a failed attempt, a node waits for its election timeout.
+    /// Returns whether this node should start asking for votes.
+    ///
+    /// Once all N voters are fresh, the one with the lowest id goes first. Until then nodes may disagree on
+    /// which id is the lowest, so each waits for its election timeout. The same applies after a failed
+    /// attempt.
     fn should_become_candidate(&self, view: &View<'_>, election_at: Instant) -> bool {
-        let (fresh, rules) = (fresh_peers(view).count() + 1, view.raft.rules());
+        let rules = view.raft.rules();
+        let fresh = fresh_peers(view).count() + 1;
         if fresh < rules.bootstrap_quorum() || self.voted_candidate(view).is_some() {
             return false;
         }
+
         let is_lowest = fresh_peers(view).all(|peer| view.raft.id() < peer);
-        (fresh >= rules.seats() && is_lowest && !self.has_given_up) || election_at <= view.now
+        let goes_first = fresh >= rules.seats() && is_lowest && !self.has_given_up;
+        goes_first || election_at <= view.now
     }
 
     pub(super) fn poll_timeout(&self, view: &View<'_>, election_at: Instant) -> Option<Instant> {
-        if let Some(candidacy) = &self.candidacy {
-            let create_at = candidacy
-                .quorum_since
-                .map(|since| since + view.config.tuning.bootstrap_wait);
-            return Some(candidacy.request_at.min(create_at.unwrap_or(candidacy.until)));
-        }
         let tuning = &view.config.tuning;
+        if let Some(candidacy) = &self.candidacy {
+            let ends_at = match candidacy.quorum_since {
+                Some(since) => since + tuning.bootstrap_wait,
+                None => candidacy.until,
+            };
+            return Some(candidacy.request_at.min(ends_at));
+        }
+
+        // Each of these waits can hold back a candidacy. Wake up for the first one that is still running.
         let delay_end = Some(view.started + tuning.bootstrap_delay);
-        let vote_end = self.vote.map(|(_, voted_at)| voted_at + tuning.election_timeout);
+        let vote_end = self.vote.map(|vote| vote.sent_at + tuning.election_timeout);
         let waits = [delay_end, vote_end, is_fresh(view).then_some(election_at)];
         waits.into_iter().flatten().find(|&end| end > view.now)
     }
@@ -213,10 +259,13 @@ mod tests {
                 },
             );
         }
-        let (view, mut search) = (view!(node.state, NOW, &node.config), Search::default());
+
+        let view = view!(node.state, NOW, &node.config);
+        let mut search = Search::default();
         search.on_vote_sent(NOW, replica(3));
         assert!(search.would_vote_for(view, replica(3)) && !search.would_vote_for(view, replica(2)));
         assert_eq!(search.handle_timeout(view, NOW, &mut node.state.rng), []);
+
         let mut candidate = Search::default();
         let steps = candidate.handle_timeout(view, Instant::FAR_FUTURE, &mut node.state.rng);
         let [second, third] = [2, 3].map(|name| Step::RequestVote(replica(name)));
@@ -226,7 +275,8 @@ mod tests {
 
     #[test]
     fn vote_binds_for_one_election_timeout() {
-        let (mut node, mut search) = (Tested::new(1, 3), Search::default());
+        let mut node = Tested::new(1, 3);
+        let mut search = Search::default();
         search.on_vote_sent(NOW, replica(3));
         let end = NOW + node.config.tuning.election_timeout;
         for (now, is_free) in [(end - Duration::from_millis(1), false), (end, true)] {
@@ -242,7 +292,8 @@ mod tests {
 
     #[test]
     fn candidate_without_votes_gives_others_the_next_chance() {
-        let (mut node, mut search) = (Tested::new(1, 3), Search::default());
+        let mut node = Tested::new(1, 3);
+        let mut search = Search::default();
         let mut steps_at = |now| {
             for name in [2, 3] {
                 node.hear(
@@ -259,6 +310,7 @@ mod tests {
                 &mut node.state.rng,
             )
         };
+
         assert_eq!(steps_at(NOW).first(), Some(&Step::BecomeCandidate));
         let later = NOW + Duration::from_secs(10);
         assert_eq!(steps_at(later), [Step::GiveUp]);

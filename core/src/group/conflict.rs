@@ -1,5 +1,7 @@
-//! Decides which of two groups with a quorum each remains. Two such groups arise in a best-effort cluster after a
-//! partition, and with fixed seats if too many voters were alive. With a witness, only one group has a mandate.
+//! Decides which group survives when two groups each have a quorum.
+//!
+//! That happens in a best-effort cluster after a partition, and with fixed seats if too many voters were
+//! alive. With a witness, only one group has a mandate.
 
 use super::leader::Leader;
 use super::sightings::Sighting;
@@ -7,62 +9,90 @@ use super::view::View;
 use crate::base::{GroupId, Instant, LockMode};
 use crate::raft::{Envelope, Message};
 
-/// Returns the rank of a group. The group with the lower rank yields.
+/// A group's standing in a conflict, compared field by field. The group with the lower rank yields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    is_open: bool,
+    precedence: u64,
+    group: GroupId,
+}
+
+/// Returns the rank of a sighted group.
 ///
-/// With fixed seats, that is a group in its grace, or else the older group, whose tokens are lower. In a best-effort
-/// cluster it is the younger group, so that a node that starts alone does not take the locks from all others.
-pub(super) fn rank(mode: LockMode, group: &Sighting) -> (bool, u64, GroupId) {
+/// With fixed seats, a group that is still in its grace yields, and otherwise the older group, whose tokens
+/// are lower. In a best-effort cluster the younger group yields, so that a node that starts alone does not
+/// take the locks from everyone else.
+pub(super) fn rank(mode: LockMode, sighting: &Sighting) -> Rank {
     match mode {
-        LockMode::BestEffort => (true, u64::MAX - group.token_base, group.group),
-        _ => (group.is_open, group.token_base, group.group),
+        LockMode::BestEffort => Rank {
+            is_open: true,
+            precedence: u64::MAX - sighting.token_base,
+            group: sighting.group,
+        },
+        _ => Rank {
+            is_open: sighting.is_open,
+            precedence: sighting.token_base,
+            group: sighting.group,
+        },
     }
 }
 
-/// Returns whether this node has to abandon its group for another group, which it first `detected` at that instant.
+/// Returns whether this node must abandon its group in favour of `other`, which it first saw at `detected`.
 pub(super) fn must_yield(
     view: &View<'_>,
     leader: Option<&Leader>,
     other: &Sighting,
     detected: Instant,
 ) -> bool {
-    let own = leader.and_then(|leader| leader.sighting(view));
-    let Some(own) = own.or_else(|| view.sightings.get(view.raft.group()?).copied()) else {
+    let own = leader
+        .and_then(|leader| leader.sighting(view))
+        .or_else(|| view.sightings.get(view.raft.group()?).copied());
+    let Some(own) = own else {
         return false;
     };
-    // There is a conflict only if both groups have confirmed a quorum since the detection.
+
+    // There is only a conflict if both groups have confirmed a quorum since the detection.
     other.confirmed > detected
         && own.confirmed > detected
         && rank(view.mode(), &own) < rank(view.mode(), other)
 }
 
-/// Returns whether this message would make a replica without a group join a group that it would abandon at once: a
-/// best-effort group that has to yield, or a group that has lost the witness to another group.
+/// Returns whether this message would make a replica join a group that it would immediately abandon again.
+///
+/// That is a best-effort group that has to yield, or a group that has lost the witness to another one.
 pub(super) fn is_outranked(view: &View<'_>, envelope: &Envelope) -> bool {
     let invites = matches!(
         envelope.message,
         Message::Append { .. } | Message::Snapshot { .. }
     );
     let is_free = !view.has_fixed_seats() && view.raft.group().is_none();
-    let outranks = |highest: &Sighting| highest.group != envelope.group;
-    // A takeover names this replica as the creator of its group, so the replica has to stay unused.
-    let is_taking_over = view.locks.witness().is_taking_over();
-    is_free && invites && (is_taking_over || view.preferred(view.live_sightings()).is_some_and(outranks))
+    if !is_free || !invites {
+        return false;
+    }
+
+    // A takeover names this replica as the creator of the new group, so the replica must stay unused.
+    if view.locks.witness().is_taking_over() {
+        return true;
+    }
+
+    view.preferred(view.live_sightings())
+        .is_some_and(|preferred| preferred.group != envelope.group)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::announcement::Announcement;
-    use super::super::testing::{NOW, Tested, announcement, append, group_of, sighting};
+    use super::super::testing::{NOW, Tested, announcement, append, group_of, just_seen, sighting};
     use super::super::view::view;
     use super::*;
-    use crate::base::{Config, Duration, Locks};
+    use crate::base::{Config, Locks};
 
-    /// A leader without a mandate still invites learners. They would join and abandon its group in an endless loop.
+    /// A leader without a mandate still invites learners, which would join and abandon its group forever.
     #[test]
     fn only_group_with_mandate_is_joined() {
         for (with_mandate, is_refused) in [(1, false), (3, true)] {
             let mut node = Tested::with_config(2, Config::default().locks(Locks::witness("test:record")));
-            let sighting = Some((sighting(group_of(with_mandate), 1), Duration::ZERO));
+            let sighting = Some(just_seen(sighting(group_of(with_mandate), 1)));
             node.hear(
                 NOW,
                 Announcement {
@@ -105,8 +135,9 @@ mod tests {
                 is_open: true,
                 ..sighting(group_of(2), if other_is_older { 1 } else { ours.token_base + 1 })
             };
+
             for now in [at(11), at(12)] {
-                let sighting = Some((other, Duration::ZERO));
+                let sighting = Some(just_seen(other));
                 leader.hear(
                     now,
                     Announcement {
@@ -116,6 +147,7 @@ mod tests {
                 );
                 leader.run_timers(now);
             }
+
             assert_eq!(
                 leader.raft().group() == Some(ours.group),
                 stays,

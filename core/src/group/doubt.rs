@@ -1,14 +1,15 @@
-//! The check of a leader after a hint: the operating system has reported that a datagram could not be delivered to it.
+//! Checks on a leader after a hint, which is the operating system's report that a datagram was undeliverable.
 //!
-//! The leader of two seats checks its standby in the same way. Here, "leader" then stands for that standby.
+//! The leader of a two-seat group checks its standby in the same way. In that case, "leader" in this module
+//! means the standby.
 //!
-//! Anybody can forge a hint. So a hint only causes probes, and the first datagram of the leader ends the check.
+//! Anyone can forge a hint, so a hint only triggers probes, and the leader's first datagram ends the check.
 
 use crate::base::{Config, Duration, Instant, NodeId};
 
-/// Number of probes that a leader has to leave unanswered.
+/// Number of unanswered probes after which a leader counts as silent.
 const PROBES: u32 = 4;
-/// Minimum time between two probes. A live process on a busy machine needs some milliseconds to answer.
+/// Minimum time between two probes. A live process on a busy machine needs a few milliseconds to answer.
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +22,7 @@ enum State {
     Silent {
         since: Instant,
     },
-    /// The leader has answered. Further hints are ignored for a while, which limits the probes that an attacker causes.
+    /// The leader has answered. Further hints are ignored for a while, to limit an attacker's probes.
     Answered {
         until: Instant,
     },
@@ -30,13 +31,13 @@ enum State {
 /// A step of a [`Doubt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Probe the leader, and ask the seats to do the same. If the leader is dead, they then get hints of their own.
+    /// Probe the leader, and ask the seats to do the same. If it is dead, they will get hints of their own.
     Probe,
-    /// Begin an election.
+    /// Start an election.
     Campaign,
 }
 
-/// The check of one leader.
+/// A check of whether one leader is still alive.
 #[derive(Debug)]
 pub(super) struct Doubt {
     leader: NodeId,
@@ -45,8 +46,10 @@ pub(super) struct Doubt {
 }
 
 impl Doubt {
-    /// Begins a check. `round_trip` is the time in which a quorum answers the leader. Each quorum that could depose the
-    /// leader has a seat in common with that quorum, so this seat gets an answer to its probe in time.
+    /// Starts a check.
+    ///
+    /// `round_trip` is how long a quorum takes to answer the leader. Any quorum that could depose the leader
+    /// shares a seat with that quorum, and a live leader answers that seat's probe in time.
     pub(super) fn new(now: Instant, leader: NodeId, round_trip: Duration) -> Self {
         Self {
             leader,
@@ -62,7 +65,7 @@ impl Doubt {
         self.leader
     }
 
-    /// Returns whether a further hint about `leader` has to be ignored.
+    /// Returns whether another hint about `leader` should be ignored.
     pub(super) fn covers(&self, now: Instant, leader: NodeId) -> bool {
         self.leader == leader && !matches!(self.state, State::Answered { until } if until <= now)
     }
@@ -76,6 +79,7 @@ impl Doubt {
         if from != self.leader || matches!(self.state, State::Answered { .. }) {
             return false;
         }
+
         let was_silent = self.is_silent();
         let until = now + config.tuning.consensus_heartbeat;
         self.state = State::Answered { until };
@@ -89,7 +93,9 @@ impl Doubt {
         }
     }
 
-    /// Returns the step that is due. Each interval counts from its probe, so a pause of this process shortens no wait.
+    /// Returns the step that is due.
+    ///
+    /// Each interval counts from its own probe, so pausing this process never shortens a wait.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Option<Step> {
         let State::Probing { sent, next_at } = self.state else {
             return None;
@@ -97,10 +103,12 @@ impl Doubt {
         if now < next_at {
             return None;
         }
+
         if sent == PROBES {
             self.state = State::Silent { since: now };
             return Some(Step::Campaign);
         }
+
         self.state = State::Probing {
             sent: sent + 1,
             next_at: now + self.interval,
@@ -108,8 +116,10 @@ impl Doubt {
         Some(Step::Probe)
     }
 
-    /// Returns the election timeout if the leader is silent. An election takes two round trips. The timeout grows with
-    /// the silence, so it adapts to seats that are further away, and a seat that stays alone makes few attempts.
+    /// Returns the election timeout to use while the leader is silent.
+    ///
+    /// An election takes two round trips. The timeout grows with the silence, so it adapts to more distant
+    /// seats, and a seat that is left alone makes few attempts.
     pub(super) fn election_timeout(&self, now: Instant) -> Option<Duration> {
         match self.state {
             State::Silent { since } => Some(2 * self.interval + (now - since)),

@@ -1,4 +1,4 @@
-//! The timed steps of a participant. The parts decide which steps are due, and the methods here take them.
+//! A participant's timers. The parts decide which steps are due, and the methods here carry them out.
 
 use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
@@ -22,11 +22,14 @@ impl Participant {
         }
         self.wake_now = false;
         self.handled_at = now;
-        // **SAFETY (grace)** The clock reading of the call that created the entry may be much older than the entry.
-        // The reading for this call is newer, so the wait counts from here.
-        if core::mem::take(&mut self.wait_began) {
+
+        // **SAFETY (grace)** The call that created the entry may have read the clock long before it did so.
+        // This call's reading is newer than the entry, so the wait counts from here.
+        if self.wait_began {
+            self.wait_began = false;
             self.drive(cx, |raft, _| raft.wait_from(now));
         }
+
         self.sightings.expire(now, cx.config);
         self.announcer.expire(now, cx.config);
         self.monitor.prune_groups(&self.sightings);
@@ -34,44 +37,59 @@ impl Participant {
         if self.locks.raft().group().is_none() || !self.locks.raft().rules().has_fixed_seats() {
             self.reports.update_refusal(cx, view!(self, cx));
         }
+
         debug_assert!(ReplicaState::of(view!(self, cx)).has_phase_of(&self.last_state));
-        if self.failover.handle_timeout(now) && matches!(self.phase, Phase::Following) {
+
+        // A leader that has answered none of the probes is replaced without waiting for the election timeout.
+        let is_leader_silent = self.failover.handle_timeout(now);
+        if is_leader_silent && matches!(self.phase, Phase::Following) {
             self.election_at = now;
         }
+
         match self.phase {
             Phase::Searching(_) => self.search(cx),
             Phase::Following => self.follow(cx),
             Phase::Leading(_) => self.lead(cx),
         }
+
         self.resolve_conflicts(cx);
         self.abandon_if_superseded(cx);
         self.replace_group_if_due(cx);
-        // A node that is alone opens its group within this instant. A request that does not wait must not fail before.
-        if view!(self, cx).mode() != LockMode::Alone
-            || self.locks.raft().has_opened()
-            || self.leaving.is_some()
-        {
+
+        // A node in `Alone` mode opens its group within this same instant. Hold the client back until then,
+        // so that a request that does not wait does not fail first.
+        let is_about_to_open = view!(self, cx).mode() == LockMode::Alone
+            && !self.locks.raft().has_opened()
+            && self.leaving.is_none();
+        if !is_about_to_open {
             self.client_due(cx);
         }
         self.leases_due(cx);
         self.leave_due(cx);
         self.witness_due(cx);
-        // All entries and commits of this pass share their messages.
+
+        // Flush last, so that all entries and commits from this pass share their messages.
         self.drive(cx, Replica::flush);
         self.handle_changes(cx);
         self.announce_if_due(cx);
     }
 
-    /// Runs the bootstrap of a node without a group.
+    /// Runs the bootstrap while this node has no group.
     fn search(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
         if !view.has_fixed_seats() || !founding::is_fresh(view) {
-            return self.withdraw(cx);
+            self.withdraw(cx);
+            return;
         }
-        // `handle_changes` first has to announce that this node is fresh, and to start its election timer.
-        let (true, Phase::Searching(search)) = (self.last_state.fresh, &mut self.phase) else {
+
+        // Let `handle_changes` announce that this node is fresh, and start its election timer, first.
+        if !self.last_state.fresh {
+            return;
+        }
+        let Phase::Searching(search) = &mut self.phase else {
             return;
         };
+
         for step in search.handle_timeout(view, self.election_at, &mut self.rng) {
             match step {
                 bootstrap::Step::BecomeCandidate => {
@@ -91,7 +109,7 @@ impl Participant {
         }
     }
 
-    /// Ends this node's candidacy for a bootstrap, if it is a candidate.
+    /// Ends this node's bootstrap candidacy, if it has one.
     fn withdraw(&mut self, cx: &mut Context<'_>) {
         if let Phase::Searching(search) = &mut self.phase {
             search.withdraw();
@@ -114,6 +132,7 @@ impl Participant {
                 self.reports.report_exhausted_tokens(cx);
             }
         }
+
         self.restart_election_timer(cx);
         self.apply(cx, actions);
     }
@@ -130,32 +149,39 @@ impl Participant {
         }
     }
 
-    /// Performs the duties of a leader that are due. Each duty sees the replica as the previous duty has left it.
+    /// Performs the leader's duties that are due. Each duty sees the replica as the previous one left it.
     fn lead(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         let Phase::Leading(leader) = &self.phase else {
             return;
         };
+
         if leader.has_lost_quorum(view!(self, cx)) {
             debug!("group", "the leader no longer hears a quorum");
             self.drive(cx, |raft, _| raft.step_down());
-            return self.restart_election_timer(cx);
+            self.restart_election_timer(cx);
+            return;
         }
+
         if let Some(sighting) = leader.sighting(view!(self, cx)) {
             self.monitor.record_sighting(sighting.confirmed);
         }
+
         if self.monitor.is_bootstrapped() {
             self.perform(cx, Leader::update_learners);
-            // Another entry would delay the successor, which needs the whole log.
+
+            // The successor needs the whole log, so another entry would delay it.
             if !self.is_handing_over() {
                 self.perform(cx, Leader::update_seats);
                 self.perform(cx, Leader::end_handover_if_complete);
                 self.perform(cx, Leader::lift_tokens);
             }
         }
+
         self.drive(cx, |raft, _| raft.open(now));
         self.perform(cx, Leader::resend_snapshots_if_due);
         self.perform(cx, Leader::begin_round_if_due);
+
         if self.monitor.has_bootstrap_failed(now) {
             self.abandon(cx, AbandonReason::NotBootstrapped);
         }
@@ -169,6 +195,7 @@ impl Participant {
         let Phase::Leading(leader) = &mut self.phase else {
             return;
         };
+
         for step in duty(leader, view!(self, cx)) {
             match step {
                 leader::Step::AddLearner(id) => self.drive(cx, |raft, out| raft.add_learner(id, out)),
@@ -184,10 +211,13 @@ impl Participant {
     }
 
     fn change_seat(&mut self, cx: &mut Context<'_>, change: SeatChange) {
+        // Emptying the second of two seats counts as its failure, unless it asked to leave.
         let gives_up = standby::other_seat(view!(self, cx))
             .is_some_and(|other| change == SeatChange::Empty(other) && !self.peers.is_leaving(other.node));
+
         let mut actions = Actions::default();
-        if self.locks.change_seat(cx.now, change, &mut actions) {
+        let has_changed = self.locks.change_seat(cx.now, change, &mut actions);
+        if has_changed {
             // The next change has to wait until the new seats have answered a round.
             self.expedite_round(cx);
             if gives_up {
@@ -200,14 +230,16 @@ impl Participant {
     fn begin_round(&mut self, cx: &mut Context<'_>) {
         let round = self.drive(cx, Replica::heartbeat);
         self.has_heartbeat = true;
-        if let Phase::Leading(leader) = &mut self.phase
-            && leader.on_round_begun(view!(self, cx), round)
-        {
-            self.monitor.record_quorum(cx.now);
+
+        if let Phase::Leading(leader) = &mut self.phase {
+            let is_complete = leader.on_round_begun(view!(self, cx), round);
+            if is_complete {
+                self.monitor.record_quorum(cx.now);
+            }
         }
     }
 
-    /// Lets a leader begin its next round at the end of this pass, so that all steps of the pass share the round.
+    /// Makes a leader start its next round at the end of this pass, so that all of the pass's steps share it.
     pub(super) const fn expedite_round(&mut self, cx: &Context<'_>) {
         if let Phase::Leading(leader) = &mut self.phase {
             leader.expedite_round(cx.now);
@@ -217,35 +249,40 @@ impl Participant {
     /// Resolves conflicts with all other groups that have a quorum.
     fn resolve_conflicts(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        // A group without a quorum is not in conflict: `replace_group_if_due` handles it. With a witness, the sighting of
-        // another group is only late.
-        let (Some(ours), false) = (
-            view.raft.group(),
-            view.is_leaderless() || view.mode() == LockMode::Witness,
-        ) else {
+        let Some(ours) = view.raft.group() else {
             return;
         };
+
+        // A group without a quorum is not in conflict, and `replace_group_if_due` deals with it. With a
+        // witness, a sighting of another group is merely stale.
+        if view.is_leaderless() || view.mode() == LockMode::Witness {
+            return;
+        }
+
         let others: Vec<Sighting> = view.other_groups().copied().collect();
         for other in others {
             let detected = self.monitor.report_group(cx, ours, other.group);
             if conflict::must_yield(view!(self, cx), self.phase.leader(), &other, detected) {
-                return self.abandon(cx, AbandonReason::Conflict);
+                self.abandon(cx, AbandonReason::Conflict);
+                return;
             }
         }
     }
 
     /// Abandons a lost group, or creates a group that needs neither votes nor a witness.
     fn replace_group_if_due(&mut self, cx: &mut Context<'_>) {
-        // The monitor does not yet belong to a group that this node has bootstrapped in the same pass.
+        // If this node bootstrapped a group in this same pass, the monitor has not switched to it yet.
         if self.locks.raft().group() != self.last_state.group {
             return;
         }
+
         let Some(step) = self
             .founding
             .handle_timeout(view!(self, cx), self.client.is_holder())
         else {
             return;
         };
+
         self.abandon(cx, AbandonReason::QuorumLost);
         if step == founding::Step::Create {
             let mut actions = Actions::default();
@@ -269,42 +306,47 @@ impl Participant {
         }
     }
 
-    /// Abandons the group and continues with an empty log. The holders of its locks have to stop.
+    /// Abandons the group and continues with an empty log. The holders of its locks are told to stop.
     pub(super) fn abandon(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
         let Some(group) = self.locks.raft().group() else {
             return;
         };
+
         self.stop_holders(cx, reason);
         self.client.keep_runs(&self.locks.known_runs());
         cx.emit(ClusterEvent::GroupAbandoned { group, reason });
         debug!("group", ?group, ?reason, "abandoning the group");
         cx.stats.groups_abandoned += 1;
+
         #[cfg(feature = "simulation")]
         self.abandoned.replace(self.locks.clone().into());
         self.drive(cx, |raft, _| raft.abandon());
+
         self.restart_election_timer(cx);
         self.handle_changes(cx);
         debug_assert!(matches!(self.phase, Phase::Searching(_)));
     }
 
-    /// Begins to leave. The node may send LEAVE once [`can_leave`](Self::can_leave) returns `true`.
+    /// Starts leaving. The node may send LEAVE once [`can_leave`](Self::can_leave) returns `true`.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         self.leaving = Some(Leaving::new(now));
         self.withdraw(cx);
+
         self.with_client(cx, |client, actions| client.leave(now, actions));
         self.client_due(cx);
+
         self.announcer.announce_news(now);
         self.rearm(cx);
         self.leave_due(cx);
     }
 
-    /// Returns whether the group no longer needs this node, or the node has waited for long enough.
+    /// Returns whether the group no longer needs this node, or the node has waited long enough.
     pub(crate) fn can_leave(&self) -> bool {
         self.leaving.as_ref().is_some_and(Leaving::is_done)
     }
 
-    /// Returns whether this replica leads, but refuses new requests because a successor has to catch up with its log.
+    /// Returns whether this replica leads, but is refusing new requests so that a successor can catch up.
     pub(super) fn is_handing_over(&self) -> bool {
         let hands_over =
             self.leaving.as_ref().is_some_and(Leaving::hands_over) || self.transfer.is_under_way();
@@ -321,6 +363,7 @@ impl Participant {
         let Some(leaving) = &mut self.leaving else {
             return;
         };
+
         match leaving.check(view, self.phase.leader(), &self.client) {
             Some(leaving::Step::Transfer(to)) => {
                 let successor = self.drive(cx, |raft, out| raft.transfer(&to, out));
@@ -336,19 +379,23 @@ impl Participant {
         }
     }
 
-    /// Sends the announcement that is due. At the same interval, drops the records of nodes that are gone.
+    /// Sends the announcement if it is due, and uses the same timer to forget nodes that are gone.
     pub(super) fn announce_if_due(&mut self, cx: &mut Context<'_>) {
         if self.announcer.poll_timeout() > cx.now {
             return;
         }
+
         let raft = self.locks.raft();
         if let Some(seats) = raft.seats() {
             self.monitor.prune_departed(seats);
         }
-        if let (Phase::Leading(leader), Some(leadership)) = (&mut self.phase, raft.leadership()) {
+        if let Phase::Leading(leader) = &mut self.phase
+            && let Some(leadership) = raft.leadership()
+        {
             leader.prune(leadership);
         }
         self.peers.expire(cx.now, cx.config);
+
         let to = self
             .announcer
             .next_recipients(cx, view!(self, cx), self.phase.leader());

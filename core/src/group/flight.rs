@@ -1,4 +1,4 @@
-//! The entries and snapshot pieces in flight to one follower: which are lost, and how many more may be sent.
+//! Tracks the entries and snapshot pieces in flight to one follower: which are lost, and how many more fit.
 //!
 //! Loss detection and probes follow RFC 9002, section 6.
 
@@ -10,12 +10,12 @@ use crate::raft::{Envelope, Flow, Index, Message, Position};
 use crate::wire::Wire as _;
 use alloc::collections::VecDeque;
 
-/// Maximum number of unacknowledged messages. A follower keeps as many.
+/// Maximum number of unacknowledged messages. A follower buffers the same number.
 pub(super) const MAX_MESSAGES: usize = 512;
-/// Minimum time without progress after which the messages are given up. Then Raft repairs the log by itself, which is
-/// slower, but works whatever the follower has.
+/// Minimum time without progress before the messages in flight are given up. Raft then repairs the log by
+/// itself, which is slower but works whatever state the follower is in.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(200);
-/// Maximum number of messages that are retransmitted at once. More would not fit into the queue of the peer.
+/// Maximum number of messages to retransmit at once. More would not fit into the peer's queue.
 const MAX_BURST: usize = 16;
 /// Approximate size of a frame without its message, in bytes.
 const OVERHEAD: usize = 40;
@@ -30,7 +30,7 @@ pub(super) enum SendCursor {
 }
 
 impl SendCursor {
-    /// Returns the index or the offset, which is all that the frame KEPT carries.
+    /// Returns the index or the offset, which is all that a KEPT frame carries.
     pub(super) const fn number(self) -> u64 {
         match self {
             Self::Log(number) | Self::Snapshot(_, number) => number,
@@ -50,24 +50,31 @@ impl SendCursor {
     }
 }
 
-/// Returns the places before and after the content of a message; `None` if it has none.
-pub(super) fn content(message: &Message) -> Option<(SendCursor, SendCursor)> {
+/// The part of the log or of a snapshot that one message carries.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Span {
+    pub(super) start: SendCursor,
+    pub(super) end: SendCursor,
+}
+
+/// Returns the span that a message carries, or `None` if it has no content.
+pub(super) fn content(message: &Message) -> Option<Span> {
     match *message {
         Message::Append {
             prev, ref entries, ..
-        } if !entries.is_empty() => Some((
-            SendCursor::Log(prev.index),
-            SendCursor::Log(prev.index + entries.len() as u64),
-        )),
+        } if !entries.is_empty() => Some(Span {
+            start: SendCursor::Log(prev.index),
+            end: SendCursor::Log(prev.index + entries.len() as u64),
+        }),
         Message::Snapshot {
             last,
             offset,
             ref data,
             ..
-        } if !data.is_empty() => {
-            let after = |len: usize| SendCursor::Snapshot(last, u64::from(offset) + len as u64);
-            Some((after(0), after(data.len())))
-        }
+        } if !data.is_empty() => Some(Span {
+            start: SendCursor::Snapshot(last, u64::from(offset)),
+            end: SendCursor::Snapshot(last, u64::from(offset) + data.len() as u64),
+        }),
         _ => None,
     }
 }
@@ -76,10 +83,27 @@ pub(super) fn content(message: &Message) -> Option<(SendCursor, SendCursor)> {
 enum State {
     InFlight,
     Lost,
-    /// The follower has the message, but not all earlier ones.
+    /// The follower has the message, but is missing an earlier one.
     Kept,
 }
 
+/// How the leader learned that a message has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ack {
+    /// The follower replied to this very message, so the reply measures the round trip.
+    Direct,
+    /// The follower replied to a later message, which covers this one.
+    Cumulative,
+}
+
+/// Orders transmissions by time, and by content if they were sent at the same instant.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SendOrder {
+    sent_at: Instant,
+    end: u64,
+}
+
+/// A message that has been sent, but not yet acknowledged.
 #[derive(Debug)]
 struct Sent {
     envelope: Envelope,
@@ -91,30 +115,33 @@ struct Sent {
 }
 
 impl Sent {
-    /// Returns a key in the order of transmission.
-    const fn order(&self) -> (Instant, u64) {
-        (self.sent_at, self.end.number())
+    const fn order(&self) -> SendOrder {
+        SendOrder {
+            sent_at: self.sent_at,
+            end: self.end.number(),
+        }
     }
 }
 
 /// The unacknowledged messages to one follower or learner.
 #[derive(Debug, Default)]
 pub(super) struct Flight {
-    /// In order of their content, without gaps.
+    /// Ordered by content, without gaps.
     sent: VecDeque<Sent>,
     congestion: Congestion,
     rtt: Rtt,
-    /// Order of the newest transmission that has arrived.
-    newest_arrived: (Instant, u64),
-    /// When the last message was sent, and when the first one of `sent` became the first.
+    /// The newest transmission that is known to have arrived.
+    newest_arrived: SendOrder,
+    /// When the last message was sent.
     sent_at: Instant,
+    /// When the message at the front of `sent` got there.
     progress_at: Instant,
-    /// Whether the follower has acknowledged a message of this flight. Until then, it may lack messages that were
-    /// given up, and only Raft can repeat those.
+    /// Whether the follower has acknowledged any message of this flight. Until it has, it may be missing
+    /// messages that were given up, and only Raft can resend those.
     has_ack: bool,
-    /// Number of probes since the last acknowledgement that has ended the backoff.
+    /// Number of probes since an acknowledgement last reset the backoff.
     probes: u32,
-    /// When the next message counts as lost, or a lost one may be sent.
+    /// When the next message counts as lost, or a lost one may be retransmitted.
     repair_at: Option<Instant>,
 }
 
@@ -123,29 +150,29 @@ impl Flight {
         &self.rtt
     }
 
-    /// Returns the state of the path, for Raft.
+    /// Returns the flow control state to pass to Raft.
     pub(super) fn flow(&self) -> Flow {
+        let free_slots = MAX_MESSAGES.saturating_sub(self.sent.len());
         Flow {
-            credit: Some(
-                self.congestion
-                    .room()
-                    .min(MAX_MESSAGES.saturating_sub(self.sent.len())),
-            ),
+            credit: Some(self.congestion.room().min(free_slots)),
             repairs: self.has_ack && self.rtt.is_measured() && !self.sent.is_empty(),
         }
     }
 
     /// Records a message that Raft has sent.
     pub(super) fn on_sent(&mut self, now: Instant, envelope: Envelope) {
-        let Some((start, end)) = content(&envelope.message) else {
+        let Some(Span { start, end }) = content(&envelope.message) else {
             return;
         };
+
+        // A message that does not follow on from the last one means that Raft has moved elsewhere.
         if self.sent.back().is_some_and(|last| last.end != start) {
             self.clear();
         }
         if self.sent.is_empty() {
             self.progress_at = now;
         }
+
         let bytes = envelope.message.wire_len() + OVERHEAD;
         self.congestion.on_sent(now, bytes);
         self.sent_at = now;
@@ -159,65 +186,86 @@ impl Flight {
         });
     }
 
-    /// Drops all messages, because Raft continues at another place.
+    /// Drops all messages, because Raft is continuing from another place.
     pub(super) fn clear(&mut self) {
-        for sent in self.sent.drain(..).filter(|sent| sent.state == State::InFlight) {
-            self.congestion.discard(sent.bytes);
+        for sent in self.sent.drain(..) {
+            if sent.state == State::InFlight {
+                self.congestion.discard(sent.bytes);
+            }
         }
+
         self.probes = 0;
         self.repair_at = None;
     }
 
-    /// Handles a reply that the follower has everything up to `place`.
+    /// Handles a reply saying that the follower has everything up to `place`.
     pub(super) fn on_ack(&mut self, now: Instant, place: SendCursor) {
-        while let Some(sent) = self.sent.front().filter(|sent| place.covers(sent.end)) {
-            self.on_arrival(now, 0, sent.end == place);
+        while let Some(sent) = self.sent.front()
+            && place.covers(sent.end)
+        {
+            let ack = if sent.end == place {
+                Ack::Direct
+            } else {
+                Ack::Cumulative
+            };
+            self.on_arrival(now, 0, ack);
             self.sent.pop_front();
             self.progress_at = now;
             self.has_ack = true;
         }
+
         self.arm_repair(now);
     }
 
-    /// Handles a report that the follower keeps the message that ends at this index or offset.
+    /// Handles a report that the follower has buffered the message ending at this index or offset.
     pub(super) fn on_kept(&mut self, now: Instant, end: u64) {
         if let Ok(index) = self.sent.binary_search_by_key(&end, |sent| sent.end.number()) {
-            self.on_arrival(now, index, true);
+            self.on_arrival(now, index, Ack::Direct);
             self.arm_repair(now);
         }
     }
 
-    /// Records that a message has arrived. `is_answered` is whether the follower's reply is for this very message.
-    fn on_arrival(&mut self, now: Instant, index: usize, is_answered: bool) {
+    /// Records that the message at `index` in `sent` has arrived.
+    fn on_arrival(&mut self, now: Instant, index: usize, ack: Ack) {
         let is_alone = self.sent.len() == 1;
         let Some(sent) = self.sent.get_mut(index) else {
             return;
         };
-        match core::mem::replace(&mut sent.state, State::Kept) {
+
+        match sent.state {
             State::Kept => return,
             State::Lost => {}
             State::InFlight => self.congestion.on_acked(now, sent.sent_at, sent.bytes),
         }
-        // If each message is alone and times out too early, only a longer timeout gives a true sample. So the next
-        // message inherits the backoff (Karn's algorithm, RFC 6298, section 5).
+        sent.state = State::Kept;
+
+        // If messages travel one at a time and each times out too early, only a longer timeout can yield a
+        // true sample. So the next message inherits the backoff (Karn's algorithm, RFC 6298, section 5).
         if !(is_alone && sent.retransmitted) {
             self.probes = 0;
         }
+
+        // A retransmitted message only gives a lower bound on the round trip. Use it if it exceeds the
+        // estimate: on a path that has become much slower, every message times out and there are no other
+        // samples.
         let rtt = now - sent.sent_at;
-        // A retransmitted message shows only a lower bound of the round trip. That counts if it is above the estimate:
-        // on a path that has become much slower, each message times out and there are no other samples.
-        if is_answered && (!sent.retransmitted || rtt > self.rtt.smoothed()) {
+        if ack == Ack::Direct && (!sent.retransmitted || rtt > self.rtt.smoothed()) {
             self.rtt.sample(rtt);
             self.congestion.on_rtt(now, rtt);
         }
-        // A faster reply is for the previous transmission (RFC 8985, section 6.2, step 2).
+
+        // A reply that is faster than any seen so far answers the previous transmission (RFC 8985, section
+        // 6.2, step 2).
         if !sent.retransmitted || rtt >= self.rtt.shortest() {
             self.newest_arrived = self.newest_arrived.max(sent.order());
         }
     }
 
+    /// Sets the timer for the next loss or retransmission.
     fn arm_repair(&mut self, now: Instant) {
-        let (delay, has_room) = (self.rtt.loss_delay(), self.congestion.room() > 0);
+        let delay = self.rtt.loss_delay();
+        let has_room = self.congestion.room() > 0;
+
         let times = self.sent.iter().filter_map(|sent| match sent.state {
             State::InFlight if sent.order() < self.newest_arrived => Some(sent.sent_at + delay),
             State::Lost if has_room => Some(now),
@@ -236,7 +284,10 @@ impl Flight {
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.sent.front()?;
+        if self.sent.is_empty() {
+            return None;
+        }
+
         let at = self.probe_at().min(self.give_up_at());
         Some(self.repair_at.map_or(at, |repair_at| repair_at.min(at)))
     }
@@ -246,10 +297,39 @@ impl Flight {
         if self.poll_timeout().is_none_or(|at| at > now) {
             return;
         }
+
         if self.give_up_at() <= now {
             *self = Self::default();
-            return self.congestion.restart();
+            self.congestion.restart();
+            return;
         }
+
+        self.detect_losses(now);
+
+        for _ in 0..MAX_BURST {
+            let Some(index) = self.sent.iter().position(|sent| sent.state == State::Lost) else {
+                break;
+            };
+            // The first message holds up all the others, so it ignores the congestion window.
+            if index > 0 && self.congestion.room() == 0 {
+                break;
+            }
+            send(self.retransmit(now, index));
+        }
+
+        // Probe with the newest message, because the reply to it shows which earlier ones are missing.
+        if self.probe_at() <= now {
+            let newest = self.sent.iter().rposition(|sent| sent.state != State::Kept);
+            self.probes += 1;
+            self.rtt.on_timeout();
+            send(self.retransmit(now, newest.unwrap_or(self.sent.len() - 1)));
+        }
+
+        self.arm_repair(now);
+    }
+
+    /// Marks a message as lost if a later one has arrived, and it has had enough time to arrive out of order.
+    fn detect_losses(&mut self, now: Instant) {
         for sent in &mut self.sent {
             let is_overtaken = sent.state == State::InFlight && sent.order() < self.newest_arrived;
             if is_overtaken && sent.sent_at + self.rtt.loss_delay() <= now {
@@ -257,21 +337,6 @@ impl Flight {
                 self.congestion.on_lost(now, sent.sent_at, sent.bytes);
             }
         }
-        for _ in 0..MAX_BURST {
-            match self.sent.iter().position(|sent| sent.state == State::Lost) {
-                // The first message holds up all others, so it does not wait for room.
-                Some(index) if index == 0 || self.congestion.room() > 0 => send(self.retransmit(now, index)),
-                _ => break,
-            }
-        }
-        if self.probe_at() <= now {
-            // The reply to the newest message shows which earlier ones are missing.
-            let newest = self.sent.iter().rposition(|sent| sent.state != State::Kept);
-            self.probes += 1;
-            self.rtt.on_timeout();
-            send(self.retransmit(now, newest.unwrap_or(self.sent.len() - 1)));
-        }
-        self.arm_repair(now);
     }
 
     fn retransmit(&mut self, now: Instant, index: usize) -> &Envelope {
@@ -280,6 +345,7 @@ impl Flight {
             sent.state = State::InFlight;
             self.congestion.on_sent(now, sent.bytes);
         }
+
         sent.sent_at = now;
         sent.retransmitted = true;
         self.sent_at = now;

@@ -1,41 +1,45 @@
-//! Decides whether and when this node begins a group. Each setting for locks has its own way.
+//! Decides whether and when this node starts a new group. Each lock mode does that differently.
 
 use super::view::View;
 use super::{lost, witness};
 use crate::base::{BootstrapRefusal, Duration, Instant, LockMode, RaftId};
 use alloc::collections::BTreeSet;
 
-/// Additional time before the takeover by a node that has no member, although its seeds name other addresses. Nodes
-/// that reach each other are the better group.
+/// Extra delay before a takeover by a node that knows no members, even though its seeds name other addresses.
+/// Nodes that can reach each other make the better group.
 const CUT_OFF_WAIT: Duration = Duration::from_secs(2);
 
 /// A timer that runs while a condition holds.
 #[derive(Debug, Default)]
-pub(super) struct Wait(Option<Instant>);
+pub(super) struct Wait {
+    ends_at: Option<Instant>,
+}
 
 impl Wait {
-    /// Records whether the condition holds now. Returns whether it has held for the time `length`.
+    /// Records whether the condition holds now. Returns whether it has held continuously for `length`.
     fn update(&mut self, now: Instant, length: Duration, holds: bool) -> bool {
         if !holds {
-            self.0 = None;
+            self.ends_at = None;
             return false;
         }
-        *self.0.get_or_insert(now + length) <= now
+
+        let ends_at = *self.ends_at.get_or_insert(now + length);
+        ends_at <= now
     }
 }
 
-/// The way in which this node begins a group. A new value begins with each change of the group.
+/// How this node starts a group. Reset whenever its group changes.
 #[derive(Debug)]
 pub(super) enum Founding {
-    /// The node has no setting for locks.
+    /// The node has no lock setting.
     Never,
-    /// Fresh voters [vote](super::bootstrap) for a group. So the node has to abandon a lost group before it can help.
+    /// Fresh voters [vote](super::bootstrap) for a group, so the node must first abandon a lost one.
     Votes { before_abandoning: Wait },
-    /// The node writes a new group into the record of the witness.
+    /// The node writes a new group into the witness record.
     Witness { before_takeover: Wait },
     /// The fresh voter with the lowest id creates a group.
     BestEffort { before_creating: Wait },
-    /// The node creates a group at once.
+    /// The node creates a group immediately.
     Alone,
 }
 
@@ -65,34 +69,41 @@ impl Founding {
         }
     }
 
-    /// Returns the step that is due. `is_holder` is whether this node has a lease.
+    /// Returns the step that is due. `is_holder` says whether this node holds a lease.
     pub(super) fn handle_timeout(&mut self, view: &View<'_>, is_holder: bool) -> Option<Step> {
-        let (tuning, has_group) = (&view.config.tuning, view.raft.group().is_some());
+        let tuning = &view.config.tuning;
+        let has_group = view.raft.group().is_some();
+
         match self {
             Self::Votes { before_abandoning } if has_group => {
                 let is_replaceable = lost::is_lost(view) && lost::is_replaceable(view);
                 let has_waited =
                     before_abandoning.update(view.now, tuning.heartbeat_timeout * 2, is_replaceable);
-                // A holder would have to stop before the end of its lease.
-                (!is_holder && (has_waited || lost::is_outnumbered(view))).then_some(Step::Abandon)
+
+                // Abandoning the group would make a holder stop before its lease has ended.
+                if !is_holder && (has_waited || lost::is_outnumbered(view)) {
+                    Some(Step::Abandon)
+                } else {
+                    None
+                }
             }
             Self::BestEffort { before_creating } => {
+                // The wait lets nodes that start together, or lose their leader together, find each other.
                 let is_lowest = is_fresh(view) && fresh_peers(view).all(|peer| view.raft.id() < peer);
-                // The wait lets nodes that start together, or that have lost their leader together, find each other.
-                before_creating
-                    .update(view.now, tuning.election_timeout, is_lowest)
-                    .then_some(Step::Create)
+                let has_waited = before_creating.update(view.now, tuning.election_timeout, is_lowest);
+                has_waited.then_some(Step::Create)
             }
-            Self::Alone => (!has_group && !view.is_leaving).then_some(Step::Create),
-            Self::Never | Self::Votes { .. } | Self::Witness { .. } => None,
+            Self::Alone if !has_group && !view.is_leaving => Some(Step::Create),
+            Self::Never | Self::Votes { .. } | Self::Witness { .. } | Self::Alone => None,
         }
     }
 
-    /// Updates [`takeover_at`](Self::takeover_at). The takeover itself is one of the calls to the witness.
+    /// Updates [`takeover_at`](Self::takeover_at). The takeover itself is planned as a witness call.
     pub(super) fn plan_takeover(&mut self, view: &View<'_>) {
         let Self::Witness { before_takeover } = self else {
             return;
         };
+
         let may_take_over = is_fresh(view)
             && witness::wait_ends_at(view).is_some_and(|at| at <= view.now)
             && view.witness.allows_takeover(view.now, view.config);
@@ -106,12 +117,12 @@ impl Founding {
 
     pub(super) const fn takeover_at(&self) -> Option<Instant> {
         match self {
-            Self::Witness { before_takeover } => before_takeover.0,
+            Self::Witness { before_takeover } => before_takeover.ends_at,
             _ => None,
         }
     }
 
-    /// Returns the end of the wait. It stays after it has passed, if something else prevents a new group.
+    /// Returns when the wait ends. That may be in the past, if something else prevents a new group.
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
         match self {
             Self::Votes {
@@ -122,14 +133,14 @@ impl Founding {
             }
             | Self::BestEffort {
                 before_creating: wait,
-            } => wait.0,
+            } => wait.ends_at,
             Self::Never | Self::Alone => None,
         }
     }
 }
 
-/// Returns whether this node is ready for a new group: it has searched for a leader without success, and nothing
-/// forbids a new group. A bootstrap by votes also needs an empty log.
+/// Returns whether this node is ready for a new group: it has looked for a leader in vain, and nothing
+/// forbids a new group. A bootstrap by votes also requires an empty log.
 pub(super) fn is_fresh(view: &View<'_>) -> bool {
     (view.raft.group().is_none() || !view.has_fixed_seats())
         && needs_group(view)
@@ -138,7 +149,7 @@ pub(super) fn is_fresh(view: &View<'_>) -> bool {
         && refusal(view).is_none()
 }
 
-/// Returns whether this node is a voter that stays, has tried all seeds, and has heard of no leader.
+/// Returns whether this node is a voter that is staying, has tried all seeds, and has heard of no leader.
 pub(super) fn needs_group(view: &View<'_>) -> bool {
     view.raft.is_eligible()
         && !view.is_leaving
@@ -152,28 +163,44 @@ pub(super) fn refusal(view: &View<'_>) -> Option<BootstrapRefusal> {
     if let Some(id) = view.cluster.quarantined {
         return Some(BootstrapRefusal::OtherSettings { id });
     }
-    let (seen, allowed) = too_many_voters(view)?;
+
+    let Overcount { seen, allowed } = too_many_voters(view)?;
     Some(BootstrapRefusal::TooManyVoters { seen, allowed })
 }
 
-/// Returns the number of voters present and its maximum, if there are too many.
-pub(super) fn too_many_voters(view: &View<'_>) -> Option<(usize, usize)> {
+/// A number of voters that exceeds what the settings allow.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Overcount {
+    pub(super) seen: usize,
+    pub(super) allowed: usize,
+}
+
+/// Checks whether more voters are present than a group with fixed seats allows.
+pub(super) fn too_many_voters(view: &View<'_>) -> Option<Overcount> {
     let allowed = match view.mode() {
         LockMode::ClusterSize => view.raft.rules().seats(),
         LockMode::Voters => {
+            // Each name may be used once, so the limit is the number of distinct names that are present.
             let me = view.raft.is_eligible().then_some(view.raft.id().node);
             let voters = view.peers.voters().iter().copied().chain(me);
             voters.map(|id| id.voter_index()).collect::<BTreeSet<_>>().len()
         }
         LockMode::Off | LockMode::Witness | LockMode::BestEffort | LockMode::Alone => return None,
     };
-    (view.cluster.voters > allowed).then_some((view.cluster.voters, allowed))
+
+    let seen = view.cluster.voters;
+    if seen > allowed {
+        Some(Overcount { seen, allowed })
+    } else {
+        None
+    }
 }
 
 /// Returns the peers that can take part in a bootstrap.
 pub(super) fn fresh_peers(view: &View<'_>) -> impl Iterator<Item = RaftId> {
-    let fresh = view.connected_voters().filter(|voter| voter.fresh);
-    fresh.map(|voter| voter.raft_id)
+    view.connected_voters()
+        .filter(|voter| voter.fresh)
+        .map(|voter| voter.raft_id)
 }
 
 #[cfg(test)]
@@ -185,7 +212,9 @@ mod tests {
 
     #[test]
     fn best_effort_group_is_created_when_node_has_had_lowest_id_without_a_break() {
-        let (mut node, mut founding) = (Tested::new(2, 0), Founding::new(LockMode::BestEffort));
+        let mut node = Tested::new(2, 0);
+        let mut founding = Founding::new(LockMode::BestEffort);
+
         // A node with a lower id is fresh for a moment.
         for (millis, fresh, step) in [
             (0, false, None),

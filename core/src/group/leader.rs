@@ -1,4 +1,4 @@
-//! The timed duties of a leader: heartbeats, the check for a quorum, learners and seats.
+//! A leader's timed duties: sending heartbeats, checking for a quorum, and managing learners and seats.
 
 mod plan;
 mod seats;
@@ -14,9 +14,10 @@ use alloc::collections::BTreeMap;
 
 /// Maximum number of learners that receive the log. That is enough to fill all seats of the largest cluster.
 pub(super) const MAX_LEARNERS: usize = 16;
-/// Minimum time between two searches of the lock table for processes that have departed.
+/// Minimum time between two scans of the lock table for departed processes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Time in which the holders can renew their leases after a leader was unable to answer them. They repeat a renewal sooner.
+/// How long holders get to renew their leases after the leader was unable to answer them. They retry renewals
+/// more often than this.
 const RENEWAL_GRACE: Duration = Duration::from_secs(1);
 
 /// A step that a [`Leader`] wants the replica to take.
@@ -26,22 +27,25 @@ pub(super) enum Step {
     RemoveLearner(RaftId),
     FillSeat(RaftId),
     EmptySeat(RaftId),
-    /// Append that all members have handed over their records of planned runs.
+    /// Append an entry saying that all members have handed over their run records.
     EndHandover,
-    /// Append that all further tokens are above this number.
+    /// Append an entry that puts all further tokens above this number.
     LiftTokens(u64),
     ResendSnapshots,
     BeginRound,
 }
 
-/// The replies of a follower or learner.
+/// How promptly a follower or learner has been replying.
 #[derive(Clone, Copy, Debug)]
 struct Contact {
-    /// Since when it has kept up: no reply was missing or late by `election_timeout`.
+    /// Since when the peer has kept up, meaning that no reply was missing or late by `election_timeout`.
     since: Instant,
+    /// When its last reply arrived.
     last: Instant,
-    /// A round that it has to answer next, and an instant at which that round had begun.
-    awaited: (Round, Instant),
+    /// The round that it has to answer next.
+    awaited_round: Round,
+    /// An instant at which `awaited_round` had already begun.
+    awaited_since: Instant,
 }
 
 /// The state of a node while it leads one group in one term.
@@ -54,17 +58,17 @@ pub(super) struct Leader {
     contacts: BTreeMap<RaftId, Contact>,
     /// When each learner was added.
     learners: BTreeMap<RaftId, Instant>,
-    /// For each seat that leaves, the newest round at the time when the leader noticed it.
+    /// For each leaving seat, the newest round at the time the leader noticed.
     leaving: BTreeMap<RaftId, Round>,
-    /// Whether a change of seats only waits for replies.
+    /// Whether a seat change is only waiting for replies.
     awaits_seat_change: bool,
-    /// The replica that the record of the witness should name as the standby.
+    /// The replica that the witness record should name as the standby.
     standby: Option<RaftId>,
     /// Whether the group could use more learners than the leader has found.
     lacks_learners: bool,
     /// The last number that the tokens were lifted above.
     lifted: u64,
-    /// When the leader next searches the lock table for processes that have departed.
+    /// When the leader next scans the lock table for departed processes.
     sweep_at: Instant,
     handover: Handover,
     /// No lease expires before this instant.
@@ -75,6 +79,7 @@ impl Leader {
     pub(super) fn new(view: &View<'_>, leadership: &Leadership) -> Self {
         let is_quorum = view.raft.quorum() <= 1;
         let rounds = Rounds::new(view.now, view.config, leadership.round(), is_quorum);
+
         Self {
             since: view.now,
             resend_at: rounds.poll_timeout(),
@@ -96,12 +101,12 @@ impl Leader {
         self.rounds.poll_timeout()
     }
 
-    /// Lets the next round begin at the end of this pass.
+    /// Makes the next round start at the end of this pass.
     pub(super) const fn expedite_round(&mut self, now: Instant) {
         self.rounds.expedite(now);
     }
 
-    /// Returns `true` on the first call, and then once in each [`SWEEP_INTERVAL`].
+    /// Returns `true` on the first call, and then once per [`SWEEP_INTERVAL`].
     pub(super) fn begin_sweep(&mut self, now: Instant) -> bool {
         let is_due = self.sweep_at <= now;
         if is_due {
@@ -110,8 +115,8 @@ impl Leader {
         is_due
     }
 
-    /// Postpones the expiry of leases while this leader cannot renew them. Their holders may be alive, and
-    /// [suspended](crate::LockEvent::Suspended).
+    /// Postpones lease expiry while this leader is unable to renew leases. Their holders may be alive and
+    /// merely [suspended](crate::LockEvent::Suspended).
     pub(super) fn check_renewals(&mut self, view: &View<'_>) {
         if !view.locks.has_mandate(view.now) || self.is_unanswered(view) {
             self.expires_leases_from = view.now + RENEWAL_GRACE;
@@ -124,7 +129,8 @@ impl Leader {
 
     /// Returns whether no quorum has answered for two election timeouts.
     fn is_unanswered(&self, view: &View<'_>) -> bool {
-        view.now - self.rounds.confirmed().unwrap_or(self.since) >= view.config.tuning.election_timeout * 2
+        let answered_at = self.rounds.confirmed().unwrap_or(self.since);
+        view.now - answered_at >= view.config.tuning.election_timeout * 2
     }
 
     pub(super) const fn awaits_runs(&self) -> bool {
@@ -135,11 +141,14 @@ impl Leader {
         &mut self.handover
     }
 
-    /// Returns for how long a follower or learner has not replied.
+    /// Returns how long a follower or learner has been silent.
     pub(super) fn silence(&self, now: Instant, peer: RaftId) -> Duration {
-        let last = self.contacts.get(&peer).map(|contact| &contact.last);
-        let last = last.or_else(|| self.learners.get(&peer));
-        now - *last.unwrap_or(&self.since)
+        let silent_since = match self.contacts.get(&peer) {
+            Some(contact) => contact.last,
+            // A peer that has never replied counts from when it was added, or else from the election.
+            None => self.learners.get(&peer).copied().unwrap_or(self.since),
+        };
+        now - silent_since
     }
 
     pub(super) fn is_responsive(&self, view: &View<'_>, peer: RaftId) -> bool {
@@ -148,14 +157,28 @@ impl Leader {
 
     /// Returns the leader's sighting of itself, if it has a mandate and a quorum has answered recently.
     pub(super) fn sighting(&self, view: &View<'_>) -> Option<Sighting> {
-        let (confirmed, decisions) = (self.rounds.confirmed()?, view.raft.decisions()?);
+        let confirmed = self.rounds.confirmed()?;
+        let decisions = view.raft.decisions()?;
+        let age = view.now - confirmed;
+
         let has_committed = view.raft.leadership()?.term_start() <= view.raft.commit();
-        let is_recent = view.now - confirmed < max_age(view.config);
-        let mandate_left = view
-            .locks
-            .mandate_left(view.now)
-            .filter(|_| witness::is_troubled(view));
-        (has_committed && is_recent && view.locks.has_mandate(view.now)).then_some(Sighting {
+        if !has_committed || age >= max_age(view.config) || !view.locks.has_mandate(view.now) {
+            return None;
+        }
+
+        // The mandate is only announced while the witness is failing. Like `opens_after`, it counts from
+        // `confirmed` rather than from now.
+        let mandate_left = if witness::is_troubled(view) {
+            view.locks.mandate_left(view.now).map(|left| left + age)
+        } else {
+            None
+        };
+        let has_standby = view.locks.has_confirmed_standby(self.standby)
+            && self
+                .standby
+                .is_some_and(|standby| seats::can_stand_by(view, standby));
+
+        Some(Sighting {
             group: decisions.bootstrap.group,
             leader: view.raft.id(),
             term: view.raft.term(),
@@ -164,25 +187,23 @@ impl Leader {
             is_open: decisions.is_open,
             opens_after: view.raft.opens_at().map_or(Duration::ZERO, |at| at - confirmed),
             awaits_runs: self.awaits_runs(),
-            has_standby: view.locks.has_confirmed_standby(self.standby)
-                && self
-                    .standby
-                    .is_some_and(|standby| seats::can_stand_by(view, standby)),
+            has_standby,
             has_too_many_jobs: view.locks.has_too_many_jobs(),
-            mandate_left: mandate_left.map(|left| left + (view.now - confirmed)),
+            mandate_left,
         })
     }
 
-    /// Records that [`Step::BeginRound`] has begun this round. Returns whether the round is already complete.
+    /// Records that [`Step::BeginRound`] has started `round`. Returns whether it is already complete.
     pub(super) fn on_round_begun(&mut self, view: &View<'_>, round: Round) -> bool {
         let is_complete = view.raft.completed_round() >= round;
         self.rounds.begin(view.now, view.config, round, is_complete);
         is_complete
     }
 
-    /// Handles the reply of a follower or learner. If the reply completes a round, returns when that round began.
+    /// Handles a reply from a follower or learner. If it completes a round, returns when that round began.
     pub(super) fn on_reply(&mut self, view: &View<'_>, from: RaftId) -> Option<Instant> {
         self.record_contact(view, from);
+
         if let Some(leadership) = view.raft.leadership()
             && leadership
                 .peers()
@@ -190,41 +211,48 @@ impl Leader {
         {
             self.rounds.on_answered_by_all(view.now, view.config);
         }
+
         self.rounds.complete(view.now, view.raft.completed_round())
     }
 
     fn record_contact(&mut self, view: &View<'_>, peer: RaftId) {
-        let (now, leadership) = (view.now, view.raft.leadership());
-        let newest = (leadership.map_or(0, Leadership::round), now);
+        let now = view.now;
+        let leadership = view.raft.leadership();
+        let newest_round = leadership.map_or(0, Leadership::round);
+
         let contact = self.contacts.entry(peer).or_insert(Contact {
             since: now,
             last: now,
-            awaited: newest,
+            awaited_round: newest_round,
+            awaited_since: now,
         });
         contact.last = now;
-        let (round, begun_at) = contact.awaited;
-        if now - begun_at >= view.config.tuning.election_timeout {
+
+        // A peer that takes this long to answer a round has not kept up, even if it answers older ones.
+        if now - contact.awaited_since >= view.config.tuning.election_timeout {
             contact.since = now;
         }
-        if leadership
-            .and_then(|it| it.peer(peer))
-            .is_some_and(|progress| progress.round() >= round)
+
+        if let Some(leadership) = leadership
+            && let Some(progress) = leadership.peer(peer)
+            && progress.round() >= contact.awaited_round
         {
-            contact.awaited = newest;
+            contact.awaited_round = newest_round;
+            contact.awaited_since = now;
         }
     }
 
-    /// Returns the time in which a quorum answers, once a round has measured it.
+    /// Returns how long a quorum takes to answer, once a round has measured it.
     pub(super) const fn round_trip(&self) -> Option<Duration> {
         self.rounds.round_trip()
     }
 
-    /// Returns whether a change of seats only waits for replies.
+    /// Returns whether a seat change is only waiting for replies.
     pub(super) const fn awaits_seat_change(&self) -> bool {
         self.awaits_seat_change
     }
 
-    /// Returns the replica that the record of the witness should name as the standby.
+    /// Returns the replica that the witness record should name as the standby.
     pub(super) const fn standby(&self) -> Option<RaftId> {
         self.standby
     }
@@ -233,43 +261,48 @@ impl Leader {
         self.lacks_learners
     }
 
-    /// Check-quorum (Ongaro 2014, section 6.2): a leader that no quorum follows steps down and serves no clients.
+    /// Returns whether the leader should step down and stop serving clients, because no quorum follows it.
+    /// This is check-quorum (Ongaro 2014, section 6.2).
     ///
-    /// A leader of two seats stays while only the witness keeps it from emptying the other seat. As a follower it could
-    /// be neither elected nor promoted.
+    /// The leader of two seats stays as long as only the witness keeps it from emptying the other seat. As a
+    /// follower, it could be neither elected nor promoted.
     pub(super) fn has_lost_quorum(&self, view: &View<'_>) -> bool {
         let can_go_on_alone = standby::other_seat(view).is_some() && view.raft.has_settled_seats();
         self.is_unanswered(view) && view.raft.quorum() > 1 && !can_go_on_alone
     }
 
-    /// Keeps the tokens of a best-effort group above those of all other groups that its nodes have heard of. The holders
-    /// and the resources of those groups move to this group.
+    /// Keeps a best-effort group's tokens above those of every other group that its nodes have heard of,
+    /// because the holders and resources of those groups move to this one.
     pub(super) fn lift_tokens(&mut self, view: &View<'_>) -> Option<Step> {
         let floor = view.locks.lifted_base()?;
         if view.mode() != LockMode::BestEffort || view.locks.leases().is_none() || floor <= self.lifted {
             return None;
         }
+
         self.lifted = floor;
         Some(Step::LiftTokens(floor))
     }
 
     pub(super) fn end_handover_if_complete(&mut self, view: &View<'_>) -> Option<Step> {
-        self.handover.end_if_complete(view).then_some(Step::EndHandover)
+        let is_complete = self.handover.end_if_complete(view);
+        is_complete.then_some(Step::EndHandover)
     }
 
     pub(super) fn resend_snapshots_if_due(&mut self, view: &View<'_>) -> Option<Step> {
         if self.resend_at > view.now {
             return None;
         }
+
         self.resend_at = view.now + view.config.tuning.consensus_heartbeat * 2;
         Some(Step::ResendSnapshots)
     }
 
     pub(super) fn begin_round_if_due(&mut self, view: &View<'_>) -> Option<Step> {
-        (self.rounds.poll_timeout() <= view.now).then_some(Step::BeginRound)
+        let is_due = self.rounds.poll_timeout() <= view.now;
+        is_due.then_some(Step::BeginRound)
     }
 
-    /// Drops the records of replicas that are no longer followers or learners.
+    /// Forgets the replicas that are no longer followers or learners.
     pub(super) fn prune(&mut self, leadership: &Leadership) {
         self.contacts.retain(|&peer, _| leadership.peer(peer).is_some());
         self.learners.retain(|&peer, _| leadership.peer(peer).is_some());

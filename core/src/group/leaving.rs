@@ -1,5 +1,7 @@
-//! Graceful departure of a node. The group keeps each seat that it needs, and a leader hands over before it departs.
-//! The last leader of a group with a witness releases the record, so that the next group need not wait.
+//! Graceful departure of a node.
+//!
+//! The group keeps every seat that it needs, and a leader hands over before it departs. With a witness, a
+//! group's last leader releases the record, so that the next group does not have to wait.
 
 use super::leader::Leader;
 use super::standby::Watch;
@@ -19,9 +21,9 @@ pub(super) enum Step {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The node waits until all its lock holders have stopped.
+    /// Waiting for all of this node's lock holders to stop.
     Holding,
-    /// The node waits until the group no longer needs it, but at most for `leave_wait`.
+    /// Waiting until the group no longer needs this node, for at most `leave_wait`.
     Needed { deadline: Instant },
     /// The node may send LEAVE.
     Done,
@@ -35,7 +37,7 @@ pub(super) struct Leaving {
     check_at: Instant,
     /// Whether the node led at the last check, and another replica could take over.
     hands_over: bool,
-    /// Whether the node led at the last check, its seats follow the replicas, and no voter stays.
+    /// Whether the node led at the last check, its seats follow the replicas, and no voter is staying.
     closes: bool,
     /// The replica that was sent TIMEOUT_NOW since `check_at` was set. Two successors would split the votes.
     successor: Option<RaftId>,
@@ -67,7 +69,8 @@ impl Leaving {
     /// Records the result of [`Step::Transfer`]. A new successor has until `deadline` to win its election.
     pub(super) fn on_transfer(&mut self, successor: Option<RaftId>, deadline: Instant) {
         if self.successor.is_none() && successor.is_some() {
-            (self.successor, self.check_at) = (successor, deadline);
+            self.successor = successor;
+            self.check_at = deadline;
         }
     }
 
@@ -79,7 +82,7 @@ impl Leaving {
         }
     }
 
-    /// Checks whether the node may depart. Returns the next step of a leader that hands over.
+    /// Checks whether the node may depart. Returns the next step if it is a leader that is handing over.
     pub(super) fn check(
         &mut self,
         view: &View<'_>,
@@ -91,34 +94,33 @@ impl Leaving {
             Stage::Needed { deadline } => deadline,
             Stage::Done => return None,
         };
+
+        // A successor that has not won its election by now may be replaced by another one.
         if self.check_at <= view.now {
             self.check_at = view.now + view.config.tuning.election_timeout;
             self.successor = None;
         }
-        // **SAFETY (local lease ends first)** LEAVE frees all locks of this node at once, so their holders stop first.
-        // Until then a leader stays in office: it grants the released locks to the next waiters faster than a
-        // successor could.
+
+        // **SAFETY (local lease ends first)** LEAVE frees all of this node's locks at once, so their holders
+        // must stop first. A leader stays in office until then, because it can grant the released locks to
+        // the next waiters faster than a successor could.
         let holds = client.is_holder();
-        // The records of planned runs would end with this process, and an awaited release would stay unconfirmed.
-        let awaits_commit = (client.has_pending_runs() || client.awaits_confirmation()) && view.is_served();
-        let leads = !holds && !awaits_commit && view.raft.leadership().is_some();
-        let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
-        let has_time = view.now + view.config.tuning.election_timeout * 2 < deadline;
-        let prepares = has_time && (witness::is_renewing(view) || should_fill_third_seat(view));
-        // A chosen successor campaigns even if it leaves too, so the handover goes on. If this leader emptied a seat now,
-        // that replica would depart, and the successor would still need it for a quorum.
-        let has_successor = self.successor.is_some() || (!successors.is_empty() && !prepares);
-        self.hands_over = leads && can_replace_seats(view) && has_successor;
-        let needs_successor = leads && !view.has_fixed_seats();
-        // A closing leader renews nothing, so it removes the name of a standby before.
-        self.closes = needs_successor
-            && !self.hands_over
-            && staying_voters(view) == 0
-            && !witness::must_write_runs(view)
-            && (view.seats().count() == 1 || !view.locks.may_have_standby());
         if holds {
+            self.hands_over = false;
+            self.closes = false;
             return None;
         }
+
+        // Departing now would lose uncommitted run records, and leave an awaited release unconfirmed.
+        let awaits_commit = (client.has_pending_runs() || client.awaits_confirmation()) && view.is_served();
+        let leads = !awaits_commit && view.raft.leadership().is_some();
+
+        let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
+        self.hands_over = leads && can_replace_seats(view) && self.has_successor(view, &successors, deadline);
+
+        let needs_successor = leads && !view.has_fixed_seats();
+        self.closes = needs_successor && !self.hands_over && may_close(view);
+
         let is_needed = if self.closes {
             view.seats().count() > 1 || !witness::is_released(view)
         } else {
@@ -128,39 +130,69 @@ impl Leaving {
                 || is_seat_needed(view)
                 || witness::is_shortening_wait(view)
         };
-        if is_needed && view.now < deadline {
-            self.stage = Stage::Needed { deadline };
-            self.hands_over
-                .then(|| Step::Transfer(self.successor.map_or(successors, |chosen| [chosen].into())))
-        } else {
+        if !is_needed || view.now >= deadline {
             self.stage = Stage::Done;
-            self.hands_over.then_some(Step::StepDown)
+            return self.hands_over.then_some(Step::StepDown);
         }
+
+        self.stage = Stage::Needed { deadline };
+        if !self.hands_over {
+            return None;
+        }
+        let candidates = match self.successor {
+            Some(chosen) => [chosen].into(),
+            None => successors,
+        };
+        Some(Step::Transfer(candidates))
+    }
+
+    /// Returns whether a successor has been chosen, or one of `candidates` should be chosen now.
+    fn has_successor(&self, view: &View<'_>, candidates: &[RaftId], deadline: Instant) -> bool {
+        // Prepare the handover first, as long as that leaves enough time for the election.
+        let has_time = view.now + view.config.tuning.election_timeout * 2 < deadline;
+        let prepares = has_time && (witness::is_renewing(view) || should_fill_third_seat(view));
+
+        // A chosen successor campaigns even if it is leaving too, so the handover goes on. If this leader
+        // emptied a seat now, that replica would depart while the successor still needs it for a quorum.
+        self.successor.is_some() || (!candidates.is_empty() && !prepares)
     }
 }
 
-/// Returns whether the group can go on without one of its seats. With one or two fixed seats it ends in any case.
+/// Returns whether a leader without a successor may close its group.
+fn may_close(view: &View<'_>) -> bool {
+    // A closing leader no longer renews the record, so it has to remove the standby's name beforehand.
+    staying_voters(view) == 0
+        && !witness::must_write_runs(view)
+        && (view.seats().count() == 1 || !view.locks.may_have_standby())
+}
+
+/// Returns whether the group can survive losing a seat. With one or two fixed seats, it ends regardless.
 const fn can_replace_seats(view: &View<'_>) -> bool {
     view.raft.rules().seats() >= 3
 }
 
-/// Returns the possible successors: seats that stay and answer.
+/// Returns the possible successors, which are the responsive seats that are staying.
 pub(super) fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
-    let staying = view.voters().filter(|voter| voter.stays());
-    staying
+    view.voters()
+        .filter(|voter| voter.stays())
         .map(|voter| voter.raft_id)
         .filter(|&replica| view.is_seated(replica) && leader.is_responsive(view, replica))
         .collect()
 }
 
-/// Returns the number of members that are voters, and have not announced that they leave.
+/// Counts the members that are voters and have not announced that they are leaving.
 fn staying_voters(view: &View<'_>) -> usize {
-    let voters = view.peers.voters().iter();
-    voters.filter(|&&id| !view.peers.is_leaving(id)).count()
+    view.peers
+        .voters()
+        .iter()
+        .filter(|&&id| !view.peers.is_leaving(id))
+        .count()
 }
 
-/// Returns whether a leader of two seats should fill a third before it hands over. The successor of two seats changes
-/// no seat until it has written to the witness, and perhaps only the voter without a seat can do that.
+/// Returns whether the leader of two seats should fill a third before it hands over.
+///
+/// With two seats, the successor cannot change seats until it has written to the witness, and the voter
+/// without a seat may be the only one that can do that.
 fn should_fill_third_seat(view: &View<'_>) -> bool {
     view.witness.is_failing()
         && view.seats().count() == 2
@@ -168,26 +200,32 @@ fn should_fill_third_seat(view: &View<'_>) -> bool {
         && staying_voters(view) > 1
 }
 
-/// Returns whether the group still needs the seat of this node.
+/// Returns whether the group still needs this node's seat.
 ///
-/// A node with a seat stays until the leader has emptied that seat. The leader empties one seat at a time, and only
-/// while a quorum answers without it. So the group keeps its quorum even if several nodes leave at once. If other nodes
-/// leave too and the remaining voters cannot form a quorum of fixed seats, the group ends in any case, and this node need not stay.
+/// A node with a seat stays until the leader has emptied it. The leader empties one seat at a time, and only
+/// while a quorum answers without it, so the group keeps its quorum even if several nodes leave at once.
 fn is_seat_needed(view: &View<'_>) -> bool {
-    let me = view.raft.id();
-    // Only the standby can hand over the group of a dead leader, or release its record.
+    // Only the standby can hand over a dead leader's group, or release its record.
     if Watch::of(view).is_some_and(|watch| watch.promotes_at.is_some()) {
         return true;
     }
     if !can_replace_seats(view) || !view.raft.is_seated() || view.is_leaderless() {
         return false;
     }
+
+    // The leader stops sending entries to a replica without a seat, so look for that change in the other
+    // voters' announcements.
+    let me = view.raft.id();
     let others = || view.voters().filter(|voter| voter.raft_id != me);
-    // The leader sends no more entries to a replica without a seat, but announcements of other voters show the change.
-    let mut logs = others().filter_map(|voter| voter.log_of(view.raft.group()?));
-    if logs.any(|log| log.last > view.raft.last() && !log.seats.contains(me)) {
+    let has_lost_seat = others()
+        .filter_map(|voter| voter.log_of(view.raft.group()?))
+        .any(|log| log.last > view.raft.last() && !log.seats.contains(me));
+    if has_lost_seat {
         return false;
     }
+
+    // If other nodes are leaving too and the remaining voters cannot form a quorum of fixed seats, the group
+    // ends regardless, and there is no point in staying.
     let other_seat_departs = view.monitor.departed_count() > 0
         || others().any(|voter| voter.leaving && view.is_seated(voter.raft_id));
     let staying = others().filter(|voter| !voter.leaving).count();
@@ -238,13 +276,12 @@ mod tests {
                 spec,
             }),
         };
-        let (from, kind, mut body) = match relayed {
-            true => (
-                node(3),
-                kind::RELAYED,
-                [&node(2).to_bytes()[..], &[kind::LOCK_CALL]].concat(),
-            ),
-            false => (node(2), kind::LOCK_CALL, Vec::new()),
+
+        let (from, kind, mut body) = if relayed {
+            let header = [&node(2).to_bytes()[..], &[kind::LOCK_CALL]].concat();
+            (node(3), kind::RELAYED, header)
+        } else {
+            (node(2), kind::LOCK_CALL, Vec::new())
         };
         codec::put_envelope(&mut body, &envelope);
         leader.handle_lock_frame(cx, from, kind, &body).unwrap();
@@ -257,18 +294,22 @@ mod tests {
         leader.state.peers.session_opened(node(2), Role::Observer);
         leader.state.member_joined(node(2), Role::Observer);
         (1..=90).for_each(|secs| leader.run_timers(at(secs)));
+
         leader.at(at(91), |state, cx| {
             state.member_left(cx, node(2), LeaveReason::Left)
         });
         (91..=200).for_each(|secs| leader.run_timers(at(secs)));
+
         // Another departure makes the leader forget the first.
         leader.at(at(200), |state, cx| {
             state.member_left(cx, node(3), LeaveReason::Left)
         });
+
         leader.at(at(200), |state, cx| acquire(state, cx, 1, false));
         leader.at(at(200), |state, cx| state.peer_down(cx, node(2)));
         leader.run_timers(at(200));
         assert!(leader.state.locks.table().contains_node(node(2)));
+
         (201..=300).for_each(|secs| leader.run_timers(at(secs)));
         assert!(!leader.state.locks.table().contains_node(node(2)));
     }
@@ -283,6 +324,7 @@ mod tests {
         }
         (1..=90).for_each(|secs| leader.run_timers(at(secs)));
         assert!(leader.raft().leadership().is_some());
+
         for (request, relayed) in [(1, false), (2, true)] {
             leader.at(at(91), |state, cx| acquire(state, cx, request, relayed));
         }
@@ -291,6 +333,7 @@ mod tests {
             |leader: &Tested| (leader.raft().last(), leader.state.locks.table().locks().len());
         let before = log_and_locks(&leader);
         assert_eq!(before.1, 2);
+
         leader.state.leaving = Some(Leaving {
             hands_over: true,
             ..Leaving::new(at(100))
@@ -300,6 +343,7 @@ mod tests {
             leader.at(at(93), |state, cx| acquire(state, cx, request, relayed));
             assert_eq!(log_and_locks(&leader), before, "{relayed}");
         }
+
         // The leader also ignores keepalives and renewals meanwhile, so no waiter and no lease expires.
         leader.at(at(99), Participant::leases_due);
         assert_eq!(

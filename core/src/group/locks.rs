@@ -1,8 +1,8 @@
-//! Connects lock clients with the service of their leader. Only the participant knows which node leads, and which
-//! nodes may call.
+//! Connects lock clients to their leader's lock service.
+//!
+//! Only the participant knows which node leads, and which nodes may call.
 
 use super::founding::Founding;
-use super::leader::Leader;
 use super::sightings::Sighting;
 use super::view::{View, view};
 use super::{Participant, Phase, plausible, relay, runs};
@@ -22,7 +22,7 @@ impl Participant {
         self.client.is_at_risk(id)
     }
 
-    /// Passes a command to this node's client. The next `handle_timeout` sends its calls, together with others.
+    /// Passes a command to this node's client. The next `handle_timeout` sends its calls in a batch.
     pub(crate) fn with_client<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -31,14 +31,17 @@ impl Participant {
         let mut actions = Actions::default();
         let result = command(&mut self.client, &mut actions);
         self.apply(cx, actions);
-        // Many commands often come together. Only the first has to search for the next timer.
+
+        // Commands often come in bursts, and only the first one has to work out the next timeout.
         if self.wake_at > cx.now {
             self.rearm(cx);
         }
         result
     }
 
-    /// Handles a lock call or reply, direct or relayed, from a peer with an open session. Raft never sees these frames.
+    /// Handles a direct or relayed lock call or reply from a peer with an open session.
+    ///
+    /// Raft never sees these frames.
     pub(crate) fn handle_lock_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -46,7 +49,7 @@ impl Participant {
         kind: u8,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        // SAFETY (observers): only the calls of observers count, not their replies or the messages that they relay.
+        // SAFETY (observers): only an observer's calls count, not its replies or the messages that it relays.
         match kind {
             kind::RELAY => relay::on_relay(cx, view!(self, cx), from, body)?,
             kind::LOCK_REPLY | kind::RELAYED if !self.peers.is_voter(from) => {}
@@ -58,8 +61,10 @@ impl Participant {
             _ => {
                 let me = self.locks.raft().id().node;
                 let envelope = codec::read_envelope(from, me, kind, body).ok_or(BadFrame)?;
+
                 match &envelope.message {
                     LockMessage::Reply(reply) => self.client.on_direct_reply(cx.now, envelope.from, reply),
+                    // A client that uses a token has evidently received its grant.
                     LockMessage::Call(LockCall::Renew { tokens, .. } | LockCall::Release { tokens }) => {
                         self.repair.confirm_grants(tokens)
                     }
@@ -73,17 +78,22 @@ impl Participant {
 
     pub(super) fn handle_lock_message(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
         if !plausible::is_plausible_lock_message(view!(self, cx), envelope.group, &envelope.message) {
-            return cx.stats.drop(DropReason::ImplausibleNumber);
+            cx.stats.drop(DropReason::ImplausibleNumber);
+            return;
         }
-        // SAFETY (addressed replicas): a message for a replica that has ended does not count for the next one.
-        let me = self.locks.raft().id();
+
+        // A leader that is handing over takes no calls, so that its successor can catch up with the log.
         let is_refused = matches!(envelope.message, LockMessage::Call(_)) && self.is_handing_over();
+
+        // SAFETY (addressed replicas): a message for a replica that has ended does not count for the next.
+        let me = self.locks.raft().id();
         if envelope.to == me && envelope.from.node != me.node && !is_refused {
             self.deliver(cx, envelope);
         }
     }
 
-    /// Passes a call to this node's service, or a reply to its client.
+    /// Passes a call to this node's service or a reply to its client, unless
+    /// [`CatchUp`](crate::locks::CatchUp) holds it back.
     fn deliver(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
         if let Some(part) = self.catch_up.admit(cx.now, &self.locks, envelope) {
             self.deliver_now(cx, &part);
@@ -93,6 +103,7 @@ impl Participant {
     fn deliver_now(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
         let Envelope { group, from, .. } = *envelope;
         let mut actions = Actions::default();
+
         match &envelope.message {
             LockMessage::Call(LockCall::Run(call)) => self.on_run_call(cx, group, from, call, &mut actions),
             LockMessage::Call(call) => self.locks.handle_call(cx.now, group, from, call, &mut actions),
@@ -101,14 +112,16 @@ impl Participant {
                     self.locks.record_token(token.0);
                 }
                 self.client.handle_reply(cx.now, group, reply, &mut actions);
-                // A leaving node may have waited only for this reply.
+
+                // This reply may be all that a leaving node was waiting for.
                 self.wake_now |= self.leaving.is_some() && matches!(reply, LockReply::Recorded { .. });
             }
         }
+
         self.apply(cx, actions);
     }
 
-    /// Handles a call about planned runs, if this node leads `group` and answers calls.
+    /// Handles a call about planned runs, if this node leads `group` and is answering calls.
     fn on_run_call(
         &mut self,
         cx: &Context<'_>,
@@ -118,21 +131,28 @@ impl Participant {
         actions: &mut Actions,
     ) {
         let view = view!(self, cx);
-        let serves = view.raft.group() == Some(group) && self.locks.leases().is_some();
-        let (true, Some(time)) = (serves, runs::cluster_time(view)) else {
+        if view.raft.group() != Some(group) || self.locks.leases().is_none() {
+            return;
+        }
+        let Some(time) = runs::cluster_time(view) else {
             return;
         };
+
         if matches!(call, RunCall::Read { .. } | RunCall::List { .. }) {
-            // A leader without a mandate answers no query.
+            // A leader without a mandate answers no queries.
             if !self.locks.has_mandate(cx.now) {
                 return;
             }
-            if let Phase::Leading(leader) = &mut self.phase
-                && leader.handover().begin(view)
-            {
-                self.announcer.announce_news(cx.now);
+
+            // The first query in a new group starts the handover, which the members learn of by announcement.
+            if let Phase::Leading(leader) = &mut self.phase {
+                let has_begun = leader.handover().begin(view);
+                if has_begun {
+                    self.announcer.announce_news(cx.now);
+                }
             }
         }
+
         match *call {
             RunCall::Read { request, token } => self.locks.read_run(from, request, token, time, actions),
             RunCall::List { request, ref after } => {
@@ -152,12 +172,14 @@ impl Participant {
         }
     }
 
-    /// Emits the events and sends the messages.
+    /// Emits the events and sends the messages in `actions`.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, actions: Actions) {
         self.emit(cx, actions.events);
+
         for envelope in actions.sends {
             self.repair.send(cx, &mut self.locks, envelope);
         }
+
         if !actions.calls.is_empty()
             && let Some((group, leader)) = leader_for_calls(view!(self, cx))
         {
@@ -170,9 +192,12 @@ impl Participant {
                 self.send_lock_message(cx, group, to, LockMessage::Reply(reply));
             }
         }
+
+        // Calls that were held back until the log was applied may be ready now.
         for envelope in self.catch_up.take_due(&self.locks) {
             self.deliver_now(cx, &envelope);
         }
+
         if self.locks.needs_round() {
             self.expedite_round(cx);
         }
@@ -186,28 +211,33 @@ impl Participant {
             to,
             message,
         };
+
         if to == from {
-            // A reply from the log measures the way to the leader, whose own reply finds no open request.
-            if let (LockMessage::Reply(reply), Some(leader)) =
-                (&envelope.message, self.locks.raft().paired_leader())
+            // A reply from the log measures the path to the leader, whose own reply will come too late.
+            if let LockMessage::Reply(reply) = &envelope.message
+                && let Some(leader) = self.locks.raft().paired_leader()
             {
                 self.client.on_reply_from_log(cx.now, leader, reply);
             }
-            return self.deliver(cx, &envelope);
+            self.deliver(cx, &envelope);
+            return;
         }
+
         send(cx, &envelope);
-        // The message also goes through a relay if the direct path may be broken.
+
+        // Also send the message through a relay if the direct path may be broken.
         let relay = match envelope.message {
-            LockMessage::Call(_) if self.client.needs_relay(cx.now) => {
-                let known = self.routes.relay_for(cx.now, to.node);
-                known.or_else(|| relay::choose(&self.peers, &mut self.rng, group, to.node))
-            }
+            LockMessage::Call(_) if self.client.needs_relay(cx.now) => self
+                .routes
+                .relay_for(cx.now, to.node)
+                .or_else(|| relay::choose(&self.peers, &mut self.rng, group, to.node)),
             LockMessage::Call(_) => None,
             LockMessage::Reply(_) => self.routes.relay_for(cx.now, to.node),
         };
         if let Some(relay) = relay {
             relay::send(cx, relay, &envelope);
         }
+
         self.repair
             .repeat_if_granted(cx.now, self.locks.table(), envelope);
     }
@@ -216,7 +246,7 @@ impl Participant {
         self.locks.local_runs(&self.client, limit)
     }
 
-    /// Returns the leader, which frees the locks of this node when it receives LEAVE.
+    /// Returns the leader, which frees this node's locks when it receives LEAVE.
     pub(crate) fn lock_leader(&self) -> Option<NodeId> {
         self.client.leader()
     }
@@ -232,56 +262,70 @@ impl Participant {
         Ok(())
     }
 
-    /// Updates the leader of this node's lock client, and runs the client's timers.
+    /// Tells this node's lock client who leads, and runs its timers.
     pub(super) fn client_due(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
         let leader = leader_for_calls(view);
         let mut actions = Actions::default();
+
+        // In a best-effort cluster, the new group may already have granted the locks that a node without a
+        // log still holds from another group.
         if let Some((group, _)) = leader
             && view.mode() == LockMode::BestEffort
             && self.client.group() != Some(group)
         {
-            // This group may already have granted the locks that a node without a log has from another group.
-            let reason = match view.live_sightings().any(|other| other.group != group) {
-                true => LostReason::Conflict,
-                false => LostReason::Abandoned,
+            let reason = if view.live_sightings().any(|other| other.group != group) {
+                LostReason::Conflict
+            } else {
+                LostReason::Abandoned
             };
             self.client.abandon_all_but(group, reason, &mut actions);
         }
+
         self.client.set_leader(cx.now, leader);
         self.client.set_served(cx.now, view.is_served());
+
+        // A leader knows whether it is waiting for run records. Other nodes learn that from its sighting.
         let group = leader.map(|(group, _)| group);
-        let sighting = group.and_then(|group| self.sightings.get(group));
-        let is_announced = sighting.is_some_and(|sighting| sighting.awaits_runs);
-        let is_awaited = self.phase.leader().map_or(is_announced, Leader::awaits_runs);
+        let is_awaited = match self.phase.leader() {
+            Some(leader) => leader.awaits_runs(),
+            None => group
+                .and_then(|group| self.sightings.get(group))
+                .is_some_and(|sighting| sighting.awaits_runs),
+        };
         self.client.hand_over_to(cx.now, group, is_awaited);
+
         if self.client.poll_timeout().is_some_and(|at| at <= cx.now) {
             if let Some(error) = missing_quorum(view) {
-                // Before all seeds have answered, the other voters may still be found.
+                // Until all seeds have answered, the other voters may still turn up.
                 let certain = self.cluster.ready;
                 self.client.quorum_missing(cx.now, error, certain, &mut actions);
             } else if let Some(error) = refused_start(view) {
-                // A surplus after a restart ends within seconds, so requests keep waiting until their deadlines.
+                // A surplus after a restart ends within seconds, so requests wait until their deadlines.
                 self.client.quorum_missing(cx.now, error, false, &mut actions);
             }
             self.client.handle_timeout(cx.now, &mut actions);
         }
+
         self.apply(cx, actions);
     }
 
     /// Returns when the next lease or waiter may expire, or a departed owner is due.
     ///
-    /// Nothing is due while the leader hands over. The leader then ignores keepalives and renewals, and replicas with
-    /// a further entry would not vote for its successor. The next leader restarts all leases with their whole length.
+    /// Nothing is due while the leader is handing over. It ignores keepalives and renewals during that time,
+    /// and replicas with an extra entry would not vote for its successor. The next leader restarts every
+    /// lease at its full length.
     pub(super) fn leases_timeout(&self, now: Instant) -> Option<Instant> {
         if self.is_handing_over() {
             return None;
         }
-        // A leader that closes its group has no mandate, and has to empty the table all the same.
+
+        // A leader that is closing its group has no mandate, but still has to empty the table.
         let earliest = match self.phase.leader() {
             Some(leader) if !self.is_closing() => leader.expires_leases_from(),
             _ => Instant::ZERO,
         };
+
         let departed = self.departed_owners.poll_timeout(&self.locks);
         let deadlines = [self.locks.poll_timeout(), departed.map(|at| at.max(now))];
         deadlines.into_iter().flatten().min().map(|at| at.max(earliest))
@@ -289,7 +333,7 @@ impl Participant {
 
     /// Emits lock events and counts them.
     fn emit(&mut self, cx: &mut Context<'_>, events: Vec<LockEvent>) {
-        // A leaving node may have waited only for the end of this lease, or for the result of its release.
+        // The end of a lease, or the result of its release, may be all that a leaving node was waiting for.
         let is_end = |event: &LockEvent| {
             matches!(
                 event,
@@ -300,6 +344,7 @@ impl Participant {
             )
         };
         self.wake_now |= self.leaving.is_some() && events.iter().any(is_end);
+
         for event in events {
             let count = match event {
                 LockEvent::Granted { .. } => Some(&mut cx.stats.locks_granted),
@@ -329,18 +374,25 @@ impl Participant {
         self.apply(cx, actions);
     }
 
-    /// Runs the timers of a leader for leases, waiters and departed owners.
+    /// Runs a leader's timers for leases, waiters and departed owners.
     pub(super) fn leases_due(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
-        let (Phase::Leading(leader), Some(_)) = (&mut self.phase, self.locks.leases()) else {
+        let Phase::Leading(leader) = &mut self.phase else {
             return;
         };
+        if self.locks.leases().is_none() {
+            return;
+        }
+
         leader.check_renewals(view!(self, cx));
-        // A leader that begins to answer calls has applied all grants of earlier leaders.
-        if leader.begin_sweep(now) {
+
+        // A leader that answers calls has applied all earlier grants, so the table lists every owner.
+        let is_sweep_due = leader.begin_sweep(now);
+        if is_sweep_due {
             let is_present = |node| node == self.locks.raft().id().node || self.peers.is_peer(node);
             self.departed_owners.insert_absent(now, &self.locks, is_present);
         }
+
         let mut actions = Actions::default();
         if self.leases_timeout(now).is_some_and(|at| at <= now) {
             self.locks.handle_timeout(now, &mut actions);
@@ -352,28 +404,33 @@ impl Participant {
     }
 }
 
-/// Returns the leader that answers this node's lock calls, and its group. A node without a group uses the
-/// [`preferred`](View::preferred) leader.
+/// Returns the group and the leader that this node sends its lock calls to.
+///
+/// A node without a group uses the [`preferred`](View::preferred) leader.
 pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, RaftId)> {
     let Some((group, leader)) = view.raft.group().zip(view.raft.leader()) else {
-        // A replica has to abandon its group before it joins another one, and would then lose the locks of that group.
+        // A replica must abandon its group before it joins another, and would then lose that group's locks.
         let is_ours = |sighting: &&Sighting| view.raft.group().is_none_or(|ours| ours == sighting.group);
         let preferred = view.preferred(view.live_sightings().filter(is_ours))?;
         return Some((preferred.group, preferred.leader));
     };
+
     if view.raft.is_seated() || view.raft.leadership().is_some() {
         return Some((group, leader));
     }
-    // A node that can send but not receive would not notice that it was granted a lock. Its keepalives would extend the
-    // lease, and no other node could get the lock.
+
+    // A node that can send but not receive would not notice being granted a lock. Its keepalives would extend
+    // the lease, and no other node could get the lock.
     if view.is_leaderless() {
         return None;
     }
-    // A replica without a seat takes no part in elections. It learns of a new leader from that leader's messages, or
-    // from the announcements of other nodes if the link to the leader is cut.
-    let sighting = view.sightings.get(group);
-    let newer = sighting.filter(|sighting| sighting.term > view.raft.term());
-    Some((group, newer.map_or(leader, |sighting| sighting.leader)))
+
+    // A replica without a seat takes no part in elections. It learns of a new leader from that leader's
+    // messages or, if that link is down, from other nodes' announcements.
+    match view.sightings.get(group) {
+        Some(sighting) if sighting.term > view.raft.term() => Some((group, sighting.leader)),
+        _ => Some((group, leader)),
+    }
 }
 
 /// Returns the error for lock requests if this node knows too few voters.
@@ -381,12 +438,18 @@ fn missing_quorum(view: &View<'_>) -> Option<LockError> {
     if view.is_served() || !view.has_fixed_seats() {
         return None;
     }
-    // Members that belong to another group, or to no group, can soon form a group with this node.
-    let (answering, needed) = (view.cluster.voters, view.raft.quorum());
-    (answering < needed).then_some(LockError::NoQuorum { answering, needed })
+
+    // Count members of another group, or of none, because they can soon form a group with this node.
+    let answering = view.cluster.voters;
+    let needed = view.raft.quorum();
+    if answering < needed {
+        Some(LockError::NoQuorum { answering, needed })
+    } else {
+        None
+    }
 }
 
-/// Returns the error for lock requests if there is no group, and this node refuses to found one.
+/// Returns the error for lock requests if there is no group, and this node refuses to start one.
 fn refused_start(view: &View<'_>) -> Option<LockError> {
     if !view.has_fixed_seats() || view.raft.group().is_some() || view.has_sighting() {
         return None;

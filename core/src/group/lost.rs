@@ -1,26 +1,30 @@
-//! The rules by which a node finds that its group is lost, and that a new group could replace it.
+//! The rules by which a node decides that its group is lost, and that a new group could replace it.
 
 use super::announcement::AnnouncedLog;
 use super::founding;
 use super::view::View;
-use crate::base::RaftId;
 use alloc::vec::Vec;
 
-/// Returns whether the group is lost, as far as this node can tell: it has had no leader with a quorum for `max_ttl`,
-/// or fewer than Q of its seats remain. Only a group with fixed seats is ever lost, because only its nodes have to
-/// abandon it before a new group can begin.
+/// Returns whether the group is lost, as far as this node can tell: it has had no leader with a quorum for
+/// `max_ttl`, or fewer than Q of its seats remain.
+///
+/// Only a group with fixed seats is ever lost, because only its nodes have to abandon it before a new group
+/// can start.
 pub(super) fn is_lost(view: &View<'_>) -> bool {
     if !view.has_fixed_seats() || view.raft.group().is_none() {
         return false;
     }
-    let remaining = view.seats().filter(|&seat| !view.has_ended(seat));
-    remaining.count() < view.raft.quorum()
+
+    let remaining = view.seats().filter(|&seat| !view.has_ended(seat)).count();
+    remaining < view.raft.quorum()
         || view.monitor.time_without_quorum(view.now) >= view.config.max_ttl
         || (!view.raft.is_seated() && seats_announce_loss(view))
 }
 
-/// Returns whether all seats that still send announcements find the group lost. A replica that joined after the loss
-/// of the quorum does not know which other seats have departed, so it cannot detect the loss itself.
+/// Returns whether all seats that still send announcements consider the group lost.
+///
+/// A replica that joined after the quorum was lost does not know which other seats have departed, so it
+/// cannot detect the loss by itself.
 fn seats_announce_loss(view: &View<'_>) -> bool {
     let mut seats = view
         .voters()
@@ -34,37 +38,48 @@ pub(super) fn is_superseded(view: &View<'_>) -> bool {
     !view.is_served() && view.other_groups().next().is_some()
 }
 
-/// Returns whether the group has no leader, and N - Q + 1 voters without a log are alive. At most N voters are
-/// alive, so fewer than Q seats remain, and waiting for them is useless.
+/// Returns whether the group has no leader, and N - Q + 1 voters without a log are alive.
+///
+/// At most N voters are alive, so fewer than Q seats remain, and there is no point in waiting for them.
 pub(super) fn is_outnumbered(view: &View<'_>) -> bool {
-    // If too many voters are present, some of the voters without a log may have ended.
+    // If too many voters are present, some of those without a log may have ended.
     if !view.is_leaderless() || founding::refusal(view).is_some() {
         return false;
     }
+
     // A replica that `Bootstrap` names can still join the group.
     let outsiders = founding::fresh_peers(view).filter(|&replica| !view.is_seated(replica));
     outsiders.count() > view.raft.rules().seats() - view.raft.quorum()
 }
 
-/// Returns whether Q voters, including this node, are fresh or have a lost group, and could not elect a leader of
-/// this group. To be elected, a candidate needs a seat and the votes of Q seats. Its own log decides which replicas
-/// have a seat, and replicas with a newer log do not vote for it.
+/// Returns whether Q voters, including this node, are fresh or have a lost group, and could not elect a
+/// leader of this group among themselves.
 pub(super) fn is_replaceable(view: &View<'_>) -> bool {
     let Some(own) = AnnouncedLog::of(view.raft) else {
         return false;
     };
+
     let mut ready = 1;
     let mut logs = Vec::from([(view.raft.id(), &own)]);
     for voter in view.voters().filter(|voter| voter.fresh || voter.lost) {
         ready += 1;
-        logs.extend(voter.log_of(own.group).map(|log| (voter.raft_id, log)));
+        if let Some(log) = voter.log_of(own.group) {
+            logs.push((voter.raft_id, log));
+        }
     }
+
+    // To be elected, a candidate needs a seat and the votes of Q seats. Its own log decides which replicas
+    // have a seat, and replicas with a newer log do not vote for it.
     let quorum = view.raft.quorum();
-    let is_electable = |&(candidate, log): &(RaftId, &AnnouncedLog)| {
+    for &(candidate, log) in &logs {
         let votes = logs
             .iter()
-            .filter(|(voter, theirs)| log.seats.contains(*voter) && theirs.last <= log.last);
-        log.seats.contains(candidate) && votes.count() >= quorum
-    };
-    ready >= quorum && !logs.iter().any(is_electable)
+            .filter(|(voter, theirs)| log.seats.contains(*voter) && theirs.last <= log.last)
+            .count();
+        if log.seats.contains(candidate) && votes >= quorum {
+            return false;
+        }
+    }
+
+    ready >= quorum
 }

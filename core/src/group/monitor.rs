@@ -1,4 +1,4 @@
-//! The observations of a node since it joined its group: quorums, departed seats and other groups.
+//! What a node has observed since it joined its group: quorums, departed seats and other groups.
 
 use super::sightings::Sightings;
 use crate::base::{Duration, GroupId, Instant, NodeId};
@@ -8,8 +8,10 @@ use crate::outbox::Context;
 use crate::raft::Seats;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The wait for the commit of the group's `Bootstrap` entry. Its second half begins when the node notices the end of
-/// the first half, so a process that was paused can still handle the messages that arrived meanwhile.
+/// The wait for the group's `Bootstrap` entry to be committed.
+///
+/// The second half only starts when the node notices that the first has ended, so a process that was paused
+/// can still handle the messages that arrived in the meantime.
 #[derive(Clone, Copy, Debug, Default)]
 enum BootstrapWait {
     FirstHalf {
@@ -23,24 +25,26 @@ enum BootstrapWait {
     Over,
 }
 
-/// The observations about one group, or about the time between two groups. A new value begins with each change.
+/// Observations about one group, or about the time between two groups. Reset whenever the group changes.
 #[derive(Debug, Default)]
 pub(super) struct Monitor {
     bootstrap: BootstrapWait,
-    /// When the group last had a leader with a quorum, as far as this node can tell. At first, when it was joined.
+    /// When the group last had a leader with a quorum, as far as this node can tell. Initially, the join
+    /// time.
     last_quorum: Instant,
-    /// The time of the newest sighting of the leader, or of any leader without a group. At first, when the value began.
+    /// The time of the newest sighting of this node's leader, or of any leader if this node has no group.
+    /// Initially, when this monitor was created.
     last_sighting: Instant,
-    /// When the last message of the leader arrived.
+    /// When the last message from the leader arrived.
     leader_contact: Option<Instant>,
     /// Processes with a seat that left or were replaced.
     departed: BTreeSet<NodeId>,
-    /// Other groups, each with the time of its first detection.
+    /// Other groups, and when each was first detected.
     other_groups: BTreeMap<GroupId, Instant>,
 }
 
 impl Monitor {
-    /// Begins to observe a group. Its `Bootstrap` entry has to be committed within twice this `timeout`.
+    /// Starts observing a group, whose `Bootstrap` entry must be committed within twice `timeout`.
     pub(super) fn of_group(now: Instant, timeout: Duration) -> Self {
         let bootstrap = BootstrapWait::FirstHalf {
             until: now + timeout,
@@ -97,7 +101,7 @@ impl Monitor {
         now - self.last_quorum
     }
 
-    /// Records that the leader had a quorum at this instant, and a mandate when it announced that.
+    /// Records that the leader had a quorum at this instant, and had a mandate when it announced that.
     pub(super) fn record_sighting(&mut self, at: Instant) {
         self.last_sighting = self.last_sighting.max(at);
         self.record_quorum(at);
@@ -107,7 +111,7 @@ impl Monitor {
         now - self.last_sighting
     }
 
-    /// Records a message of the leader. A leader without a quorum steps down, so the message also shows a quorum.
+    /// Records a message from the leader. It implies a quorum, because a leader without one steps down.
     pub(super) fn record_leader_contact(&mut self, now: Instant) {
         self.leader_contact = Some(now);
         self.record_quorum(now);
@@ -122,7 +126,7 @@ impl Monitor {
         self.departed.insert(node);
     }
 
-    /// Records that a process is a member. A process that counted as replaced may only have changed its address.
+    /// Records that a process is a member. One that counted as replaced may only have changed its address.
     pub(super) fn record_return(&mut self, node: NodeId) {
         self.departed.remove(&node);
     }
@@ -142,15 +146,18 @@ impl Monitor {
         self.departed.len()
     }
 
-    /// Reports another group when it is first detected. Returns the time of that detection.
+    /// Reports another group the first time it is seen. Returns when that was.
     pub(super) fn report_group(&mut self, cx: &mut Context<'_>, ours: GroupId, theirs: GroupId) -> Instant {
         debug_assert_ne!(ours, theirs);
-        *self.other_groups.entry(theirs).or_insert_with(|| {
-            debug!("group", ?ours, ?theirs, "found another group");
-            cx.stats.conflicts += 1;
-            cx.emit(ClusterEvent::ConflictDetected { ours, theirs });
-            cx.now
-        })
+        if let Some(&detected_at) = self.other_groups.get(&theirs) {
+            return detected_at;
+        }
+
+        debug!("group", ?ours, ?theirs, "found another group");
+        cx.stats.conflicts += 1;
+        cx.emit(ClusterEvent::ConflictDetected { ours, theirs });
+        self.other_groups.insert(theirs, cx.now);
+        cx.now
     }
 
     /// Drops the other groups whose sighting has expired.

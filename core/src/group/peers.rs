@@ -1,4 +1,4 @@
-//! The other nodes: members, sessions, and the last announcement of each peer.
+//! What this node knows about the others: members, sessions, and each peer's last announcement.
 
 use super::announcement::Announcement;
 use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, Usage, WallTime};
@@ -8,7 +8,7 @@ use crate::wire::kind;
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::SocketAddr;
 
-/// Larger differences between wall clocks are reported, because tokens could fall when all nodes restart.
+/// Wall clocks that differ by more than this are reported, because tokens could fall when all nodes restart.
 const MAX_SKEW: Duration = Duration::from_secs(3600);
 
 /// A node with an open session or a recent announcement.
@@ -16,8 +16,10 @@ const MAX_SKEW: Duration = Duration::from_secs(3600);
 struct Peer {
     is_voter: bool,
     has_session: bool,
-    /// Its last announcement, and when that announcement arrived.
-    announcement: Option<(Instant, Announcement)>,
+    /// Its last announcement.
+    announcement: Option<Announcement>,
+    /// When that announcement arrived.
+    heard_at: Instant,
     /// Whether its wall clock is far from this node's.
     is_skewed: bool,
     /// When this node last sent it an announcement.
@@ -25,10 +27,13 @@ struct Peer {
 }
 
 impl Peer {
-    /// Returns the last announcement and its age, unless it is older than `heartbeat_timeout`.
-    fn recent(&self, now: Instant, config: &Config) -> Option<(Duration, &Announcement)> {
-        let (at, announcement) = self.announcement.as_ref()?;
-        (now - *at < config.tuning.heartbeat_timeout).then_some((now - *at, announcement))
+    /// Returns the last announcement, unless it is older than `heartbeat_timeout`.
+    fn recent(&self, now: Instant, config: &Config) -> Option<&Announcement> {
+        if now - self.heard_at < config.tuning.heartbeat_timeout {
+            self.announcement.as_ref()
+        } else {
+            None
+        }
     }
 }
 
@@ -54,6 +59,7 @@ impl Peers {
         let Some(peer) = self.peers.get_mut(&id) else {
             return false;
         };
+
         peer.has_session = false;
         if peer.announcement.is_none() {
             self.peers.remove(&id);
@@ -92,6 +98,8 @@ impl Peers {
         self.members.remove(&id);
         self.voters.remove(&id);
         self.voter_addrs.remove(&id);
+
+        // A process that is gone for good must not keep counting until its announcement expires.
         if reason.is_final()
             && let Some(peer) = self.peers.get_mut(&id)
         {
@@ -99,8 +107,8 @@ impl Peers {
         }
     }
 
-    /// Stores the announcement of a peer, and reports a wall clock that is far from `wall`. Returns whether the state
-    /// of the peer has changed.
+    /// Stores a peer's announcement, and reports its wall clock if it is far from `wall`. Returns whether the
+    /// peer's state has changed.
     pub(super) fn record(
         &mut self,
         cx: &mut Context<'_>,
@@ -111,29 +119,36 @@ impl Peers {
         let Some(peer) = self.peers.get_mut(&id) else {
             return false;
         };
-        let before = peer.announcement.as_ref().map(|(_, before)| before);
+
+        // Ignore a delayed announcement from one of the peer's earlier replicas.
+        let before = peer.announcement.as_ref();
         if before.is_some_and(|before| before.raft_id > announcement.raft_id) {
             return false;
         }
         let has_changed = before.is_none_or(|before| !before.has_state_of(&announcement));
+
         let skew = Duration::from_micros(announcement.wall.as_unix_micros().abs_diff(wall.as_unix_micros()));
         if skew > MAX_SKEW && !peer.is_skewed {
             cx.emit(ClusterEvent::ClockSkewed { id, by: skew });
         }
         peer.is_skewed = skew > MAX_SKEW;
-        peer.announcement = Some((cx.now, announcement));
+
+        peer.announcement = Some(announcement);
+        peer.heard_at = cx.now;
         has_changed
     }
 
-    /// Sends an announcement if the session is open. It would become stale while it waits for a session.
+    /// Sends an announcement if a session is open. It is never queued, because it would go stale.
     pub(super) fn announce_to(&mut self, cx: &mut Context<'_>, id: NodeId, announcement: &Announcement) {
-        if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.has_session) {
+        if let Some(peer) = self.peers.get_mut(&id)
+            && peer.has_session
+        {
             peer.announced_at = cx.now;
             cx.send(id, kind::ANNOUNCEMENT, |buf| announcement.put(buf));
         }
     }
 
-    /// Drops announcements that are older than `heartbeat_timeout`, and peers that have no session either.
+    /// Drops announcements older than `heartbeat_timeout`, and peers left with neither that nor a session.
     pub(super) fn expire(&mut self, now: Instant, config: &Config) {
         self.peers.retain(|peer| {
             if peer.recent(now, config).is_none() {
@@ -164,12 +179,12 @@ impl Peers {
         self.peers.get(&id).is_some_and(|peer| peer.has_session)
     }
 
-    /// Returns the peers with this role that have a session, in order of their ids.
+    /// Returns the peers with this role that have a session, ordered by id.
     pub(super) fn connected(&self, role: Role) -> impl Iterator<Item = NodeId> {
-        let is_match = move |peer: &Peer| peer.has_session && peer.is_voter == (role == Role::Eligible);
+        let is_voter = role == Role::Eligible;
         self.peers
             .iter()
-            .filter(move |(_, peer)| is_match(peer))
+            .filter(move |(_, peer)| peer.has_session && peer.is_voter == is_voter)
             .map(|(&id, _)| id)
     }
 
@@ -178,34 +193,39 @@ impl Peers {
         Some(self.peers.get(&id)?.announced_at)
     }
 
-    /// Returns the last announcement of a peer, whatever its age.
+    /// Returns a peer's last announcement, whatever its age.
     pub(super) fn last_announcement(&self, id: NodeId) -> Option<&Announcement> {
-        Some(&self.peers.get(&id)?.announcement.as_ref()?.1)
+        self.peers.get(&id)?.announcement.as_ref()
     }
 
-    /// Returns whether a node has announced that it leaves, or that it takes no seat.
+    /// Returns whether a node has announced that it is leaving, or that it takes no seat.
     pub(super) fn is_leaving(&self, id: NodeId) -> bool {
         self.last_announcement(id).is_some_and(|last| !last.stays())
     }
 
-    /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
+    /// Returns a peer's last announcement, unless it is older than `heartbeat_timeout`.
     pub(super) fn recent_announcement(
         &self,
         now: Instant,
         config: &Config,
         id: NodeId,
     ) -> Option<&Announcement> {
-        Some(self.peers.get(&id)?.recent(now, config)?.1)
+        self.peers.get(&id)?.recent(now, config)
     }
 
-    /// Returns the [recent announcement](Self::recent_announcement) of each voter, with its age.
+    /// Returns each voter's [recent announcement](Self::recent_announcement), along with its age.
     pub(super) fn voter_announcements<'a>(
         &'a self,
         now: Instant,
         config: &'a Config,
     ) -> impl Iterator<Item = (Duration, &'a Announcement)> {
-        let voters = self.peers.values().filter(|peer| peer.is_voter);
-        voters.filter_map(move |peer| peer.recent(now, config))
+        self.peers
+            .values()
+            .filter(|peer| peer.is_voter)
+            .filter_map(move |peer| {
+                let announcement = peer.recent(now, config)?;
+                Some((now - peer.heard_at, announcement))
+            })
     }
 
     pub(super) fn usage(&self, config: &Config, usage: &mut Usage) {

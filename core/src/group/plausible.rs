@@ -1,9 +1,9 @@
-//! Drops messages with numbers that no honest peer sends.
+//! Drops messages with numbers that no honest peer would send.
 //!
-//! Terms, log indexes and tokens only rise, and each member keeps the highest value that it has received. One absurd
-//! value would leave no room above it, even after its sender has departed. So a message with a value far above the
-//! known ones is dropped, as if the network had lost it. `docs/design/threat-model.md` explains why honest
-//! messages arrive eventually.
+//! Terms, log indexes and tokens only ever rise, and each member keeps the highest value that it has
+//! received. A single absurd value would leave no room above it, even after its sender has departed. So a
+//! message with a value far above the known ones is dropped, as if the network had lost it.
+//! `docs/design/threat-model.md` explains why honest messages get through eventually.
 
 #[cfg(test)]
 mod tests;
@@ -14,8 +14,9 @@ use crate::base::{GroupId, LockMode};
 use crate::locks::{self, LockCall, LockMessage, LockReply, MAX_CLOCK_BASE, RunCall, RunRecord};
 use crate::raft::{Envelope, Index, Message, Replica, Term};
 
-/// Size of a block of terms. A term may lie in the block of the known one, or in the
-/// next. Members whose known numbers differ slightly accept the same ones, so they always agree on the next term.
+/// Size of a block of terms. A term may lie in the same block as the known term, or in the next.
+///
+/// Members whose known terms differ slightly accept the same range, so they always agree on the next term.
 const BLOCK: u64 = 1 << 32;
 /// Maximum number of entries that a leader appends between two announcements.
 const MAX_NEW_ENTRIES: Index = 1 << 20;
@@ -24,10 +25,12 @@ pub(super) const fn is_in_reach(number: u64, known: u64) -> bool {
     number / BLOCK <= known / BLOCK + 1
 }
 
-/// Returns whether an honest peer can have sent this message.
+/// Returns whether an honest peer could have sent this message.
 pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool {
-    let (raft, group) = (view.raft, envelope.group);
-    // A member that lags, or has no log yet, takes the group's numbers from the log that the sender announced.
+    let raft = view.raft;
+    let group = envelope.group;
+
+    // A member that lags, or has no log yet, learns the group's numbers from the sender's announced log.
     let log = view
         .announcement_of(envelope.from.node)
         .and_then(|last| last.log_of(group));
@@ -36,6 +39,7 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
         known.term = known.term.max(raft.term());
         known.index = known.index.max(raft.last().index);
     }
+
     match envelope.message {
         Message::Append {
             term,
@@ -43,10 +47,15 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
             ref entries,
             ..
         } => {
-            let mut before = prev.term;
-            let is_rising = |entry: Term| core::mem::replace(&mut before, entry) <= entry && entry <= term;
+            // Terms never fall along the log, and never exceed the leader's.
+            let mut previous_term = prev.term;
+            for entry in entries.iter() {
+                if entry.term < previous_term || entry.term > term {
+                    return false;
+                }
+                previous_term = entry.term;
+            }
             may_lead(raft, envelope, term, known.term)
-                && entries.iter().map(|entry| entry.term).all(is_rising)
         }
         Message::Snapshot { term, last, .. } => {
             let near = last.index <= known.index.saturating_add(MAX_NEW_ENTRIES);
@@ -57,14 +66,16 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
     }
 }
 
-/// Returns whether an honest peer can have sent this call or reply.
+/// Returns whether an honest peer could have sent this call or reply.
 pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message: &LockMessage) -> bool {
     let raft = view.raft;
-    // A record can come from any earlier group. The bound rises with time, because the removal of a record has a higher
-    // number than the record, and has to be accepted even if a broken member has sent the highest number.
+
+    // A record can come from any earlier group. The bound rises with time, because a record's removal has a
+    // higher number than the record, and must be accepted even if a broken member has sent the highest one.
     let bound = MAX_CLOCK_BASE.saturating_add(view.locks.wall(view.now).as_unix_micros());
     let is_plausible_record =
         |record: &RunRecord| is_plausible_token(raft, record.token.max(record.removal), bound);
+
     match message {
         LockMessage::Reply(LockReply::RunRead { record, .. }) => record.iter().all(is_plausible_record),
         LockMessage::Reply(reply) => reply
@@ -74,7 +85,7 @@ pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message
             .records
             .iter()
             .all(|(_, record)| is_plausible_record(record)),
-        // The request of the call is open itself.
+        // The call's own request is open, so the lowest open request cannot be above it.
         LockMessage::Call(
             LockCall::Acquire {
                 request, lowest_open, ..
@@ -89,11 +100,13 @@ pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message
 fn token_base_bound(view: &View<'_>, group: GroupId) -> u64 {
     let sighting = view.sightings.get(group);
     if view.mode() == LockMode::BestEffort {
-        // Such a group lifts its tokens above those of other groups, so their base is any floor that a node accepts.
+        // A best-effort group lifts its tokens above those of other groups, so its base can be any floor that
+        // a node accepts.
         return sighting
             .map_or(0, |sighting| sighting.token_base)
             .max(MAX_CLOCK_BASE);
     }
+
     match sighting {
         Some(sighting) => sighting.token_base,
         None if view.raft.group() == Some(group) => 0,
@@ -102,19 +115,19 @@ fn token_base_bound(view: &View<'_>, group: GroupId) -> u64 {
     }
 }
 
-/// Returns whether the sender can be the leader of its group in this term: no other leader of that term is known.
+/// Returns whether the sender could lead its group in `term`. No other leader of that term may be known.
 fn may_lead(raft: &Replica, envelope: &Envelope, term: Term, known: Term) -> bool {
     let is_current = raft.group() == Some(envelope.group) && raft.term() == term;
     let has_other_leader = is_current && raft.leader().is_some_and(|leader| leader != envelope.from);
     is_in_reach(term, known) && !has_other_leader
 }
 
-/// Returns whether an honest peer can send this token. `announced` is an upper bound for its group's first token.
+/// Returns whether an honest peer could send this token. Its group's first token is at most `announced`.
 fn is_plausible_token(raft: &Replica, token: u64, announced: u64) -> bool {
     locks::is_plausible_token(token, raft.floor(), announced)
 }
 
-/// Returns whether an honest peer can have sent this announcement. A best-effort node takes over its floor.
+/// Returns whether an honest peer could have sent this announcement, whose floor a best-effort node adopts.
 pub(super) fn is_plausible_announcement(raft: &Replica, announcement: &Announcement) -> bool {
     is_plausible_token(raft, announcement.floor, MAX_CLOCK_BASE)
 }

@@ -1,7 +1,7 @@
-//! Relays lock calls and replies through another member, if a client and its leader cannot reach each other.
+//! Relays lock calls and replies through another member when a client and its leader cannot reach each other.
 //!
-//! A relayed message is never relayed again, so there are no loops. For the client and the leader, it is only a
-//! datagram that took longer.
+//! A relayed message is never relayed again, so there are no loops. To the client and the leader, it is just
+//! a datagram that took longer.
 
 use super::peers::Peers;
 use super::view::View;
@@ -14,52 +14,75 @@ use crate::wire::{Reader, Tagged as _, kind};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// How long a leader or a client keeps using the member that has relayed the last message of the other side.
+/// How long a leader or client keeps using the member that relayed the other side's last message.
 const ROUTE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of clients with a recorded relay.
 const MAX_ROUTES: usize = 256;
 
-/// The last relay of each client, and of the leader.
+/// The member that last relayed a message from some node, and when.
+#[derive(Clone, Copy, Debug)]
+struct Route {
+    relay: NodeId,
+    learned_at: Instant,
+}
+
+impl Route {
+    fn is_live(&self, now: Instant) -> bool {
+        now - self.learned_at < ROUTE_TTL
+    }
+}
+
+/// The most recent route to each client, and to the leader.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
-    relays: BTreeMap<NodeId, (NodeId, Instant)>,
+    relays: BTreeMap<NodeId, Route>,
 }
 
 impl Routes {
     fn learn(&mut self, now: Instant, client: NodeId, relay: NodeId) {
+        // Expired routes are only removed when a new one needs the room.
         if !self.relays.contains_key(&client) && self.relays.len() >= MAX_ROUTES {
-            self.relays.retain(|_, (_, at)| now - *at < ROUTE_TTL);
+            self.relays.retain(|_, route| route.is_live(now));
         }
+
         if self.relays.contains_key(&client) || self.relays.len() < MAX_ROUTES {
-            self.relays.insert(client, (relay, now));
+            let route = Route {
+                relay,
+                learned_at: now,
+            };
+            self.relays.insert(client, route);
         }
         debug_assert!(self.relays.len() <= MAX_ROUTES);
     }
 
-    /// Returns the member that has recently relayed a message of a client, or of the leader.
+    /// Returns the member that has recently relayed a message from a client, or from the leader.
     pub(super) fn relay_for(&self, now: Instant, client: NodeId) -> Option<NodeId> {
-        let &(relay, at) = self.relays.get(&client)?;
-        (now - at < ROUTE_TTL).then_some(relay)
+        let route = self.relays.get(&client)?;
+        route.is_live(now).then_some(route.relay)
     }
 
-    /// Unpacks a message that another member relayed, and records that relay. Returns `None` for a call
-    /// that is dropped.
+    /// Unpacks a relayed message, and remembers the route. Returns `None` for a dropped
+    /// call.
     pub(super) fn on_relayed(
         &mut self,
         view: &View<'_>,
         relay: NodeId,
         body: &[u8],
     ) -> Result<Option<Envelope<LockMessage>>, BadFrame> {
-        let (origin, inner, rest) = read(body).ok_or(BadFrame)?;
-        let envelope = codec::read_envelope(origin, view.raft.id().node, inner, rest).ok_or(BadFrame)?;
+        let frame = read(body).ok_or(BadFrame)?;
+        let origin = frame.other;
+        let envelope =
+            codec::read_envelope(origin, view.raft.id().node, frame.kind, frame.body).ok_or(BadFrame)?;
+
+        // The lock table keeps an entry for every client. A relay could invent a client that is not a member,
+        // whose departure would never be noticed.
         if let LockMessage::Call(_) = envelope.message {
-            // The lock table keeps every client. A relay could invent a client that is not a member, and its departure
-            // would never be noticed.
             let known = view.peers.members().contains(&origin) || view.locks.table().contains_node(origin);
             if !known {
                 return Ok(None);
             }
         }
+
         self.learn(view.now, origin, relay);
         Ok(Some(envelope))
     }
@@ -69,8 +92,9 @@ impl Routes {
     }
 }
 
-/// Selects a relay for a call, if none is known to work: a voter of the group that may reach its leader. The choice is random: round-robin could
-/// send every renewal to a relay that cannot reach the leader.
+/// Picks a relay for a call when none is known to work: a voter of the group that may reach the leader.
+///
+/// The choice is random, because round-robin could send every renewal to a relay that cannot reach it.
 pub(super) fn choose(peers: &Peers, rng: &mut Rng, group: GroupId, leader: NodeId) -> Option<NodeId> {
     let is_in_group = |id| {
         peers
@@ -83,17 +107,16 @@ pub(super) fn choose(peers: &Peers, rng: &mut Rng, group: GroupId, leader: NodeI
             .filter(|&id| id != leader && is_in_group(id))
     };
     let count = relays().count();
+
+    // In a large cluster, most nodes have no voter among their neighbours, so try one of the first voters.
     if count == 0 && peers.members().len() >= SMALL_CLUSTER {
-        // In a large cluster, most nodes have no voter as their neighbour.
         let index = rng.below(peers.voters().len().min(SMALL_CLUSTER) as u64) as usize;
-        return peers
-            .voters()
-            .iter()
-            .nth(index)
-            .copied()
-            .filter(|&id| id != leader);
+        let voter = *peers.voters().iter().nth(index)?;
+        return if voter == leader { None } else { Some(voter) };
     }
-    relays().nth(rng.below(count as u64) as usize)
+
+    let index = rng.below(count as u64) as usize;
+    relays().nth(index)
 }
 
 /// Sends a message through a relay.
@@ -103,19 +126,21 @@ pub(super) fn send(cx: &mut Context<'_>, relay: NodeId, envelope: &Envelope<Lock
     });
 }
 
-/// Relays a message of one peer to another peer, or drops it if there is no session with the recipient.
+/// Relays a message from one peer to another, or drops it if there is no session with the recipient.
 pub(super) fn on_relay(
     cx: &mut Context<'_>,
     view: &View<'_>,
     from: NodeId,
     body: &[u8],
 ) -> Result<(), BadFrame> {
-    let (to, inner, rest) = read(body).ok_or(BadFrame)?;
+    let frame = read(body).ok_or(BadFrame)?;
+    let to = frame.other;
+
     if to != from && view.peers.has_session(to) {
         cx.send(to, kind::RELAYED, |buf| {
             buf.extend_from_slice(&from.to_bytes());
-            buf.push(inner);
-            buf.extend_from_slice(rest);
+            buf.push(frame.kind);
+            buf.extend_from_slice(frame.body);
         });
     }
     Ok(())
@@ -128,11 +153,29 @@ fn put_body(buf: &mut Vec<u8>, other: NodeId, envelope: &Envelope<LockMessage>) 
     codec::put_envelope(buf, envelope);
 }
 
-/// Parses the other process, the kind of the inner frame and its body. Accepts only lock calls and replies.
-fn read(body: &[u8]) -> Option<(NodeId, u8, &[u8])> {
+/// The frame inside a `RELAY` or `RELAYED` frame.
+#[derive(Debug)]
+struct InnerFrame<'a> {
+    /// The recipient (`RELAY`) or the sender (`RELAYED`).
+    other: NodeId,
+    kind: u8,
+    body: &'a [u8],
+}
+
+/// Parses the body of a `RELAY` or `RELAYED` frame. Only lock calls and replies are accepted.
+fn read(body: &[u8]) -> Option<InnerFrame<'_>> {
     let mut reader = Reader::new(body);
-    let (other, inner) = (reader.node_id()?, reader.u8()?);
-    matches!(inner, kind::LOCK_CALL | kind::LOCK_REPLY).then_some((other, inner, reader.rest()))
+    let other = reader.node_id()?;
+    let kind = reader.u8()?;
+    if !matches!(kind, kind::LOCK_CALL | kind::LOCK_REPLY) {
+        return None;
+    }
+
+    Some(InnerFrame {
+        other,
+        kind,
+        body: reader.rest(),
+    })
 }
 
 #[cfg(test)]
@@ -152,19 +195,23 @@ mod tests {
             creator: leader,
             attempt: 7,
         };
-        let (request, lowest_open) = (RequestNumber(5), RequestNumber(4));
+        let request = RequestNumber(5);
+        let lowest_open = RequestNumber(4);
         let envelope = Envelope {
             group,
             from: client,
             to: leader,
             message: LockMessage::Call(LockCall::Cancel { request, lowest_open }),
         };
-        let [mut relay, mut relayed] = [Vec::new(), Vec::new()];
+
+        let mut relay = Vec::new();
+        let mut relayed = Vec::new();
         put_body(&mut relay, leader.node, &envelope);
         put_body(&mut relayed, client.node, &envelope);
-        let (to, inner, body) = read(&relay).unwrap();
-        assert_eq!((to, inner), (leader.node, kind::LOCK_CALL));
-        let read_back = codec::read_envelope(client.node, leader.node, inner, body);
+
+        let frame = read(&relay).unwrap();
+        assert_eq!((frame.other, frame.kind), (leader.node, kind::LOCK_CALL));
+        let read_back = codec::read_envelope(client.node, leader.node, frame.kind, frame.body);
         assert_eq!(read_back, Some(envelope));
         check(
             "relay",

@@ -1,8 +1,8 @@
 //! Repairs lost and reordered messages within a few round trips.
 //!
-//! A follower keeps the messages that arrive behind a gap, and reports each with KEPT. The leader retransmits only the
-//! others. All messages here are unchanged copies: for Raft and locks, the network has delayed or duplicated them. So
-//! the proof of safety does not depend on this module.
+//! A follower buffers the messages that arrive behind a gap, and reports each with KEPT. The leader
+//! retransmits only the others. Every message sent here is an unchanged copy, so to Raft and the locks it
+//! looks as if the network had delayed or duplicated it. So the safety proof does not depend on this module.
 
 use super::flight::{Flight, MAX_MESSAGES, SendCursor, content};
 use super::locks::send;
@@ -13,18 +13,25 @@ use crate::raft::{Envelope, Index, Message, Replica};
 use crate::wire::{Wire as _, kind};
 use alloc::collections::BTreeMap;
 
-/// Number of additional copies of a grant from a queue, and the maximum number of such grants.
+/// Number of extra copies to send of a grant to a waiter.
 const GRANT_COPIES: u32 = 2;
+/// Maximum number of grants that are being repeated at any time.
 const MAX_GRANTS: usize = 256;
 
-/// The messages that may be needed again. They belong to one leader and term.
+/// A grant to a waiter. It is sent several times, because the waiter cannot know that it was lost.
+#[derive(Debug)]
+struct RepeatedGrant {
+    envelope: Envelope<LockMessage>,
+    copies_sent: u32,
+}
+
+/// The messages that may be needed again. They all belong to one leader and term.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     flights: BTreeMap<RaftId, Flight>,
-    /// Entries that arrived behind a gap, by the index before them.
+    /// Appends that arrived behind a gap, keyed by the index before their first entry.
     early: BTreeMap<Index, Envelope>,
-    /// Grants from a queue by token, with the number of copies sent. A waiter cannot know that its grant was lost.
-    grants: BTreeMap<Token, (Envelope<LockMessage>, u32)>,
+    grants: BTreeMap<Token, RepeatedGrant>,
     grants_due: Timers<Token>,
 }
 
@@ -34,13 +41,13 @@ impl Repair {
         earliest(flights.min(), self.grants_due.next())
     }
 
-    /// Returns the time until the next copy of a grant. The followers show how fast the network is.
+    /// Returns the delay before the next copy of a grant, estimated from the round trips to the followers.
     fn grant_delay(&self, copies: u32) -> Duration {
         let timeouts = self.flights.values().map(|flight| flight.rtt().timeout(copies));
         timeouts.min().unwrap_or_else(|| Rtt::default().timeout(copies))
     }
 
-    /// Changes the flight to a follower or learner, and passes its new state to Raft.
+    /// Updates the flight to a follower or learner, and passes its new state to Raft.
     fn with_flight(&mut self, locks: &mut Service, peer: RaftId, change: impl FnOnce(&mut Flight)) {
         let Some(progress) = locks
             .raft()
@@ -49,6 +56,8 @@ impl Repair {
         else {
             return;
         };
+
+        // While Raft is probing for the follower's position, there is no stream of messages to repair.
         let flight = self.flights.entry(peer).or_default();
         if progress.is_probing() {
             flight.clear();
@@ -58,13 +67,13 @@ impl Repair {
         locks.set_flow(peer, flight.flow());
     }
 
-    /// Sends a message of Raft, and keeps it until it is acknowledged.
+    /// Sends a Raft message, and keeps it until it is acknowledged.
     pub(super) fn send(&mut self, cx: &mut Context<'_>, locks: &mut Service, envelope: Envelope) {
         send(cx, &envelope);
         self.with_flight(locks, envelope.to, |flight| flight.on_sent(cx.now, envelope));
     }
 
-    /// Passes an acknowledgement to the flight of its sender.
+    /// Passes an acknowledgement to its sender's flight.
     pub(super) fn on_reply(&mut self, now: Instant, locks: &mut Service, reply: &Envelope) {
         let place = match reply.message {
             Message::AppendReply {
@@ -82,7 +91,7 @@ impl Repair {
         }
     }
 
-    /// Keeps and reports a message if Raft's `reply` shows a gap before it.
+    /// Buffers a message and reports it with KEPT, if Raft's `reply` shows that there is a gap before it.
     pub(super) fn keep_if_early(
         &mut self,
         cx: &mut Context<'_>,
@@ -90,10 +99,12 @@ impl Repair {
         envelope: &Envelope,
         reply: &Message,
     ) {
-        let Some((start, end)) = content(&envelope.message) else {
+        let Some(span) = content(&envelope.message) else {
             return;
         };
-        let (start, end) = (start.number(), end.number());
+        let start = span.start.number();
+        let end = span.end.number();
+
         let is_current = raft.group() == Some(envelope.group) && envelope.message.term() == Some(raft.term());
         let has_room = self.early.len() < MAX_MESSAGES;
         match *reply {
@@ -102,17 +113,21 @@ impl Repair {
             {
                 self.early.insert(start, envelope.clone());
             }
-            // Raft keeps the pieces of a snapshot itself.
+            // Raft buffers snapshot pieces itself.
             Message::SnapshotReply { received, .. } if start > received.into() => {}
             _ => return,
         }
+
         cx.send(envelope.from.node, kind::KEPT, |buf| end.put(buf));
     }
 
-    /// Takes the next kept message whose gap is closed.
+    /// Takes the next buffered message whose gap has been closed.
     pub(super) fn take_early(&mut self, raft: &Replica) -> Option<Envelope> {
         let first = self.early.first_entry()?;
-        (*first.key() <= raft.last().index).then(|| first.remove())
+        if *first.key() > raft.last().index {
+            return None;
+        }
+        Some(first.remove())
     }
 
     /// Schedules copies of a reply if it grants a lock to a waiter.
@@ -122,12 +137,24 @@ impl Repair {
             && table.holder(token).is_some_and(|(_, holder)| holder.queued)
             && self.grants.len() < MAX_GRANTS
         {
-            self.grants.insert(token, (envelope, 0));
-            self.grants_due.set(token, now + self.grant_delay(0));
+            self.schedule_grant(
+                now,
+                token,
+                RepeatedGrant {
+                    envelope,
+                    copies_sent: 0,
+                },
+            );
         }
     }
 
-    /// Stops the copies of grants, because their holder has used the tokens.
+    fn schedule_grant(&mut self, now: Instant, token: Token, grant: RepeatedGrant) {
+        let due_at = now + self.grant_delay(grant.copies_sent);
+        self.grants.insert(token, grant);
+        self.grants_due.set(token, due_at);
+    }
+
+    /// Stops repeating these grants, because their holder has used the tokens.
     pub(super) fn confirm_grants(&mut self, tokens: &[Token]) {
         for token in tokens {
             if self.grants.remove(token).is_some() {
@@ -139,20 +166,25 @@ impl Repair {
     /// Retransmits the messages that are due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context<'_>, locks: &mut Service) {
         debug_assert_eq!(self.grants.len(), self.grants_due.len());
+
         let leadership = locks.raft().leadership();
         self.flights
             .retain(|&peer, _| leadership.is_some_and(|leadership| leadership.peer(peer).is_some()));
+
         for (&peer, flight) in &mut self.flights {
             flight.handle_timeout(cx.now, |envelope| send(cx, envelope));
             locks.set_flow(peer, flight.flow());
         }
-        while let Some(token) = self.grants_due.pop_due(cx.now)
-            && let Some((envelope, copies)) = self.grants.remove(&token)
-        {
-            send(cx, &envelope);
-            if copies + 1 < GRANT_COPIES {
-                self.grants.insert(token, (envelope, copies + 1));
-                self.grants_due.set(token, cx.now + self.grant_delay(copies + 1));
+
+        while let Some(token) = self.grants_due.pop_due(cx.now) {
+            let Some(mut grant) = self.grants.remove(&token) else {
+                break;
+            };
+
+            send(cx, &grant.envelope);
+            grant.copies_sent += 1;
+            if grant.copies_sent < GRANT_COPIES {
+                self.schedule_grant(cx.now, token, grant);
             }
         }
     }
@@ -171,7 +203,8 @@ mod tests {
 
     #[test]
     fn append_behind_gap_is_kept_until_gap_is_closed() {
-        let (mut node, mut repair) = (Tested::leader(1), Repair::default());
+        let mut node = Tested::leader(1);
+        let mut repair = Repair::default();
         let mut early = append(node.raft().last().index + 2);
         early.group = node.raft().group().unwrap();
         let foreign = Envelope {
@@ -184,6 +217,7 @@ mod tests {
             matched: false,
             round: 1,
         };
+
         node.at(NOW, |state, cx| {
             repair.keep_if_early(cx, state.locks.raft(), &foreign, &reply);
             assert!(repair.early.is_empty());
@@ -197,7 +231,9 @@ mod tests {
 
     #[test]
     fn snapshot_piece_is_reported_only_when_behind_gap() {
-        let (term, last, round) = (1, Position { term: 1, index: 9 }, 1);
+        let term = 1;
+        let round = 1;
+        let last = Position { term, index: 9 };
         let message = Message::Snapshot {
             term,
             last,
@@ -207,6 +243,7 @@ mod tests {
             round,
         };
         let piece = Envelope { message, ..append(1) };
+
         for (received, reported_to) in [(0, Some(piece.from.node)), (200, None)] {
             let reply = Message::SnapshotReply {
                 term,
@@ -230,7 +267,13 @@ mod tests {
             to: replica(2),
             message: LockMessage::Reply(LockReply::Raised { token, ttl: 1000 }),
         };
-        repair.grants.insert(token, (envelope, 0));
+        repair.grants.insert(
+            token,
+            RepeatedGrant {
+                envelope,
+                copies_sent: 0,
+            },
+        );
         repair.grants_due.set(token, NOW);
         node.at(NOW, |state, cx| repair.handle_timeout(cx, &mut state.locks));
         assert_eq!(repair.poll_timeout(), Some(NOW + repair.grant_delay(1)));

@@ -1,53 +1,86 @@
-//! Events about the leader, the seats and the bootstrap of the group. Each change is reported once.
+//! Emits events about the group's leader, seats and bootstrap. Each change is reported once.
 
+use super::founding::{self, Overcount};
 use super::surplus::Surplus;
 use super::view::{ReplicaState, View};
-use super::{founding, witness};
-use crate::base::{BootstrapRefusal, ConsensusProblem, Duration, RaftId};
+use super::witness;
+use crate::base::{BootstrapRefusal, ConsensusProblem, RaftId};
 use crate::event::{ClusterEvent, CoordinatorLostReason, Event};
 use crate::outbox::Context;
 use crate::raft::Seats;
 
-/// The facts that were last reported to the application.
+/// Whether the witness is failing, and what that means for locks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum WitnessHealth {
+    #[default]
+    Working,
+    /// The witness is failing for this node, but not for the leader.
+    FailsLocally,
+    /// The witness is failing for the leader, whose mandate is running out.
+    MandateRunningOut,
+    /// The witness is failing, and there is no mandate left.
+    MandateEnded,
+}
+
+impl WitnessHealth {
+    const fn of(problem: Option<&ConsensusProblem>) -> Self {
+        let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = problem else {
+            return Self::Working;
+        };
+        match locks_lost_in {
+            None => Self::FailsLocally,
+            Some(left) if left.is_zero() => Self::MandateEnded,
+            Some(_) => Self::MandateRunningOut,
+        }
+    }
+}
+
+/// What was last reported to the application.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// The seats after the last applied entry.
+    /// The seats as of the last applied entry.
     seats: Option<Seats>,
     refusal: Option<BootstrapRefusal>,
     surplus: Surplus,
-    /// While the witness fails: whether the leader is affected, and if so, whether its mandate has ended.
-    witness_failure: Option<Option<bool>>,
+    witness_health: WitnessHealth,
     has_too_many_jobs: bool,
 }
 
 impl Reports {
-    /// Reports the changes of the leader and of the seats since the state `before`.
+    /// Reports any change of leader or seats since the state `before`.
     pub(super) fn report_changes(&mut self, cx: &mut Context<'_>, view: &View<'_>, before: &ReplicaState) {
         let leader = view.raft.leader();
         if leader != before.leader {
+            let reason = match leader {
+                Some(_) => None,
+                None => Some(leader_lost_reason(view, before)),
+            };
             cx.emit(ClusterEvent::CoordinatorChanged {
                 coordinator: leader.map(|leader| leader.node),
                 term: view.raft.term(),
-                reason: leader.is_none().then(|| leader_lost_reason(view, before)),
+                reason,
             });
         }
+
         let seats = view.raft.decisions().map(|decisions| &decisions.seats);
         if seats == self.seats.as_ref() {
             return;
         }
-        if let (Some(old), Some(new)) = (core::mem::replace(&mut self.seats, seats.cloned()), seats)
+
+        // Only changes within one group are reported.
+        if let Some(old) = &self.seats
+            && let Some(new) = seats
             && before.group == view.raft.group()
         {
             let emptied = old.iter().filter(|&replica| !new.contains(replica));
             let filled = new.iter().filter(|&replica| !old.contains(replica));
-            cx.events.extend(emptied.chain(filled).map(|replica| {
-                let is_voter = new.contains(replica);
-                Event::Cluster(ClusterEvent::VoterChanged {
-                    voter: replica,
-                    is_voter,
-                })
-            }));
+            for voter in emptied.chain(filled) {
+                let is_voter = new.contains(voter);
+                cx.events
+                    .push_back(Event::Cluster(ClusterEvent::VoterChanged { voter, is_voter }));
+            }
         }
+        self.seats = seats.cloned();
     }
 
     /// Reports why no group may be bootstrapped, if this node could otherwise take part in a bootstrap.
@@ -57,6 +90,8 @@ impl Reports {
         } else {
             None
         };
+
+        // `founding::refusal` never yields `TokensExhausted`, so its `None` must not clear that.
         if refusal.is_some() || self.refusal != Some(BootstrapRefusal::TokensExhausted) {
             self.report_refusal(cx, refusal);
         }
@@ -68,9 +103,14 @@ impl Reports {
     }
 
     fn report_refusal(&mut self, cx: &mut Context<'_>, refusal: Option<BootstrapRefusal>) {
-        if core::mem::replace(&mut self.refusal, refusal) != refusal {
+        if self.refusal == refusal {
+            return;
+        }
+
+        self.refusal = refusal;
+        if let Some(reason) = refusal {
             cx.events
-                .extend(refusal.map(|reason| Event::Cluster(ClusterEvent::BootstrapRefused { reason })));
+                .push_back(Event::Cluster(ClusterEvent::BootstrapRefused { reason }));
         }
     }
 
@@ -78,33 +118,32 @@ impl Reports {
         self.refusal
     }
 
-    /// Reports surplus voters once they have stayed for long. This needs no timer: a node announces itself regularly.
+    /// Reports surplus voters once they have been present for a long time.
+    ///
+    /// This needs no timer of its own, because a node wakes up regularly to announce itself.
     pub(super) fn report_surplus(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
         let too_many = founding::too_many_voters(view);
-        if self.surplus.update(cx.now, too_many.is_some())
-            && let Some((seen, allowed)) = too_many
-        {
+        let became_lasting = self.surplus.update(cx.now, too_many.is_some());
+        if became_lasting && let Some(Overcount { seen, allowed }) = too_many {
             cx.emit(ClusterEvent::SurplusVoters { seen, allowed });
         }
     }
 
-    /// Reports that the witness has begun to fail, that the effect on locks has changed, or that it works again. Also
-    /// reports that it has no room for all jobs.
+    /// Reports when the witness starts failing, when the effect on locks changes, and when it recovers. Also
+    /// reports when its record runs out of room for jobs.
     pub(super) fn report_witness(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
         let problem = witness::failure(view);
-        let failure = match &problem {
-            Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) => {
-                Some(locks_lost_in.as_ref().map(Duration::is_zero))
-            }
-            _ => None,
-        };
-        if core::mem::replace(&mut self.witness_failure, failure) != failure {
+        let health = WitnessHealth::of(problem.as_ref());
+        if health != self.witness_health {
+            self.witness_health = health;
             cx.emit(problem.map_or(ClusterEvent::WitnessRecovered, ClusterEvent::WitnessFailed));
         }
+
         let has_too_many_jobs = view.locks.has_too_many_jobs();
-        if !core::mem::replace(&mut self.has_too_many_jobs, has_too_many_jobs) && has_too_many_jobs {
+        if has_too_many_jobs && !self.has_too_many_jobs {
             cx.emit(ClusterEvent::WitnessFull);
         }
+        self.has_too_many_jobs = has_too_many_jobs;
     }
 
     pub(super) fn has_lasting_surplus(&self) -> bool {
@@ -112,16 +151,18 @@ impl Reports {
     }
 }
 
-/// Returns why the leader of the state `before` is no longer known.
+/// Returns why the leader in the state `before` is no longer known.
 fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> CoordinatorLostReason {
     let is_leaving = |leader: RaftId| {
         let announcement = view.peers.last_announcement(leader.node);
         view.monitor.has_departed(leader.node) || announcement.is_some_and(|last| last.leaving)
     };
-    let is_new_term = before.term != view.raft.term();
-    // A follower campaigns without a pre-vote only if its leader hands over to it.
-    let hands_over = is_new_term && view.raft.vote() == Some(view.raft.id());
     let leaves = before.leader.is_some_and(is_leaving) || (before.leads && view.is_leaving);
+
+    // A follower only campaigns without a pre-vote if its leader is handing over to it.
+    let is_new_term = before.term != view.raft.term();
+    let hands_over = is_new_term && view.raft.vote() == Some(view.raft.id());
+
     if before.group != view.raft.group() {
         CoordinatorLostReason::Abandoned
     } else if leaves || hands_over {

@@ -1,49 +1,56 @@
-//! The quorum rounds of a leader: when the next round begins, and when the leader last had a quorum.
+//! A leader's quorum rounds: when the next one starts, and when the leader last had a quorum.
 
 use crate::base::{Config, Duration, Instant};
 use crate::raft::Round;
 use alloc::collections::VecDeque;
 
-/// Maximum number of incomplete rounds with a recorded start.
+/// Maximum number of incomplete rounds whose start is recorded.
 const MAX_ROUNDS: usize = 256;
-/// Number of rounds in a row that all peers must answer before the leader sends fewer heartbeats.
+/// Number of consecutive rounds that all peers must answer before the leader slows its heartbeats.
 const CALM_ROUNDS: u32 = 16;
-/// Stall of a calm leader that must not cause an election.
+/// How long a calm leader can stall without causing an election.
 const MIN_MARGIN: Duration = Duration::from_millis(250);
 
-/// Returns the interval of heartbeats while all are answered. It leaves time to repeat a lost heartbeat.
+/// Returns the heartbeat interval to use while all peers answer. It leaves time to retry a lost heartbeat.
 fn calm_interval(config: &Config) -> Duration {
-    let (heartbeat, timeout) = (config.tuning.consensus_heartbeat, config.tuning.election_timeout);
-    timeout
-        .saturating_sub((timeout / 2).max(MIN_MARGIN))
-        .clamp(heartbeat, heartbeat * 3)
+    let heartbeat = config.tuning.consensus_heartbeat;
+    let timeout = config.tuning.election_timeout;
+    let margin = (timeout / 2).max(MIN_MARGIN);
+    timeout.saturating_sub(margin).clamp(heartbeat, heartbeat * 3)
 }
 
-/// The times of a leader's rounds. Each round begins with a heartbeat.
+/// A round that no quorum has answered yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingRound {
+    round: Round,
+    began_at: Instant,
+}
+
+/// The timing of a leader's rounds. Each round starts with a heartbeat.
 #[derive(Debug)]
 pub(super) struct Rounds {
     next_at: Instant,
     /// When the newest round began, until all peers have answered it.
     unanswered: Option<Instant>,
-    /// Number of rounds in a row that all peers have answered.
+    /// Number of consecutive rounds that all peers have answered.
     calm: u32,
-    /// The rounds that no quorum has answered yet, and when they began.
-    incomplete: VecDeque<(Round, Instant)>,
+    /// The rounds that no quorum has answered yet, oldest first.
+    incomplete: VecDeque<PendingRound>,
     /// Start of the newest round that a quorum answered.
     confirmed: Option<Instant>,
-    /// Time in which a quorum answers. It rises at once, and falls by at most a quarter with each round.
+    /// How long a quorum takes to answer. It rises immediately, but falls by at most a quarter per round.
     round_trip: Option<Duration>,
 }
 
 impl Rounds {
-    /// Begins with the first round of a leader. A leader that `is_quorum` by itself is confirmed at once, so that it
-    /// can announce itself.
+    /// Starts with a leader's first round. A leader that `is_quorum` by itself is confirmed immediately, so
+    /// that it can announce itself.
     pub(super) fn new(now: Instant, config: &Config, round: Round, is_quorum: bool) -> Self {
         Self {
             next_at: now + config.tuning.consensus_heartbeat,
             unanswered: None,
             calm: 0,
-            incomplete: VecDeque::from([(round, now)]),
+            incomplete: VecDeque::from([PendingRound { round, began_at: now }]),
             confirmed: is_quorum.then_some(now),
             round_trip: None,
         }
@@ -58,68 +65,76 @@ impl Rounds {
         self.confirmed
     }
 
-    /// Returns when the oldest round began that no quorum has answered.
+    /// Returns the start of the oldest round that no quorum has answered.
     pub(super) fn incomplete_since(&self) -> Option<Instant> {
-        self.incomplete.front().map(|&(_, began)| began)
+        self.incomplete.front().map(|pending| pending.began_at)
     }
 
     pub(super) const fn round_trip(&self) -> Option<Duration> {
         self.round_trip
     }
 
-    /// Lets the next round begin at the end of this pass, so that all steps of the pass share it.
+    /// Makes the next round start at the end of this pass, so that all of the pass's steps share it.
     pub(super) const fn expedite(&mut self, now: Instant) {
         self.next_at = now;
     }
 
-    /// Returns to the short interval of heartbeats.
+    /// Returns to the short heartbeat interval.
     pub(super) fn end_calm(&mut self, now: Instant, config: &Config) {
         self.calm = 0;
         self.next_at = self.next_at.min(now + config.tuning.consensus_heartbeat);
     }
 
-    /// Records that a round has begun. It `is_complete` at once if the leader is a quorum by itself.
+    /// Records that a round has begun. It `is_complete` immediately if the leader is a quorum by itself.
     pub(super) fn begin(&mut self, now: Instant, config: &Config, round: Round, is_complete: bool) {
-        debug_assert!(self.incomplete.back().is_none_or(|&(last, _)| last < round));
+        debug_assert!(self.incomplete.back().is_none_or(|last| last.round < round));
         self.next_at = now + config.tuning.consensus_heartbeat;
-        if self.unanswered.replace(now).is_some() {
+
+        // Some peer has not answered the previous round, which ends the calm.
+        if self.unanswered.is_some() {
             self.calm = 0;
         }
+        self.unanswered = Some(now);
+
         if is_complete {
             self.confirmed = Some(now);
             self.incomplete.clear();
         } else if self.incomplete.len() < MAX_ROUNDS {
             // A full list keeps its oldest rounds, so that some rounds complete even if replies are slow.
-            self.incomplete.push_back((round, now));
+            self.incomplete.push_back(PendingRound { round, began_at: now });
         }
     }
 
     /// Removes all rounds up to `completed`. Returns when the newest removed round began.
     pub(super) fn complete(&mut self, now: Instant, completed: Round) -> Option<Instant> {
         let mut newest = None;
-        while let Some(&(round, began)) = self.incomplete.front()
-            && round <= completed
+        while let Some(pending) = self.incomplete.front()
+            && pending.round <= completed
         {
-            newest = Some(began);
+            newest = Some(pending.began_at);
             self.incomplete.pop_front();
         }
-        self.confirmed = newest.or(self.confirmed);
-        if let Some(began) = newest {
-            self.round_trip = self
-                .round_trip
-                .map(|before| before * 3 / 4)
-                .max(Some(now - began));
-        }
-        newest
+        let began_at = newest?;
+        self.confirmed = Some(began_at);
+
+        let sample = now - began_at;
+        self.round_trip = Some(match self.round_trip {
+            Some(before) => sample.max(before * 3 / 4),
+            None => sample,
+        });
+        Some(began_at)
     }
 
     /// Records that all peers have answered the newest round.
     pub(super) fn on_answered_by_all(&mut self, now: Instant, config: &Config) {
-        if let Some(began) = self.unanswered.take() {
-            self.calm = CALM_ROUNDS.min(self.calm + 1);
-            if self.calm == CALM_ROUNDS && self.next_at > now {
-                self.next_at = began + calm_interval(config);
-            }
+        let Some(began_at) = self.unanswered.take() else {
+            return;
+        };
+
+        // Slow down once the group is calm, but do not postpone a round that is already due.
+        self.calm = CALM_ROUNDS.min(self.calm + 1);
+        if self.calm == CALM_ROUNDS && self.next_at > now {
+            self.next_at = began_at + calm_interval(config);
         }
     }
 }

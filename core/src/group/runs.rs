@@ -1,8 +1,8 @@
-//! Planned runs in the group: the time of the cluster, and the handover of records to a new group.
+//! The group's part in planned runs: the cluster time, and the handover of run records to a new group.
 //!
-//! A new group begins without records. When the first holder asks for the record of its job, the leader announces that
-//! it waits. Each member answers when the group has committed all its records. So a cluster without planned jobs sends
-//! nothing for them.
+//! A new group starts without records. When the first holder asks for its job's record, the leader announces
+//! that it is waiting. Each member answers once the group has committed all of its records. A cluster without
+//! planned jobs therefore sends nothing for them.
 
 use super::view::View;
 use crate::base::{Instant, NodeId, WallTime};
@@ -10,35 +10,39 @@ use crate::locks::median;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// How long a leader waits for the next batch of records, in units of `heartbeat_timeout`. A process can stay a member
-/// through its neighbours although none of its calls reach the leader, and it must not stop all jobs.
+/// How long a leader waits for the next batch of records, in units of `heartbeat_timeout`.
+///
+/// A process can remain a member through its neighbours even though none of its calls reach the leader, and
+/// that must not stop all jobs.
 const PATIENCE: u32 = 10;
 
-/// Returns the median of the wall clocks of this voter and the voters that it hears. `None` if they are fewer than a
-/// quorum, because a single wrong clock could then decide.
+/// Returns the median of the wall clocks of this voter and the voters that it hears from.
+///
+/// Returns `None` if they are fewer than a quorum, because a single wrong clock could then decide.
 pub(super) fn cluster_time(view: &View<'_>) -> Option<WallTime> {
     let mut clocks = Vec::from([view.locks.wall(view.now)]);
     let voters = view.peers.voter_announcements(view.now, view.config);
     clocks.extend(voters.map(|(age, voter)| voter.wall.after(age)));
+
     if clocks.len() < view.raft.quorum() {
         return None;
     }
     median(clocks)
 }
 
-/// How far a leader has collected the records of the members.
+/// A leader's progress in collecting the members' records.
 #[derive(Debug, Default)]
 pub(super) enum Handover {
     /// No holder has asked this leader for a record, or an earlier leader has collected the records.
     #[default]
     NotNeeded,
-    /// The leader waits.
+    /// The leader is waiting for records.
     Awaited(Collection),
-    /// The leader has appended the end of the handover.
+    /// The leader has appended the entry that ends the handover.
     Complete,
 }
 
-/// The progress of the members while a leader waits for their records.
+/// The members' progress while a leader waits for their records.
 #[derive(Debug)]
 pub(super) struct Collection {
     /// The nodes that have handed over all their records.
@@ -50,7 +54,7 @@ pub(super) struct Collection {
 }
 
 impl Collection {
-    /// Drops the entries of nodes that are no longer members, which bounds the collection.
+    /// Forgets the nodes that are no longer members, which keeps the collection bounded.
     fn prune(&mut self, view: &View<'_>) {
         let members = view.peers.members();
         if self.done.len().max(self.last_batches.len()) > members.len() {
@@ -67,17 +71,18 @@ impl Handover {
         matches!(self, Self::Awaited(_))
     }
 
-    /// Begins to wait, if the group lacks the records. Returns whether the wait has begun with this call.
+    /// Starts waiting if the group lacks the records. Returns whether this call started the wait.
     pub(super) fn begin(&mut self, view: &View<'_>) -> bool {
-        let begins = matches!(self, Self::NotNeeded) && !view.locks.table().is_handed_over();
-        if begins {
-            *self = Self::Awaited(Collection {
-                done: BTreeSet::new(),
-                last_batches: BTreeMap::new(),
-                progress_at: view.now,
-            });
+        if !matches!(self, Self::NotNeeded) || view.locks.table().is_handed_over() {
+            return false;
         }
-        begins
+
+        *self = Self::Awaited(Collection {
+            done: BTreeSet::new(),
+            last_batches: BTreeMap::new(),
+            progress_at: view.now,
+        });
+        true
     }
 
     /// Records that a node has sent the batch of records with this number.
@@ -86,6 +91,8 @@ impl Handover {
             && !collection.done.contains(&node)
         {
             collection.prune(view);
+
+            // A retransmitted batch does not count as progress.
             let last = collection.last_batches.entry(node).or_default();
             if number > *last {
                 *last = number;
@@ -94,7 +101,7 @@ impl Handover {
         }
     }
 
-    /// Records that a node has handed over all its records. Returns whether the leader waits for records.
+    /// Records that a node has handed over all its records. Returns whether the leader is collecting.
     pub(super) fn on_handed_over(&mut self, view: &View<'_>, node: NodeId) -> bool {
         let Self::Awaited(collection) = self else {
             return false;
@@ -104,8 +111,8 @@ impl Handover {
         true
     }
 
-    /// Ends the handover if each member has handed over or cannot reach the leader, and returns
-    /// whether it did. A failed process is not a member.
+    /// Ends the handover if every member has either handed over or cannot reach the leader. Returns whether
+    /// it ended. A failed process does not count as a member.
     pub(super) fn end_if_complete(&mut self, view: &View<'_>) -> bool {
         let Self::Awaited(Collection {
             done, progress_at, ..
@@ -113,11 +120,13 @@ impl Handover {
         else {
             return false;
         };
+
         let has_waited = view.now - *progress_at >= view.config.tuning.heartbeat_timeout * PATIENCE;
         let is_complete = view.cluster.ready
             && view.locks.may_end_handover()
             && done.contains(&view.raft.id().node)
             && (has_waited || view.peers.members().is_subset(done));
+
         if is_complete {
             *self = Self::Complete;
         }

@@ -16,17 +16,17 @@ pub(super) struct Sighting {
     /// Start of the newest round that a quorum answered, as far as this node can tell.
     pub(super) confirmed: Instant,
     pub(super) token_base: u64,
-    /// Whether the group grants locks.
+    /// Whether the group is granting locks.
     pub(super) is_open: bool,
     /// Time from `confirmed` until the group opens. Zero if it is open.
     pub(super) opens_after: Duration,
-    /// Whether the leader waits for the members to hand over their records of planned runs.
+    /// Whether the leader is waiting for the members to hand over their run records.
     pub(super) awaits_runs: bool,
-    /// Whether the record of the witness names a standby, and that standby can use the witness.
+    /// Whether the witness record names a standby, and that standby can use the witness.
     pub(super) has_standby: bool,
-    /// Whether some records of jobs do not fit into the record of the witness.
+    /// Whether some job records do not fit into the witness record.
     pub(super) has_too_many_jobs: bool,
-    /// Time from `confirmed` until the mandate ends, while the witness fails for the leader.
+    /// Time from `confirmed` until the mandate ends. Only set while the witness is failing for the leader.
     pub(super) mandate_left: Option<Duration>,
 }
 
@@ -36,7 +36,7 @@ impl Sighting {
     }
 }
 
-/// Returns the age at which a sighting expires: two election timeouts of maximum length, and two announcement
+/// Returns the age at which a sighting expires: two maximum-length election timeouts plus two announcement
 /// intervals.
 pub(super) fn max_age(config: &Config) -> Duration {
     config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2
@@ -44,13 +44,14 @@ pub(super) fn max_age(config: &Config) -> Duration {
 
 /// The newest sighting of each group's leader.
 #[derive(Debug, Default)]
-pub(super) struct Sightings(BTreeMap<GroupId, Sighting>);
+pub(super) struct Sightings {
+    by_group: BTreeMap<GroupId, Sighting>,
+}
 
 impl Sightings {
-    /// Records a sighting of this age, unless a newer sighting is known. The age keeps growing on this node's clock,
-    /// so a sighting never becomes newer when it is passed on.
+    /// Records a sighting of the given age, unless a newer one is known.
     ///
-    /// A later term is newer whatever its age, because a handover can take less time than the error of an age.
+    /// The age keeps growing on this node's clock, so passing a sighting on never makes it newer.
     pub(super) fn learn(&mut self, now: Instant, config: &Config, mut sighting: Sighting, age: Duration) {
         // The sender rounds the age down.
         let age = age + Duration::from_millis(1);
@@ -58,37 +59,40 @@ impl Sightings {
             return;
         }
         sighting.confirmed = now - age;
-        let has_room = self.0.len() < MAX_SIGHTINGS;
-        let order = |it: &Sighting| (it.is_live(now, config), it.term, it.confirmed);
-        match self.0.get_mut(&sighting.group) {
-            Some(known) if order(&sighting) > order(known) => *known = sighting,
-            // A leader can begin to wait between two quorum rounds.
+
+        // A later term wins whatever its age, because a handover can take less time than the error in an age.
+        let recency =
+            |sighting: &Sighting| (sighting.is_live(now, config), sighting.term, sighting.confirmed);
+        let has_room = self.by_group.len() < MAX_SIGHTINGS;
+        match self.by_group.get_mut(&sighting.group) {
+            Some(known) if recency(&sighting) > recency(known) => *known = sighting,
+            // A leader can start waiting for run records between two quorum rounds.
             Some(known) => known.awaits_runs |= sighting.awaits_runs,
             None if has_room => {
-                self.0.insert(sighting.group, sighting);
+                self.by_group.insert(sighting.group, sighting);
             }
             None => {}
         }
-        debug_assert!(self.0.len() <= MAX_SIGHTINGS);
+        debug_assert!(self.by_group.len() <= MAX_SIGHTINGS);
     }
 
     pub(super) fn expire(&mut self, now: Instant, config: &Config) {
-        self.0.retain(|_, sighting| sighting.is_live(now, config));
+        self.by_group.retain(|_, sighting| sighting.is_live(now, config));
     }
 
     /// Returns the sightings that have not expired.
     pub(super) fn live<'a>(&'a self, now: Instant, config: &'a Config) -> impl Iterator<Item = &'a Sighting> {
-        self.0
+        self.by_group
             .values()
             .filter(move |sighting| sighting.is_live(now, config))
     }
 
     pub(super) fn get(&self, group: GroupId) -> Option<&Sighting> {
-        self.0.get(&group)
+        self.by_group.get(&group)
     }
 
     pub(super) fn usage(&self, usage: &mut Usage) {
-        usage.row("sightings", self.0.len(), MAX_SIGHTINGS);
+        usage.row("sightings", self.by_group.len(), MAX_SIGHTINGS);
     }
 }
 
@@ -132,6 +136,6 @@ mod tests {
         assert_eq!(sightings.live(until, &config).count(), 0);
         sightings.learn(at(20_000), &config, sighting, max_age(&config));
         sightings.expire(at(20_000), &config);
-        assert!(sightings.0.is_empty());
+        assert!(sightings.by_group.is_empty());
     }
 }

@@ -1,8 +1,8 @@
-//! Decides when the two seats of a group with a witness give each other up.
+//! Decides when the two seats of a group with a witness give up on each other.
 //!
-//! Neither of two seats is a quorum. So the record names the follower as the *standby*. If the leader fails, the standby
-//! promotes itself with a write. If the standby fails, the leader removes the name and empties that seat. The witness
-//! confirms only one of these writes. Nothing here has a part in the proof of safety.
+//! Neither seat is a quorum by itself, so the record names the follower as the *standby*. If the leader
+//! fails, the standby promotes itself with a write. If the standby fails, the leader removes its name and
+//! empties its seat. The witness confirms only one of these writes. Nothing here is part of the safety proof.
 
 use super::view::View;
 use crate::base::{Backoff, Config, Duration, Instant, LockMode, RaftId};
@@ -10,14 +10,14 @@ use crate::event::CoordinatorLostReason;
 
 /// Maximum length of the [`Probation`].
 const MAX_PROBATION: Duration = Duration::from_secs(60);
-/// Time without a failure after which the [`Probation`] has its first length again.
+/// Time without a failure after which the [`Probation`] returns to its initial length.
 const QUIET: Duration = Duration::from_secs(600);
 
-/// The time for which a learner has to keep up before it gets the second seat.
+/// How long a learner has to keep up before it gets the second seat.
 ///
-/// Each failure of that seat pauses all locks, and a failure just before the seat's first reply ends the group. So the
-/// time doubles with each failure. It applies to all learners, because a process that keeps crashing has a new id each
-/// time.
+/// Every failure of that seat pauses all locks, and a failure just before the seat's first reply ends the
+/// group, so the time doubles with each failure. It applies to all learners, because a process that keeps
+/// crashing has a new id each time.
 #[derive(Debug, Default)]
 pub(super) struct Probation {
     failures: u32,
@@ -30,7 +30,7 @@ impl Probation {
         backoff.delay_after(self.recent_failures(now))
     }
 
-    /// Records that this node has given up the other one of two seats.
+    /// Records that this node has given up on the other of two seats.
     pub(super) fn record_failure(&mut self, now: Instant) {
         self.failures = self.recent_failures(now).saturating_add(1);
         self.failed_at = now;
@@ -53,23 +53,25 @@ pub(super) fn other_seat(view: &View<'_>) -> Option<RaftId> {
     }
 }
 
-/// Returns whether a replica has ended, or has answered no probe after a hint.
+/// Returns whether a replica has ended, or has answered none of the probes after a hint.
 pub(super) fn is_down(view: &View<'_>, replica: RaftId) -> bool {
     view.has_ended(replica) || view.silent == Some(replica.node)
 }
 
-/// Returns whether this replica has been elected while the record names it, and has not committed an entry yet. It has
-/// to keep the name until then, because it could not empty the other seat.
+/// Returns whether this replica was elected while the record names it, and has not committed an entry yet.
+///
+/// It has to keep the name until then, because it could not empty the other seat.
 pub(super) fn needs_own_name(view: &View<'_>) -> bool {
     view.locks.leases().is_none() && view.locks.promotion_term().is_some()
 }
 
-/// The timers of the seat that does not lead a group of two.
+/// The timers of the non-leading seat in a group of two.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Watch {
-    /// When the last message of the leader arrived. A record from before that time may be outdated.
+    /// When the last message from the leader arrived. A record read before then may be out of date.
     pub(super) heard_at: Instant,
-    /// When the seat reads the record because the leader is silent. The leader gives a silent standby up at this time.
+    /// When the seat reads the record because the leader is silent. This is also when the leader gives up on
+    /// a silent standby.
     pub(super) suspects_at: Instant,
     /// When the seat promotes itself. `None` if it may not.
     pub(super) promotes_at: Option<Instant>,
@@ -79,43 +81,60 @@ pub(super) struct Watch {
 impl Watch {
     /// Returns the timers, if this replica is such a seat.
     pub(super) fn of(view: &View<'_>) -> Option<Self> {
-        let other = other_seat(view).filter(|_| view.locks.leases().is_none())?;
-        let (now, timeout) = (view.now, view.config.tuning.election_timeout);
+        let other = other_seat(view)?;
+        if view.locks.leases().is_some() {
+            return None;
+        }
+
+        let now = view.now;
+        let timeout = view.config.tuning.election_timeout;
         let heard_at = view.monitor.leader_contact()?;
+        let suspects_at = if is_down(view, other) {
+            now
+        } else {
+            heard_at + timeout
+        };
+
         let silent_at = heard_at + timeout * 2;
         let (due_at, reason) = if view.has_ended(other) {
             (now, CoordinatorLostReason::Left)
         } else if is_down(view, other) {
             (now, CoordinatorLostReason::Silent)
         } else if now < silent_at && !view.is_served() {
-            // A leader of two seats keeps sending heartbeats without a quorum.
+            // The leader of two seats keeps sending heartbeats even without a quorum.
             (now, CoordinatorLostReason::Stalled)
         } else {
             (silent_at.max(now), CoordinatorLostReason::Silent)
         };
-        // A database can forget the removal of the name when it fails over, which mostly takes longer than a third of
-        // `max_ttl`. A witness that has answered each call has only been slow.
-        let limit = match view.witness.has_failed_since(heard_at) {
-            true => view.config.max_ttl / 3,
-            false => view.config.max_ttl,
-        };
-        let is_recent = due_at - heard_at <= limit.max(timeout * 4);
-        let record = view.locks.witness().record();
-        let is_repeated = record.is_some_and(|record| record.term > view.raft.term());
-        // A record that is behind may still have a name that the leader has removed.
-        let is_named = view.locks.promotion_term().is_some() && !view.witness.is_behind();
-        let may_promote = is_named && (is_recent || is_repeated);
+
         Some(Self {
             heard_at,
-            suspects_at: if is_down(view, other) {
-                now
-            } else {
-                heard_at + timeout
-            },
-            promotes_at: may_promote.then_some(due_at),
+            suspects_at,
+            promotes_at: may_promote(view, heard_at, due_at).then_some(due_at),
             reason,
         })
     }
+}
+
+/// Returns whether this replica may promote itself at `due_at`, having last heard its leader at `heard_at`.
+fn may_promote(view: &View<'_>, heard_at: Instant, due_at: Instant) -> bool {
+    // A record that is behind may still show a name that the leader has removed.
+    let is_named = view.locks.promotion_term().is_some() && !view.witness.is_behind();
+
+    // A database can forget that the name was removed when it fails over, which usually takes longer than a
+    // third of `max_ttl`. A witness that has answered every call was merely slow.
+    let limit = if view.witness.has_failed_since(heard_at) {
+        view.config.max_ttl / 3
+    } else {
+        view.config.max_ttl
+    };
+    let is_recent = due_at - heard_at <= limit.max(view.config.tuning.election_timeout * 4);
+
+    // The limit only applies to a first promotion. A later term in the record means that this is a retry.
+    let record = view.locks.witness().record();
+    let is_retry = record.is_some_and(|record| record.term > view.raft.term());
+
+    is_named && (is_recent || is_retry)
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
-//! The status of consensus, for applications and for tests.
+//! Builds the consensus status, for applications and for tests.
 
+use super::founding::{self, Overcount};
 use super::peers::Peers;
 use super::reports::Reports;
 use super::sightings::Sighting;
 use super::view::View;
-use super::{Phase, founding, lost, witness};
+use super::{Phase, lost, witness};
 use crate::base::{
     ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, NodeId,
     RaftId, Replication, Usage,
 };
 use crate::locks::Client;
-use crate::raft::{Leadership, RaftRole, Replica};
+use crate::raft::{RaftRole, Replica};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -21,25 +22,8 @@ pub(super) fn status(
     reports: &Reports,
     describe: impl Fn(NodeId) -> String,
 ) -> ConsensusStatus {
-    let (raft, table) = (view.raft, view.locks.table());
-    let peers = raft.leadership().into_iter().flat_map(Leadership::peers);
-    let peers = peers.map(|(raft_id, progress)| Replication {
-        raft_id,
-        is_voter: view.is_seated(raft_id),
-        matched: progress.matched(),
-        silent_for: phase
-            .leader()
-            .map_or(Duration::ZERO, |leader| leader.silence(view.now, raft_id)),
-    });
-    let surplus = if reports.has_lasting_surplus() {
-        founding::too_many_voters(view)
-    } else {
-        None
-    };
-    let announced = match raft.group() {
-        Some(_) => None,
-        None => view.preferred(view.live_sightings()),
-    };
+    let raft = view.raft;
+
     let mut problem = most_urgent(witness::failure(view), problem(view, reports));
     if problem == Some(ConsensusProblem::InProgress)
         && let Some(leader) = unheard_leader(view)
@@ -47,7 +31,8 @@ pub(super) fn status(
         let coordinator = describe(leader);
         problem = Some(ConsensusProblem::CoordinatorNotHeard { coordinator });
     }
-    // The end of the grace would not end these problems.
+
+    // These problems would outlast the grace, so a countdown would be misleading.
     let is_grace_useless = matches!(
         problem,
         Some(
@@ -57,9 +42,26 @@ pub(super) fn status(
                 | ConsensusProblem::Refused(_)
         )
     );
+
+    // These problems are only shown if there is no other.
+    let surplus = if reports.has_lasting_surplus() {
+        founding::too_many_voters(view)
+    } else {
+        None
+    };
+    let problem = problem
+        .or(surplus.map(|Overcount { seen, allowed }| ConsensusProblem::SurplusVoters { seen, allowed }))
+        .or_else(|| witness::copy_elsewhere(view));
+
+    // A node without a log only knows the group from announcements.
+    let announced = match raft.group() {
+        Some(_) => None,
+        None => view.preferred(view.live_sightings()),
+    };
     let sighting = own_sighting(view, phase);
     let could_have_standby =
         view.mode() == LockMode::Witness && view.cluster.voters == 2 && view.config.max_voters > 1;
+
     ConsensusStatus {
         raft_id: raft.id(),
         role: role(raft, phase),
@@ -78,21 +80,43 @@ pub(super) fn status(
         voters: view.seats().collect(),
         announced_coordinator: announced.map(|sighting| sighting.leader.node),
         announced_voters: announced.map_or_else(Vec::new, |sighting| announced_voters(view, sighting.group)),
-        peers: peers.collect(),
+        peers: replication(view, phase),
         group_lost: lost::is_lost(view),
-        locks: LockCounts {
-            own_held: client.held().count(),
-            own_waiting: client.open_requests(),
-            own_unanswered: client.unanswered_requests(view.now),
-            locks: table.locks().len(),
-            held: table.tokens().count(),
-            waiting: table.waiters().count(),
-            bytes: table.bytes(),
-        },
-        surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
-        problem: problem
-            .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed }))
-            .or_else(|| witness::copy_elsewhere(view)),
+        locks: lock_counts(view, client),
+        surplus_voters: surplus.map_or(0, |surplus| surplus.seen - surplus.allowed),
+        problem,
+    }
+}
+
+/// Returns the progress of each follower and learner, if this node leads.
+fn replication(view: &View<'_>, phase: &Phase) -> Vec<Replication> {
+    let Some(leadership) = view.raft.leadership() else {
+        return Vec::new();
+    };
+
+    leadership
+        .peers()
+        .map(|(raft_id, progress)| Replication {
+            raft_id,
+            is_voter: view.is_seated(raft_id),
+            matched: progress.matched(),
+            silent_for: phase
+                .leader()
+                .map_or(Duration::ZERO, |leader| leader.silence(view.now, raft_id)),
+        })
+        .collect()
+}
+
+fn lock_counts(view: &View<'_>, client: &Client) -> LockCounts {
+    let table = view.locks.table();
+    LockCounts {
+        own_held: client.held().count(),
+        own_waiting: client.open_requests(),
+        own_unanswered: client.unanswered_requests(view.now),
+        locks: table.locks().len(),
+        held: table.tokens().count(),
+        waiting: table.waiters().count(),
+        bytes: table.bytes(),
     }
 }
 
@@ -109,26 +133,32 @@ fn own_sighting(view: &View<'_>, phase: &Phase) -> Option<Sighting> {
     }
 }
 
-/// Returns the seats in the newest log of a group that a voter has lately announced.
+/// Returns the seats in the newest log of `group` that any voter has recently announced.
 fn announced_voters(view: &View<'_>, group: GroupId) -> Vec<RaftId> {
     let logs = view.voters().filter_map(|voter| voter.log_of(group));
     let newest = logs.max_by_key(|log| (log.last.term, log.last.index));
     newest.into_iter().flat_map(|log| log.seats.iter()).collect()
 }
 
-/// Returns the leader of this node's group if other members hear that leader, and this node has not for some time.
+/// Returns this node's leader if other members still hear from it, but this node has not for some time.
 fn unheard_leader(view: &View<'_>) -> Option<NodeId> {
     let ours = view.raft.group()?;
     let sighting = view.live_sightings().find(|sighting| sighting.group == ours)?;
+
+    // During an election, the last sighting is about as old as the leader's last message.
     let contact = view.monitor.leader_contact().unwrap_or_default();
-    // In an election, the last sighting is about as old as the last message of the leader.
     let has_outlived_contact = sighting.confirmed - contact >= view.config.tuning.election_timeout * 2;
+
     let leader = sighting.leader.node;
     let is_silent = leader != view.raft.id().node && view.announcement_of(leader).is_none();
-    (has_outlived_contact && is_silent).then_some(leader)
+    if has_outlived_contact && is_silent {
+        Some(leader)
+    } else {
+        None
+    }
 }
 
-/// Returns the failure of the witness, unless locks have another problem and the failure does not block them.
+/// Picks the witness failure, unless it does not block locks and there is another problem.
 fn most_urgent(
     failure: Option<ConsensusProblem>,
     other: Option<ConsensusProblem>,
@@ -139,23 +169,27 @@ fn most_urgent(
     }
 }
 
-/// Returns the time until the leases of an earlier group have ended, if locks wait for that.
+/// Returns the time until an earlier group's leases have ended, if locks are waiting for that.
 fn grace_left(view: &View<'_>) -> Option<Duration> {
+    // Without fixed seats, the wait comes before the takeover rather than after the bootstrap.
     if !view.has_fixed_seats() && view.mode() != LockMode::Off {
-        let waits = !view.is_served() && !view.locks.has_own_record();
-        return witness::wait_ends_at(view)
-            .filter(|_| waits)
-            .map(|at| at - view.now);
+        if view.is_served() || view.locks.has_own_record() {
+            return None;
+        }
+        return witness::wait_ends_at(view).map(|at| at - view.now);
     }
+
     if view.raft.leadership().is_some() || view.raft.is_open() {
         return view.raft.opens_at().map(|at| at - view.now);
     }
-    let is_relevant = |group| view.raft.group().is_none_or(|ours| ours == group);
-    let sighting = view.preferred(
-        view.live_sightings()
-            .filter(|sighting| is_relevant(sighting.group)),
-    )?;
-    (!sighting.is_open).then(|| sighting.confirmed + sighting.opens_after - view.now)
+
+    // The leader decides when the group opens, so other nodes go by its sighting.
+    let is_relevant = |sighting: &&Sighting| view.raft.group().is_none_or(|ours| ours == sighting.group);
+    let sighting = view.preferred(view.live_sightings().filter(is_relevant))?;
+    if sighting.is_open {
+        return None;
+    }
+    Some(sighting.confirmed + sighting.opens_after - view.now)
 }
 
 fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
@@ -172,56 +206,86 @@ fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
 
 /// Returns why the group cannot grant locks now, if it cannot.
 fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
-    let (raft, rules) = (view.raft, view.raft.rules());
     if view.mode() == LockMode::Off {
         return None;
     }
+
     if !view.has_fixed_seats() && !view.is_served() {
-        let refusal = reports.refusal().or_else(|| founding::refusal(view));
-        let grace = || {
-            grace_left(view)
-                .filter(|left| !left.is_zero())
-                .map(|_| ConsensusProblem::Grace)
-        };
-        let problem = refusal
-            .map(ConsensusProblem::Refused)
-            .or_else(|| witness::unreachable_leader(view));
-        return problem.or_else(grace).or(Some(ConsensusProblem::InProgress));
+        Some(problem_before_takeover(view, reports))
+    } else if view.raft.group().is_none() {
+        problem_without_group(view, reports)
+    } else {
+        problem_in_group(view)
     }
-    if raft.group().is_none() {
-        if view.has_sighting() {
-            return grace_left(view).map(|_| ConsensusProblem::Grace);
-        }
-        if let Some(refusal) = reports.refusal().or_else(|| founding::refusal(view)) {
-            return Some(ConsensusProblem::Refused(refusal));
-        }
-        let ready = founding::fresh_peers(view).count() + usize::from(founding::is_fresh(view));
-        let needed = rules.bootstrap_quorum();
-        if ready < needed {
-            return Some(ConsensusProblem::TooFewVoters { ready, needed });
-        }
-    } else if view.is_leaderless() {
-        let seats = view
+}
+
+/// Returns the problem of a node that has no fixed seats, and no leader that can take its calls.
+fn problem_before_takeover(view: &View<'_>, reports: &Reports) -> ConsensusProblem {
+    if let Some(refusal) = reports.refusal().or_else(|| founding::refusal(view)) {
+        return ConsensusProblem::Refused(refusal);
+    }
+    if let Some(problem) = witness::unreachable_leader(view) {
+        return problem;
+    }
+
+    if grace_left(view).is_some_and(|left| !left.is_zero()) {
+        ConsensusProblem::Grace
+    } else {
+        ConsensusProblem::InProgress
+    }
+}
+
+fn problem_without_group(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
+    // A node needs no log to use a leader that it has heard of.
+    if view.has_sighting() {
+        return grace_left(view).map(|_| ConsensusProblem::Grace);
+    }
+    if let Some(refusal) = reports.refusal().or_else(|| founding::refusal(view)) {
+        return Some(ConsensusProblem::Refused(refusal));
+    }
+
+    let ready = founding::fresh_peers(view).count() + usize::from(founding::is_fresh(view));
+    let needed = view.raft.rules().bootstrap_quorum();
+    if ready < needed {
+        return Some(ConsensusProblem::TooFewVoters { ready, needed });
+    }
+    Some(ConsensusProblem::InProgress)
+}
+
+fn problem_in_group(view: &View<'_>) -> Option<ConsensusProblem> {
+    let raft = view.raft;
+    if view.is_leaderless() {
+        let other_seats = view
             .voters()
-            .filter(|voter| voter.group() == raft.group() && view.is_seated(voter.raft_id));
-        let (answering, needed) = (seats.count() + usize::from(raft.is_seated()), raft.quorum());
+            .filter(|voter| voter.group() == raft.group() && view.is_seated(voter.raft_id))
+            .count();
+        let answering = other_seats + usize::from(raft.is_seated());
+        let needed = raft.quorum();
         if answering < needed {
             return Some(ConsensusProblem::NoQuorum { answering, needed });
         }
     }
+
     if raft.leader().is_none() || raft.commit() == 0 || view.is_leaderless() {
         return Some(ConsensusProblem::InProgress);
     }
-    // A replica that is still receiving the log has not applied `Open` yet.
+
+    // A replica that is still receiving the log has not applied `Open` yet, so also go by the sighting.
     let sighting = raft.group().and_then(|group| view.sightings.get(group));
     let is_open = raft.has_opened() || sighting.is_some_and(|sighting| sighting.is_open);
-    (!is_open).then_some(ConsensusProblem::Grace)
+    if is_open {
+        None
+    } else {
+        Some(ConsensusProblem::Grace)
+    }
 }
 
 pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
     if !raft.rules().has_fixed_seats() || !raft.is_eligible() {
         return true;
     }
+
+    // A voter without a seat is only settled if every seat is held by a replica that is staying.
     let is_held = |&seat: &RaftId| {
         let announcement = peers.last_announcement(seat.node);
         announcement.is_some_and(|last| last.raft_id == seat && !last.leaving)
@@ -232,20 +296,24 @@ pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
     raft.commit() > 0 && raft.leader().is_some() && (raft.is_seated() || held >= raft.rules().seats())
 }
 
-/// Adds the sizes of the lock table and of the log.
+/// Adds the sizes of the lock table and the log to `usage`.
 pub(super) fn log_usage(locks: &crate::locks::Service, usage: &mut Usage) {
-    let (rules, table) = (locks.raft().rules(), locks.table());
-    // The leader counts only the replicas in applied entries.
+    let rules = locks.raft().rules();
+    let table = locks.table();
+
+    // The leader only counts the replicas in applied entries.
     let max_replicas = crate::locks::MAX_REPLICAS_PER_NODE + rules.max_uncommitted() as usize;
     usage.row(
         "worst replicas of a lock owner",
         table.most_replicas(),
         max_replicas,
     );
-    // Entries that are not applied cannot be compacted. As many as `log_limit` may wait for a quorum. In addition, each
-    // lease and each waiter may have an entry for its end, which is never delayed. One message may end many leases.
+
+    // Unapplied entries cannot be compacted, and up to `log_limit` of them may be waiting for a quorum. On
+    // top of that, each lease and each waiter may have an entry for its end, which is never delayed. One
+    // message may end many leases.
     let ends = table.tokens().count() + table.waiters().count() + crate::locks::MAX_LIST;
-    // A leader keeps more entries for peers that catch up.
+    // A leader keeps extra entries for peers that are catching up.
     let kept = crate::raft::MAX_KEPT_ENTRIES;
     let max_entries = rules.log_limit.max(table.locks().len()) + rules.log_limit + ends + kept;
     usage.row(

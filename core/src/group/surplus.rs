@@ -1,9 +1,9 @@
-//! Reports that more voters are alive than the settings allow.
+//! Detects that more voters are alive than the settings allow.
 
 use crate::base::{Duration, Instant};
 
-/// Time for which surplus voters are not reported. After a restart, the old process counts as a member for some
-/// seconds.
+/// How long a surplus of voters goes unreported. After a restart, the old process still counts as a member
+/// for a few seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Whether there are too many voters, and for how long.

@@ -1,7 +1,7 @@
-//! Helpers for the tests of a participant and its parts.
+//! Helpers for testing a participant and its parts.
 
 use super::Participant;
-use super::announcement::{AnnouncedLog, Announcement};
+use super::announcement::{AgedSighting, AnnouncedLog, Announcement};
 use super::sightings::Sighting;
 use crate::base::{
     Config, Duration, GroupId, Instant, Locks, NodeId, RaftId, RecordVersion, Role, Stats, WallTime,
@@ -82,6 +82,14 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
     }
 }
 
+/// Returns a sighting with an age of zero, as an announcement carries it.
+pub(super) const fn just_seen(sighting: Sighting) -> AgedSighting {
+    AgedSighting {
+        sighting,
+        age: Duration::ZERO,
+    }
+}
+
 /// Returns a message of the first term with the entry at this index.
 pub(super) fn append(index: Index) -> Envelope {
     let (term, command) = (1, Command::Data([0; 900].into()));
@@ -105,7 +113,9 @@ pub(super) fn append(index: Index) -> Envelope {
 
 /// Calls a function with a context at this time. Messages and events are dropped.
 pub(super) fn with_context<T>(config: &Config, now: Instant, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
-    let (mut outbox, mut events, mut stats) = (Outbox::default(), VecDeque::new(), Stats::default());
+    let mut outbox = Outbox::default();
+    let mut events = VecDeque::new();
+    let mut stats = Stats::default();
     run(&mut Context {
         now,
         config,

@@ -1,4 +1,4 @@
-//! The state that the parts of a participant read when they decide.
+//! The state that a participant's parts read when they make decisions.
 
 use super::announcement::Announcement;
 use super::monitor::Monitor;
@@ -11,7 +11,7 @@ use crate::base::{Config, GroupId, Instant, LockMode, NodeId, RaftId, SMALL_CLUS
 use crate::locks::Service;
 use crate::raft::{Replica, Term};
 
-/// All that a node knows about its group at one instant. A view cannot change anything.
+/// A read-only view of everything that a node knows about its group at one instant.
 #[derive(Debug)]
 pub(super) struct View<'a> {
     pub(super) now: Instant,
@@ -24,16 +24,16 @@ pub(super) struct View<'a> {
     pub(super) raft: &'a Replica,
     pub(super) peers: &'a Peers,
     pub(super) sightings: &'a Sightings,
-    /// When this node may take the record of the witness over, if nothing forbids that until then.
+    /// When this node may take over the witness record, unless something forbids that in the meantime.
     pub(super) takeover_at: Option<Instant>,
     pub(super) monitor: &'a Monitor,
     pub(super) witness: &'a WitnessCalls,
     pub(super) probation: &'a Probation,
-    /// The node that has answered no probe after a hint.
+    /// The node that has answered none of the probes after a hint.
     pub(super) silent: Option<NodeId>,
 }
 
-/// Borrows the [`View`] of a participant. Unlike a method, it leaves the other fields free to be changed.
+/// Borrows a participant's [`View`]. Unlike a method, this leaves the other fields free to be mutated.
 macro_rules! view {
     ($participant:expr, $cx:expr) => {
         view!($participant, $cx.now, $cx.config)
@@ -82,15 +82,16 @@ impl<'a> View<'a> {
         self.seats().any(|seat| seat.node == node)
     }
 
-    /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
+    /// Returns a peer's last announcement, unless it is older than `heartbeat_timeout`.
     pub(super) fn announcement_of(&self, id: NodeId) -> Option<&'a Announcement> {
         self.peers.recent_announcement(self.now, self.config, id)
     }
 
-    /// Returns the last announcement of each voter, unless it is older than `heartbeat_timeout`.
+    /// Returns each voter's last announcement, unless it is older than `heartbeat_timeout`.
     pub(super) fn voters(&self) -> impl Iterator<Item = &'a Announcement> {
-        let announcements = self.peers.voter_announcements(self.now, self.config);
-        announcements.map(|(_, announcement)| announcement)
+        self.peers
+            .voter_announcements(self.now, self.config)
+            .map(|(_, announcement)| announcement)
     }
 
     /// Returns the [`voters`](Self::voters) that have a session.
@@ -110,8 +111,10 @@ impl<'a> View<'a> {
         self.peers.voters().iter().nth(SMALL_CLUSTER - 1).copied()
     }
 
-    /// Returns whether this node takes part in consensus. Without fixed seats there can be many voters. Then only
-    /// the first voters by id take part, and the voters that have a log. The others behave like observers.
+    /// Returns whether this node takes part in consensus.
+    ///
+    /// Without fixed seats there can be many voters. In that case only the first voters by id take part,
+    /// along with those that have a log. The rest behave like observers.
     pub(super) fn takes_part(&self) -> bool {
         let is_first = || {
             self.bound_of_first_voters()
@@ -124,7 +127,7 @@ impl<'a> View<'a> {
         self.sightings.live(self.now, self.config)
     }
 
-    /// Returns the live sightings of all groups except this node's group.
+    /// Returns the live sightings of all groups other than this node's.
     pub(super) fn other_groups(&self) -> impl Iterator<Item = &'a Sighting> {
         self.live_sightings()
             .filter(|sighting| Some(sighting.group) != self.raft.group())
@@ -135,7 +138,7 @@ impl<'a> View<'a> {
         self.live_sightings().next().is_some()
     }
 
-    /// Returns the sighting that was confirmed last, or in best-effort groups the sighting with the highest rank.
+    /// Picks the most recently confirmed sighting or, in a best-effort cluster, the highest-ranked one.
     pub(super) fn preferred<'s>(
         &self,
         sightings: impl Iterator<Item = &'s Sighting>,
@@ -152,8 +155,8 @@ impl<'a> View<'a> {
         self.monitor.time_without_quorum(self.now) >= max_age(self.config)
     }
 
-    /// Returns whether this node has recently heard of a leader that can take its calls: a leader with a quorum and, if
-    /// the cluster has a witness, with a mandate.
+    /// Returns whether this node has recently heard of a leader that can take its calls. That takes a quorum
+    /// and, if the cluster has a witness, a mandate.
     pub(super) fn is_served(&self) -> bool {
         match self.raft.group() {
             Some(_) if self.mode() == LockMode::Witness => {
@@ -165,7 +168,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The facts about a replica whose changes the participant reacts to.
+/// The parts of a replica's state that the participant watches for changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReplicaState {
     pub(super) group: Option<GroupId>,
@@ -174,7 +177,7 @@ pub(super) struct ReplicaState {
     pub(super) leads: bool,
     /// Whether the `Bootstrap` entry is committed.
     pub(super) committed: bool,
-    /// Whether an entry of the current term is committed. From then on, its leader answers lock calls.
+    /// Whether an entry of the current term is committed, after which the leader answers lock calls.
     pub(super) serves: bool,
     pub(super) is_open: bool,
     /// Whether the replica may grant locks if it leads.
@@ -199,12 +202,12 @@ impl ReplicaState {
         }
     }
 
-    /// Returns whether both states belong to one phase. A phase ends with its group, its term or its leadership.
+    /// Returns whether both states belong to the same phase. A phase ends with its group, term or leadership.
     pub(super) fn has_phase_of(&self, other: &Self) -> bool {
-        (self.group, self.term, self.leads) == (other.group, other.term, other.leads)
+        self.group == other.group && self.term == other.term && self.leads == other.leads
     }
 
-    /// Returns whether a leader now takes calls that it has dropped or refused in the state `before`.
+    /// Returns whether a leader now accepts calls that it dropped or refused in the state `before`.
     pub(super) const fn accepts_more_than(&self, before: &Self) -> bool {
         (self.serves && !before.serves)
             || (self.is_open && !before.is_open)
@@ -213,16 +216,14 @@ impl ReplicaState {
 
     /// Returns whether other nodes may be waiting for the change from the state `before` to this state.
     pub(super) fn is_news_after(&self, before: &Self) -> bool {
-        // A leader announces itself only when it serves. Nodes without a log wait for that.
-        let announced = |it: &Self| {
-            (
-                it.group,
-                it.leads.then_some((it.serves, it.has_mandate)),
-                it.committed,
-                it.is_open,
-                it.fresh,
-            )
-        };
-        announced(self) != announced(before)
+        // A leader only announces itself once it serves, and nodes without a log are waiting for that.
+        let service_changed = self.serves != before.serves || self.has_mandate != before.has_mandate;
+
+        self.group != before.group
+            || self.leads != before.leads
+            || (self.leads && service_changed)
+            || self.committed != before.committed
+            || self.is_open != before.is_open
+            || self.fresh != before.fresh
     }
 }

@@ -1,6 +1,6 @@
-//! Decides when a node reads the witness and writes to it.
+//! Decides when a node reads from and writes to the witness.
 //!
-//! The lock service decides which writes are allowed. Nothing here has a part in the proof of safety.
+//! The lock service decides which writes are allowed. Nothing here is part of the safety proof.
 
 mod call;
 mod duties;
@@ -21,9 +21,9 @@ mod wait;
 use super::leader::Leader;
 use super::leaving::Leaving;
 use super::view::View;
-use crate::base::{Config, Duration, Instant, LockMode, NodeId, RecordVersion};
+use crate::base::{Config, Duration, GroupId, Instant, LockMode, NodeId, RecordVersion};
 use crate::event::{WitnessCall, WitnessCallId};
-use crate::locks::Purpose;
+use crate::locks::{Purpose, Service};
 use call::OpenCall;
 use core::net::SocketAddr;
 use failures::Failures;
@@ -36,10 +36,17 @@ pub(super) use transfer::{Transfer, could_lead, yields};
 use versions::Versions;
 use wait::TakeoverWait;
 
-/// Time for which a node reports a copy of its record after it has last heard of that copy.
+/// How long a node keeps reporting a copy of its record after it last heard of that copy.
 const COPY_REPORTED: Duration = Duration::from_secs(15);
 
-/// The calls of one node to the witness, and the facts from their answers.
+/// News of another process whose record is a copy of this node's.
+#[derive(Clone, Copy, Debug)]
+struct CopyReport {
+    heard_at: Instant,
+    addr: SocketAddr,
+}
+
+/// One node's calls to the witness, and what it has learned from the answers.
 #[derive(Debug, Default)]
 pub(super) struct WitnessCalls {
     open: OpenCall,
@@ -49,8 +56,7 @@ pub(super) struct WitnessCalls {
     versions: Versions,
     wait: TakeoverWait,
     seats: SeatDials,
-    /// When this node last heard of a process whose record is a copy, and the address of that process.
-    last_copy: Option<(Instant, SocketAddr)>,
+    last_copy: Option<CopyReport>,
     has_joined: bool,
     has_sent_shorter_wait: bool,
 }
@@ -60,7 +66,7 @@ impl WitnessCalls {
         self.open.take_request()
     }
 
-    /// Makes a read due, because this node has become the leader and needs the present record.
+    /// Makes a read due, because this node has become the leader and needs the current record.
     pub(super) const fn on_elected(&mut self, now: Instant) {
         self.knowledge.on_elected(now);
         self.failures.on_elected();
@@ -96,21 +102,23 @@ impl WitnessCalls {
 
     /// Returns the address of another process whose record is a copy.
     fn copy_at(&self, now: Instant) -> Option<SocketAddr> {
-        let (heard_at, addr) = self.last_copy?;
-        (now - heard_at < COPY_REPORTED).then_some(addr)
+        let copy = self.last_copy?;
+        let is_recent = now - copy.heard_at < COPY_REPORTED;
+        is_recent.then_some(copy.addr)
     }
 
-    /// Returns whether this node is sure enough that it has the record of the leaders that it has heard of.
+    /// Returns whether this node is sure enough that it shares its record with the leaders it has heard of.
     pub(super) fn allows_takeover(&self, now: Instant, config: &Config) -> bool {
         self.same_record.allows_takeover(now, config.max_ttl)
     }
 
-    /// Returns whether this voter has been ready for its application, see [`Node::is_settled`](crate::Node::is_settled).
+    /// Returns whether this voter has ever been ready for its application. See
+    /// [`Node::is_settled`](crate::Node::is_settled).
     pub(super) const fn has_joined(&self) -> bool {
         self.has_joined
     }
 
-    /// Records that the witness fails for all replicas, according to a leader. Returns whether that is news.
+    /// Records a leader's report that the witness is failing for all replicas. Returns whether that is news.
     pub(super) const fn hear_of_outage(&mut self) -> bool {
         let is_news = !self.failures.has_leader_failed();
         self.has_joined = true;
@@ -118,89 +126,120 @@ impl WitnessCalls {
         is_news
     }
 
-    /// Records a call without success: it has failed with `error`, or the witness had another record.
+    /// Records an unsuccessful call, which either failed with `error` or found a different record.
     fn on_miss(&mut self, now: Instant, step: Step, error: Option<&str>) {
         self.knowledge.forget();
         self.failures.on_miss(now, step, error);
     }
 }
 
-/// Returns when the open call is overdue or given up, or when the next call is due.
+/// Returns when the call in flight becomes overdue or times out or, if there is none, when the next is due.
 pub(super) fn poll_timeout(
     view: &View<'_>,
     leader: Option<&Leader>,
     leaving: Option<&Leaving>,
 ) -> Option<Instant> {
-    let next = || next_call(view, leader, leaving).map(|(at, _)| at.max(view.now));
-    view.witness.open.poll_timeout(view.config).or_else(next)
+    if let Some(at) = view.witness.open.poll_timeout(view.config) {
+        return Some(at);
+    }
+
+    let next = next_call(view, leader, leaving)?;
+    Some(next.at.max(view.now))
 }
 
-/// Returns the next call and its time, unless a call is open.
+/// Plans the next call, unless one is in flight.
 fn next_call(view: &View<'_>, leader: Option<&Leader>, leaving: Option<&Leaving>) -> Option<Planned> {
     if view.witness.open.step().is_some() {
         return None;
     }
-    plan::next_call(&facts::gather(view, leader, leaving)?)
+
+    let facts = facts::gather(view, leader, leaving)?;
+    plan::next_call(&facts)
 }
 
-/// Returns when the wait for a takeover ends; `None` if this node has no record to replace.
+/// Returns when the wait for a takeover ends, or `None` if this node has no record to replace.
 pub(super) fn wait_ends_at(view: &View<'_>) -> Option<Instant> {
     view.witness.wait.end(view.locks)
 }
 
+/// Returns the group that the witness record names, as far as this node knows.
+fn group_in_record(locks: &Service) -> Option<GroupId> {
+    locks.witness().record()?.group
+}
+
 /// Returns whether a leaving voter should write the rest of its wait for a first group into the record.
 fn should_shorten_wait(view: &View<'_>) -> bool {
-    let (calls, witness) = (view.witness, view.locks.witness());
+    let calls = view.witness;
+    let witness = view.locks.witness();
     let Some((record, arrived)) = witness.record().zip(witness.arrived()) else {
         return false;
     };
-    // Each new record makes the other nodes count again. So the write is left to the node that has waited longest, and
-    // this node first needs some time to meet that node.
+
+    let is_first_wait = record.group.is_none() && !record.hold.is_zero();
+    if !is_first_wait || calls.has_sent_shorter_wait {
+        return false;
+    }
+
+    // Each new record restarts the other nodes' count. So leave the write to the node that has waited
+    // longest, and allow some time to meet that node first.
     let writer = record.seats.first().map(|&(id, _)| id);
     let is_left_to_writer = writer.is_some_and(|id| view.peers.voters().contains(&id));
     let has_waited = view.now - arrived >= READ_INTERVAL && !calls.wait.has_restarted();
+
     let can_write = calls.knowledge.known_at().is_some() && calls.failures.may_write() && !calls.is_failing();
-    let waits = record.group.is_none() && !record.hold.is_zero();
-    waits && has_waited && can_write && !is_left_to_writer && !calls.has_sent_shorter_wait
+    has_waited && can_write && !is_left_to_writer
 }
 
-/// Returns whether a leaving voter has yet to send that write, or awaits its answer.
+/// Returns whether a leaving voter has yet to shorten the wait, or that write is still in flight.
 pub(super) fn is_shortening_wait(view: &View<'_>) -> bool {
     should_shorten_wait(view) || view.witness.open.step() == Some(Step::Write(Purpose::ShortenWait))
 }
 
-/// Returns the rest of another node's mandate, if the witness fails for that leader.
+/// Returns what is left of another node's mandate, if the witness is failing for that leader.
 fn leader_mandate_left(view: &View<'_>) -> Option<Duration> {
     let sighting = view.preferred(view.live_sightings())?;
     Some(sighting.confirmed + sighting.mandate_left? - view.now)
 }
 
-/// Returns the time within which a living leader rewrites a record with this `hold`, and this node reads it.
+/// Returns how long it takes a live leader to rewrite a record with this `hold`, and this node to read it.
 fn rewritten_within(hold: Duration) -> Duration {
     hold / 5 + READ_INTERVAL
 }
 
-/// Returns whether a voter is ready for its application, unless it was so before.
+/// Returns whether a voter can become ready for its application now.
 fn may_join(view: &View<'_>) -> bool {
-    let (calls, witness) = (view.witness, view.locks.witness());
-    let unchanged_for = calls
-        .knowledge
-        .known_at()
-        .zip(witness.arrived())
-        .map(|(read, arrived)| read - arrived);
-    // A released record is taken over at once, so the node waits for that leader.
-    let has_no_leader = witness.record().is_some_and(|record| {
-        let is_abandoned = unchanged_for.is_some_and(|time| time >= rewritten_within(record.hold));
-        let is_current = !calls.version().is_ahead_of(record.version());
-        !record.hold.is_zero() && (record.group.is_none() || (is_abandoned && is_current))
-    });
-    let is_agreed = calls.same_record.awaited_since().is_none() && !calls.has_copy();
-    calls.failures.may_write() && is_agreed && (view.is_served() || has_no_leader)
+    let calls = view.witness;
+    let shares_record = calls.same_record.awaited_since().is_none() && !calls.has_copy();
+    calls.failures.may_write() && shares_record && (view.is_served() || record_shows_no_leader(view))
+}
+
+/// Returns whether the record shows that there is no leader to wait for.
+fn record_shows_no_leader(view: &View<'_>) -> bool {
+    let witness = view.locks.witness();
+    let Some(record) = witness.record() else {
+        return false;
+    };
+
+    // A released record is taken over immediately, so wait for that leader.
+    if record.hold.is_zero() {
+        return false;
+    }
+    if record.group.is_none() {
+        return true;
+    }
+
+    // A live leader would have rewritten the record by now.
+    let Some((read_at, arrived)) = view.witness.knowledge.known_at().zip(witness.arrived()) else {
+        return false;
+    };
+    let is_abandoned = read_at - arrived >= rewritten_within(record.hold);
+    let is_current = !view.witness.version().is_ahead_of(record.version());
+    is_abandoned && is_current
 }
 
 /// Returns whether this node could replace its leader through the witness, as far as it can tell.
 pub(super) fn can_stand_by(view: &View<'_>) -> bool {
-    let group = view.locks.witness().record().and_then(|record| record.group);
+    let group = group_in_record(view.locks);
     let calls = view.witness;
     calls.failures.may_write()
         && !calls.is_failing()
@@ -209,8 +248,9 @@ pub(super) fn can_stand_by(view: &View<'_>) -> bool {
         && group == view.raft.group()
 }
 
-/// Returns whether a leaving leader should finish a write before it hands over. Its successor then inherits a fresh
-/// mandate, which lasts for a read and a write also at a slow witness.
+/// Returns whether a leaving leader should finish a write before it hands over.
+///
+/// Its successor then inherits a fresh mandate, which lasts for a read and a write even at a slow witness.
 pub(super) fn is_renewing(view: &View<'_>) -> bool {
     let calls = view.witness;
     let is_writing = matches!(calls.open.step(), Some(Step::Write(_)));
@@ -221,14 +261,18 @@ pub(super) fn is_renewing(view: &View<'_>) -> bool {
 
 /// Returns whether a leader has nothing left to release.
 pub(super) fn is_released(view: &View<'_>) -> bool {
-    let is_held =
-        view.locks.has_own_record() && view.locks.witness().record().is_some_and(|it| !it.hold.is_zero());
-    let is_done = view.witness.knowledge.known_at().is_some() && !is_held && !view.locks.has_unwritten_runs();
-    view.mode() != LockMode::Witness || is_done
+    if view.mode() != LockMode::Witness {
+        return true;
+    }
+
+    let record = view.locks.witness().record();
+    let is_held = view.locks.has_own_record() && record.is_some_and(|record| !record.hold.is_zero());
+    view.witness.knowledge.known_at().is_some() && !is_held && !view.locks.has_unwritten_runs()
 }
 
-/// Returns whether the last leader should write the records of runs before it closes. Its release would carry them, but
-/// a holder that stays prevents the release.
+/// Returns whether the last leader should write the run records before it closes.
+///
+/// Its release would carry them, but a remaining holder prevents the release.
 pub(super) fn must_write_runs(view: &View<'_>) -> bool {
     view.locks.has_unwritten_runs() && !view.locks.may_release_witness() && error(view).is_none()
 }

@@ -1,7 +1,7 @@
 use super::super::Participant;
 use super::super::locks::leader_for_calls;
 use super::super::sightings::max_age;
-use super::super::testing::{self, NOW, Tested, node};
+use super::super::testing::{self, NOW, Tested, just_seen, node};
 use super::super::view::view;
 use super::*;
 use crate::base::Duration;
@@ -22,11 +22,14 @@ fn join(leader: &mut Tested, learner: &mut Tested) {
         fresh: true,
         leader_contact: false,
     };
-    let (id, mut out) = (learner.raft().id(), Actions::default());
+
+    let id = learner.raft().id();
+    let mut out = Actions::default();
     leader
         .state
         .locks
         .drive(NOW, &mut out, |raft, out| raft.add_learner(id, out));
+
     while let Some(envelope) = out.sends.pop() {
         let to = if envelope.to == id {
             &mut *learner
@@ -57,7 +60,7 @@ fn voter_of_lost_group_needs_no_group_while_another_leader_is_known() {
     let needs_group = |node: &Tested| founding::needs_group(view!(node.state, later, &node.config));
     assert!(needs_group(&former));
     let announcement = Announcement {
-        sighting: Some((testing::sighting(testing::group_of(2), 1), Duration::ZERO)),
+        sighting: Some(just_seen(testing::sighting(testing::group_of(2), 1))),
         ..testing::announcement(2)
     };
     former.hear(later, announcement);
@@ -82,7 +85,7 @@ fn replica_without_leader_calls_no_other_group() {
         .state
         .locks
         .drive(NOW, &mut Actions::default(), |raft, _| raft.step_down());
-    let sighting = Some((testing::sighting(testing::group_of(2), 1), Duration::ZERO));
+    let sighting = Some(just_seen(testing::sighting(testing::group_of(2), 1)));
     former.hear(
         NOW,
         Announcement {
@@ -101,7 +104,8 @@ fn sighting_expires_although_others_repeat_it() {
     let ms = Duration::from_millis;
     let sightings = |node: &Tested, now| node.state.sightings.live(now, &node.config).count();
     for are_members in [true, false] {
-        let (mut leader, mut now) = (Tested::leader(1), NOW);
+        let mut leader = Tested::leader(1);
+        let mut now = NOW;
         let mut others = [Tested::new(2, 1), Tested::new(3, 1)];
         for other in &mut others {
             if are_members {
@@ -110,12 +114,14 @@ fn sighting_expires_although_others_repeat_it() {
             other.hear(now, announcement_of(&leader, now));
             assert_eq!(sightings(other, now), 1);
         }
+
         for _ in 0..50 {
             let announcement = announcement_of(&others[0], now);
             now += ms(250);
             others[1].hear(now - ms(5), announcement);
             others.reverse();
         }
+
         assert_eq!(
             others.map(|other| sightings(&other, now)),
             [0, 0],
@@ -143,9 +149,11 @@ fn later_voter_answers_only_leader_once_in_each_interval() {
     for name in 1..=SMALL_CLUSTER as u8 {
         voter.state.peers.member_joined(node(name), Role::Eligible);
     }
+
     let interval = voter.config.tuning.heartbeat_interval;
-    let (leader, follower) = (1, 2);
-    let sighting = Some((testing::sighting(testing::group_of(leader), 1), Duration::ZERO));
+    let leader = 1;
+    let follower = 2;
+    let sighting = Some(just_seen(testing::sighting(testing::group_of(leader), 1)));
     let mut answers = |sender, now| {
         let announcement = Announcement {
             sighting,
@@ -154,6 +162,7 @@ fn later_voter_answers_only_leader_once_in_each_interval() {
         voter.hear(now, announcement);
         voter.state.peers.announced_at(node(sender)) == Some(now)
     };
+
     assert!(answers(leader, NOW));
     assert!(!answers(follower, NOW));
     assert!(!answers(leader, NOW + interval / 2));

@@ -1,4 +1,4 @@
-//! The next change of seats that follow the number of replicas.
+//! Plans the next seat change in a group whose seats follow the number of replicas.
 
 use super::Step;
 use crate::base::RaftId;
@@ -11,7 +11,7 @@ pub(super) struct Seat {
     pub(super) is_leaving: bool,
     /// Whether the seat has replied recently. After a short silence, a learner may take the seat.
     pub(super) answers: bool,
-    /// Whether the process has ended or failed. Only that makes the group smaller.
+    /// Whether the process has ended or failed. Only then does the group shrink.
     pub(super) is_gone: bool,
 }
 
@@ -21,11 +21,11 @@ impl Seat {
     }
 }
 
-/// The learners of a leader.
+/// A summary of the leader's learners.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Learners {
     pub(super) count: usize,
-    /// Number of learners that answer and have caught up.
+    /// Number of learners that are responsive and have caught up.
     pub(super) spare: usize,
     /// The learner that gets the next seat, if one can take a seat now.
     pub(super) next: Option<RaftId>,
@@ -39,8 +39,10 @@ pub(super) struct SeatLimit {
 }
 
 impl SeatLimit {
-    /// Returns the number of seats for this number of replicas. It is odd, because an even number would survive no more
-    /// failures than one seat less, and more seats could fail. But with a witness, either of two seats can go on alone.
+    /// Returns how many seats this number of replicas should have.
+    ///
+    /// The result is odd, because an even number tolerates no more failures than one seat fewer, and has more
+    /// seats that can fail. The exception is two seats with a witness, since either can then go on alone.
     pub(super) fn target(self, replicas: usize) -> usize {
         match replicas.min(self.max_voters) {
             2 if self.has_witness => 2,
@@ -50,6 +52,7 @@ impl SeatLimit {
     }
 }
 
+/// The result of [`plan`].
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) step: Option<Step>,
@@ -59,9 +62,9 @@ pub(super) struct Plan {
     pub(super) keeps_two_seats: bool,
 }
 
-/// Moves towards the [target](SeatLimit::target) for the replicas that stay.
+/// Plans one step towards the [target](SeatLimit::target) for the replicas that are staying.
 ///
-/// `can_spare` returns whether a quorum answers without a seat.
+/// `can_spare` returns whether a quorum still answers without the given seat.
 pub(super) fn plan(
     seats: &[Seat],
     learners: Learners,
@@ -75,23 +78,28 @@ pub(super) fn plan(
         .count();
     let target = limit.target(staying + learners.spare);
     let useful = seats.iter().filter(|seat| seat.is_useful()).count();
+
     // A leaving leader keeps its seat until its successor empties it.
     let leader_leaves = seats.iter().any(|seat| seat.is_leader && seat.is_leaving);
     let filled = seats.len() - usize::from(leader_leaves);
+
+    // Pick the seat that would be missed least. Nothing can be decided while one of two seats is silent, so
+    // that seat goes even if the group is not too large.
     let surplus = seats
         .iter()
-        // Nothing is decided while one of two seats is silent, so that seat goes at once.
         .filter(|seat| filled > target || (is_pair && !seat.answers))
         .filter(|seat| !seat.is_leader && can_spare(seat.id))
         .max_by_key(|seat| (!seat.answers, seat.is_leaving, seat.id));
+
     let step = match (surplus, learners.next) {
         (Some(seat), _) if !seat.is_useful() => Some(Step::EmptySeat(seat.id)),
         (_, Some(learner)) if useful < target => Some(Step::FillSeat(learner)),
-        // A useful seat goes only after all others, which may have to answer a round first. A leaving leader keeps it,
-        // because its successor would otherwise depend on the leader's vote.
+        // A useful seat only goes after all the others, which may have to answer a round first. A leaving
+        // leader keeps it, because its successor would otherwise depend on the leader's vote.
         (Some(seat), _) if !leader_leaves && useful == filled => Some(Step::EmptySeat(seat.id)),
         _ => None,
     };
+
     Plan {
         step,
         awaits_change: filled != target || (useful < target && learners.count > 0),

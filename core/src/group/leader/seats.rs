@@ -1,26 +1,27 @@
-//! Which replicas a leader sends the log to, and which replicas get a seat.
+//! Decides which replicas a leader sends its log to, and which of them get a seat.
 
 use super::plan::{self, Learners, Seat, SeatLimit};
 use super::{Leader, MAX_LEARNERS, Step};
-use crate::base::{Instant, LockMode, RaftId};
+use crate::base::{LockMode, RaftId};
 use crate::group::view::View;
 use crate::group::{standby, witness};
 use crate::raft::{Leadership, Progress, Round};
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
 
-/// Number of learners beyond `max_voters`, which can replace failed seats at once. Each costs as much as a seat.
+/// Number of learners beyond `max_voters`, ready to replace failed seats. Each costs as much as a seat.
 const SPARE_LEARNERS: usize = 2;
 
 impl Leader {
-    /// Updates the list of learners: voters without a group, and voters of this group without a seat.
+    /// Updates the set of learners, which are voters with no group and this group's voters without a seat.
     pub(in crate::group) fn update_learners(&mut self, view: &View<'_>) -> Vec<Step> {
-        let mut steps = Vec::new();
-        // A replica that joins a group without a quorum cannot help to bootstrap the replacement of that group.
+        // A replica that joins a group without a quorum could no longer help to bootstrap its replacement.
         let is_recent = |confirmed| view.now - confirmed < view.config.tuning.election_timeout;
         if !self.rounds.confirmed().is_some_and(is_recent) {
-            return steps;
+            return Vec::new();
         }
+
+        let mut steps = Vec::new();
         let desired = self.desired_learners(view);
         for (peer, _) in view.raft.leadership().into_iter().flat_map(Leadership::peers) {
             if !view.is_seated(peer) && !desired.contains(&peer) {
@@ -29,14 +30,16 @@ impl Leader {
                 steps.push(Step::RemoveLearner(peer));
             }
         }
+
         for learner in desired {
             if let Entry::Vacant(entry) = self.learners.entry(learner) {
                 entry.insert(view.now);
-                // A learner needs rounds to take a seat.
+                // A learner has to answer rounds before it can take a seat, so speed them up.
                 self.rounds.end_calm(view.now, view.config);
             }
             steps.push(Step::AddLearner(learner));
         }
+
         steps
     }
 
@@ -47,23 +50,31 @@ impl Leader {
             .filter(|voter| voter.stays() && !view.is_seated(voter.raft_id))
             .map(|voter| voter.raft_id)
             .collect();
-        let mut limit = MAX_LEARNERS;
-        if !view.has_fixed_seats() {
-            let staying = view.seats().filter(|&seat| !is_leaving(view, seat)).count();
-            limit = usize::from(view.config.max_voters).saturating_sub(staying) + SPARE_LEARNERS;
-            self.lacks_learners = desired.len() < limit;
-            // Learners that answer keep their place, and silent learners make room for other voters.
-            desired.sort_by_key(|&voter| match self.learners.contains_key(&voter) {
-                true if self.is_responsive(view, voter) => 0,
-                false => 1,
-                true => 2,
-            });
+
+        if view.has_fixed_seats() {
+            desired.truncate(MAX_LEARNERS);
+            return desired;
         }
+
+        let staying = view.seats().filter(|&seat| !is_leaving(view, seat)).count();
+        let limit = usize::from(view.config.max_voters).saturating_sub(staying) + SPARE_LEARNERS;
+        self.lacks_learners = desired.len() < limit;
+
+        // Responsive learners keep their place, and silent ones make room for untried voters.
+        desired.sort_by_key(|&voter| {
+            if !self.learners.contains_key(&voter) {
+                1
+            } else if self.is_responsive(view, voter) {
+                0
+            } else {
+                2
+            }
+        });
         desired.truncate(limit);
         desired
     }
 
-    /// Returns the next change of seats.
+    /// Returns the next seat change, if one is due.
     pub(in crate::group) fn update_seats(&mut self, view: &View<'_>) -> Option<Step> {
         if view.has_fixed_seats() {
             self.keep_seats_filled(view)
@@ -72,98 +83,125 @@ impl Leader {
         }
     }
 
-    /// Fills an empty seat with a learner, or empties a seat. A seat is emptied only for a learner that can take it,
-    /// or as the permission for a voter to leave. In all other cases the group would lose a vote when a voter that
-    /// was only unreachable returns.
+    /// Plans the next change of fixed seats: fills an empty seat with a learner, or empties a seat.
+    ///
+    /// A seat is only emptied for a learner that can take it, or to let a voter leave. Otherwise the group
+    /// would have lost a vote when a voter that was merely unreachable returns.
     fn keep_seats_filled(&mut self, view: &View<'_>) -> Option<Step> {
         self.notice_leaving_seats(view);
         let has_empty_seat = view.seats().count() < view.raft.rules().seats();
         self.awaits_seat_change = !self.leaving.is_empty() || (!self.learners.is_empty() && has_empty_seat);
-        // A learner can only replace the seat with its name, if the seats have names.
+
+        // If the seats have names, a learner can only replace the seat that has its name.
         let namesake = |learner| view.raft.seat_with_name_of(learner);
         let is_replaceable =
             |seat| seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, 0);
-        let learners = self.ready_learners(view);
-        let learner = learners
-            .filter(|&(_, learner)| namesake(learner).is_none_or(is_replaceable))
-            .min();
-        let replaced = match learner.map(|(_, learner)| (learner, namesake(learner))) {
-            Some((learner, None)) if has_empty_seat => return Some(Step::FillSeat(learner)),
-            Some((_, None)) => view
-                .seats()
-                .filter(|&seat| is_replaceable(seat))
-                .max_by_key(|&seat| (view.has_ended(seat), self.silence(view.now, seat), seat)),
-            Some((_, namesake)) => namesake,
+        let learner = self.next_learner(view, |learner| namesake(learner).is_none_or(is_replaceable));
+
+        if let Some(learner) = learner
+            && has_empty_seat
+            && namesake(learner).is_none()
+        {
+            return Some(Step::FillSeat(learner));
+        }
+
+        // Make room for the learner. Prefer a seat that has ended, then the one silent for longest.
+        let replaced = match learner {
+            Some(learner) => namesake(learner).or_else(|| {
+                view.seats()
+                    .filter(|&seat| is_replaceable(seat))
+                    .max_by_key(|&seat| (view.has_ended(seat), self.silence(view.now, seat), seat))
+            }),
             None => None,
         };
-        let mut leaving = self.leaving.iter().map(|(&seat, &round)| (seat, round));
-        let leaving =
-            leaving.find(|&(seat, round)| view.is_seated(seat) && self.can_spare(view, seat, round));
-        replaced.or(leaving.map(|(seat, _)| seat)).map(Step::EmptySeat)
+
+        // Otherwise let a leaving voter go, once a quorum has answered a round without it.
+        let leaving = self
+            .leaving
+            .iter()
+            .find(|&(&seat, &round)| view.is_seated(seat) && self.can_spare(view, seat, round))
+            .map(|(&seat, _)| seat);
+
+        replaced.or(leaving).map(Step::EmptySeat)
     }
 
     /// Returns the next step of the [plan](plan::plan) for seats that follow the number of replicas.
     fn follow_replicas(&mut self, view: &View<'_>) -> Option<Step> {
-        let tuning = &view.config.tuning;
-        let seat = |id| {
-            let is_leader = id == view.raft.id();
-            let has_failed = || view.has_ended(id) || self.silence(view.now, id) >= tuning.heartbeat_timeout;
-            Seat {
-                id,
-                is_leader,
-                is_leaving: is_leaving(view, id),
-                answers: match standby::other_seat(view) {
-                    Some(other) if other == id => !self.gives_up(view, other),
-                    _ => self.answers(view, id),
-                },
-                is_gone: !is_leader && has_failed(),
-            }
-        };
-        let seats: Vec<Seat> = view.seats().map(seat).collect();
-        let is_spare = |&&learner: &&RaftId| {
-            !view.is_seated(learner)
-                && self.is_responsive(view, learner)
-                && progress(view, learner).is_some_and(Progress::is_caught_up)
-        };
-        let spare = self.learners.keys().filter(is_spare).count();
+        let seats: Vec<Seat> = view.seats().map(|id| self.describe_seat(view, id)).collect();
         let limit = SeatLimit {
             max_voters: view.config.max_voters.into(),
             has_witness: view.mode() == LockMode::Witness,
         };
-        let seeks_standby = limit.has_witness
-            && matches!(seats[..], [only] if !only.is_leaving)
-            && limit.target(1 + spare) == 2;
-        // With two seats, the group ends if the new seat never answers. So that learner must have answered just now.
-        let ready = self.ready_learners(view).filter(|&(_, learner)| {
-            self.silence(view.now, learner) <= tuning.consensus_heartbeat
-                && (!seeks_standby || self.has_passed_probation(view, learner))
-        });
-        let learners = Learners {
-            count: self.learners.len(),
-            spare,
-            next: ready.min().map(|(_, learner)| learner),
-        };
+        let learners = self.describe_learners(view, &seats, limit);
+
         let plan = plan::plan(&seats, learners, limit, |seat| self.can_spare(view, seat, 0));
         self.awaits_seat_change = plan.awaits_change;
-        // A write that names a standby forbids all seat changes until a later write is confirmed.
+
+        // A write that names a standby blocks all seat changes until a later write is confirmed. So keep a
+        // name that is already in the record, but add none while leaving or while the witness is failing.
         let may_name = !is_leaving(view, view.raft.id()) && !view.witness.is_failing();
         let named = view.locks.witness().record().and_then(|record| record.standby);
         let is_wanted = |&other: &RaftId| {
             plan.keeps_two_seats && (named == Some(other) || (may_name && can_stand_by(view, other)))
         };
         self.standby = view.locks.possible_standby().filter(is_wanted);
+
         plan.step
     }
 
-    /// Returns whether a leader of two seats should go on without the other seat: it is down, silent or slow.
+    fn describe_seat(&self, view: &View<'_>, id: RaftId) -> Seat {
+        let is_leader = id == view.raft.id();
+        let answers = if standby::other_seat(view) == Some(id) {
+            !self.gives_up(view, id)
+        } else {
+            self.answers(view, id)
+        };
+        let is_gone = !is_leader
+            && (view.has_ended(id) || self.silence(view.now, id) >= view.config.tuning.heartbeat_timeout);
+
+        Seat {
+            id,
+            is_leader,
+            is_leaving: is_leaving(view, id),
+            answers,
+            is_gone,
+        }
+    }
+
+    fn describe_learners(&self, view: &View<'_>, seats: &[Seat], limit: SeatLimit) -> Learners {
+        let is_spare = |learner: RaftId| {
+            !view.is_seated(learner)
+                && self.is_responsive(view, learner)
+                && progress(view, learner).is_some_and(Progress::is_caught_up)
+        };
+        let spare = self.learners.keys().filter(|&&learner| is_spare(learner)).count();
+
+        let seeks_standby =
+            limit.has_witness && matches!(seats, [only] if !only.is_leaving) && limit.target(1 + spare) == 2;
+
+        // A group of two seats ends if the new seat never answers, so the learner must have just replied.
+        let next = self.next_learner(view, |learner| {
+            self.silence(view.now, learner) <= view.config.tuning.consensus_heartbeat
+                && (!seeks_standby || self.has_passed_probation(view, learner))
+        });
+
+        Learners {
+            count: self.learners.len(),
+            spare,
+            next,
+        }
+    }
+
+    /// Returns whether the leader of two seats should go on without the other: it is down, silent or slow.
     fn gives_up(&self, view: &View<'_>, other: RaftId) -> bool {
+        // This process may have been paused, so even a seemingly silent seat gets time to answer a heartbeat.
         let timeout = view.config.tuning.election_timeout;
-        // After a pause of this process, even a seat that seems silent first gets the time to answer a heartbeat.
         let limit = if self.is_responsive(view, other) {
             timeout
         } else {
             timeout / 2
         };
+
         let is_overdue = self
             .rounds
             .incomplete_since()
@@ -171,18 +209,21 @@ impl Leader {
         standby::is_down(view, other) || is_overdue
     }
 
-    /// Returns whether a learner may become the second of two seats. Only a reply ends the probation, so the learner
-    /// was alive just before it gets the seat.
+    /// Returns whether a learner may take the second of two seats.
+    ///
+    /// Only a reply can end the probation, so the learner was alive just before it gets the seat.
     fn has_passed_probation(&self, view: &View<'_>, learner: RaftId) -> bool {
-        let kept_up = self
-            .contacts
-            .get(&learner)
-            .map(|contact| contact.last - contact.since);
-        kept_up >= Some(view.probation.length(view.now, view.config)) && can_stand_by(view, learner)
+        let Some(contact) = self.contacts.get(&learner) else {
+            return false;
+        };
+
+        let kept_up_for = contact.last - contact.since;
+        kept_up_for >= view.probation.length(view.now, view.config) && can_stand_by(view, learner)
     }
 
-    /// Records the round in which the leader noticed that a seat leaves. The next round begins at once. It shows
-    /// whether a quorum answers without that seat.
+    /// Records the round in which the leader first sees that a seat is leaving.
+    ///
+    /// The next round starts immediately, and shows whether a quorum answers without that seat.
     fn notice_leaving_seats(&mut self, view: &View<'_>) {
         for seat in view.seats() {
             // A node that holds locks keeps its seat and its vote until all holders have stopped.
@@ -196,10 +237,15 @@ impl Leader {
         }
     }
 
-    /// Returns the learners that can take a seat, each after the time since which it is a learner.
-    fn ready_learners(&self, view: &View<'_>) -> impl Iterator<Item = (Instant, RaftId)> {
-        let learners = self.learners.iter().map(|(&learner, &since)| (since, learner));
-        learners.filter(|&(_, learner)| view.raft.can_take_seat(learner) && self.is_responsive(view, learner))
+    /// Returns the longest-standing learner that can take a seat now and satisfies `is_suitable`.
+    fn next_learner(&self, view: &View<'_>, is_suitable: impl Fn(RaftId) -> bool) -> Option<RaftId> {
+        self.learners
+            .iter()
+            .filter(|&(&learner, _)| {
+                view.raft.can_take_seat(learner) && self.is_responsive(view, learner) && is_suitable(learner)
+            })
+            .min_by_key(|&(&learner, &since)| (since, learner))
+            .map(|(&learner, _)| learner)
     }
 
     /// Returns whether a seat is the leader's own, or has replied recently and has not ended since.
@@ -207,7 +253,7 @@ impl Leader {
         seat == view.raft.id() || (!view.has_ended(seat) && self.is_responsive(view, seat))
     }
 
-    /// Returns whether a quorum of the seats without `seat` has answered a round after `round`, and still answers.
+    /// Returns whether a quorum of the other seats has answered a round after `round`, and still answers.
     fn can_spare(&self, view: &View<'_>, seat: RaftId, round: Round) -> bool {
         let answers = |other: RaftId| {
             other == view.raft.id()
@@ -215,7 +261,8 @@ impl Leader {
                     && self.is_responsive(view, other))
         };
         let others = || view.seats().filter(|&other| other != seat);
-        others().filter(|&other| answers(other)).count() >= view.raft.rules().quorum(others().count())
+        let answering = others().filter(|&other| answers(other)).count();
+        answering >= view.raft.rules().quorum(others().count())
     }
 }
 
@@ -229,7 +276,8 @@ pub(super) fn can_stand_by(view: &View<'_>, replica: RaftId) -> bool {
     last.is_some_and(|last| last.raft_id == replica && last.can_stand_by)
 }
 
-/// Returns whether a seat has to be replaced. That includes a leader that yields to a replica which reaches the witness.
+/// Returns whether a seat has to be replaced. That includes a leader that is yielding to a replica that can
+/// reach the witness.
 fn is_leaving(view: &View<'_>, seat: RaftId) -> bool {
     if seat == view.raft.id() {
         return view.is_leaving || witness::yields(view);

@@ -1,4 +1,4 @@
-use super::super::testing::{NOW, Tested, announcement, group_of, log, replica, sighting};
+use super::super::testing::{NOW, Tested, announcement, group_of, just_seen, log, replica, sighting};
 use super::super::view::view;
 use super::*;
 use crate::base::{Duration, RaftId};
@@ -41,7 +41,7 @@ fn granted(token: u64) -> LockMessage {
 fn announce(leader: &mut Tested, group: GroupId, last: Position, token_base: u64) {
     let announcement = Announcement {
         log: Some(log(group, last)),
-        sighting: Some((sighting(group, token_base), Duration::ZERO)),
+        sighting: Some(just_seen(sighting(group, token_base))),
         ..announcement(2)
     };
     leader.hear(NOW, announcement);
@@ -88,8 +88,8 @@ fn tokens_are_accepted_near_known_ones() {
     };
     assert!(accepts(&leader, ours, known + MAX_NEW_TOKENS));
     assert!(!accepts(&leader, ours, known + MAX_NEW_TOKENS + 1));
-    // The tokens of the next group begin at the wall clock of another node. A late grant arrives when this node has no
-    // sighting of the leader.
+    // The tokens of the next group begin at the wall clock of another node. A late grant arrives when this
+    // node has no sighting of the leader.
     let next = group_of(2);
     assert!(accepts(&leader, next, 2 * known + 1));
     assert!(!accepts(&leader, next, MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1));
@@ -153,6 +153,7 @@ fn removal_is_accepted_when_it_follows_the_highest_accepted_record() {
             &LockMessage::Reply(reply),
         )
     };
+
     let highest = MAX_CLOCK_BASE + MAX_NEW_TOKENS + wall.as_unix_micros();
     assert!(accepts(NOW, highest) && !accepts(NOW, highest + 1));
     assert!(accepts(NOW + Duration::from_millis(1), highest + 1));

@@ -1,4 +1,4 @@
-//! The one call to the witness that a node has open.
+//! Tracks the single witness call that a node may have in flight.
 
 use super::plan::Step;
 use crate::base::{Config, Duration, Instant};
@@ -7,17 +7,18 @@ use crate::event::{WitnessCall, WitnessCallId};
 /// Minimum time that a call waits for its answer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the time after which a call is given up. A mandate lasts for that call, and for a read and a write after it.
+/// Returns how long a call may take before it is given up. A mandate lasts long enough for that call, plus a
+/// read and a write after it.
 pub(super) fn timeout(config: &Config) -> Duration {
     (config.max_ttl / 3).max(MIN_TIMEOUT)
 }
 
-/// Returns the time after which a call is reported as a failure, although it goes on.
+/// Returns how long a call may take before it is reported as a failure, even though it stays in flight.
 pub(super) fn patience(config: &Config) -> Duration {
     (config.max_ttl / 5).max(MIN_TIMEOUT * 3 / 5)
 }
 
-/// A call that was sent.
+/// A call that has been sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
     pub(super) step: Step,
@@ -26,7 +27,7 @@ pub(super) struct Call {
     pub(super) is_overdue: bool,
 }
 
-/// The call that waits for its answer, if there is one.
+/// The call in flight, if there is one.
 #[derive(Debug, Default)]
 pub(super) struct OpenCall {
     /// Number of calls so far, which is the id of the last call.
@@ -52,18 +53,28 @@ impl OpenCall {
         self.unsent = Some(request);
     }
 
-    /// Returns the request once, unless the call has ended before.
+    /// Returns the request once, unless the call has already ended.
     pub(super) fn take_request(&mut self) -> Option<(WitnessCallId, WitnessCall)> {
         let request = self.unsent.take()?;
-        self.call.map(|_| (WitnessCallId(self.count), request))
+        if self.call.is_some() {
+            Some((WitnessCallId(self.count), request))
+        } else {
+            None
+        }
     }
 
-    /// **SAFETY (swap)** Ends the call if it has this id. The answer to a call that was given up counts for nothing.
+    /// Ends the call in flight if it has this id.
+    ///
+    /// **SAFETY (swap)** The answer to a call that was given up is ignored.
     pub(super) fn finish(&mut self, id: WitnessCallId) -> Option<Call> {
-        self.call.take_if(|_| id.0 == self.count)
+        if id.0 == self.count {
+            self.call.take()
+        } else {
+            None
+        }
     }
 
-    /// Ends the call if it has taken its [`timeout`].
+    /// Ends the call if it has reached its [`timeout`].
     pub(super) fn give_up_if_due(&mut self, now: Instant, config: &Config) -> Option<Call> {
         self.call.take_if(|call| call.sent_at + timeout(config) <= now)
     }
@@ -79,7 +90,7 @@ impl OpenCall {
         }
     }
 
-    /// Returns when the call becomes overdue, or is given up.
+    /// Returns when the call becomes overdue or, if it already is, when it times out.
     pub(super) fn poll_timeout(&self, config: &Config) -> Option<Instant> {
         let call = self.call?;
         let limit = if call.is_overdue {

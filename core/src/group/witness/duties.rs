@@ -1,9 +1,10 @@
-//! The steps of a participant with a witness: it sends the calls that are due, and handles their answers.
+//! A participant's witness duties: sending the calls that are due, and handling their answers.
 
 use super::call::{Call, patience, timeout};
+use super::same_record::HeardLeader;
 use super::wait::TakeoverWait;
-use super::{Step, Transfer, may_join, next_call, wait_ends_at};
-use crate::base::{Duration, GroupId, LockMode};
+use super::{Step, Transfer, group_in_record, may_join, next_call, wait_ends_at};
+use crate::base::{Duration, LockMode};
 use crate::event::{
     AbandonReason, ClusterEvent, CoordinatorLostReason, WitnessAnswer, WitnessCall, WitnessCallId,
 };
@@ -18,22 +19,46 @@ use crate::outbox::Context;
 use alloc::format;
 use alloc::vec::Vec;
 
-/// Returns the group of the newest leader that this node hears of, and whether that leader renews its mandate.
-fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
-    let own = view.raft.bootstrap().map(|own| (own.token_base, own.group));
-    let newest = view.live_sightings().max_by_key(|it| (it.token_base, it.group));
-    let newest = newest.filter(|it| Some((it.token_base, it.group)) >= own);
-    // A leader has no sighting of itself.
-    let leads = view.raft.leadership().is_some() && view.locks.has_own_record();
-    let itself = own.filter(|_| leads).map(|(_, group)| (group, false));
-    newest.map(|it| (it.group, it.mandate_left.is_none())).or(itself)
+/// The properties of a node's record that affect its announcement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct RecordFlags {
+    has_other_record: bool,
+    is_behind: bool,
+    has_copy: bool,
 }
 
-/// Returns whether this node's group has a leader with a quorum. A node without a seat may not hear that leader. It relies on
-/// any seat of the group in the record, because that seat takes over if it has no leader.
+/// Returns the leader of the newest group that this node hears of, ignoring groups older than its own.
+fn newest_leader(view: &View<'_>) -> Option<HeardLeader> {
+    let own = view.raft.bootstrap();
+    let newest = view
+        .live_sightings()
+        .max_by_key(|sighting| (sighting.token_base, sighting.group));
+    if let Some(newest) = newest
+        && own.is_none_or(|own| (newest.token_base, newest.group) >= (own.token_base, own.group))
+    {
+        return Some(HeardLeader {
+            group: newest.group,
+            renews: newest.mandate_left.is_none(),
+        });
+    }
+
+    // A leader keeps no sighting of itself.
+    if view.raft.leadership().is_some() && view.locks.has_own_record() {
+        return Some(HeardLeader {
+            group: own?.group,
+            renews: false,
+        });
+    }
+    None
+}
+
+/// Returns whether this node's group has a leader with a quorum.
+///
+/// A node without a seat may not hear that leader. It relies on any seat of the group in the record instead,
+/// because that seat takes over if it has no leader.
 fn group_lives(view: &View<'_>) -> bool {
     let has_leader = view.raft.group().is_some() && !view.is_leaderless();
-    let in_record = view.locks.witness().record().and_then(|record| record.group);
+    let in_record = group_in_record(view.locks);
     let has_seat = |voter: &Announcement| {
         let log = in_record.and_then(|group| voter.log_of(group));
         !voter.leaving && log.is_some_and(|log| log.seats.contains(voter.raft_id))
@@ -43,57 +68,77 @@ fn group_lives(view: &View<'_>) -> bool {
 
 /// Returns whether another node leads the group in the record, with a quorum but without a mandate.
 fn follows_writer(view: &View<'_>) -> bool {
-    let in_record = view.locks.witness().record().and_then(|record| record.group);
+    let in_record = group_in_record(view.locks);
     let follows =
         view.raft.leadership().is_none() && view.raft.group().is_none_or(|own| Some(own) == in_record);
     follows && group_lives(view) && !view.is_served()
 }
 
+/// Returns whether the record that was just read gives this node a reason to write.
+fn will_write(view: &View<'_>) -> bool {
+    let may_take_over = !view.is_served() && wait_ends_at(view).is_some_and(|at| at <= view.now);
+    let may_promote = Watch::of(view).is_some_and(|watch| watch.promotes_at == Some(view.now));
+    view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over || may_promote
+}
+
 impl Participant {
-    /// Gives up a call without an answer, and begins the call that is due.
+    /// Times out an unanswered call, and sends the call that is due.
     pub(in crate::group) fn witness_due(&mut self, cx: &mut Context<'_>) {
         if cx.config.locks.mode() != LockMode::Witness {
             return;
         }
+
         self.check_open_call(cx);
         self.follow_leader(cx);
+
+        // Without a mandate the leader grants and renews nothing, so the table drains.
         if self.is_closing() {
-            // Without a mandate the leader grants and renews nothing, so the table becomes empty.
             self.locks.end_mandate();
         }
-        if follows_writer(view!(self, cx)) && wait_ends_at(view!(self, cx)).is_some_and(|at| at <= cx.now) {
+
+        // Give a live leader that cannot write some more time before taking its record over.
+        let view = view!(self, cx);
+        if follows_writer(view) && wait_ends_at(view).is_some_and(|at| at <= cx.now) {
             self.witness.wait.postpone(cx.now);
         }
         self.founding.plan_takeover(view!(self, cx));
-        if let Some((at, step)) = next_call(view!(self, cx), self.phase.leader(), self.leaving.as_ref())
-            && at <= cx.now
+
+        if let Some(next) = next_call(view!(self, cx), self.phase.leader(), self.leaving.as_ref())
+            && next.at <= cx.now
         {
-            self.call_witness(cx, step);
+            self.call_witness(cx, next.step);
         }
+
         self.hand_over_if_witness_fails(cx);
         self.witness.has_joined |= may_join(view!(self, cx));
         self.reports.report_witness(cx, view!(self, cx));
     }
 
-    /// Reports the open call when it is overdue, and gives it up after its timeout.
+    /// Reports the call in flight when it becomes overdue, and gives it up when it times out.
     fn check_open_call(&mut self, cx: &mut Context<'_>) {
         let no_answer = |limit: Duration| format!("no answer within {} ms", limit.as_millis());
         if let Some(call) = self.witness.open.give_up_if_due(cx.now, cx.config) {
             self.on_witness_miss(cx, call, Some(&no_answer(timeout(cx.config))));
-        } else if self.witness.open.becomes_overdue(cx.now, cx.config) {
-            // An earlier error says more than the delay.
-            if !self.witness.is_failing() {
-                self.witness
-                    .failures
-                    .fail(cx.now, &no_answer(patience(cx.config)), false);
-                self.announce_failure(cx);
-            }
-            debug!("witness", "a witness call is overdue");
-            cx.stats.witness_failures += 1;
+            return;
         }
+
+        let became_overdue = self.witness.open.becomes_overdue(cx.now, cx.config);
+        if !became_overdue {
+            return;
+        }
+
+        // Keep an earlier error, which is more informative than the delay.
+        if !self.witness.is_failing() {
+            self.witness
+                .failures
+                .on_overdue(cx.now, &no_answer(patience(cx.config)));
+            self.announce_failure(cx);
+        }
+        debug!("witness", "a witness call is overdue");
+        cx.stats.witness_failures += 1;
     }
 
-    /// Tells the other replicas that the witness has begun to fail for their leader, so that they try to reach it.
+    /// Tells the other replicas that the witness has started failing for their leader, so they try it too.
     fn announce_failure(&mut self, cx: &Context<'_>) {
         if self.phase.leader().is_some() {
             self.announcer.announce_news(cx.now);
@@ -105,46 +150,63 @@ impl Participant {
         let leader = newest_leader(view!(self, cx));
         if self.phase.leader().is_some() {
             self.witness.failures.on_leading();
-        } else if let Some((_, renews)) = leader {
-            self.witness.failures.set_leader_failed(!renews);
-            if renews {
+        } else if let Some(leader) = leader {
+            self.witness.failures.set_leader_failed(!leader.renews);
+            if leader.renews {
                 self.witness.knowledge.on_leader_renewing(cx.now);
             }
         }
+
         if !self.locks.raft().is_eligible() {
             return;
         }
-        let in_record = self.locks.witness().record().and_then(|record| record.group);
-        self.witness.same_record.hear(cx.now, leader, in_record);
+
+        // While the record does not name the leader's group, remember that group's replicas. Their goodbyes
+        // end the disagreement.
+        self.witness
+            .same_record
+            .hear(cx.now, leader, group_in_record(&self.locks));
         if let Some(group) = self.witness.same_record.awaited_group() {
-            let view = view!(self, cx);
-            let of_group = view
+            let replicas: Vec<_> = view!(self, cx)
                 .voters()
-                .filter(|it| it.group() == Some(group) && !it.leaving);
-            let replicas = Vec::from_iter(of_group.map(|it| it.raft_id.node));
+                .filter(|voter| voter.group() == Some(group) && !voter.leaving)
+                .map(|voter| voter.raft_id.node)
+                .collect();
             self.witness.same_record.add_replicas(replicas);
         }
-        // With two records, two groups can have a mandate. The older group yields.
+
+        // With two records, two groups can each have a mandate. The older group yields.
         if self.witness.has_other_record()
-            && leader.is_some_and(|(group, _)| Some(group) != self.locks.raft().group())
+            && let Some(HeardLeader { group, .. }) = leader
+            && Some(group) != self.locks.raft().group()
         {
             self.abandon(cx, AbandonReason::Conflict);
         }
     }
 
     fn call_witness(&mut self, cx: &mut Context<'_>, step: Step) {
-        let Step::Write(purpose) = step else {
-            debug!("witness", ?step, "reading the witness");
-            cx.stats.witness_reads += 1;
-            let call = if step == Step::Check {
-                WitnessCall::Check
-            } else {
+        let call = match step {
+            Step::Read => {
                 self.witness.versions.on_read_sent();
                 WitnessCall::Read
-            };
-            return self.witness.open.begin(cx.now, step, call);
+            }
+            Step::Check => WitnessCall::Check,
+            Step::Write(purpose) => {
+                self.write_witness(cx, purpose);
+                return;
+            }
         };
+
+        debug!("witness", ?step, "reading the witness");
+        cx.stats.witness_reads += 1;
+        self.witness.open.begin(cx.now, step, call);
+    }
+
+    fn write_witness(&mut self, cx: &mut Context<'_>, purpose: Purpose) {
+        let step = Step::Write(purpose);
         self.witness.has_sent_shorter_wait |= purpose == Purpose::ShortenWait;
+
+        // Writes are numbered per group, so a record for a new group, or for none, starts again at 1.
         let is_own_group = !matches!(purpose, Purpose::Fill | Purpose::ShortenWait | Purpose::TakeOver);
         let last_number = if is_own_group {
             self.record_version().number
@@ -160,28 +222,35 @@ impl Participant {
             cluster_name: &cx.config.cluster_name,
             seats: &seats,
         };
-        if let Some(call) = self.locks.begin_write(cx.now, purpose, signature) {
-            debug!("witness", ?purpose, "writing to the witness");
-            cx.stats.witness_writes += 1;
-            return self.witness.open.begin(cx.now, step, call);
-        }
-        debug_assert_eq!(
-            purpose,
-            Purpose::TakeOver,
-            "only the token base can forbid a planned write"
-        );
-        self.reports.report_exhausted_tokens(cx);
-        self.witness
-            .on_miss(cx.now, step, Some("the tokens of a new group would be too high"));
-    }
 
-    /// Transfers the leadership to a seat that reaches the witness, if this leader cannot keep its mandate.
-    fn hand_over_if_witness_fails(&mut self, cx: &mut Context<'_>) {
-        // A leaving leader has a transfer of its own.
-        let (Phase::Leading(leader), None) = (&self.phase, &self.leaving) else {
-            self.transfer = Transfer::default();
+        let Some(call) = self.locks.begin_write(cx.now, purpose, signature) else {
+            debug_assert_eq!(
+                purpose,
+                Purpose::TakeOver,
+                "only the token base can forbid a planned write"
+            );
+            self.reports.report_exhausted_tokens(cx);
+            self.witness
+                .on_miss(cx.now, step, Some("the tokens of a new group would be too high"));
             return;
         };
+
+        debug!("witness", ?purpose, "writing to the witness");
+        cx.stats.witness_writes += 1;
+        self.witness.open.begin(cx.now, step, call);
+    }
+
+    /// Transfers leadership to a seat that can reach the witness, if this leader cannot keep its mandate.
+    fn hand_over_if_witness_fails(&mut self, cx: &mut Context<'_>) {
+        let leader = match &self.phase {
+            // A leaving leader runs a transfer of its own.
+            Phase::Leading(leader) if self.leaving.is_none() => leader,
+            _ => {
+                self.transfer = Transfer::default();
+                return;
+            }
+        };
+
         let successors = self.transfer.successors(view!(self, cx), leader);
         if !successors.is_empty() {
             let successor = self.drive(cx, |raft, out| raft.transfer(&successors, out));
@@ -189,11 +258,12 @@ impl Participant {
         }
     }
 
-    /// Handles the answer to a call. `cx.now` was read after the answer had arrived.
+    /// Handles the answer to a call. `cx.now` must have been read after the answer arrived.
     pub(crate) fn handle_witness(&mut self, cx: &mut Context<'_>, id: WitnessCallId, answer: WitnessAnswer) {
         let Some(call) = self.witness.open.finish(id) else {
             return;
         };
+
         match (call.step, answer) {
             (Step::Read, WitnessAnswer::Read(text)) => self.on_witness_read(cx, call, text.as_deref()),
             (Step::Check, WitnessAnswer::Checked) => self.witness.failures.on_success(call),
@@ -202,6 +272,7 @@ impl Participant {
             (_, WitnessAnswer::Failed(error)) => self.on_witness_miss(cx, call, Some(&error)),
             _ => self.on_witness_miss(cx, call, Some("the answer does not fit the call")),
         }
+
         self.handle_changes(cx);
         self.wake_now = true;
     }
@@ -209,7 +280,8 @@ impl Participant {
     fn on_witness_read(&mut self, cx: &mut Context<'_>, call: Call, text: Option<&str>) {
         let identify = |record: &WitnessRecord| (record.nonce, record.version());
         let before = self.locks.witness().record().map(identify);
-        let reported = self.record_flags();
+        let flags_before = self.record_flags();
+
         let mut actions = Actions::default();
         let is_replaced = self.locks.on_witness_read(cx.now, text, &mut actions);
         self.apply(cx, actions);
@@ -217,58 +289,61 @@ impl Participant {
             self.abandon(cx, AbandonReason::Superseded);
         }
         self.follow_versions(cx);
-        // Other nodes may already count their wait for this record, for example after a move of the database.
+
+        // If the record names no group, for example after the database has moved, other nodes may already be
+        // counting down to a takeover.
         let witness = self.locks.witness();
         if witness.is_empty() || witness.record().is_some_and(|record| record.group.is_none()) {
             self.locks.end_mandate();
         }
+
         let record = self.locks.witness().record();
         let has_changed = record.map(identify) != before;
-        self.witness
-            .versions
-            .on_read(before.unwrap_or_default().1, record);
+        let (_, version_before) = before.unwrap_or_default();
+        self.witness.versions.on_read(version_before, record);
         if has_changed {
             self.on_new_record();
         }
         self.witness.wait.on_read(cx.now);
-        let view = view!(self, cx);
-        let may_take_over = !view.is_served() && wait_ends_at(view).is_some_and(|at| at <= cx.now);
-        let may_promote = Watch::of(view).and_then(|watch| watch.promotes_at) == Some(cx.now);
-        let will_write =
-            view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over || may_promote;
-        let in_record = view.locks.witness().record().and_then(|record| record.group);
-        if self.witness.knowledge.on_read(cx.now, call, has_changed) {
+
+        // Clear the failures that this read disproves, or that no further write will clear.
+        let will_write = will_write(view!(self, cx));
+        let was_just_written = self.witness.knowledge.on_read(cx.now, call, has_changed);
+        if was_just_written {
             self.witness.failures.set_leader_failed(false);
         }
         if !will_write {
             self.witness.failures.on_nothing_to_write();
         }
+
+        let in_record = group_in_record(&self.locks);
         debug!("witness", has_changed, group = ?in_record, "the witness answered a read");
         self.witness.failures.on_success(call);
         self.witness
             .same_record
             .on_read(cx.now, in_record, cx.config.max_ttl);
-        // The leader must not choose this node as its successor or its standby.
-        if self.record_flags() != reported {
+
+        // The leader must not choose a node with a suspect record as its successor or standby.
+        if self.record_flags() != flags_before {
             self.announcer.announce_news(cx.now);
         }
+
+        // A planned takeover was meant for the previous record.
         if has_changed {
             self.founding = Founding::new(LockMode::Witness);
         }
         self.dial_seats(cx);
     }
 
-    /// Returns what this node announces about its record.
-    fn record_flags(&self) -> [bool; 3] {
-        let witness = &self.witness;
-        [
-            witness.has_other_record(),
-            witness.is_behind(),
-            witness.has_copy(),
-        ]
+    fn record_flags(&self) -> RecordFlags {
+        RecordFlags {
+            has_other_record: self.witness.has_other_record(),
+            is_behind: self.witness.is_behind(),
+            has_copy: self.witness.has_copy(),
+        }
     }
 
-    /// Drops what belongs to the record before.
+    /// Drops the state that belongs to the previous record.
     fn on_new_record(&mut self) {
         self.witness.wait = TakeoverWait::default();
         self.witness.seats.on_new_record(self.locks.witness().record());
@@ -276,17 +351,22 @@ impl Participant {
 
     fn on_write_confirmed(&mut self, cx: &mut Context<'_>, call: Call) {
         debug!("witness", step = ?call.step, "the witness confirmed a write");
+
+        // A takeover creates a new group, so the old one has to go first.
         let takes_over = self.locks.witness().is_taking_over();
         if takes_over {
             self.abandon(cx, AbandonReason::QuorumLost);
         }
-        // A leader that has begun to close has given its write up, so it does not know the record.
+
+        // A leader that has started to close has given up its write, so it does not know the record.
         let is_known = self.locks.witness().open_write().is_some();
         let term_before = self.locks.raft().term();
         let reason = Watch::of(view!(self, cx)).map_or(CoordinatorLostReason::Silent, |watch| watch.reason);
+
         let mut actions = Actions::default();
         self.locks.confirm_write(cx.now, &mut actions);
         self.apply(cx, actions);
+
         let term = self.locks.raft().term();
         if call.step == Step::Write(Purpose::Promote) && term > term_before {
             self.probation.record_failure(cx.now);
@@ -294,7 +374,10 @@ impl Participant {
             cx.stats.promotions += 1;
             cx.emit(ClusterEvent::Promoted { term, reason });
         }
-        cx.stats.groups_bootstrapped += u64::from(takes_over && self.locks.raft().group().is_some());
+        if takes_over && self.locks.raft().group().is_some() {
+            cx.stats.groups_bootstrapped += 1;
+        }
+
         self.witness.failures.on_success(call);
         self.witness.knowledge.on_written(cx.now, call);
         if is_known {
@@ -306,21 +389,30 @@ impl Participant {
         }
     }
 
+    /// Handles an unsuccessful call, which either failed with `error` or found a different record.
     fn on_witness_miss(&mut self, cx: &mut Context<'_>, call: Call, error: Option<&str>) {
         let was_failing = self.witness.is_failing();
         self.locks.give_up_write();
         self.witness.on_miss(cx.now, call.step, error);
+
         if call.step == Step::Read {
             self.witness.wait.on_read_failed();
             self.dial_seats(cx);
         }
-        // A witness that reads but cannot write also fails the leader, whose group can go on when the writes work again.
+
+        // A witness that can read but not write is failing the leader too. Keep waiting, because that group
+        // can go on once writes work again.
         let hears_leader = group_lives(view!(self, cx));
         if call.step == Step::Write(Purpose::TakeOver) && error.is_some() && hears_leader {
             self.witness.wait.restart(cx.now);
         }
+
         debug!("witness", step = ?call.step, failed = error.is_some(), "a witness call did not succeed");
-        cx.stats.witness_failures += u64::from(self.witness.is_failing() && !call.is_overdue);
+
+        // An overdue call was already counted when it became overdue.
+        if self.witness.is_failing() && !call.is_overdue {
+            cx.stats.witness_failures += 1;
+        }
         if self.witness.is_failing() && !was_failing {
             self.announce_failure(cx);
         }

@@ -1,6 +1,6 @@
-//! Finds the role of a node towards the witness, and the other facts of its [plan](super::plan).
+//! Gathers the inputs to the [plan](super::plan): a node's role towards the witness, and the other facts.
 
-use super::plan::{Departure, Doubt, Facts, Pace, Renewal, Role};
+use super::plan::{Departure, Facts, Pace, Recheck, Renewal, WitnessRole};
 use super::{can_stand_by, error, is_released, leader_mandate_left, should_shorten_wait};
 use crate::base::LockMode;
 use crate::group::leader::Leader;
@@ -15,13 +15,16 @@ pub(super) fn gather(view: &View<'_>, leader: Option<&Leader>, leaving: Option<&
     if view.mode() != LockMode::Witness {
         return None;
     }
-    let (witness, offset) = (view.witness, view.raft.id().node.to_bytes()[0]);
-    // A promotion just before the departure would depose a leader that may be alive.
+
+    // A promotion just before departing would depose a leader that may be alive.
     let watch = if leaving.is_some_and(Leaving::is_done) {
         None
     } else {
         Watch::of(view)
     };
+
+    let witness = view.witness;
+    let offset = view.raft.id().node.to_bytes()[0];
     Some(Facts {
         now: view.now,
         pace: Pace::new(view.config, view.peers.members().len(), offset),
@@ -36,22 +39,28 @@ pub(super) fn gather(view: &View<'_>, leader: Option<&Leader>, leaving: Option<&
     })
 }
 
-fn role(view: &View<'_>, leader: Option<&Leader>) -> Option<Role> {
+fn role(view: &View<'_>, leader: Option<&Leader>) -> Option<WitnessRole> {
     if view.raft.leadership().is_some() {
         let renewal = renewal(view, leader);
-        Some(Role::Leader { renewal })
-    } else if !view.raft.is_eligible() {
-        // An observer needs the record only to find the cluster.
+        return Some(WitnessRole::Leader { renewal });
+    }
+
+    // An observer only needs the record to find the cluster.
+    if !view.raft.is_eligible() {
         if view.is_leaving || !view.config.seeds.is_empty() || view.is_served() {
             return None;
         }
         let unchanged_since = view.locks.witness().arrived().unwrap_or(view.started);
-        Some(Role::Observer { unchanged_since })
-    } else if may_have_to_lead(view) {
+        return Some(WitnessRole::Observer { unchanged_since });
+    }
+
+    if may_have_to_lead(view) {
         let is_seated = view.raft.is_seated();
-        Some(Role::Seeker { is_seated })
+        Some(WitnessRole::Seeker { is_seated })
     } else {
-        Some(Role::Follower { doubt: doubt(view) })
+        Some(WitnessRole::Follower {
+            recheck: recheck(view),
+        })
     }
 }
 
@@ -59,40 +68,57 @@ fn renewal(view: &View<'_>, leader: Option<&Leader>) -> Option<Renewal> {
     if !view.locks.has_own_record() || standby::needs_own_name(view) {
         return None;
     }
+
     let standby = leader.and_then(Leader::standby);
+    let purpose = match standby {
+        Some(_) => Purpose::NameStandby,
+        None => Purpose::Renew,
+    };
+
+    // The write is due immediately if the leader lacks a mandate, or the record has the wrong standby.
     let can_wait = view.locks.has_mandate(view.now) && view.locks.has_confirmed_standby(standby);
+    let written_at = if can_wait {
+        view.witness.knowledge.written_at()
+    } else {
+        None
+    };
+
     Some(Renewal {
-        purpose: standby.map_or(Purpose::Renew, |_| Purpose::NameStandby),
-        written_at: if can_wait {
-            view.witness.knowledge.written_at()
-        } else {
-            None
-        },
+        purpose,
+        written_at,
         has_unwritten_runs: view.locks.has_unwritten_runs(),
     })
 }
 
-/// Returns whether a voter may have to take over, or has a log while the witness fails for its leader.
+/// Returns whether a voter may have to take over, or has a log while the witness is failing for its leader.
 fn may_have_to_lead(view: &View<'_>) -> bool {
-    // The wait for a takeover counts from the first read, so the reads begin before the last sighting has expired.
+    // The wait for a takeover counts from the first read, so start reading before the last sighting expires.
     let is_silent = view.monitor.time_without_sighting(view.now) >= max_age(view.config) / 2;
     let may_succeed = view.raft.group().is_some() && leader_mandate_left(view).is_some();
     !view.is_leaving && view.takes_part() && (is_silent || !view.is_served() || may_succeed)
 }
 
-fn doubt(view: &View<'_>) -> Option<Doubt> {
-    let (witness, has_log) = (view.witness, view.raft.group().is_some());
+/// Returns whether a follower has a reason to read the record again, and how soon.
+fn recheck(view: &View<'_>) -> Option<Recheck> {
+    let witness = view.witness;
+    let has_log = view.raft.group().is_some();
+
+    // A read that was sent before this node heard of the leader may have missed that leader's write. The next
+    // one cannot wait its turn if readiness depends on it, or if this node may become the standby.
     if let Some(since) = witness.same_record.awaited_since() {
-        // The first read cannot wait for its turn if readiness depends on it, or if this node may become the standby.
-        // A read that was sent before this node heard of the leader may have missed the write of that leader.
         let is_urgent = witness.knowledge.read_sent_at() < since && (!witness.has_joined || has_log);
-        return Some(Doubt { since, is_urgent });
+        return Some(Recheck { since, is_urgent });
     }
-    // After a stale read, only a further read lets a learner become the standby.
+
+    // After a stale read, a learner has to read again before it can become the standby.
     let is_outdated = has_log && !can_stand_by(view);
     let record = view.locks.witness().record();
     let may_be_copy = record.is_some_and(|record| witness.versions.needs_read(record));
-    (is_outdated || may_be_copy || error(view).is_some()).then(Doubt::default)
+    if is_outdated || may_be_copy || error(view).is_some() {
+        Some(Recheck::default())
+    } else {
+        None
+    }
 }
 
 fn departure(view: &View<'_>, leaving: &Leaving) -> Option<Departure> {

@@ -1,22 +1,23 @@
-//! The times at which a node has last seen the record and its writers.
+//! Tracks when a node last saw the record and its writers.
 
 use super::call::Call;
 use super::plan::READ_INTERVAL;
 use crate::base::Instant;
 
-/// The times of the answers of the witness. The lock service has their content.
+/// The timing of the witness's answers. The lock service keeps their content.
 #[derive(Debug, Default)]
 pub(super) struct Knowledge {
-    /// When this node last learned the content of the witness. `None` if it has to read before it writes.
+    /// When this node last learned what the witness holds. `None` if it has to read before it writes.
     known_at: Option<Instant>,
     /// When this node sent its last successful read.
     read_sent_at: Instant,
-    /// When a read last found another record than the read just before it.
+    /// When a read last found a different record from the read just before it.
     changed_at: Option<Instant>,
-    /// When this node was last elected, and when it sent its last confirmed write since then.
+    /// When this node was last elected.
     elected_at: Instant,
+    /// When this node sent its last confirmed write since that election.
     written_at: Option<Instant>,
-    /// The last instant at which the newest sighting showed a leader that renews its mandate.
+    /// The last instant at which the newest sighting showed a leader that was renewing its mandate.
     leader_renewed_at: Instant,
 }
 
@@ -63,15 +64,18 @@ impl Knowledge {
 
     /// Records a successful read. Returns whether it proves that some node has just written.
     pub(super) fn on_read(&mut self, now: Instant, call: Call, has_changed: bool) -> bool {
+        // A change only dates the write if the previous read was recent.
         let is_close = self
             .known_at
             .is_some_and(|at| call.sent_at - at < READ_INTERVAL * 2);
-        if has_changed && is_close {
+        let was_just_written = has_changed && is_close;
+        if was_just_written {
             self.changed_at = Some(now);
         }
+
         self.known_at = Some(now);
         self.read_sent_at = call.sent_at;
-        has_changed && is_close
+        was_just_written
     }
 
     pub(super) const fn on_written(&mut self, now: Instant, call: Call) {

@@ -1,5 +1,6 @@
-//! The steps of a participant in which its record meets other nodes: versions, dials and reports of copies.
+//! Where a participant's record meets other nodes: versions, dials, and reports of copies.
 
+use super::CopyReport;
 use super::seats::Verdict;
 use crate::base::{DropReason, LockMode, NodeId, NotReady, RecordVersion, RejectReason, canonical};
 use crate::event::ClusterEvent;
@@ -24,15 +25,21 @@ impl Participant {
         }
     }
 
-    /// Returns the seats for a write: this node with each of its addresses, and then the other seats of its group.
+    /// Returns the seats to list in a write: this node at each of its addresses, then the other seats.
     pub(super) fn seats_to_list(&self, cx: &Context<'_>, is_own_group: bool) -> Vec<(NodeId, SocketAddr)> {
         let view = view!(self, cx);
         let me = view.raft.id().node;
         let mut seats: Vec<_> = self.own_addrs(cx).iter().map(|&addr| (me, addr)).collect();
-        // Readers take the first address for that of the writer.
+
+        // Readers treat the first address as the writer's, so list no others if this node has none.
         if is_own_group && !seats.is_empty() {
-            let others = view.seats().map(|seat| seat.node).filter(|&id| id != me);
-            seats.extend(others.filter_map(|id| Some((id, self.peers.voter_addr(id)?))));
+            for seat in view.seats() {
+                if seat.node != me
+                    && let Some(addr) = self.peers.voter_addr(seat.node)
+                {
+                    seats.push((seat.node, addr));
+                }
+            }
         }
         seats
     }
@@ -42,41 +49,51 @@ impl Participant {
         self.witness.versions.newest()
     }
 
-    /// Updates the group whose versions this node follows, after a change of its group or of its record.
+    /// Updates which group's versions this node follows, after its group or its record has changed.
     pub(in crate::group) fn follow_versions(&mut self, cx: &Context<'_>) {
         if cx.config.locks.mode() == LockMode::Witness {
-            let (group, record) = (self.locks.raft().group(), self.locks.witness().record());
+            let group = self.locks.raft().group();
+            let record = self.locks.witness().record();
             self.witness.versions.follow(group, record);
         }
     }
 
-    /// Handles the version that another node passes on.
+    /// Handles a version that another node has passed on.
     pub(in crate::group) fn hear_version(&mut self, cx: &mut Context<'_>, version: RecordVersion) {
         let known = self.record_version();
         if version.is_ahead_of(known) && !plausible::is_in_reach(version.number, known.number) {
-            return cx.stats.drop(DropReason::ImplausibleNumber);
+            cx.stats.drop(DropReason::ImplausibleNumber);
+            return;
         }
+
+        // News of a write that this node's record does not show means that its group may still be alive.
+        let is_news = self.witness.versions.hear(version);
         let record = self.locks.witness().record();
-        if self.witness.versions.hear(version) && record.is_some_and(|it| version.is_ahead_of(it.version())) {
+        if is_news && record.is_some_and(|record| version.is_ahead_of(record.version())) {
             self.witness.wait.restart(cx.now);
         }
     }
 
-    /// Handles the news that the record of the process at this address is a copy of this node's record.
+    /// Handles the news that the process at `addr` has a copy of this node's record.
     pub(in crate::group) fn hear_of_copy(&mut self, cx: &mut Context<'_>, addr: SocketAddr) {
         // Two nodes with the same copy tell each other nothing new.
         if self.witness.versions.is_copy() {
             return;
         }
+
         if self.witness.copy_at(cx.now).is_none() {
             cx.emit(ClusterEvent::WitnessCopied { addr });
         }
-        self.witness.last_copy = Some((cx.now, addr));
+        self.witness.last_copy = Some(CopyReport {
+            heard_at: cx.now,
+            addr,
+        });
     }
 
-    /// Dials the seats of the record after a read, if this node hears no leader.
+    /// Dials the seats in the record after a read, if this node hears no leader.
     pub(super) fn dial_seats(&mut self, cx: &Context<'_>) {
         self.witness.seats.on_read();
+
         let view = view!(self, cx);
         let Some(record) = view.locks.witness().record() else {
             return;
@@ -84,21 +101,24 @@ impl Participant {
         if view.is_served() || record.hold.is_zero() || record.other_cluster(cx.config).is_some() {
             return;
         }
-        let (me, own) = (view.raft.id().node, self.own_addrs(cx));
-        let is_unknown = |&&(id, addr): &&(NodeId, SocketAddr)| {
-            id != me && !own.contains(&addr) && !self.peers.is_connected_member(id)
-        };
-        let unknown = record.seats.iter().filter(is_unknown);
-        let addrs: Vec<_> = unknown.map(|&(_, addr)| addr).collect();
+
+        let me = view.raft.id().node;
+        let own_addrs = self.own_addrs(cx);
+        let mut addrs = Vec::new();
+        for &(id, addr) in &record.seats {
+            if id != me && !own_addrs.contains(&addr) && !self.peers.is_connected_member(id) {
+                addrs.push(addr);
+            }
+        }
         self.witness.seats.dial(addrs.into_iter());
     }
 
-    /// Returns the next address of a seat to dial.
+    /// Returns the next seat address to dial.
     pub(crate) fn poll_dial(&mut self) -> Option<SocketAddr> {
         self.witness.seats.poll_dial()
     }
 
-    /// Decides about a process that has answered a dial, and that neither a seed nor a member has led to.
+    /// Decides whether to accept a process that answered a dial, if neither a seed nor a member led to it.
     pub(crate) fn judge_seat(
         &mut self,
         cx: &mut Context<'_>,
@@ -107,7 +127,8 @@ impl Participant {
         self.hear_version(cx, answer.version);
         let record = self.locks.witness().record().ok_or(RejectReason::NotExpected)?;
 
-        // The record can name further addresses of a member. At any other address, an outsider may be relaying the dial.
+        // The record can list further addresses of a member. At any other address, an outsider may be
+        // relaying the dial.
         let is_listed_here = record
             .seats
             .iter()
@@ -126,8 +147,9 @@ impl Participant {
             self.witness.knowledge.forget();
             self.wake_now = true;
         }
+
         if self.witness.versions.is_copy() && answer.version.is_ahead_of(record.version()) {
-            // The seats of the original may only pause their writes, because their own witness fails.
+            // The original's seats may only have paused their writes, because their own witness is failing.
             if record.lists(answer.peer) {
                 self.witness.wait.restart(cx.now);
             }
@@ -151,8 +173,11 @@ impl Participant {
         }
     }
 
-    /// Returns why a seat of this node's record does not let this node join.
+    /// Returns why a seat in this node's record does not let this node join.
     pub(crate) fn obstacle(&self) -> Option<NotReady> {
-        self.witness.seats.obstacle().map(|(_, reason)| reason.clone())
+        self.witness
+            .seats
+            .obstacle()
+            .map(|obstacle| obstacle.reason.clone())
     }
 }

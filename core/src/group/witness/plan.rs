@@ -1,4 +1,4 @@
-//! The next call of a node to the witness, as a pure function of its role and of the facts beside that role.
+//! Plans a node's next witness call, as a pure function of its role and a few other facts.
 
 #[cfg(test)]
 mod tests;
@@ -10,16 +10,17 @@ use crate::locks::Purpose;
 
 /// Interval between the reads of a node that knows no leader with a mandate.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum interval between the reads of a standby. The clients of witnesses close a connection after 3 s without a call.
+/// Maximum interval between a standby's reads. Witness clients close a connection after 3 s without a call.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
-/// Minimum time from a write to a further write for the records of runs.
+/// Minimum time between a write and an extra write for run records.
 const RUNS_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum duration of a write after which the witness gets further writes for the records of runs.
+/// A witness only gets extra writes for run records if the last write took at most this long.
 const FAST_WRITE: Duration = Duration::from_millis(250);
-/// Pause of a leader after its first call without success. It doubles with each further one, up to [`READ_INTERVAL`].
+/// A leader's pause after its first unsuccessful call. It doubles with each further one, up to
+/// [`READ_INTERVAL`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// Each member adds this time to the interval between routine calls. So all members together make at most ten such
-/// calls a second.
+/// How much each member adds to the interval between routine calls, so that all members together make at most
+/// ten such calls a second.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
 
 /// The kind of a call.
@@ -31,22 +32,46 @@ pub(super) enum Step {
 }
 
 /// A call, and when it is due.
-pub(super) type Planned = (Instant, Step);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Planned {
+    pub(super) at: Instant,
+    pub(super) step: Step,
+}
 
-/// The purpose for which a node needs the witness.
+impl Planned {
+    const fn read(at: Instant) -> Self {
+        Self { at, step: Step::Read }
+    }
+
+    const fn check(at: Instant) -> Self {
+        Self {
+            at,
+            step: Step::Check,
+        }
+    }
+
+    const fn write(at: Instant, purpose: Purpose) -> Self {
+        Self {
+            at,
+            step: Step::Write(purpose),
+        }
+    }
+}
+
+/// What a node needs the witness for.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Role {
+pub(super) enum WitnessRole {
     /// The node leads. It has no renewal while the record is not its own.
     Leader { renewal: Option<Renewal> },
-    /// The voter may soon have to lead or to take over, so it needs the present record.
+    /// The voter may soon have to lead or take over, so it needs the current record.
     Seeker { is_seated: bool },
-    /// The voter has a leader that keeps its mandate. It reads only while it has a doubt about its record.
-    Follower { doubt: Option<Doubt> },
-    /// The observer has no seeds and hears no leader. It has known its record since this instant.
+    /// The voter has a leader that is keeping its mandate. It only reads while it doubts its record.
+    Follower { recheck: Option<Recheck> },
+    /// The observer has no seeds and hears no leader. Its record has not changed since this instant.
     Observer { unchanged_since: Instant },
 }
 
-/// The next write of a leader.
+/// A leader's next write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Renewal {
     pub(super) purpose: Purpose,
@@ -55,25 +80,25 @@ pub(super) struct Renewal {
     pub(super) has_unwritten_runs: bool,
 }
 
-/// The reason of a follower to read.
+/// A follower's need to read the record again.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Doubt {
+pub(super) struct Recheck {
     pub(super) since: Instant,
-    /// Whether the read cannot wait for its turn.
+    /// Whether the read cannot wait its turn.
     pub(super) is_urgent: bool,
 }
 
-/// The effect of a node's departure on its calls.
+/// How a node's departure affects its calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Departure {
-    /// The node makes no call. A write that lands after the read of its successor would cost that successor a second
-    /// read and write.
+    /// The node makes no calls. A write that landed after its successor's read would cost the successor a
+    /// second read and write.
     Silent,
     /// The node makes only this write.
     LastWrite(Purpose),
 }
 
-/// The calls in a row that had no success.
+/// A run of consecutive unsuccessful calls.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Misses {
     pub(super) count: u32,
@@ -82,20 +107,20 @@ pub(super) struct Misses {
     pub(super) failing_since: Option<Instant>,
 }
 
-/// The intervals between the calls of one node.
+/// The intervals between one node's calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
-    /// Interval between the writes of a leader.
+    /// Interval between a leader's writes.
     write: Duration,
-    /// Interval at which all members together make few calls.
+    /// Interval that keeps the combined call rate of all members low.
     crowd: Duration,
-    /// The longest interval of a node that needs the record.
+    /// The longest interval for a node that needs the record.
     slowest: Duration,
     offset: u8,
 }
 
 impl Pace {
-    /// `offset` is a number that differs between nodes.
+    /// Computes the intervals. `offset` should differ between nodes, so that their calls are spread out.
     pub(super) fn new(config: &Config, members: usize, offset: u8) -> Self {
         Self {
             write: config.max_ttl / 10,
@@ -105,120 +130,149 @@ impl Pace {
         }
     }
 
-    /// Returns the interval between the calls of a node that does not need the record now.
+    /// Returns the interval between the calls of a node that does not need the record right now.
     fn routine(self) -> Duration {
         self.spread(self.write.max(self.crowd))
     }
 
-    /// Adds up to a quarter to a time. Nodes with the same failure then call at different times.
+    /// Adds up to a quarter to `time`, so that nodes hit by the same failure call at different times.
     fn spread(self, time: Duration) -> Duration {
         time + time * u32::from(self.offset) / 1024
     }
 }
 
-/// All that the next call depends on.
+/// Everything that the next call depends on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts {
     pub(super) now: Instant,
     pub(super) pace: Pace,
-    pub(super) role: Role,
-    /// When the node last learned the content of the witness. `None` if it has to read first.
+    pub(super) role: WitnessRole,
+    /// When the node last learned what the witness holds. `None` if it has to read first.
     pub(super) known_at: Option<Instant>,
     pub(super) is_empty: bool,
-    /// Whether the node has checked its right to write.
+    /// Whether the node has checked that it has write permission.
     pub(super) may_write: bool,
     pub(super) may_take_over: bool,
     pub(super) misses: Misses,
     pub(super) departure: Option<Departure>,
-    /// The timers of the node, if it is the seat that does not lead a group of two.
+    /// The node's timers, if it is the non-leading seat in a group of two.
     pub(super) watch: Option<Watch>,
 }
 
-/// Returns the next call. A call whose time has passed is due at once.
+/// Plans the next call. A call whose time has passed is due immediately.
 pub(super) fn next_call(facts: &Facts) -> Option<Planned> {
     let Some(known_at) = facts.known_at else {
-        return Some((facts.misses.last_at + pause(facts), Step::Read));
+        return Some(Planned::read(facts.misses.last_at + pause(facts)));
     };
-    let as_standby = facts.watch.map(|watch| as_standby(facts.pace, known_at, watch));
-    let calls = as_standby.into_iter().chain(in_role(facts, known_at));
-    calls.min_by_key(|&(at, _)| at.max(facts.now))
+
+    // Take whichever call is due first. The standby's call wins a tie.
+    let standby_call = facts.watch.map(|watch| as_standby(facts.pace, known_at, watch));
+    let role_call = in_role(facts, known_at);
+    [standby_call, role_call]
+        .into_iter()
+        .flatten()
+        .min_by_key(|call| call.at.max(facts.now))
 }
 
+/// Plans the next call of the non-leading seat in a group of two.
 fn as_standby(pace: Pace, known_at: Instant, watch: Watch) -> Planned {
     let next_read = known_at + pace.write.min(STANDBY_INTERVAL);
+
+    // The leader may have rewritten the record since the last read, so read again before any promotion.
+    if known_at < watch.heard_at {
+        return Planned::read(next_read.min(watch.suspects_at));
+    }
+
     match watch.promotes_at {
-        _ if known_at < watch.heard_at => (next_read.min(watch.suspects_at), Step::Read),
-        Some(at) if at <= next_read => (at, Step::Write(Purpose::Promote)),
-        _ => (next_read, Step::Read),
+        Some(at) if at <= next_read => Planned::write(at, Purpose::Promote),
+        _ => Planned::read(next_read),
     }
 }
 
+/// Plans the next call that the node's role requires.
 fn in_role(facts: &Facts, known_at: Instant) -> Option<Planned> {
     let Facts { now, pace, .. } = *facts;
+
     match (facts.role, facts.departure) {
-        (Role::Observer { unchanged_since }, _) => {
-            // All observers may look for a leader at once, and for a long time.
+        (WitnessRole::Observer { unchanged_since }, _) => {
+            // All observers may be looking for a leader at once, and for a long time, so they back off.
             let interval = ((known_at - unchanged_since) / 4).clamp(READ_INTERVAL, pace.slowest);
-            Some((known_at + pace.spread(interval.max(pace.crowd)), Step::Read))
+            Some(Planned::read(known_at + pace.spread(interval.max(pace.crowd))))
         }
         (_, Some(Departure::Silent)) => None,
-        (_, Some(Departure::LastWrite(purpose))) => Some((now, Step::Write(purpose))),
-        _ if facts.is_empty => Some((now, Step::Write(Purpose::Fill))),
-        (Role::Leader { renewal: Some(next) }, None) => Some(renew(facts, known_at, next)),
-        (Role::Leader { renewal: None } | Role::Seeker { .. }, None) => Some(seek(facts, known_at)),
-        (Role::Follower { .. }, None) if !facts.may_write => Some((now, Step::Check)),
-        (Role::Follower { doubt }, None) => {
-            let Doubt { since, is_urgent } = doubt?;
+        (_, Some(Departure::LastWrite(purpose))) => Some(Planned::write(now, purpose)),
+        _ if facts.is_empty => Some(Planned::write(now, Purpose::Fill)),
+        (WitnessRole::Leader { renewal: Some(next) }, None) => Some(renew(facts, known_at, next)),
+        (WitnessRole::Leader { renewal: None } | WitnessRole::Seeker { .. }, None) => {
+            Some(seek(facts, known_at))
+        }
+        (WitnessRole::Follower { .. }, None) if !facts.may_write => Some(Planned::check(now)),
+        (WitnessRole::Follower { recheck }, None) => {
+            let Recheck { since, is_urgent } = recheck?;
             let interval = if is_urgent { Duration::ZERO } else { pace.routine() };
-            Some((known_at.max(since) + interval, Step::Read))
+            Some(Planned::read(known_at.max(since) + interval))
         }
     }
 }
 
-/// The records of runs only bring the routine write forward. A slow witness gets no further write, because an urgent
-/// write would have to wait for it.
+/// Plans a leader's next write.
 fn renew(facts: &Facts, known_at: Instant, renewal: Renewal) -> Planned {
-    let at = match renewal.written_at {
-        Some(at) if renewal.has_unwritten_runs && known_at - at <= FAST_WRITE => {
-            at + facts.pace.write.min(RUNS_INTERVAL)
-        }
-        Some(at) => at + facts.pace.write,
-        None => facts.now,
+    let Some(written_at) = renewal.written_at else {
+        return Planned::write(facts.now, renewal.purpose);
     };
-    (at, Step::Write(renewal.purpose))
+
+    // Run records only bring the routine write forward. A slow witness gets no extra write, because an urgent
+    // write would have to wait for it.
+    let is_fast = known_at - written_at <= FAST_WRITE;
+    let interval = if renewal.has_unwritten_runs && is_fast {
+        facts.pace.write.min(RUNS_INTERVAL)
+    } else {
+        facts.pace.write
+    };
+    Planned::write(written_at + interval, renewal.purpose)
 }
 
+/// Plans the next call of a node that is watching a record that it may have to take over.
 fn seek(facts: &Facts, known_at: Instant) -> Planned {
     let next_read = known_at + READ_INTERVAL;
     if facts.may_take_over && facts.now < next_read {
-        (facts.now, Step::Write(Purpose::TakeOver))
+        Planned::write(facts.now, Purpose::TakeOver)
     } else if facts.may_write {
-        (next_read, Step::Read)
+        Planned::read(next_read)
     } else {
-        (facts.now, Step::Check)
+        Planned::check(facts.now)
     }
 }
 
-/// Returns the pause after the last call without success. A leader tries again soon. So do a standby that has to
-/// promote itself, and a node that has only lost a race. The longer the witness fails, the less often the other nodes
-/// call it.
+/// Returns how long to pause after the last unsuccessful call.
 fn pause(facts: &Facts) -> Duration {
     let Facts { pace, misses, .. } = *facts;
     if misses.count == 0 {
         return Duration::ZERO;
     }
-    let second = READ_INTERVAL.min(pace.write);
-    let soon = Backoff::new(FIRST_PAUSE, second).delay_after(misses.count - 1);
+
+    // A node that has only lost a race retries soon.
+    let short_interval = READ_INTERVAL.min(pace.write);
+    let soon = Backoff::new(FIRST_PAUSE, short_interval).delay_after(misses.count - 1);
     let Some(failing_since) = misses.failing_since else {
         return soon;
     };
-    let at_most = |longest| pace.spread(((misses.last_at - failing_since) / 4).clamp(second, longest));
-    let must_promote = facts.watch.and_then(|watch| watch.promotes_at) == Some(facts.now);
+
+    // So does a standby that has to promote itself.
+    if facts
+        .watch
+        .is_some_and(|watch| watch.promotes_at == Some(facts.now))
+    {
+        return short_interval;
+    }
+
+    // Apart from the leader, nodes call less and less often the longer the witness fails.
+    let failing_for = misses.last_at - failing_since;
+    let at_most = |longest| pace.spread((failing_for / 4).clamp(short_interval, longest));
     match facts.role {
-        _ if must_promote => second,
-        Role::Leader { .. } => soon,
-        Role::Seeker { is_seated: true } => at_most(pace.write),
-        Role::Seeker { is_seated: false } | Role::Observer { .. } => at_most(pace.slowest),
-        Role::Follower { .. } => pace.routine(),
+        WitnessRole::Leader { .. } => soon,
+        WitnessRole::Seeker { is_seated: true } => at_most(pace.write),
+        WitnessRole::Seeker { is_seated: false } | WitnessRole::Observer { .. } => at_most(pace.slowest),
+        WitnessRole::Follower { .. } => pace.routine(),
     }
 }

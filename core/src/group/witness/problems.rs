@@ -1,4 +1,4 @@
-//! The problems with the witness that a node reports.
+//! Works out which witness problem a node reports.
 
 use super::call::timeout;
 use super::{leader_mandate_left, rewritten_within, transfer};
@@ -29,26 +29,45 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
     }
 }
 
-/// Returns whether the witness fails for this leader, or has failed for the leader before it.
+/// Returns whether the witness is failing for this leader, or failed for its predecessor.
 pub(in crate::group) fn is_troubled(view: &View<'_>) -> bool {
     error(view).is_some() || view.witness.failures.has_leader_failed()
 }
 
-/// Returns the failure of the witness, for this node or for its leader.
+/// Returns the witness failure that affects this node or its leader, if there is one.
 pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
-    // An observer stops to read when it hears a leader, so its last failure may be old.
-    let own = error(view).filter(|_| view.raft.is_eligible() || !view.is_served());
-    let (error, locks_lost_in) = match (view.locks.mandate_left(view.now), leader_mandate_left(view)) {
-        _ if view.mode() != LockMode::Witness => return None,
-        (Some(_), _) if !is_troubled(view) => return None,
-        (Some(left), _) => (own.unwrap_or(LEADER_FAILS), Some(left)),
-        (None, Some(left)) => (own.unwrap_or(LEADER_FAILS), Some(left)),
-        (None, None) if view.witness.failures.has_leader_failed() && !view.has_sighting() => {
-            (own.unwrap_or(LEADER_FAILS), Some(Duration::ZERO))
-        }
-        (None, None) if view.is_served() => (own?, None),
-        (None, None) => (own?, Some(Duration::ZERO)),
+    if view.mode() != LockMode::Witness {
+        return None;
+    }
+
+    // An observer stops reading once it hears a leader, so its last error may be out of date.
+    let own_error = if view.raft.is_eligible() || !view.is_served() {
+        error(view)
+    } else {
+        None
     };
+
+    // If the leader is affected, the locks last as long as its mandate.
+    let mandate_left = if let Some(left) = view.locks.mandate_left(view.now) {
+        if !is_troubled(view) {
+            return None;
+        }
+        Some(left)
+    } else if let Some(left) = leader_mandate_left(view) {
+        Some(left)
+    } else if view.witness.failures.has_leader_failed() && !view.has_sighting() {
+        Some(Duration::ZERO)
+    } else {
+        None
+    };
+
+    // Otherwise only this node's own error counts, and it only affects locks if there is no leader.
+    let (error, locks_lost_in) = match mandate_left {
+        Some(left) => (own_error.unwrap_or(LEADER_FAILS), Some(left)),
+        None if view.is_served() => (own_error?, None),
+        None => (own_error?, Some(Duration::ZERO)),
+    };
+
     let error = match view.locks.witness().record() {
         Some(record) if view.witness.has_copy() => format!(
             "the record of this node is a copy of the one that {} writes. For another service, use another key. \
@@ -60,8 +79,10 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
     Some(ConsensusProblem::WitnessFails { error, locks_lost_in })
 }
 
-/// Returns whether the witness fails for all replicas. A leader finds that when half of its mandate is gone and no
-/// replica can take its place. Its followers pass the news on.
+/// Returns whether the witness is failing for all replicas.
+///
+/// A leader concludes this when half of its mandate is gone and no replica can take its place. Its followers
+/// pass the news on.
 pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
     if view.raft.leadership().is_some() {
         // The other replicas need some time to try the witness.
@@ -71,6 +92,7 @@ pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
             && error(view).is_some()
             && !transfer::yields(view);
     }
+
     let last = view
         .raft
         .leader()
@@ -78,26 +100,31 @@ pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
     last.is_some_and(|last| last.has_outage)
 }
 
-/// Returns the problem of a node that hears of no leader, if a leader keeps rewriting the record.
+/// Returns the problem of a node that hears of no leader, even though one keeps rewriting the record.
 pub(in crate::group) fn unreachable_leader(view: &View<'_>) -> Option<ConsensusProblem> {
     let record = view.locks.witness().record()?;
-    if view.now - view.witness.knowledge.changed_at()? >= rewritten_within(record.hold)
-        || record.group.is_none()
-    {
+    let unchanged_for = view.now - view.witness.knowledge.changed_at()?;
+    if unchanged_for >= rewritten_within(record.hold) || record.group.is_none() {
         return None;
     }
+
+    // Report the cause if it is known.
     if let Some(name) = record.other_cluster(view.config) {
         let cluster_name = name.into();
         return Some(ConsensusProblem::WitnessShared { cluster_name });
     }
-    if let Some(&(id, NotReady::OtherSettings { .. })) = view.witness.seats.obstacle() {
-        return Some(ConsensusProblem::Refused(BootstrapRefusal::OtherSettings { id }));
+    if let Some(obstacle) = view.witness.seats.obstacle()
+        && matches!(obstacle.reason, NotReady::OtherSettings { .. })
+    {
+        let refusal = BootstrapRefusal::OtherSettings { id: obstacle.seat };
+        return Some(ConsensusProblem::Refused(refusal));
     }
+
     let coordinator = record.writer();
     Some(ConsensusProblem::CoordinatorUnreachable { coordinator })
 }
 
-/// Returns the problem of a node whose record was copied, while a process with the copy makes itself known.
+/// Returns the problem of a node whose record was copied, while it hears from a process with the copy.
 pub(in crate::group) fn copy_elsewhere(view: &View<'_>) -> Option<ConsensusProblem> {
     let addr = view.witness.copy_at(view.now)?;
     Some(ConsensusProblem::WitnessCopied { addr })

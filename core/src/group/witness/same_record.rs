@@ -1,30 +1,38 @@
-//! Notices that a voter and its leader use different records, such as the same path on two machines.
+//! Detects that a voter and its leader use different records, such as the same path on two machines.
 //!
-//! The proof assumes one record. This check only limits the damage if that assumption is broken.
+//! The proof assumes a single record. This check only limits the damage if that assumption is broken.
 
 use crate::base::{Duration, GroupId, Instant, NodeId};
 use alloc::collections::BTreeSet;
 
-/// Maximum number of replicas that are remembered. A group has fewer replicas with a log.
+/// Maximum number of replicas to remember. A group has fewer replicas with a log than this.
 const MAX_REPLICAS: usize = 64;
 
-/// The group of a leader that this node has heard of, but has not read in its record.
+/// The leader that this node currently hears of.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HeardLeader {
+    pub(super) group: GroupId,
+    /// Whether the leader is renewing its mandate.
+    pub(super) renews: bool,
+}
+
+/// A group whose leader this node has heard of, but which it has not yet seen in its record.
 #[derive(Clone, Copy, Debug)]
 struct Awaited {
     group: GroupId,
     since: Instant,
     /// When this node last heard of the leader.
     heard_at: Instant,
-    /// Whether the leader renews its mandate at present.
+    /// Whether the leader is currently renewing its mandate.
     renews: bool,
-    /// The first read without the group, since the leader has renewed its mandate without a break.
+    /// When a read first lacked the group. Reset whenever the leader stops renewing its mandate.
     missing_since: Option<Instant>,
 }
 
-/// The comparison of this node's record with the leaders that it hears of.
+/// Compares this node's record with the leaders that it hears of.
 #[derive(Debug, Default)]
 pub(super) struct SameRecord {
-    /// The last group of a leader that the record has named.
+    /// The most recent group that both had a leader and was named in the record.
     confirmed: Option<GroupId>,
     awaited: Option<Awaited>,
     /// The replicas of the awaited group that have not said goodbye.
@@ -33,14 +41,16 @@ pub(super) struct SameRecord {
 }
 
 impl SameRecord {
-    /// Returns whether the record has not named the group of a leader for `max_ttl`, while that leader renewed its
-    /// mandate. Stale reads can cause that too, so it ends when the record names the group. It also ends when all replicas of
-    /// that group have said goodbye.
+    /// Returns whether the record has failed to name a leader's group for `max_ttl`, while that leader kept
+    /// renewing its mandate.
+    ///
+    /// Stale reads can cause this too, so it ends as soon as the record names the group. It also ends when
+    /// all of that group's replicas have said goodbye.
     pub(super) const fn differs(&self) -> bool {
         self.differs
     }
 
-    /// Returns since when this node has to find a group in its record.
+    /// Returns since when this node has been waiting for a group to appear in its record.
     pub(super) fn awaited_since(&self) -> Option<Instant> {
         self.awaited.map(|awaited| awaited.since)
     }
@@ -49,7 +59,7 @@ impl SameRecord {
         self.awaited.map(|awaited| awaited.group)
     }
 
-    /// Records members that have the log of the awaited group.
+    /// Records members that have the awaited group's log.
     pub(super) fn add_replicas(&mut self, replicas: impl IntoIterator<Item = NodeId>) {
         for replica in replicas {
             if self.replicas.len() < MAX_REPLICAS {
@@ -58,19 +68,25 @@ impl SameRecord {
         }
     }
 
-    /// Records the goodbye of a member. Silence is no evidence, because replicas that are cut off go on with their record.
+    /// Records a member's goodbye. Silence is no evidence, because partitioned replicas keep their record.
     pub(super) fn on_goodbye(&mut self, member: NodeId) {
-        if self.replicas.remove(&member) && self.replicas.is_empty() {
-            self.differs = false;
-            // The last sighting of the leader outlasts its goodbye.
-            self.awaited
-                .iter_mut()
-                .for_each(|awaited| awaited.missing_since = None);
+        let was_replica = self.replicas.remove(&member);
+        if !was_replica || !self.replicas.is_empty() {
+            return;
+        }
+
+        self.differs = false;
+
+        // The leader's last sighting outlasts its goodbye, so restart the count.
+        if let Some(awaited) = &mut self.awaited {
+            awaited.missing_since = None;
         }
     }
 
-    /// Returns whether this node may take its record over. With one record, the wait for `max_ttl` costs nothing,
-    /// because the record of the awaited group has to be waited for as well.
+    /// Returns whether this node may take over its record.
+    ///
+    /// With a single record, waiting for `max_ttl` costs nothing, because the awaited group's record has to
+    /// be waited out anyway.
     pub(super) fn allows_takeover(&self, now: Instant, max_ttl: Duration) -> bool {
         !self.differs
             && self
@@ -78,12 +94,16 @@ impl SameRecord {
                 .is_none_or(|awaited| now - awaited.heard_at >= max_ttl)
     }
 
-    /// Records the leader that this node hears of: its group, and whether it renews its mandate.
-    pub(super) fn hear(&mut self, now: Instant, leader: Option<(GroupId, bool)>, in_record: Option<GroupId>) {
-        let renews = leader.is_some_and(|(_, renews)| renews);
-        match leader.map(|(group, _)| group) {
-            Some(group) if Some(group) == in_record => return self.confirm(group),
-            Some(group) if Some(group) != self.confirmed => {
+    /// Records which leader this node hears of, if any. `in_record` is the group that its record names.
+    pub(super) fn hear(&mut self, now: Instant, leader: Option<HeardLeader>, in_record: Option<GroupId>) {
+        if let Some(HeardLeader { group, renews }) = leader {
+            if Some(group) == in_record {
+                self.confirm(group);
+                return;
+            }
+
+            // A group that the record has named before needs no further proof.
+            if Some(group) != self.confirmed {
                 let known = self.awaited.filter(|awaited| awaited.group == group);
                 self.awaited = Some(Awaited {
                     group,
@@ -93,25 +113,29 @@ impl SameRecord {
                     missing_since: known.and_then(|known| known.missing_since),
                 });
             }
-            _ => {}
         }
+
+        // A read without the group only counts while its leader is known to be writing.
         if let Some(awaited) = &mut self.awaited {
-            awaited.renews = leader == Some((awaited.group, true));
-            awaited.missing_since.take_if(|_| !awaited.renews);
+            awaited.renews = leader.is_some_and(|leader| leader.group == awaited.group && leader.renews);
+            if !awaited.renews {
+                awaited.missing_since = None;
+            }
         }
     }
 
     /// Records a successful read.
     pub(super) fn on_read(&mut self, now: Instant, in_record: Option<GroupId>, max_ttl: Duration) {
-        match &mut self.awaited {
-            Some(awaited) if Some(awaited.group) == in_record => {
-                let group = awaited.group;
-                self.confirm(group);
-            }
-            Some(awaited) if awaited.renews => {
-                self.differs |= now - *awaited.missing_since.get_or_insert(now) >= max_ttl;
-            }
-            _ => {}
+        let Some(awaited) = &mut self.awaited else {
+            return;
+        };
+
+        let group = awaited.group;
+        if Some(group) == in_record {
+            self.confirm(group);
+        } else if awaited.renews {
+            let missing_since = *awaited.missing_since.get_or_insert(now);
+            self.differs |= now - missing_since >= max_ttl;
         }
     }
 
@@ -133,7 +157,11 @@ mod tests {
     /// Hears of the leader of group 1 and reads the record, once in each of these seconds.
     fn run(check: &mut SameRecord, seconds: core::ops::Range<u64>, renews: bool, in_record: Option<GroupId>) {
         for now in seconds.map(|second| Instant::from_millis(second * 1000)) {
-            check.hear(now, Some((group_of(1), renews)), None);
+            let leader = HeardLeader {
+                group: group_of(1),
+                renews,
+            };
+            check.hear(now, Some(leader), None);
             check.on_read(now, in_record, MAX_TTL);
         }
     }

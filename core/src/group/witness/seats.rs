@@ -1,7 +1,8 @@
 //! Finds the cluster through the seats that the record lists.
 //!
-//! An address in a record soon belongs to another process, and a copy of a record lists the seats of another service.
-//! So an answer counts only if it comes from the listed process, and that process writes to this very record.
+//! An address in a record is soon reused by another process, and a copied record lists another service's
+//! seats. So an answer only counts if it comes from the listed process, and that process writes to this very
+//! record.
 
 use crate::base::{NodeId, NotReady, RecordVersion, RejectReason};
 use crate::locks::WitnessRecord;
@@ -10,30 +11,38 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
-/// The decision about a process that has answered a dial.
+/// What to do with a process that has answered a dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Accept,
     Refuse,
-    /// Refuse the process, but read at once: the record may only be one write old.
+    /// Refuse the process, but read again immediately, because the record may be just one write behind.
     RefuseAndRead,
 }
 
-/// The dials to the seats of the record. All entries are about seats of the last two records, which bounds them.
+/// A seat of this service that does not let this node join.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Obstacle {
+    pub(super) seat: NodeId,
+    pub(super) reason: NotReady,
+}
+
+/// The dials to the record's seats. Its size is bounded by the seats in the last two records.
 #[derive(Debug, Default)]
 pub(super) struct SeatDials {
     due: Vec<SocketAddr>,
-    /// The addresses that are useless until another record lists them.
+    /// The addresses that are not worth dialling until another record lists them.
     useless: BTreeSet<SocketAddr>,
     /// The processes that were accepted since the last read. Their other addresses are refused.
     accepted: BTreeSet<NodeId>,
-    /// The answers since the last read that the record did not cover.
+    /// The versions in answers since the last read that the record did not cover.
     uncovered: BTreeMap<NodeId, RecordVersion>,
-    /// The same from before the last read. A slow witness never covers the newest answer, so these count too. Older
-    /// answers do not, because a copy that is restored again would cover them.
+    /// The same, from before the last read.
+    ///
+    /// A slow witness never covers the newest answer, so these count too. Older answers do not, because a
+    /// copy that is restored again would cover them.
     earlier: BTreeMap<NodeId, RecordVersion>,
-    /// A seat of this service that does not let this node join, and the reason.
-    obstacle: Option<(NodeId, NotReady)>,
+    obstacle: Option<Obstacle>,
 }
 
 impl SeatDials {
@@ -41,56 +50,69 @@ impl SeatDials {
         self.due.pop()
     }
 
-    pub(super) const fn obstacle(&self) -> Option<&(NodeId, NotReady)> {
+    pub(super) const fn obstacle(&self) -> Option<&Obstacle> {
         self.obstacle.as_ref()
     }
 
-    /// Handles a record that differs from the record before.
+    /// Handles a record that differs from the previous one.
     pub(super) fn on_new_record(&mut self, record: Option<&WitnessRecord>) {
-        let is_listed = |id: &NodeId| record.is_some_and(|record| record.lists(*id));
         self.useless.clear();
-        self.obstacle.take_if(|(id, _)| !is_listed(id));
+
+        if let Some(obstacle) = &self.obstacle
+            && !record.is_some_and(|record| record.lists(obstacle.seat))
+        {
+            self.obstacle = None;
+        }
     }
 
-    /// Handles the end of a read, with or without success.
+    /// Handles the end of a read, whether or not it succeeded.
     pub(super) fn on_read(&mut self) {
         self.accepted.clear();
         self.earlier = core::mem::take(&mut self.uncovered);
     }
 
-    /// Makes a dial to each of these addresses due, in this order.
+    /// Schedules a dial to each of these addresses, in this order.
     pub(super) fn dial(&mut self, addrs: impl DoubleEndedIterator<Item = SocketAddr>) {
         self.due = addrs.rev().filter(|addr| !self.useless.contains(addr)).collect();
     }
 
-    /// Decides about a process that has answered.
+    /// Decides whether to accept a process that has answered.
     pub(super) fn judge(&mut self, record: &WitnessRecord, answer: &DialAnswer) -> Verdict {
         let DialAnswer {
             peer, addr, version, ..
         } = *answer;
+
+        // The address may have passed to another process.
         if !record.lists(peer) {
             self.give_up(record, addr);
             return Verdict::Refuse;
         }
+
+        // A record that is behind the seat's writes is either stale or a copy. Only hurry the next read for
+        // the first such answer from a group.
         let earlier = self.earlier.get(&peer).copied();
-        if !earlier
-            .into_iter()
-            .chain([version])
-            .any(|it| record.version().covers(it))
-        {
-            let last = self.uncovered.insert(peer, version).or(earlier);
-            return match last {
+        let covers = |answered| record.version().covers(answered);
+        if !earlier.is_some_and(covers) && !covers(version) {
+            let previous = self.uncovered.insert(peer, version);
+            return match previous.or(earlier) {
                 Some(last) if last.group == version.group => Verdict::Refuse,
                 _ => Verdict::RefuseAndRead,
             };
         }
+
+        // The seat shares this node's record, so a mismatch in the settings is worth reporting.
         if let Some(reason) = answer.mismatch {
             self.give_up(record, addr);
-            self.obstacle = Some((peer, NotReady::OtherSettings { addr, reason }));
+            self.obstacle = Some(Obstacle {
+                seat: peer,
+                reason: NotReady::OtherSettings { addr, reason },
+            });
             return Verdict::Refuse;
         }
+
         self.obstacle = None;
-        if self.accepted.insert(peer) {
+        let is_first_address = self.accepted.insert(peer);
+        if is_first_address {
             Verdict::Accept
         } else {
             Verdict::Refuse
@@ -107,7 +129,10 @@ impl SeatDials {
     ) {
         self.give_up(record, addr);
         if reason == RejectReason::Full && record.lists(peer) {
-            self.obstacle = Some((peer, NotReady::Rejected { addr, reason }));
+            self.obstacle = Some(Obstacle {
+                seat: peer,
+                reason: NotReady::Rejected { addr, reason },
+            });
         }
     }
 
@@ -181,6 +206,7 @@ mod tests {
         seats.on_read();
         assert_eq!(seats.judge(&listing(10), &answer(1, 1, 20)), RefuseAndRead);
     }
+
     #[test]
     fn address_of_other_process_is_not_dialled_until_record_changes() {
         let mut seats = SeatDials::default();
@@ -202,7 +228,10 @@ mod tests {
         assert_eq!(seats.judge(&listing(6), &answer), Refuse);
         assert!(matches!(
             seats.obstacle(),
-            Some((_, NotReady::OtherSettings { .. }))
+            Some(Obstacle {
+                reason: NotReady::OtherSettings { .. },
+                ..
+            })
         ));
         seats.on_new_record(None);
         assert_eq!(seats.obstacle(), None);

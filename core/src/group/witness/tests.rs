@@ -157,7 +157,7 @@ fn invalid_record_is_read_rarely_when_another_node_leads() {
         state.on_sighting(cx, sighting, Duration::ZERO)
     });
     let view = view!(alone.node.state, alone.now, &alone.node.config);
-    let (at, step) = next_call(view, None, None).unwrap();
+    let Planned { at, step } = next_call(view, None, None).unwrap();
     let pause = at - view.witness.knowledge.known_at().unwrap();
     // The routine interval is 1 s, and this node adds a little to it. A node without a leader adds nothing.
     assert!(step == Step::Read && pause.as_micros() == 1_000_976, "{pause:?}");

@@ -1,15 +1,16 @@
-//! Notices that the record of a node is a copy: other nodes know of writes that it does not show.
+//! Detects that a node's record is a copy, because other nodes know of writes that it does not show.
 //!
-//! The proof assumes one record that never goes back. This check only limits the damage if that assumption is broken.
+//! The proof assumes a single record that is never rolled back. This check only limits the damage if that
+//! assumption is broken.
 
 use crate::base::{GroupId, RecordVersion};
 use crate::locks::WitnessRecord;
 
-/// Number of times that the writes have to go on while the record stands still, before it counts as a copy. Writes that
-/// a failover has undone can still be heard of once.
+/// How many times the known version must rise while the record stands still before it counts as a copy.
+/// Writes that a failover has undone can still be heard of once.
 const RISES_OF_COPY: u8 = 2;
 
-/// Successive reads that were behind, and showed the same record.
+/// A run of consecutive reads that were behind and showed the same record.
 #[derive(Clone, Copy, Debug)]
 struct Lag {
     nonce: u128,
@@ -19,12 +20,12 @@ struct Lag {
     rises: u8,
 }
 
-/// The writes of one group that this node knows of, compared with its reads.
+/// Compares this node's reads with the writes that it knows one group to have made.
 #[derive(Debug, Default)]
 pub(super) struct Versions {
     /// The newest version that this node has read, written or heard.
     newest: RecordVersion,
-    /// The value of `newest` when the last read was sent. A slow read may miss the writes that are heard of later.
+    /// The value of `newest` when the last read was sent. A slow read may miss writes heard of later.
     before_read: RecordVersion,
     lag: Option<Lag>,
     /// Whether this node has seen a write of the group arrive in its record.
@@ -37,8 +38,8 @@ impl Versions {
         self.newest
     }
 
-    /// Returns whether the last read has missed a write that this node knew of before. That read was stale, the record
-    /// is a copy, or the witness has undone writes.
+    /// Returns whether the last read missed a write that this node already knew of. Either that read was
+    /// stale, or the record is a copy, or the witness has undone writes.
     pub(super) const fn is_behind(&self) -> bool {
         self.lag.is_some()
     }
@@ -47,16 +48,18 @@ impl Versions {
         self.lag.is_some_and(|lag| lag.rises >= RISES_OF_COPY)
     }
 
-    /// Returns whether a further read could show that the record is a copy, or that it is no copy.
+    /// Returns whether another read could show that the record is, or is not, a copy.
     pub(super) fn needs_read(&self, record: &WitnessRecord) -> bool {
         self.is_behind() || (!self.has_advanced && self.newest.is_ahead_of(record.version()))
     }
 
-    /// Follows the group of this node, or else the group of its record, and learns the version of that record.
+    /// Follows this node's group or, failing that, its record's group, and learns the record's version.
     pub(super) fn follow(&mut self, own: Option<GroupId>, record: Option<&WitnessRecord>) {
         let Some(group) = own.or(record.and_then(|record| record.group)) else {
             return;
         };
+
+        // Versions of different groups cannot be compared, so start afresh.
         let first = RecordVersion::new(Some(group), 0);
         if first.group != self.newest.group {
             *self = Self {
@@ -64,6 +67,7 @@ impl Versions {
                 ..Self::default()
             };
         }
+
         if let Some(record) = record {
             self.hear(record.version());
         }
@@ -84,21 +88,26 @@ impl Versions {
 
     /// Records the result of a read. `before` is the version of the record that this node had until now.
     pub(super) fn on_read(&mut self, before: RecordVersion, record: Option<&WitnessRecord>) {
-        let (heard, earlier) = (self.before_read, self.lag.take());
+        let earlier = self.lag.take();
         let Some(record) = record else {
             return;
         };
         self.has_advanced |= record.version().is_ahead_of(before);
-        if heard.is_ahead_of(record.version()) {
-            let nonce = record.nonce;
-            let rises = match earlier {
-                Some(lag) if lag.nonce == nonce => {
-                    lag.rises.saturating_add(heard.is_ahead_of(lag.heard).into())
-                }
-                _ => 0,
-            };
-            self.lag = Some(Lag { nonce, heard, rises });
+
+        let heard = self.before_read;
+        if !heard.is_ahead_of(record.version()) {
+            return;
         }
+
+        // Reads that are merely stale move on to other records, which restarts the count.
+        let nonce = record.nonce;
+        let rises = match earlier {
+            Some(lag) if lag.nonce != nonce => 0,
+            Some(lag) if heard.is_ahead_of(lag.heard) => lag.rises.saturating_add(1),
+            Some(lag) => lag.rises,
+            None => 0,
+        };
+        self.lag = Some(Lag { nonce, heard, rises });
     }
 
     pub(super) const fn on_written(&mut self) {
@@ -126,7 +135,8 @@ mod tests {
     #[test]
     fn record_is_copy_when_it_stands_still_while_number_rises_twice() {
         let mut versions = after_first_read();
-        // Each row has the number that is heard, the number that is then read, and whether that is behind and a copy.
+        // Each row has the number that is heard, the number that is then read, and whether that is behind and
+        // a copy.
         for (heard, read, expected) in [
             (5, 5, (false, false)),
             (9, 5, (true, false)),

@@ -1,18 +1,18 @@
-//! The wait for a takeover begins again when an unchanged record is no sign that its leader has stopped.
+//! Restarts the wait for a takeover when an unchanged record is no evidence that its leader has stopped.
 //!
-//! A later takeover is always safe, so the proof needs nothing of this.
+//! A later takeover is always safe, so the proof needs none of this.
 
 use crate::base::Instant;
 use crate::locks::Service;
 
-/// Maximum number of restarts after failed reads, for one record. Without a limit, a witness that fails every few
-/// seconds would prevent each takeover.
+/// Maximum number of restarts after failed reads, per record. Without a limit, a witness that fails every few
+/// seconds would prevent any takeover.
 const MAX_BLIND_RESTARTS: u8 = 2;
 
-/// Maximum number of restarts for a leader that lives and cannot write. It may be unable to hand over.
+/// Maximum number of restarts for a leader that is alive but cannot write. It may be unable to hand over.
 const MAX_POSTPONEMENTS: u8 = 2;
 
-/// The restarts of the wait for the record that this node has. A new value begins with each record.
+/// The restarts of the wait for this node's current record. Reset with each new record.
 #[derive(Debug, Default)]
 pub(super) struct TakeoverWait {
     restarted_at: Option<Instant>,
@@ -22,7 +22,7 @@ pub(super) struct TakeoverWait {
 }
 
 impl TakeoverWait {
-    /// Returns when the wait ends; `None` if this node has no record to replace.
+    /// Returns when the wait ends, or `None` if this node has no record to replace.
     pub(super) fn end(&self, locks: &Service) -> Option<Instant> {
         let arrived = locks.witness().arrived()?;
         let delay = self.restarted_at.unwrap_or(arrived) - arrived;
@@ -33,13 +33,15 @@ impl TakeoverWait {
         self.restarted_at.is_some()
     }
 
-    /// Begins the wait again, for example because another node knows of a later write.
+    /// Restarts the wait, for example because another node knows of a later write.
     pub(super) const fn restart(&mut self, now: Instant) {
         self.restarted_at = Some(now);
     }
 
-    /// Begins the wait again, because the leader of the record lives. A takeover that hangs in the witness would otherwise land
-    /// at the end of an outage, and end a group that could go on.
+    /// Restarts the wait because the record's leader is alive.
+    ///
+    /// A takeover that hangs in the witness would otherwise land at the end of an outage, and end a group
+    /// that could have gone on.
     pub(super) const fn postpone(&mut self, now: Instant) {
         if self.postponements < MAX_POSTPONEMENTS {
             self.postponements += 1;
@@ -51,7 +53,8 @@ impl TakeoverWait {
         self.has_read_failed = true;
     }
 
-    /// Records a read of the same record. While reads failed, the leader may have written to a server that is now gone.
+    /// Records a read of the same record, and restarts the wait if reads were failing. During that time, the
+    /// leader may have written to a server that is now gone.
     pub(super) const fn on_read(&mut self, now: Instant) {
         if self.has_read_failed && self.blind_restarts < MAX_BLIND_RESTARTS {
             self.blind_restarts += 1;

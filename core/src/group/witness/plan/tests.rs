@@ -4,8 +4,8 @@ use Purpose::{Fill, NameStandby, Promote, Release, TakeOver};
 use Step::{Check, Read, Write};
 
 const NOW: u64 = 100_000;
-const SEEKER: Role = Role::Seeker { is_seated: false };
-const FOLLOWER: Role = Role::Follower { doubt: None };
+const SEEKER: WitnessRole = WitnessRole::Seeker { is_seated: false };
+const FOLLOWER: WitnessRole = WitnessRole::Follower { recheck: None };
 
 /// Returns the instant that is this number of milliseconds after now.
 const fn at(millis: i64) -> Instant {
@@ -13,7 +13,7 @@ const fn at(millis: i64) -> Instant {
 }
 
 /// Returns a node with a `max_ttl` of 30 s that has read the record 100 ms ago, and may write.
-fn node(role: Role) -> Facts {
+fn node(role: WitnessRole) -> Facts {
     Facts {
         now: at(0),
         pace: Pace::new(&Config::default(), 2, 0),
@@ -34,18 +34,18 @@ fn leader(written: Option<i64>, has_unwritten_runs: bool) -> Facts {
         written_at: written.map(at),
         has_unwritten_runs,
     });
-    node(Role::Leader { renewal })
+    node(WitnessRole::Leader { renewal })
 }
 
 fn doubting(is_urgent: bool) -> Facts {
     let since = at(-50);
-    let doubt = Some(Doubt { since, is_urgent });
-    node(Role::Follower { doubt })
+    let recheck = Some(Recheck { since, is_urgent });
+    node(WitnessRole::Follower { recheck })
 }
 
 fn observer(unchanged_since: i64) -> Facts {
     let unchanged_since = at(unchanged_since);
-    node(Role::Observer { unchanged_since })
+    node(WitnessRole::Observer { unchanged_since })
 }
 
 fn standby(heard: i64, promotes: Option<i64>) -> Facts {
@@ -73,7 +73,7 @@ fn next_call_follows_role() {
         (leader(None, false), Some((0, Write(NameStandby)))),
         (with(leader(None, false), |it| it.departure = Some(Departure::Silent)), None),
         (with(leader(None, false), |it| it.departure = Some(Departure::LastWrite(Release))), Some((0, Write(Release)))),
-        (node(Role::Leader { renewal: None }), Some((900, Read))),
+        (node(WitnessRole::Leader { renewal: None }), Some((900, Read))),
         (node(SEEKER), Some((900, Read))),
         (with(node(SEEKER), |it| it.may_write = false), Some((0, Check))),
         (with(node(SEEKER), |it| it.is_empty = true), Some((0, Write(Fill)))),
@@ -94,8 +94,10 @@ fn next_call_follows_role() {
         // The record is older than the last message of the leader.
         (standby(-50, Some(0)), Some((450, Read))),
     ];
+
     for (facts, expected) in table {
-        assert_eq!(next_call(&facts), expected.map(|(millis, step)| (at(millis), step)), "{facts:?}");
+        let expected = expected.map(|(millis, step)| Planned { at: at(millis), step });
+        assert_eq!(next_call(&facts), expected, "{facts:?}");
     }
 }
 
@@ -112,7 +114,12 @@ fn pause_after_miss_follows_role() {
         (node(SEEKER), 1, Some(0), 1_000),
         (node(SEEKER), 9, Some(20_000), 5_000),
         (node(SEEKER), 9, Some(60_000), 10_000),
-        (node(Role::Seeker { is_seated: true }), 9, Some(60_000), 3_000),
+        (
+            node(WitnessRole::Seeker { is_seated: true }),
+            9,
+            Some(60_000),
+            3_000,
+        ),
         (observer(0), 9, Some(60_000), 10_000),
     ] {
         let misses = Misses {
@@ -125,6 +132,6 @@ fn pause_after_miss_follows_role() {
             misses,
             ..facts
         };
-        assert_eq!(next_call(&facts), Some((at(pause), Read)), "{facts:?}");
+        assert_eq!(next_call(&facts), Some(Planned::read(at(pause))), "{facts:?}");
     }
 }
