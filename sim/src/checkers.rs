@@ -1,8 +1,8 @@
 //! Rules that must hold in every run, whatever goes wrong.
 //!
-//! Each checker is an [`Observer`] that checks one part of the protocol against the true events. Each rule has a name,
-//! and is counted. Rules about time apply only in ordinary runs, and only where no fault explains a delay.
-//! `docs/design/checkers.md` describes them.
+//! Each checker is an [`Observer`] that checks one part of the protocol against what really happened. Every
+//! rule has a name and a counter. Timing rules apply only in ordinary runs, and only when no fault explains
+//! the delay. See `docs/design/checkers.md` for an overview.
 
 // First, because the other modules use its macros.
 #[macro_use]
@@ -39,9 +39,11 @@ use truth::Shared;
 
 /// Returns one new instance of each checker.
 pub fn all() -> Vec<Box<dyn Observer>> {
-    let (truth, tally) = (Shared::default(), Tally::default());
+    let truth = Shared::default();
+    let tally = Tally::default();
     let consensus = consensus::Consensus::new(truth.clone(), tally.clone());
     let consensus: consensus::Shared = Rc::new(RefCell::new(consensus));
+
     vec![
         // First, because later checkers read its groups.
         Box::new(consensus.clone()),
@@ -53,12 +55,16 @@ pub fn all() -> Vec<Box<dyn Observer>> {
         Box::new(usage::Usage::default()),
         Box::new(promises::Promises::default()),
         Box::new(runs::Runs::new(consensus.clone(), tally.clone())),
-        Box::new(locks::Locks::new(truth.clone(), consensus.clone(), tally.clone())),
+        Box::new(locks::LockChecker::new(
+            truth.clone(),
+            consensus.clone(),
+            tally.clone(),
+        )),
         Box::new(witness::Witness::new(consensus.clone(), tally.clone())),
         Box::new(standby::Standby::new(tally.clone())),
         Box::new(premises::Premises::new(consensus)),
         Box::new(Coverage::new(tally)),
-        // Last, so that all others see the state before the event.
+        // Last, so that the other checkers see the disturbances as they were before the event.
         Box::new(TruthRecorder(truth)),
     ]
 }
@@ -98,6 +104,7 @@ impl Interval {
         if now < self.next {
             return false;
         }
+
         self.next = now + self.period;
         true
     }
@@ -116,7 +123,7 @@ fn ago(now: Instant, then: Instant) -> String {
     format!("{:.3} s ago", now.saturating_since(then).as_secs_f64())
 }
 
-/// Returns the element at an index. Fills the list with defaults up to it if necessary.
+/// Returns the element at `index`, first growing the list with default values if it is too short.
 fn slot<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
     if list.len() <= index {
         list.resize_with(index + 1, T::default);

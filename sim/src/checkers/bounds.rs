@@ -1,31 +1,34 @@
-//! Limits for the work of a process: wake-ups and datagrams.
+//! Limits on the work that a process does, measured in wake-ups and datagrams.
 
 #[cfg(test)]
 mod tests;
 
 use super::truth::Shared;
 use super::{Interval, slot};
-use crate::observe::{Command, Observer, Provenance, SimEvent};
+use crate::observe::{Command, Datagram, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{Duration, Instant, MAX_DATAGRAM, Target};
 
-/// Maximum wake-ups of a process at the same instant, without a datagram in between.
+/// Maximum number of times that a process may wake at one instant without receiving a datagram.
 const MAX_WAKES_AT_ONCE: u32 = 200;
-/// Additional wake-ups for each page of a list. A leader with the only seat answers its own user without a datagram.
+/// Extra wake-ups allowed per page of a listing. A leader that has the only seat answers its own application
+/// without a datagram.
 const WAKES_PER_PAGE: u32 = 2;
-/// Maximum datagrams per second of a node without messages, and the additional number for each member that it lists.
+/// Maximum datagrams per second for a node that sends no messages.
 const MAX_SENT_PER_SECOND: u64 = 3_000;
-const SENT_EACH: u64 = 100;
-/// Additional datagrams per second for each chunk of messages, about one kilobyte.
+/// Extra datagrams allowed per second for each member that the node lists.
+const SENT_PER_MEMBER: u64 = 100;
+/// Extra datagrams allowed per second for each chunk of message data, which is about one kilobyte.
 const SENT_PER_CHUNK: u64 = 16;
-/// Number of seconds for which messages count. They may be in transit for as long.
-const MESSAGES_COUNT: u64 = 30;
+/// Number of seconds for which a message raises the limit, since it may be in flight for that long.
+const MESSAGE_DECAY_SECS: u64 = 30;
 const SECOND: Duration = Duration::from_secs(1);
 
+/// The recent work of one process.
 #[derive(Debug, Default)]
 struct Load {
     sent: u64,
-    /// Chunks of messages that it had to send. The number decays over [`MESSAGES_COUNT`] seconds.
+    /// Chunks of message data that the process had to send. Decays over [`MESSAGE_DECAY_SECS`] seconds.
     chunks: u64,
     last_wake: Instant,
     wakes_at_once: u32,
@@ -46,21 +49,7 @@ impl Observer for Bounds {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         match *sim_event {
-            SimEvent::Sent { datagram, .. } => {
-                if let (Some(sender), Provenance::Original | Provenance::Altered) =
-                    (datagram.sender, datagram.provenance)
-                {
-                    slot(&mut self.loads, sender.0).sent += 1;
-                    let fits = datagram.len > 0 && datagram.len <= MAX_DATAGRAM;
-                    return check!(
-                        DatagramFits.unless(datagram.provenance != Provenance::Original),
-                        fits,
-                        "{sender} sent a datagram of {} bytes; at most {MAX_DATAGRAM} are allowed",
-                        datagram.len
-                    );
-                }
-                Ok(())
-            }
+            SimEvent::Sent { datagram, .. } => self.on_sent(datagram),
             SimEvent::Arrived { node, .. } => {
                 slot(&mut self.loads, node.0).wakes_at_once = 0;
                 Ok(())
@@ -85,6 +74,25 @@ impl Bounds {
         }
     }
 
+    fn on_sent(&mut self, datagram: &Datagram) -> Result<(), String> {
+        let Some(sender) = datagram.sender else {
+            return Ok(());
+        };
+        if !matches!(datagram.provenance, Provenance::Original | Provenance::Altered) {
+            return Ok(());
+        }
+
+        slot(&mut self.loads, sender.0).sent += 1;
+
+        let fits = datagram.len > 0 && datagram.len <= MAX_DATAGRAM;
+        check!(
+            DatagramFits.unless(datagram.provenance != Provenance::Original),
+            fits,
+            "{sender} sent a datagram of {} bytes; at most {MAX_DATAGRAM} are allowed",
+            datagram.len
+        )
+    }
+
     fn on_woke(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let now = world.now();
         let load = slot(&mut self.loads, node.0);
@@ -94,6 +102,7 @@ impl Bounds {
             1
         };
         load.last_wake = now;
+
         check!(
             NoBusyTimer,
             load.wakes_at_once <= MAX_WAKES_AT_ONCE,
@@ -111,6 +120,7 @@ impl Bounds {
             let load = slot(&mut self.loads, node.0);
             load.wakes_at_once = load.wakes_at_once.saturating_sub(WAKES_PER_PAGE);
         }
+
         let (len, targets) = match command {
             Command::Send {
                 to: Target::Node(_),
@@ -123,7 +133,8 @@ impl Bounds {
             }
             Command::Value { value, .. } => (value.len(), 1),
             Command::Answer { answer, .. } => (answer.as_ref().map_or(0, |reply| reply.len()), 1),
-            // A call, its reply, and an entry or a round are as much work as a small message to two members.
+            // A lock call, its reply and a log entry or quorum round cost as much as a small message to two
+            // members.
             Command::Lock { .. } | Command::ListLocks { .. } => (0, 2),
             _ => return,
         };
@@ -134,17 +145,24 @@ impl Bounds {
         let truth = self.truth.borrow();
         let now = world.now();
         let chunks: u64 = self.loads.iter().map(|load| load.chunks).sum();
+
         for (index, process) in world.processes() {
-            let Some(node) = process.node().filter(|_| process.ended.is_none()) else {
+            if process.ended.is_some() {
+                continue;
+            }
+            let Some(node) = process.node() else {
                 continue;
             };
+
             let load = slot(&mut self.loads, index.0);
             let sent = std::mem::take(&mut load.sent);
-            load.chunks = load.chunks * (MESSAGES_COUNT - 1) / MESSAGES_COUNT;
+            load.chunks = load.chunks * (MESSAGE_DECAY_SECS - 1) / MESSAGE_DECAY_SECS;
+
+            // After a pause, a process does several seconds' worth of work at once.
             let undisturbed = truth.undisturbed_since(world, index, now - SECOND * 2);
-            // After a pause, a process does the work of several seconds at once.
-            let allowed =
-                MAX_SENT_PER_SECOND + SENT_EACH * node.members().count() as u64 + SENT_PER_CHUNK * chunks;
+            let allowed = MAX_SENT_PER_SECOND
+                + SENT_PER_MEMBER * node.members().count() as u64
+                + SENT_PER_CHUNK * chunks;
             check!(
                 DatagramsAreBounded.unless(!undisturbed),
                 sent <= allowed,

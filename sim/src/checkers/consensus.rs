@@ -1,9 +1,9 @@
-//! Rules for groups: one leader per term, matching logs, permanent commits, and no two groups that commit or grant at
-//! the same time.
+//! Rules for groups: one leader per term, matching logs, permanent commits, and no two groups that commit or
+//! grant at the same time.
 //!
-//! After each input, the replica of the process is compared with its earlier state. The ledger of a group has all
-//! rules that need only the replicas of that group. This module has the rules between groups, and those that need the
-//! true state of clocks and processes.
+//! After each input, a process's replica is compared with its previous state. Rules that involve only the
+//! replicas of one group are in that group's ledger. This module has the rules between groups, and those that
+//! need the true state of clocks and processes.
 
 pub(super) mod between;
 mod creation;
@@ -24,7 +24,7 @@ use crate::world::{NodeIndex, Process, World};
 use learners::Learners;
 use ledger::{Ledger, Moment, RareEvent, ReplicaDiff};
 use quorate_core::locks::Service;
-use quorate_core::raft::{Position, Replica, Term};
+use quorate_core::raft::{Position, Replica, Round, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
     NodeId, RaftId, Role,
@@ -35,26 +35,48 @@ use std::mem;
 use std::rc::Rc;
 use view::{ReplicaSummary, View};
 
-/// Time after a disturbance until each process knows its leader, and has repeated its open calls.
+/// Time after a disturbance by which every process knows its leader and has retried its pending calls.
 const RECOVERY: Duration = Duration::from_secs(3);
 
-/// Last observed state of the replica of one process.
+/// A quorum round that a leader has started.
+#[derive(Clone, Copy, Debug)]
+struct PendingRound {
+    round: Round,
+    began: Instant,
+}
+
+/// A replica's most recent bid for leadership.
+#[derive(Clone, Copy, Debug, Default)]
+struct LastCampaign {
+    term: Term,
+    /// The end of the candidate's log when it campaigned.
+    last: Position,
+}
+
+/// A request that lost its place in a queue even though its owner could reach the leader.
+#[derive(Debug)]
+pub(super) struct DroppedRequest {
+    pub(super) waiter: NodeIndex,
+    pub(super) request: u64,
+}
+
+/// The last observed state of one process's replica.
 #[derive(Debug)]
 struct ObservedReplica {
     summary: ReplicaSummary,
-    /// Quorum rounds in progress and when each began. Recorded only for a leader, and only while there are several
+    /// Quorum rounds in progress, oldest first. Tracked only for a leader, and only if there are several
     /// groups.
-    rounds: VecDeque<(u64, Instant)>,
-    newest_round: Option<u64>,
-    /// Voters in quarantine, and whether there was a reason not to bootstrap a group before this input.
+    rounds: VecDeque<PendingRound>,
+    newest_round: Option<Round>,
+    /// The voters that the process has quarantined.
     quarantined: BTreeSet<NodeId>,
+    /// Whether the process had a reason not to bootstrap a group before the current input.
     must_not_bootstrap: bool,
     /// Number of other voters in its member list.
     listed_voters: usize,
-    /// While it leads: the learners that could get a seat.
+    /// The learners that could get a seat, while this replica leads.
     learners: Learners,
-    /// The last term in which it campaigned, and the end of its log at that time.
-    campaign: (Term, Position),
+    campaign: LastCampaign,
 }
 
 impl ObservedReplica {
@@ -67,14 +89,16 @@ impl ObservedReplica {
             must_not_bootstrap: false,
             listed_voters: 0,
             learners: Learners::default(),
-            campaign: (0, Position::default()),
+            campaign: LastCampaign::default(),
         }
     }
 
     /// Returns whether the process sees too many voters, or a voter with other settings.
     fn has_objection(&self, config: &Config) -> bool {
         let voters = self.listed_voters + usize::from(config.role == Role::Eligible);
-        (1..voters).contains(&config.locks.fixed_voters()) || !self.quarantined.is_empty()
+        // Zero means that the seats are not fixed, so any number of voters is fine.
+        let has_surplus = (1..voters).contains(&config.locks.fixed_voters());
+        has_surplus || !self.quarantined.is_empty()
     }
 }
 
@@ -86,20 +110,21 @@ pub(super) struct Consensus {
     observed: Vec<Option<ObservedReplica>>,
     groups: BTreeMap<GroupId, Ledger>,
     clocks: Clocks,
-    /// Whether there were ever more voters alive than allowed, more than one best-effort group, or a deleted record
-    /// and different values of `max_ttl`. From then on, only the rules inside each group apply.
+    /// Whether an assumption was ever broken: too many live voters, more than one best-effort group, or a
+    /// deleted record combined with different `max_ttl` values. From then on, only the rules within each
+    /// group apply.
     broken: bool,
-    /// The setting for locks of the members.
+    /// The members' lock mode.
     mode: LockMode,
     /// The longest grace of all members so far.
     longest_grace: Duration,
-    /// Whether the record of the witness was ever deleted.
+    /// Whether the witness record was ever deleted.
     was_deleted: bool,
-    /// Requests that lost their places in a queue although their owners could reach the leader.
-    pub(super) dropped: Vec<(NodeIndex, u64)>,
+    /// Dropped requests that the lock checker has yet to examine.
+    pub(super) dropped: Vec<DroppedRequest>,
 }
 
-/// Shared with the checker of locks, which reads the groups.
+/// A handle to the consensus checker, through which other checkers read the groups.
 pub(super) type Shared = Rc<RefCell<Consensus>>;
 
 impl Observer for Shared {
@@ -117,11 +142,13 @@ impl Consensus {
         &self.groups
     }
 
-    /// Returns an upper bound for each lease of a group. Without fixed seats, `max_ttl` can rise while the group lives.
+    /// Returns an upper bound on the length of a group's leases. Without fixed seats, `max_ttl` can rise
+    /// during the group's lifetime.
     pub(super) fn longest_lease(&self, ledger: &Ledger) -> Duration {
-        match ledger.rules.is_fixed() {
-            true => ledger.rules.grace,
-            false => ledger.rules.grace.max(self.longest_grace),
+        if ledger.rules.is_fixed() {
+            ledger.rules.grace
+        } else {
+            ledger.rules.grace.max(self.longest_grace)
         }
     }
 
@@ -162,13 +189,7 @@ impl Consensus {
                 Ok(())
             }
             SimEvent::RecordDeleted => {
-                let mut members = world
-                    .processes()
-                    .map(|(_, process)| process)
-                    .filter(|process| process.member);
-                let first = members.next().map(|process| process.config.max_ttl);
-                self.broken |= members.any(|process| Some(process.config.max_ttl) != first);
-                self.was_deleted = true;
+                self.on_record_deleted(world);
                 Ok(())
             }
             SimEvent::FaultEnded { number } => {
@@ -195,36 +216,50 @@ impl Consensus {
     }
 
     fn on_started(&mut self, world: &World, node: NodeIndex, config: &Config) {
+        let process = world.process(node);
         if node == NodeIndex(0) {
             self.clocks.set_bound(config.drift_permille);
         }
-        // The first process that starts may be a stranger.
-        if world.process(node).member {
+
+        // Only members' settings count, and even the first process to start may be a stranger.
+        if process.member {
             self.mode = config.locks.mode();
             self.longest_grace = self.longest_grace.max(creation::grace(config));
-            // The first record after a deletion has to cover the leases from before.
-            let is_longer =
-                |(_, other): (NodeIndex, &Process)| other.member && other.config.max_ttl > config.max_ttl;
-            self.broken |= self.was_deleted && world.processes().any(is_longer);
+
+            // The first record after a deletion has to cover the leases from before it.
+            self.broken |=
+                self.was_deleted && members(world).any(|other| other.config.max_ttl > config.max_ttl);
         }
-        let votes = |process: &Process| process.member && process.config.role == Role::Eligible;
-        let alive = world
-            .processes()
-            .map(|(_, process)| process)
-            .filter(|process| process.ended.is_none() && votes(process));
-        let is_surplus = match self.mode {
-            LockMode::ClusterSize => alive.count() > config.locks.fixed_voters(),
-            LockMode::Voters => alive.filter(|process| process.config.name == config.name).count() > 1,
-            _ => false,
-        };
-        if votes(world.process(node)) && is_surplus && !self.broken {
+
+        if is_voter(process) && self.has_surplus_voter(world, config) && !self.broken {
             self.broken = true;
             self.tally.count(Situation::AssumptionBroken);
         }
-        let Some(replica) = world.process(node).node().map(|node| node.replica()) else {
-            return;
-        };
-        *slot(&mut self.observed, node.0) = Some(ObservedReplica::new(ReplicaSummary::of(replica)));
+
+        if let Some(running) = process.node() {
+            let summary = ReplicaSummary::of(running.replica());
+            *slot(&mut self.observed, node.0) = Some(ObservedReplica::new(summary));
+        }
+    }
+
+    /// Returns whether more voters are alive than the lock mode allows, after one has started with `config`.
+    fn has_surplus_voter(&self, world: &World, config: &Config) -> bool {
+        let alive = members(world).filter(|process| process.ended.is_none() && is_voter(process));
+        match self.mode {
+            LockMode::ClusterSize => alive.count() > config.locks.fixed_voters(),
+            LockMode::Voters => alive.filter(|process| process.config.name == config.name).count() > 1,
+            _ => false,
+        }
+    }
+
+    fn on_record_deleted(&mut self, world: &World) {
+        self.was_deleted = true;
+
+        // A deletion breaks an assumption only if the members disagree on `max_ttl`.
+        let mut max_ttls = members(world).map(|process| process.config.max_ttl);
+        if let Some(first) = max_ttls.next() {
+            self.broken |= max_ttls.any(|max_ttl| max_ttl != first);
+        }
     }
 
     fn on_stopped(&mut self, world: &World, node: NodeIndex) {
@@ -237,7 +272,7 @@ impl Consensus {
         }
     }
 
-    /// Compares the replica of a process with its last observed state.
+    /// Compares a process's replica with its last observed state.
     fn check_replica(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let Some(running) = world.process(node).node() else {
             return Ok(());
@@ -249,6 +284,7 @@ impl Consensus {
         };
         let summary = ReplicaSummary::of(replica);
         let before = observed.summary;
+
         // A leader without followers can commit, answer and abandon its group within one input.
         if summary.raft_id != before.raft_id
             && let Some(abandoned) = running.abandoned_locks()
@@ -256,17 +292,24 @@ impl Consensus {
             self.update(world, node, ReplicaSummary::of(abandoned.raft()), abandoned)?;
         }
         self.update(world, node, summary, locks)?;
+
         if summary.leads() && self.groups.len() > 1 {
             self.track_rounds(world, node, summary, replica)?;
         }
-        if let (Some(leadership), Some(observed)) = (replica.leadership(), &self.observed[node.0]) {
+        if let Some(leadership) = replica.leadership()
+            && let Some(observed) = &self.observed[node.0]
+        {
             votes::check_rounds(world, &self.observed, observed, leadership)
                 .map_err(|message| format!("{message}; seen at {node}"))?;
         }
+
+        // The next input is judged against what the process knew at the end of this one.
         let Some(observed) = self.observed[node.0].as_mut() else {
             return Ok(());
         };
-        if let (Some(leadership), Some(seats)) = (replica.leadership(), replica.seats()) {
+        if let Some(leadership) = replica.leadership()
+            && let Some(seats) = replica.seats()
+        {
             observed
                 .learners
                 .update(leadership, seats, || replica.completed_round());
@@ -275,7 +318,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Records the next state of the replica of a process, and checks it if it has changed.
+    /// Records the new state of a process's replica, and checks it if it has changed.
     fn update(
         &mut self,
         world: &World,
@@ -283,20 +326,31 @@ impl Consensus {
         summary: ReplicaSummary,
         locks: &Service,
     ) -> Result<(), String> {
-        let observed = self.observed[node.0].as_mut();
-        let Some(observed) = observed.filter(|observed| observed.summary != summary) else {
+        let Some(observed) = self.observed[node.0].as_mut() else {
             return Ok(());
         };
+        if observed.summary == summary {
+            return Ok(());
+        }
         let before = mem::replace(&mut observed.summary, summary);
+
+        // A replica campaigns by voting for itself.
         let vote_changed = (summary.term, summary.vote) != (before.term, before.vote);
         if vote_changed && summary.vote == Some(summary.raft_id) {
-            observed.campaign = (summary.term, summary.last);
+            observed.campaign = LastCampaign {
+                term: summary.term,
+                last: summary.last,
+            };
         }
-        if summary.leads() && !(before.leads() && before.term == summary.term) {
+
+        // Learners and rounds do not carry over from an earlier term.
+        let led_this_term = before.leads() && before.term == summary.term;
+        if summary.leads() && !led_this_term {
             observed.learners = Learners::default();
             observed.rounds.clear();
             observed.newest_round = None;
         }
+
         self.check_change(world, node, &before, summary, locks)
             .map_err(|message| format!("{message}; seen at {node}"))
     }
@@ -312,6 +366,8 @@ impl Consensus {
         let process = world.process(node);
         check_raft_id(before, &summary)?;
         votes::check_vote(world, &self.observed, before, &summary)?;
+
+        // The remaining rules apply only to a replica that belongs to a group.
         let Some(view) = View::of(summary, locks) else {
             return Ok(());
         };
@@ -321,6 +377,7 @@ impl Consensus {
             "an observer belongs to the group {}",
             view.group
         )?;
+
         let at = Moment {
             now: world.now(),
             local: world.clock(process.host),
@@ -331,17 +388,20 @@ impl Consensus {
         let Some(ledger) = self.groups.get_mut(&view.group) else {
             return Ok(());
         };
+
         let diff = ledger.check_replica(at, before, &view)?;
         if let Some(observed) = &self.observed[node.0] {
             for &raft_id in &diff.filled {
                 observed.learners.check_filled(raft_id)?;
             }
         }
+
         self.follow_up(world, node, view.group, &diff)
     }
 
-    /// Returns the owner of a request that a leader has dropped in `term`, if nothing can have kept its calls from that
-    /// leader for `waiter_ttl`. A later leader may commit that entry.
+    /// Returns the owner of a request that `leader` dropped in `term`, provided that nothing can have kept
+    /// the owner's calls from that leader for `waiter_ttl`. The entry may have been committed by a later
+    /// leader.
     fn dropped_in_contact(
         &self,
         world: &World,
@@ -351,26 +411,33 @@ impl Consensus {
     ) -> Option<NodeIndex> {
         let process = world.process(leader);
         let node = process.node()?;
+
+        // The rule holds trivially if the replica that made the request no longer exists.
         let is_owner = |&index: &NodeIndex| {
             let process = world.process(index);
             process.is_live() && process.node().is_some_and(|node| node.replica().id() == owner)
         };
-        // The rule holds if the replica that made the request has ended.
         let Some(index) = world.find(owner.node).filter(is_owner) else {
             return Rule::WaiterKeepsItsPlace.apply(None);
         };
         let waiter = world.process(index);
-        // After a partition, no datagram is lost until the two dial each other again. The recovery bounds that time.
+
+        // After a partition, no datagrams are lost until the two nodes dial each other again, so the absence
+        // of losses does not prove contact. The recovery rules bound that time.
         let are_members = index == leader
             || (node.member(waiter.id).is_some() && waiter.node()?.member(process.id).is_some());
         let leads = node.replica().leadership().is_some() && node.replica().term() == term;
         let since = world.now() - process.config.waiter_ttl - RECOVERY;
         let is_calm = self.truth.borrow().disturbed_until(world) < since;
+
         let is_excused = !are_members || !leads || !is_calm;
-        (!Rule::WaiterKeepsItsPlace.is_excused(is_excused)).then_some(index)
+        if Rule::WaiterKeepsItsPlace.is_excused(is_excused) {
+            return None;
+        }
+        Some(index)
     }
 
-    /// Handles the effects of a changed replica outside of its group.
+    /// Handles the effects that a replica's change has outside its group.
     fn follow_up(
         &mut self,
         world: &World,
@@ -379,19 +446,26 @@ impl Consensus {
         diff: &ReplicaDiff,
     ) -> Result<(), String> {
         for raft_id in &diff.filled {
-            let observer = world
+            let is_observer = world
                 .find(raft_id.node)
                 .is_some_and(|node| world.process(node).config.role == Role::Observer);
             check!(
                 ObserversHaveNoSeat,
-                !observer,
+                !is_observer,
                 "a seat of the group {group} is given to {raft_id}, which is an observer"
             )?;
         }
-        for &(term, owner, request) in &diff.dropped_waiters {
-            let waiter = self.dropped_in_contact(world, node, term, owner);
-            self.dropped.extend(waiter.map(|waiter| (waiter, request)));
+
+        // The lock checker reports these, because only it knows whether the request is still waiting.
+        for dropped in &diff.dropped_waiters {
+            if let Some(waiter) = self.dropped_in_contact(world, node, dropped.term, dropped.owner) {
+                self.dropped.push(DroppedRequest {
+                    waiter,
+                    request: dropped.request,
+                });
+            }
         }
+
         for &rare in &diff.rare_events {
             self.tally.count(match rare {
                 RareEvent::Elected => Situation::Elected,
@@ -405,6 +479,8 @@ impl Consensus {
                 RareEvent::WaiterDropped => Situation::WaiterDropped,
             });
         }
+
+        // The grace only outlasts older leases if the clock that measured it was accurate.
         if let Some(since) = diff.opened_since {
             let within_bound =
                 since == Instant::ZERO || self.clocks.within_bound_since(world.process(node).host, since);
@@ -412,12 +488,14 @@ impl Consensus {
                 ledger.opened_in_time &= within_bound;
             }
         }
+
         if diff.committed && !self.broken {
             between::check(world, &self.groups, group)?;
         }
         Ok(())
     }
 
+    /// Records when a leader's quorum rounds begin, and checks the rules between groups when one completes.
     fn track_rounds(
         &mut self,
         world: &World,
@@ -431,25 +509,31 @@ impl Consensus {
         let Some(observed) = self.observed[node.0].as_mut() else {
             return Ok(());
         };
+
+        // The start of a round is unknown if it was already in progress when it was first observed.
         let newest = leadership.round();
-        // The start of a round is unknown if it was already in progress at the first look.
         let previous = observed.newest_round.replace(newest);
         if previous.is_some_and(|previous| previous < newest) {
-            observed.rounds.push_back((newest, world.now()));
+            observed.rounds.push_back(PendingRound {
+                round: newest,
+                began: world.now(),
+            });
         }
+
+        // Of the rounds that have completed, only the one that began last matters.
         let completed = replica.completed_round();
         let mut began = None;
-        while observed
-            .rounds
-            .front()
-            .is_some_and(|&(round, _)| round <= completed)
+        while let Some(&pending) = observed.rounds.front()
+            && pending.round <= completed
         {
-            began = observed.rounds.pop_front();
+            began = Some(pending.began);
+            observed.rounds.pop_front();
         }
-        let (Some((_, began)), Some(ledger)) = (began, self.groups.get_mut(&group)) else {
+        let (Some(began), Some(ledger)) = (began, self.groups.get_mut(&group)) else {
             return Ok(());
         };
         ledger.newest_round = ledger.newest_round.max(began);
+
         if self.broken {
             return Ok(());
         }
@@ -461,12 +545,17 @@ impl Consensus {
             event,
             Event::Cluster(ClusterEvent::GroupAbandoned { .. }) | Event::Lock(_)
         ) {
-            // Checks the changes of the replica in this input before the event that reports them.
+            // Record this input's changes to the replica before any checker sees the event that reports them.
             self.check_replica(world, node)?;
         }
-        let (Event::Cluster(event), Some(Some(observed))) = (event, self.observed.get_mut(node.0)) else {
+
+        let Event::Cluster(event) = event else {
             return Ok(());
         };
+        let Some(Some(observed)) = self.observed.get_mut(node.0) else {
+            return Ok(());
+        };
+
         match event {
             ClusterEvent::MemberJoined(member) if member.role == Role::Eligible => {
                 observed.listed_voters += 1
@@ -475,13 +564,15 @@ impl Consensus {
                 observed.listed_voters = observed.listed_voters.saturating_sub(1);
             }
             ClusterEvent::Quarantined { id, .. } => {
-                // An observer can be in no other group, so it does not prevent a bootstrap.
+                // An observer cannot belong to another group, so it does not prevent a bootstrap.
                 let is_observer = |other| world.process(other).config.role == Role::Observer;
                 if !world.find(*id).is_some_and(is_observer) {
                     observed.quarantined.insert(*id);
                 }
             }
-            ClusterEvent::QuarantineEnded { id } => _ = observed.quarantined.remove(id),
+            ClusterEvent::QuarantineEnded { id } => {
+                observed.quarantined.remove(id);
+            }
             ClusterEvent::ConflictDetected { .. } => self.tally.count(Situation::Conflict),
             ClusterEvent::BootstrapRefused { reason } => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
@@ -499,12 +590,25 @@ impl Consensus {
     }
 }
 
-/// Checks how a replica may change from one input to the next.
+/// Returns every process that is not a stranger, including those that have ended.
+fn members(world: &World) -> impl Iterator<Item = &Process> {
+    world
+        .processes()
+        .map(|(_, process)| process)
+        .filter(|process| process.member)
+}
+
+fn is_voter(process: &Process) -> bool {
+    process.member && process.config.role == Role::Eligible
+}
+
+/// Checks how a replica changed from one input to the next.
 ///
-/// Its generation and its floor never decrease. While the replica stays the same, it keeps its group, its term and
-/// commit index never decrease, and it never changes its vote in a term.
+/// Its generation and token floor never decrease. As long as its id stays the same, it keeps its group, its
+/// term and commit index never decrease, and it never changes its vote within a term.
 fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary) -> Result<(), String> {
-    let (old, new) = (before.raft_id, summary.raft_id);
+    let old = before.raft_id;
+    let new = summary.raft_id;
     check!(
         ReplicaIdRises,
         new >= old && new.node == old.node,
@@ -517,21 +621,19 @@ fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary) -> Result<()
         before.floor,
         summary.floor
     )?;
+
+    // A new replica starts afresh, so everything else may change.
     if new != old {
         return Ok(());
     }
+
+    let name = |group: Option<GroupId>| group.map_or("none".to_owned(), |group| group.to_string());
     check!(
         ReplicaKeepsItsGroup,
         before.group.is_none() || before.group == summary.group,
-        "{}",
-        {
-            let name = |group: Option<GroupId>| group.map_or("none".to_owned(), |group| group.to_string());
-            format!(
-                "{old} moved from the group {} to {} without a new replica id",
-                name(before.group),
-                name(summary.group)
-            )
-        }
+        "{old} moved from the group {} to {} without a new replica id",
+        name(before.group),
+        name(summary.group)
     )?;
     check!(
         TermAndCommitRise,
@@ -542,6 +644,7 @@ fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary) -> Result<()
         summary.term,
         summary.commit
     )?;
+
     let vote_changed = summary.term == before.term && before.vote.is_some() && summary.vote != before.vote;
     check!(
         OneVotePerTerm,

@@ -1,4 +1,4 @@
-//! Notices when a run becomes exotic, and then switches the rules for ordinary runs off.
+//! Detects when a run becomes exotic, and switches off the rules that apply only to ordinary runs.
 
 use super::membership::compatible;
 use super::{consensus, rules};
@@ -27,7 +27,7 @@ impl Observer for Exotic {
     }
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
-        // A test can cause all of this without a fault of a schedule.
+        // A test can cause these conditions directly, without a scheduled fault.
         self.is_exotic |= world.has_moved_process || self.consensus.borrow().is_broken();
         self.is_exotic |= match *sim_event {
             SimEvent::FaultBegan { kind, .. } => kind.is_exotic(),
@@ -36,7 +36,8 @@ impl Observer for Exotic {
             SimEvent::RecordDeleted => true,
             _ => false,
         };
-        // A test can run several simulations in turn on one thread, so each event sets the switch again.
+
+        // The switch is thread-local and a test can interleave several simulations, so set it on every event.
         rules::set_exotic(self.is_exotic);
         Ok(())
     }
@@ -63,6 +64,7 @@ mod tests {
         fn start_voter(sim: &mut Sim, cluster_size: u8) {
             sim.start(crate::config().locks(Locks::cluster_size(cluster_size)));
         }
+
         type Act = fn(&mut Sim);
         let cases: [(&str, Act, bool); 6] = [
             ("a crash", |sim| sim.crash(A), false),
@@ -72,6 +74,7 @@ mod tests {
             ("a surplus voter", |sim| start_voter(sim, 3), true),
             ("other settings", |sim| start_voter(sim, 5), true),
         ];
+
         for (name, act, is_exotic) in cases {
             let mut sim = cluster();
             act(&mut sim);

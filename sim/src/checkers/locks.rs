@@ -1,11 +1,11 @@
 //! Rules for locks: the events that each application receives, and its local leases.
 //!
-//! A local lease ([`LocalLease`]) begins when the application receives the grant. In true time, it ends at the first of
-//! these: the application receives the end of the lock, its process ends, or the clock of its host reaches the latest
-//! expiry that it received.
+//! A local lease ([`LocalLease`]) begins when the application receives the grant. In true time, it ends as
+//! soon as the application is told that the lock has ended, its process stops, or its host's clock reaches
+//! the latest expiry that it received.
 //!
-//! [`requests`] and [`grants`] have the rules for single events, [`local_leases`] those between local leases, and
-//! [`waits`] those for deadlines.
+//! [`requests`] and [`grants`] have the rules for individual events, [`local_leases`] the rules between local
+//! leases, and [`waits`] the rules for deadlines.
 
 pub(super) mod filters;
 mod grants;
@@ -23,7 +23,7 @@ use super::{Interval, consensus};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
-use local_leases::{Judge, LocalLease};
+use local_leases::{HighestLeases, Judge, LocalLease};
 use queries::{Listing, Query, Subject};
 use quorate_core::locks::{Key, LockCall, LockMessage, Service, Token};
 use quorate_core::tap::Content;
@@ -32,12 +32,15 @@ use resource::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 use watches::Watch;
 
-/// Maximum delay of an event after its deadline, on the clock of a host without a disturbance.
+/// Maximum delay of an event after its deadline, on an undisturbed host's clock.
 const SLACK: Duration = Duration::from_millis(200);
-/// The same for the end of a lease. The margin for drift of the shortest lease is 10 ms.
+/// Maximum delay in reporting the end of a lease. The shortest lease has a drift margin of 10 ms.
 const EXPIRY_SLACK: Duration = Duration::from_millis(2);
 /// Deadlines apply only to a process that has run for this long without a disturbance.
 const UNDISTURBED: Duration = Duration::from_secs(2);
+/// Number of local leases that are compared with the leader's deadlines after each input. With many locks,
+/// comparing all of them every time would dominate the run time.
+const LEASES_PER_INPUT: usize = 32;
 
 /// A request that has no outcome yet.
 #[derive(Debug)]
@@ -52,39 +55,55 @@ struct PendingRequest {
 struct Client {
     pending: BTreeMap<LockId, PendingRequest>,
     held: BTreeMap<LockId, LocalLease>,
-    /// Locks and requests that it has released or cancelled, until the event about that arrives.
+    /// Locks and requests that it has released or cancelled, until the corresponding event arrives.
     releasing: BTreeSet<LockId>,
-    /// Locks whose runs have finished. The node releases them by itself.
+    /// Locks whose runs have finished, which the node releases on its own.
     finishing: BTreeSet<LockId>,
     queries: BTreeMap<LockId, Query>,
-    /// The last listing of which a page was received that is not the last one.
+    /// The most recent listing that still has pages to come.
     listing: Option<Box<Listing>>,
     watches: BTreeMap<LockId, Watch>,
     /// When each former watch ended.
     unwatched: BTreeMap<LockId, Instant>,
 }
 
-/// Checks all requests for locks and their outcomes.
+/// The waiter at the head of a free lock's queue.
 #[derive(Debug)]
-pub(super) struct Locks {
+struct NextWaiter {
+    owner: RaftId,
+    request: u64,
+    /// When it was first seen there.
+    since: Instant,
+}
+
+/// Which of a leader's grants to check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum GrantScope {
+    /// Only those made since the group was last checked.
+    New,
+    All,
+}
+
+/// Checks all lock requests and their outcomes.
+#[derive(Debug)]
+pub(super) struct LockChecker {
     truth: Shared,
     consensus: consensus::Shared,
     tally: Tally,
     clients: BTreeMap<NodeIndex, Client>,
     reported_tokens: BTreeSet<(GroupId, u64)>,
-    /// For each key: the local lease with the highest token so far, and the highest of those that had all units.
-    highest: BTreeMap<Key, (LocalLease, Option<LocalLease>)>,
+    highest: BTreeMap<Key, HighestLeases>,
     resources: Resources,
-    /// For each group: the highest token when its leader was last checked.
+    /// For each group, the highest token at the time its leader was last checked.
     checked_tokens: BTreeMap<GroupId, u64>,
-    /// For each free lock: the waiter that must get it next, and since when.
-    next_waiters: BTreeMap<(GroupId, Key), (RaftId, u64, Instant)>,
+    /// For each free lock, the waiter that must get it next.
+    next_waiters: BTreeMap<(GroupId, Key), NextWaiter>,
     /// Time of the last lock request or lock event.
     last_activity: Instant,
     check_interval: Interval,
 }
 
-impl Observer for Locks {
+impl Observer for LockChecker {
     fn name(&self) -> &'static str {
         "locks"
     }
@@ -132,7 +151,7 @@ impl Observer for Locks {
     }
 }
 
-impl Locks {
+impl LockChecker {
     pub(super) const fn new(truth: Shared, consensus: consensus::Shared, tally: Tally) -> Self {
         Self {
             truth,
@@ -177,42 +196,13 @@ impl Locks {
             &Command::ListRuns { result: Ok(query) } => self.on_query(world, node, query, Subject::Runs),
             Command::Unlock {
                 id, result: Ok(()), ..
-            } => {
-                let client = self.clients.entry(node).or_default();
-                if client.watches.remove(id).is_some() {
-                    client.unwatched.insert(*id, world.now());
-                    return Ok(());
-                }
-                let has_request = client.pending.contains_key(id) || client.queries.contains_key(id);
-                let known = has_request || client.held.contains_key(id);
-                client.releasing.insert(*id);
-                check!(
-                    RequestHasOneOutcome,
-                    known,
-                    "{node} releases {id:?}, which it does not have"
-                )
-            }
+            } => self.on_unlock(world, node, *id),
             Command::SetLockTtl {
                 id,
                 ttl,
                 result: Ok(_),
             } => {
-                let process = world.process(node);
-                let client = self.clients.entry(node).or_default();
-                if let Some(local_lease) = client.held.get_mut(id) {
-                    self.tally.count(match *ttl > local_lease.ttl {
-                        true => Situation::LockTtlRaised,
-                        false => Situation::LockTtlLowered,
-                    });
-                    local_lease.ttl = local_lease.ttl.max(*ttl);
-                    // A shorter lease applies at once.
-                    let latest = world.clock(process.host) + client_ttl(*ttl, process.config.drift_permille);
-                    local_lease.until = local_lease.until.min(latest);
-                    // Events that are still queued must not report an expiry after the lowest cap. A cap that the
-                    // lease has passed since then no longer counts.
-                    let previous_cap = local_lease.capped_until.filter(|&cap| cap >= local_lease.until);
-                    local_lease.capped_until = Some(previous_cap.map_or(latest, |cap| cap.min(latest)));
-                }
+                self.on_ttl_changed(world, node, *id, *ttl);
                 Ok(())
             }
             Command::ListLocks {
@@ -236,6 +226,48 @@ impl Locks {
         }
     }
 
+    /// Handles a call that ends a watch, releases a lock, or cancels a request or query.
+    fn on_unlock(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
+        let client = self.clients.entry(node).or_default();
+        if client.watches.remove(&id).is_some() {
+            client.unwatched.insert(id, world.now());
+            return Ok(());
+        }
+
+        client.releasing.insert(id);
+
+        let has_request = client.pending.contains_key(&id) || client.queries.contains_key(&id);
+        check!(
+            RequestHasOneOutcome,
+            has_request || client.held.contains_key(&id),
+            "{node} releases {id:?}, which it does not have"
+        )
+    }
+
+    fn on_ttl_changed(&mut self, world: &World, node: NodeIndex, id: LockId, ttl: Duration) {
+        let client = self.clients.entry(node).or_default();
+        let Some(local_lease) = client.held.get_mut(&id) else {
+            return;
+        };
+
+        if ttl > local_lease.ttl {
+            self.tally.count(Situation::LockTtlRaised);
+            local_lease.ttl = ttl;
+        } else {
+            self.tally.count(Situation::LockTtlLowered);
+        }
+
+        // A shorter lease takes effect immediately.
+        let process = world.process(node);
+        let latest = world.clock(process.host) + client_ttl(ttl, process.config.drift_permille);
+        local_lease.until = local_lease.until.min(latest);
+
+        // Events that are still queued must not report an expiry beyond the lowest cap. A cap no longer
+        // counts once the lease has been extended past it.
+        let previous_cap = local_lease.capped_until.filter(|&cap| cap >= local_lease.until);
+        local_lease.capped_until = Some(previous_cap.map_or(latest, |cap| cap.min(latest)));
+    }
+
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &LockEvent) -> Result<(), String> {
         match *event {
             LockEvent::Granted {
@@ -247,18 +279,7 @@ impl Locks {
             } => self.on_granted(world, node, id, key, token, until),
             LockEvent::Renewed { id, until } => self.on_renewed(world, node, id, until),
             LockEvent::Suspended { id } => self.on_suspended(world, node, id),
-            LockEvent::Changed { id } => {
-                let client = self.clients.entry(node).or_default();
-                // The node may have queued the event before the watch ended.
-                let was_queued = client.unwatched.get(&id) == Some(&world.now());
-                let watch = client.watches.get_mut(&id);
-                let known = watch.map(|watch| watch.report(&Judge::new(world, &self.consensus.borrow())));
-                check!(
-                    RequestHasOneOutcome,
-                    known.is_some() || was_queued,
-                    "{node} receives an event of {id:?}, which it does not watch"
-                )
-            }
+            LockEvent::Changed { id } => self.on_changed(world, node, id),
             LockEvent::Failed { id, error } if self.has_query(node, id) => self.query_failed(node, id, error),
             LockEvent::Failed { id, error } => self.on_failed(world, node, id, error),
             LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
@@ -268,32 +289,52 @@ impl Locks {
             LockEvent::ReleaseConfirmed { token, .. } => self.on_release_confirmed(world, node, token),
             LockEvent::AtRisk { id, .. } => {
                 self.tally.count(Situation::LockAtRisk);
-                self.local_lease(node, id).map(drop)
+                self.local_lease(node, id)?;
+                Ok(())
             }
             // The application may continue until it releases the lock or the lease ends.
             LockEvent::Stop { id, reason, until } => {
                 self.count_end(reason);
                 let local_lease = self.local_lease(node, id)?;
                 local_lease.must_stop = true;
-                let is_correct = local_lease.until >= until;
                 check!(
                     StopIsWithinLease,
-                    is_correct,
+                    local_lease.until >= until,
                     "{node} must stop using {id:?} only after its local lease expires"
                 )
             }
             LockEvent::Lost { id, token, reason } => self.on_lost(world, node, id, token, reason),
-            LockEvent::Released { id } => {
-                self.tally.count(Situation::LockReleased);
-                let client = self.clients.entry(node).or_default();
-                if client.finishing.contains(&id) {
-                    client.releasing.insert(id);
-                }
-                self.remove_held(node, id)?;
-                self.confirm_release(node, id)
-            }
+            LockEvent::Released { id } => self.on_released(node, id),
             _ => Ok(()),
         }
+    }
+
+    fn on_changed(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
+        let client = self.clients.entry(node).or_default();
+        if let Some(watch) = client.watches.get_mut(&id) {
+            watch.report(&Judge::new(world, &self.consensus.borrow()));
+        }
+
+        // The node may have queued the event just before the watch ended.
+        let was_queued = client.unwatched.get(&id) == Some(&world.now());
+        check!(
+            RequestHasOneOutcome,
+            client.watches.contains_key(&id) || was_queued,
+            "{node} receives an event of {id:?}, which it does not watch"
+        )
+    }
+
+    fn on_released(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
+        self.tally.count(Situation::LockReleased);
+
+        // Finishing a run counts as asking for the release.
+        let client = self.clients.entry(node).or_default();
+        if client.finishing.contains(&id) {
+            client.releasing.insert(id);
+        }
+
+        self.remove_held(node, id)?;
+        self.confirm_release(node, id)
     }
 
     /// **Expiry** A lease is lost at its last reported end. Only a broken assumption ends it earlier.
@@ -310,10 +351,12 @@ impl Locks {
         if local_lease.is_suspended {
             self.tally.count(Situation::SuspendedLockLost);
         }
+
         // The lease may have expired before the lock was released.
         let was_released = self.clients.entry(node).or_default().releasing.remove(&id);
         let may_end_early =
             !was_released && !Judge::new(world, &self.consensus.borrow()).is_subject_to_rules(&local_lease);
+
         check!(
             RequestHasOneOutcome,
             local_lease.token == token,
@@ -327,7 +370,7 @@ impl Locks {
         self.check_expiry(world, &local_lease)
     }
 
-    /// Returns whether a process may have missed a deadline because of a fault of its host.
+    /// Returns whether a fault on its host may have made a process miss a deadline.
     fn is_disturbed(&self, world: &World, node: NodeIndex) -> bool {
         !self
             .truth
@@ -348,7 +391,8 @@ impl Locks {
         )
     }
 
-    /// **Local lease ends first** A client sends a release only after the application has stopped to use the lock.
+    /// **Local lease ends first** A client sends a release only after the application has stopped using the
+    /// lock.
     fn check_released(
         &mut self,
         world: &World,
@@ -359,9 +403,13 @@ impl Locks {
         let Some(client) = self.clients.get_mut(&node) else {
             return Ok(());
         };
-        for local_lease in client.held.values_mut().filter(|it| it.group == group) {
-            local_lease.has_release |= tokens.contains(&Token(local_lease.token));
+
+        for local_lease in client.held.values_mut() {
+            if local_lease.group == group && tokens.contains(&Token(local_lease.token)) {
+                local_lease.has_release = true;
+            }
         }
+
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
         let used = client.held.iter().find(|&(id, local_lease)| {
@@ -388,55 +436,68 @@ impl Locks {
 
     fn on_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         self.check_dropped()?;
-        if let Some(client) = self.clients.get(&node) {
-            check!(
-                RequestHasOneOutcome,
-                client.releasing.is_empty(),
-                "{node} released {:?} and receives no confirmation",
-                client.releasing.first()
-            )?;
-            for local_lease in client.held.values() {
-                self.check_expiry(world, local_lease)?;
-            }
-            let consensus = self.consensus.borrow();
-            Judge::new(world, &consensus).check_raft_id(node, client.held.values())?;
-        }
-        {
-            let consensus = self.consensus.borrow();
-            let judge = Judge::new(world, &consensus);
-            if judge.any_grants_now() {
-                let mut held = self.clients.values().flat_map(|client| client.held.values());
-                held.try_for_each(|local_lease| judge.check_groups(local_lease))?;
+
+        // Borrow through a second handle, so that the judge does not keep `self` borrowed.
+        let shared = self.consensus.clone();
+        let consensus = shared.borrow();
+        let judge = Judge::new(world, &consensus);
+
+        self.check_client(&judge, node)?;
+
+        // A grant by a younger group must not overlap any lease of an older one.
+        if judge.any_grants_now() {
+            for local_lease in self.local_leases() {
+                judge.check_groups(local_lease)?;
             }
         }
+
         let is_due = self.check_interval.is_due(world.now());
         if let Some(locks) = serving(world.process(node)) {
-            let consensus = self.consensus.clone();
-            let consensus = consensus.borrow();
-            let judge = Judge::new(world, &consensus);
-            // With many locks, a check of all of them after each input would take most of the time.
-            let local_leases = self.clients.values().flat_map(|client| client.held.values());
-            judge.check_deadlines(
-                node,
-                locks,
-                local_leases.take(if is_due { usize::MAX } else { 32 }),
-            )?;
-            self.check_grants(&judge, node, locks, false)?;
+            let limit = if is_due { usize::MAX } else { LEASES_PER_INPUT };
+            judge.check_deadlines(node, locks, self.local_leases().take(limit))?;
+            self.check_grants(&judge, node, locks, GrantScope::New)?;
             self.check_waiters(world, node, locks)?;
         }
+
         if is_due {
             self.check_overdue(world)?;
-            let leaders = world
-                .processes()
-                // A process that has left no longer leads, even if its replica still does.
-                .filter(|(_, process)| process.ended.is_none())
-                .filter_map(|(index, process)| Some((index, serving(process)?)));
-            let consensus = self.consensus.clone();
-            let consensus = consensus.borrow();
-            let judge = Judge::new(world, &consensus);
-            for (index, locks) in leaders {
-                self.check_grants(&judge, index, locks, true)?;
-                Self::check_limits(world, index, locks.table())?;
+            self.check_leaders(&judge)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the local leases of all processes.
+    fn local_leases(&self) -> impl Iterator<Item = &LocalLease> {
+        self.clients.values().flat_map(|client| client.held.values())
+    }
+
+    /// Checks that a process has received every event that is due by the end of an input.
+    fn check_client(&self, judge: &Judge<'_>, node: NodeIndex) -> Result<(), String> {
+        let Some(client) = self.clients.get(&node) else {
+            return Ok(());
+        };
+
+        check!(
+            RequestHasOneOutcome,
+            client.releasing.is_empty(),
+            "{node} released {:?} and receives no confirmation",
+            client.releasing.first()
+        )?;
+        for local_lease in client.held.values() {
+            self.check_expiry(judge.world, local_lease)?;
+        }
+        judge.check_raft_id(node, client.held.values())
+    }
+
+    /// Checks the grants and the table size of every leader.
+    fn check_leaders(&mut self, judge: &Judge<'_>) -> Result<(), String> {
+        for (index, process) in judge.world.processes() {
+            // A process that has left no longer leads, even if its replica still does.
+            if process.ended.is_none()
+                && let Some(locks) = serving(process)
+            {
+                self.check_grants(judge, index, locks, GrantScope::All)?;
+                Self::check_limits(judge.world, index, locks.table())?;
             }
         }
         Ok(())
@@ -447,40 +508,47 @@ impl Locks {
         judge: &Judge<'_>,
         node: NodeIndex,
         locks: &Service,
-        all: bool,
+        scope: GrantScope,
     ) -> Result<(), String> {
         let Some(group) = locks.raft().group() else {
             return Ok(());
         };
-        let checked = self.checked_tokens.entry(group).or_default();
-        if locks.table().last_token() == *checked && !all {
-            return Ok(());
-        }
-        let checked_before = std::mem::replace(checked, locks.table().last_token());
+
+        let last_token = locks.table().last_token();
+        let previous = self.checked_tokens.insert(group, last_token).unwrap_or(0);
+        let above = match scope {
+            GrantScope::New if previous == last_token => return Ok(()),
+            GrantScope::New => previous,
+            GrantScope::All => 0,
+        };
+
         let is_reported = |token| self.reported_tokens.contains(&(group, token));
-        judge.check_first_lease(node, locks, if all { 0 } else { checked_before }, is_reported)
+        judge.check_first_lease(node, locks, above, is_reported)
     }
 
-    /// Writes to the resource of each lock that a process holds. An application may do so at any time, also when it
-    /// has not checked its lease for long.
+    /// Writes to the resource of each lock that a process holds. An application may do so at any time, even
+    /// if it has not checked its lease for a long while.
     fn write(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let Some(client) = self.clients.get(&node) else {
             return Ok(());
         };
+
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
-        let mut held = client.held.values();
-        held.try_for_each(|local_lease| self.resources.write(&judge, local_lease, &self.tally))
+        for local_lease in client.held.values() {
+            self.resources.write(&judge, local_lease, &self.tally)?;
+        }
+        Ok(())
     }
 }
 
-/// Returns the lock service of a process if it leads and answers lock requests.
+/// Returns a process's lock service if it leads and answers lock requests.
 fn serving(process: &Process) -> Option<&Service> {
     let locks = process.node()?.locks();
     locks.leases().map(|_| locks)
 }
 
-/// Returns the length of a lease on the clock of its client, counted from when the request was sent.
+/// Returns the length of a lease on its client's clock, counted from when the request was sent.
 fn client_ttl(ttl: Duration, drift_permille: u16) -> Duration {
     Duration::from_nanos(ttl.as_millis() as u64 * 1000 * (1000 - u64::from(drift_permille)))
 }

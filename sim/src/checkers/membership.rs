@@ -1,5 +1,5 @@
-//! Rules for member lists: each node lists only real members, its events describe its list, and in the end the list is
-//! exact.
+//! Rules for member lists: each node lists only real members, its events describe its list, and the list is
+//! eventually exact.
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Tolerance for the time that leaving takes.
 const SLACK: Duration = Duration::from_secs(1);
 
-/// The state that the events of one process have reported to its application.
+/// The state that one process's events have reported to its application.
 #[derive(Debug, Default)]
 struct Reported {
     members: BTreeMap<NodeId, Member>,
@@ -36,13 +36,15 @@ impl Reported {
             !self.has_left,
             "{node} reports {event:?} after it has left"
         )?;
+
         match event {
             Event::Cluster(ClusterEvent::MemberJoined(member)) => self.on_joined(world, node, member),
             Event::Cluster(ClusterEvent::MemberUpdated(member)) => {
                 let subject = check_real(world, node, member)?;
+                let previous = self.members.insert(member.id, member.clone());
                 check!(
                     JoinsAndDeparturesAlternate,
-                    self.members.insert(member.id, member.clone()).is_some(),
+                    previous.is_some(),
                     "{node} reports that {subject} changed, which it does not list"
                 )
             }
@@ -52,11 +54,14 @@ impl Reported {
             &Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, present }) => {
                 self.on_quorum(world, node, has_quorum, present)
             }
-            Event::Cluster(ClusterEvent::Ready) => check!(
-                JoinsAndDeparturesAlternate,
-                !std::mem::replace(&mut self.is_ready, true),
-                "{node} reports twice that it is ready"
-            ),
+            Event::Cluster(ClusterEvent::Ready) => {
+                let was_ready = std::mem::replace(&mut self.is_ready, true);
+                check!(
+                    JoinsAndDeparturesAlternate,
+                    !was_ready,
+                    "{node} reports twice that it is ready"
+                )
+            }
             Event::LeaveDone => {
                 self.has_left = true;
                 check!(
@@ -77,11 +82,14 @@ impl Reported {
             may_meet(process, world.process(subject)),
             "{node} lists {subject}, whose settings or keys differ"
         )?;
+
+        let previous = self.members.insert(member.id, member.clone());
         check!(
             JoinsAndDeparturesAlternate,
-            self.members.insert(member.id, member.clone()).is_none(),
+            previous.is_none(),
             "{node} reports twice that {subject} joined"
         )?;
+
         // A node remembers a departure only as long as it keeps the tombstone. Its clock may be 1 % fast.
         let tuning = &process.config.tuning;
         let may_forget = world.elapsed() * 101 / 100 >= tuning.tombstone_timeout
@@ -100,12 +108,14 @@ impl Reported {
         id: NodeId,
         reason: LeaveReason,
     ) -> Result<(), String> {
+        let previous = self.members.remove(&id);
         check!(
             JoinsAndDeparturesAlternate,
-            self.members.remove(&id).is_some(),
+            previous.is_some(),
             "{node} reports that {} left, which it does not list",
             describe_id(world, id)
         )?;
+
         if reason != LeaveReason::Left {
             return Ok(());
         }
@@ -139,7 +149,8 @@ impl Reported {
             "{node} reports twice in a row that has_quorum is {has_quorum}"
         )?;
         self.has_quorum = Some(has_quorum);
-        // An observer without a setting of its own takes the size of the quorum from its members.
+
+        // An observer without a lock setting of its own takes the quorum size from its members.
         if config.role == Role::Observer {
             return Ok(());
         }
@@ -155,7 +166,7 @@ impl Reported {
             .count()
     }
 
-    /// Returns the last reported `has_quorum`, or its value at the start.
+    /// Returns the last reported `has_quorum`, or its initial value.
     fn has_quorum(&self, config: &Config) -> bool {
         self.has_quorum.unwrap_or_else(|| {
             config.locks.witness_url().is_none()
@@ -168,6 +179,7 @@ impl Reported {
         if config.locks.witness_url().is_some() {
             return Ok(());
         }
+
         let voters = self.voters(config);
         let has_quorum = self.has_quorum(config);
         check!(
@@ -177,11 +189,13 @@ impl Reported {
         )
     }
 
-    /// Checks that the events have described the present list and quorum of a node.
+    /// Checks that the events so far describe a node's current member list and quorum.
     fn check_list(&self, world: &World, index: NodeIndex, node: &quorate_core::Node) -> Result<(), String> {
         for member in node.members() {
-            let last = self.members.get(&member.id);
-            let last = last.map(|last| (last.addr, &last.name, &last.metadata));
+            let last = self
+                .members
+                .get(&member.id)
+                .map(|last| (last.addr, &last.name, &last.metadata));
             check!(
                 ListMatchesEvents,
                 last == Some((member.addr, &member.name, &member.metadata)),
@@ -191,6 +205,7 @@ impl Reported {
                 member.name
             )?;
         }
+
         let count = node.members().count();
         check!(
             ListMatchesEvents,
@@ -198,6 +213,7 @@ impl Reported {
             "{index} lists {count} members and has reported {}",
             self.members.len()
         )?;
+
         self.check_quorum(index, &world.process(index).config, node.quorum_size())
     }
 }
@@ -208,7 +224,8 @@ pub(super) struct Membership {
     truth: Shared,
     reported: Vec<Reported>,
     check_interval: Interval,
-    /// The process that was checked last. One check of all lists would take too long in a large cluster.
+    /// The process that was checked last. They take turns, because checking all lists at once would be too
+    /// slow in a large cluster.
     last_checked: usize,
 }
 
@@ -236,8 +253,12 @@ impl Observer for Membership {
 
     fn finish(&mut self, world: &World) -> Result<(), String> {
         let calm = world.now() - self.truth.borrow().disturbed_until(world);
-        let mut members = world.processes().filter(|(_, process)| is_working(process));
-        members.try_for_each(|(index, _)| check_final_list(world, index, calm))
+        for (index, process) in world.processes() {
+            if is_working(process) {
+                check_final_list(world, index, calm)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -254,6 +275,7 @@ impl Membership {
     fn check_next(&mut self, world: &World) -> Result<(), String> {
         self.last_checked = (self.last_checked + 1) % world.processes().count().max(1);
         let index = NodeIndex(self.last_checked);
+
         let process = world.process(index);
         let reported = slot(&mut self.reported, index.0);
         let Some(node) = process.node() else {
@@ -262,8 +284,9 @@ impl Membership {
         if reported.has_left || process.paused.is_some() {
             return Ok(());
         }
+
         if let Some(since) = reported.leaving_since {
-            // A node first waits for the end of its leases.
+            // A leaving node first waits for its leases to end.
             let limit = process.config.max_ttl + process.config.max_leave_duration();
             let elapsed = world.now() - since;
             check!(
@@ -272,6 +295,7 @@ impl Membership {
                 "{index} was asked to leave {elapsed:.3?} ago and has not left; its settings allow {limit:?}"
             )?;
         }
+
         reported.check_list(world, index, node)
     }
 }
@@ -284,6 +308,7 @@ fn check_real(world: &World, node: NodeIndex, member: &Member) -> Result<NodeInd
         "{node} lists {}, which is not another process",
         describe_id(world, member.id)
     )?;
+
     let process = world.process(subject);
     check!(
         MemberIsReal,
@@ -304,13 +329,14 @@ fn is_working(process: &Process) -> bool {
     process.member && process.is_live() && process.paused.is_none()
 }
 
-/// Checks that a member lists exactly the live members, when the run has been without a disturbance for `calm`.
+/// Checks that a member lists exactly the live members, after the run has been undisturbed for `calm`.
 fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(), String> {
     let process = world.process(index);
     let Some(node) = process.node() else {
         return Ok(());
     };
-    // In this time, all suspicions end and all details of members become equal.
+
+    // This is long enough for all suspicions to end and for all member details to converge.
     let has_settled = calm >= process.config.tuning.heartbeat_timeout * 5 / 2;
     for (other, peer) in world.processes() {
         let Some(member) = node.member(peer.id) else {
@@ -326,7 +352,11 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
             peer.is_live(),
             "at the end {index} still lists {other}, which has ended; calm for {calm:.1?}"
         )?;
-        let Some(peer_node) = peer.node().filter(|_| has_settled) else {
+
+        if !has_settled {
+            continue;
+        }
+        let Some(peer_node) = peer.node() else {
             continue;
         };
         let listed = (
@@ -349,6 +379,7 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
             "at the end {index} lists {other} as {listed:?}, but the truth is {truth:?}"
         )?;
     }
+
     let key_usage = node.status(world.clock(process.host)).key_usage;
     check!(
         OldKeyIsUnused.unless(!has_settled),
@@ -358,19 +389,23 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
 }
 
 /// Returns whether the settings that must match are equal.
-fn same_settings(a: &Config, b: &Config) -> bool {
+fn same_settings(one: &Config, other: &Config) -> bool {
+    // `max_ttl` has to match only if there is a quorum size.
     let max_ttl = |config: &Config| (config.locks.quorum_size() > 0).then_some(config.max_ttl.as_millis());
-    (&a.locks, max_ttl(a)) == (&b.locks, max_ttl(b))
+    one.locks == other.locks && max_ttl(one) == max_ttl(other)
 }
 
 /// Returns whether two processes should list each other, if they have a common key.
-pub(super) fn compatible(a: &Config, b: &Config) -> bool {
+pub(super) fn compatible(one: &Config, other: &Config) -> bool {
     let fits_anywhere =
         |config: &Config| config.role == Role::Observer && config.locks.mode() == LockMode::Off;
-    a.cluster_name == b.cluster_name && (fits_anywhere(a) || fits_anywhere(b) || same_settings(a, b))
+    one.cluster_name == other.cluster_name
+        && (fits_anywhere(one) || fits_anywhere(other) || same_settings(one, other))
 }
 
-/// Returns whether a process may list another process. A stranger with the same name and settings has another key.
-fn may_meet(a: &Process, b: &Process) -> bool {
-    compatible(&a.config, &b.config) && (a.member == b.member || !same_settings(&a.config, &b.config))
+/// Returns whether a process may list a peer. A stranger with the same cluster name and settings has another
+/// key.
+fn may_meet(process: &Process, peer: &Process) -> bool {
+    compatible(&process.config, &peer.config)
+        && (process.member == peer.member || !same_settings(&process.config, &peer.config))
 }

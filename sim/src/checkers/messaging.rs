@@ -1,5 +1,5 @@
-//! Rules for messages and requests. Each arrives at most once, unchanged and in order. Each has its outcomes in time, and
-//! an outcome that says "not run" is true.
+//! Rules for messages and requests. Each one arrives at most once, unchanged and in order. Each gets its
+//! outcomes in time, and an outcome that says "not run" is true.
 
 mod outcome;
 #[cfg(test)]
@@ -16,19 +16,20 @@ use quorate_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time without a loss after which all datagrams that were lost before have been retransmitted and received.
+/// Loss-free time after which every datagram lost earlier has been retransmitted and received.
 /// Retransmissions are at most 2 s apart.
 const CLEAR: Duration = Duration::from_millis(4_500);
 
-type Answer = Result<Bytes, DeliveryError>;
+/// A receiver's reply, or the reason why there is none.
+type DeliveryResult = Result<Bytes, DeliveryError>;
 
 /// The state of a message at one receiver.
 #[derive(Debug, PartialEq, Eq)]
 enum Fate {
-    /// Its sender has reported that it has not run, without an answer of the receiver.
+    /// The sender has reported, without an answer from the receiver, that the message did not run.
     Withdrawn,
     Delivered,
-    Answered(Answer),
+    Answered(DeliveryResult),
 }
 
 /// A message that has not ended, or that can still arrive.
@@ -37,7 +38,7 @@ struct Sent {
     message: NewMessage,
     to: Target,
     sent_at: Instant,
-    /// Deadline on the clock of its host.
+    /// Deadline on the sender's clock.
     deadline: Instant,
     /// `None` until a broadcast departs.
     receivers: Option<Vec<NodeId>>,
@@ -55,25 +56,33 @@ impl Sent {
     }
 }
 
+/// A set of messages that must be delivered in the order in which they were sent.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct OrderingScope {
+    topic: Bytes,
+    /// Broadcasts are ordered separately, because they wait for other conditions.
+    is_broadcast: bool,
+}
+
 /// The messages from one process to another.
 #[derive(Debug, Default)]
 struct Channel {
-    /// The last delivered message of each topic, apart for broadcasts, which wait for other things.
-    newest: BTreeMap<(Bytes, bool), MessageId>,
+    /// The last message delivered in each scope.
+    newest: BTreeMap<OrderingScope, MessageId>,
     /// Whether the sender has removed the receiver without a goodbye, and has not listed it again.
     is_absent: bool,
-    /// When the last message was lost whose loss was not reported to the receiver yet.
+    /// The time of the last loss that has not been reported to the receiver yet.
     unreported_loss: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct NodeState {
     sent: BTreeMap<MessageId, Sent>,
-    /// The messages that have not ended.
+    /// The deadlines of the messages that have not ended.
     deadlines: BTreeSet<(Instant, MessageId)>,
     /// The messages that were cancelled since the node last settled.
     cancelled: Vec<MessageId>,
-    /// The members, by the events so far.
+    /// The members, according to the events so far.
     members: BTreeSet<NodeId>,
     channels: BTreeMap<NodeIndex, Channel>,
 }
@@ -83,13 +92,14 @@ impl NodeState {
         self.channels.entry(to).or_default()
     }
 
-    /// Records that no event may follow for a message. It is forgotten unless it can still arrive.
+    /// Records that no further event may follow for a message, and forgets it unless it can still arrive.
     fn end(&mut self, id: MessageId) {
         let Some(sent) = self.sent.get_mut(&id) else {
             return;
         };
         sent.has_ended = true;
         self.deadlines.remove(&(sent.deadline, id));
+
         if sent.fates.len() >= sent.receivers.as_ref().map_or(0, Vec::len) {
             self.sent.remove(&id);
         }
@@ -120,6 +130,7 @@ impl Observer for Messaging {
                 for id in std::mem::take(&mut state.cancelled) {
                     state.end(id);
                 }
+
                 if self.overdue_interval.is_due(world.now()) {
                     return self.check_overdue(world);
                 }
@@ -137,10 +148,12 @@ impl Observer for Messaging {
             let node = process.node().filter(|_| process.is_live());
             node.is_some_and(|node| node.member(world.process(other).id).is_some())
         };
+
         for (from, state) in (0..).map(NodeIndex).zip(&self.states) {
             for (&to, channel) in &state.channels {
+                let is_in_contact = is_calm && lists(from, to) && lists(to, from);
                 check!(
-                    LostMessageIsReported.unless(!(is_calm && lists(from, to) && lists(to, from))),
+                    LostMessageIsReported.unless(!is_in_contact),
                     channel.unreported_loss.is_none_or(|at| at > now - CLEAR),
                     "{to} receives no report that a message from {from} to it was lost"
                 )?;
@@ -186,6 +199,7 @@ impl Messaging {
                     has_departed: false,
                     has_ended: false,
                 };
+
                 let state = self.state(node);
                 state.deadlines.insert((sent.deadline, *id));
                 state.sent.insert(*id, sent);
@@ -197,7 +211,7 @@ impl Messaging {
         }
     }
 
-    fn on_answer(&mut self, world: &World, node: NodeIndex, to: ReplyTo, answer: &Answer) {
+    fn on_answer(&mut self, world: &World, node: NodeIndex, to: ReplyTo, answer: &DeliveryResult) {
         if let Some(sender) = world.find(to.sender())
             && let Some(sent) = self.state(sender).sent.get_mut(&to.id())
             && let Some(fate @ Fate::Delivered) = sent.fates.get_mut(&world.process(node).id)
@@ -206,7 +220,8 @@ impl Messaging {
         }
     }
 
-    /// A plain request takes a value as its reply. The program checks the values of subscriptions.
+    /// Handles a value, which a plain request takes as its reply. The built-in program checks the values of
+    /// subscriptions.
     fn on_value(&mut self, world: &World, node: NodeIndex, to: ReplyTo, value: &Bytes) {
         let sent = world
             .find(to.sender())
@@ -221,7 +236,7 @@ impl Messaging {
             Event::Departed(id) => return self.on_departed(world, node, *id),
             Event::Outcome { id, from, result } => return self.on_outcome(world, node, *id, *from, result),
             Event::Value { id, .. } => return self.on_received_value(node, *id),
-            Event::Finished { id, result } => return self.on_finished(world, node, *id, result.is_ok()),
+            Event::Finished { id, result } => return self.on_finished(world, node, *id, result),
             Event::Cluster(ClusterEvent::MessagesLost { from }) => {
                 if let Some(from) = world.find(*from) {
                     self.state(from).channel(node).unreported_loss = None;
@@ -245,11 +260,14 @@ impl Messaging {
     }
 
     fn on_message(&mut self, world: &World, node: NodeIndex, message: &Message) -> Result<(), String> {
-        let (id, receiver) = (message.reply_to.id(), world.process(node).id);
+        let id = message.reply_to.id();
+        let receiver = world.process(node).id;
         let violation = |detail: &str| {
             let sender = describe_id(world, message.reply_to.sender());
             format!("the application of {node} received {id:?} of {sender}, {detail}")
         };
+
+        // The receiver must be a target of the message, and must not have a fate for it yet.
         let unknown = || violation("which was never sent to it, was withdrawn, or was delivered before");
         let from = require!(
             MessageArrivesOnceInOrder,
@@ -269,6 +287,7 @@ impl Messaging {
             unknown()
         )?;
         sent.fates.insert(receiver, Fate::Delivered);
+
         let NewMessage {
             kind,
             topic,
@@ -283,9 +302,14 @@ impl Messaging {
             "{}",
             violation("with another content")
         )?;
+
+        // Order is checked only for messages without a key.
         if key.is_empty() {
-            let newest = &mut channels.entry(node).or_default().newest;
-            let earlier = newest.insert((topic.clone(), sent.is_broadcast()), id);
+            let scope = OrderingScope {
+                topic: topic.clone(),
+                is_broadcast: sent.is_broadcast(),
+            };
+            let earlier = channels.entry(node).or_default().newest.insert(scope, id);
             check!(
                 MessageArrivesOnceInOrder,
                 earlier < Some(id),
@@ -293,7 +317,8 @@ impl Messaging {
                 violation("after a later message of its topic")
             )?;
         }
-        // The receiver learns the remaining time, so a delay of that datagram makes its deadline later.
+
+        // The receiver is only told the remaining time, so a delayed datagram pushes its deadline back.
         let clock = |node| world.clock(world.process(node).host);
         let is_given_up = *kind != MessageKind::Cast
             && clock(from).saturating_since(sent.deadline) > LATE

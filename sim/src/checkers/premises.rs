@@ -1,8 +1,9 @@
-//! The premises of the proof in `docs/design/safety.md`, checked against the frames that each process has sent and received.
+//! The premises of the proof in `docs/design/safety.md`, checked against the frames that each process has
+//! sent and received.
 //!
-//! A broken rule gives a lock two holders only after a coincidence, but its premise is false in almost every run. For
-//! example, a leader that counts an answer which it never received is reported at once, whether or not another leader
-//! exists. This file has the rules of consensus, and `leases.rs` those of
+//! It takes a coincidence for a broken rule to give a lock two holders, but the rule's premise is false in
+//! almost every run. For example, a leader that counts an answer it never received is reported immediately,
+//! whether or not another leader exists. This file has the rules for consensus, and `leases.rs` has those for
 //! leases.
 
 mod leases;
@@ -12,30 +13,48 @@ mod tests;
 use super::{Rule, about, consensus, slot};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
-use leases::{Holder, Lessor};
+use leases::{Holder, Lessor, ReplyVisibility};
 use quorate_core::locks::{LockMessage, Service};
-use quorate_core::raft::{Envelope, Index, Message, Replica, Round, Term};
+use quorate_core::raft::{Envelope, Index, Leadership, Message, Replica, Round, Seats, Term};
 use quorate_core::tap::Content;
 use quorate_core::{Config, Event, GroupId, Instant, LockEvent, RaftId};
 use std::collections::BTreeMap;
 
-/// Distance from the highest token that a node knows to its floor.
+/// How far a node's floor lies above the highest token that it knows.
 const FLOOR_AHEAD: u64 = 1 << 32;
 
 /// A term of a group.
-type GroupTerm = (GroupId, Term);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupTerm {
+    group: GroupId,
+    term: Term,
+}
+
+/// The newest round and the highest log index seen in a series of messages.
+#[derive(Clone, Copy, Debug, Default)]
+struct Watermark {
+    round: Round,
+    index: Index,
+}
+
+impl Watermark {
+    fn raise(&mut self, round: Round, index: Index) {
+        self.round = self.round.max(round);
+        self.index = self.index.max(index);
+    }
+}
 
 /// The messages that a replica has received in one term. Term 0 stands for the bootstrap.
 #[derive(Debug, Default)]
 struct Received {
     /// Whether a candidate has requested a vote that this replica could give.
     has_request: bool,
-    /// The replicas that have voted for this replica. At a bootstrap, each has its floor.
+    /// The replicas that have voted for this one. Bootstrap votes carry the voter's floor.
     votes: BTreeMap<RaftId, u64>,
-    /// The newest round and the highest index that the leader has sent.
-    offered: (Round, Index),
-    /// The newest round and the highest index that each follower has acknowledged.
-    acknowledged: BTreeMap<RaftId, (Round, Index)>,
+    /// What the leader has sent.
+    offered: Watermark,
+    /// What each follower has acknowledged.
+    acknowledged: BTreeMap<RaftId, Watermark>,
 }
 
 /// The true history of one replica.
@@ -43,15 +62,17 @@ struct Received {
 struct History {
     raft_id: Option<RaftId>,
     received: BTreeMap<GroupTerm, Received>,
-    /// The last term that it has led, its commit index in that term, and the newest round that a quorum has answered.
+    /// The last term that it has led.
     led: Option<GroupTerm>,
+    /// Its commit index in that term.
     commit: Index,
+    /// The newest round that a quorum has answered in that term.
     confirmed: Round,
 }
 
 #[derive(Debug, Default)]
 struct ProcessState {
-    /// Whether the frames of the process are readable.
+    /// Whether the process's frames are readable.
     is_tapped: bool,
     history: History,
     lessor: Lessor,
@@ -61,7 +82,7 @@ struct ProcessState {
 /// The state of a process directly after an input.
 struct Now<'a> {
     world: &'a World,
-    /// The clock of its host.
+    /// The time on its host's clock.
     local: Instant,
     config: &'a Config,
     is_leaving: bool,
@@ -78,7 +99,10 @@ impl Now<'_> {
     /// Returns the term that the replica leads.
     fn leads(&self) -> Option<GroupTerm> {
         self.replica.leadership()?;
-        Some((self.replica.group()?, self.replica.term()))
+        Some(GroupTerm {
+            group: self.replica.group()?,
+            term: self.replica.term(),
+        })
     }
 }
 
@@ -104,6 +128,8 @@ impl Premises {
             lessor,
             holder,
         } = slot(&mut self.processes, node.0);
+
+        // A new replica starts with an empty history.
         let me = now.replica.id();
         if history.raft_id != Some(me) {
             *history = History {
@@ -111,6 +137,7 @@ impl Premises {
                 ..History::default()
             };
         }
+
         match *sim_event {
             SimEvent::FrameReceived { content, .. } => {
                 *is_tapped = true;
@@ -140,18 +167,21 @@ impl Premises {
                 if let &LockEvent::Granted { token, .. } = event {
                     check_floor(now.replica, token)?;
                 }
+
                 // A leader answers its own calls without frames.
-                holder.on_event(
-                    now,
-                    event,
-                    *is_tapped && !lessor.has_led() && now.leads().is_none(),
-                );
+                let replies = if *is_tapped && !lessor.has_led() && now.leads().is_none() {
+                    ReplyVisibility::Visible
+                } else {
+                    ReplyVisibility::Hidden
+                };
+                holder.on_event(now, event, replies);
             }
             SimEvent::Settled { .. } => {
                 check_floor(now.replica, now.service.table().last_token())?;
                 if *is_tapped {
                     history.check_leader(now)?;
                 }
+
                 let consensus = self.consensus.borrow();
                 let ledger = now
                     .replica
@@ -180,10 +210,12 @@ impl Observer for Premises {
         else {
             return Ok(());
         };
+
         let process = world.process(node);
         let Some(running) = process.node() else {
             return Ok(());
         };
+
         let service = running.locks();
         let now = Now {
             world,
@@ -198,14 +230,12 @@ impl Observer for Premises {
     }
 }
 
-fn raise(pair: &mut (Round, Index), round: Round, index: Index) {
-    *pair = (pair.0.max(round), pair.1.max(index));
-}
-
 impl History {
     fn on_received(&mut self, now: &Now<'_>, envelope: &Envelope) -> Result<(), String> {
         let term = envelope.message.term().unwrap_or(0);
-        let received = self.received.entry((envelope.group, term)).or_default();
+        let group = envelope.group;
+        let received = self.received.entry(GroupTerm { group, term }).or_default();
+
         match envelope.message {
             Message::BootstrapRequest => received.has_request |= now.replica.group().is_none(),
             Message::BootstrapVote { floor } => {
@@ -213,16 +243,18 @@ impl History {
                 *lowest = floor.min(*lowest);
             }
             Message::RequestVote { .. } => received.has_request = true,
-            Message::Vote { granted: true, .. } => _ = received.votes.insert(envelope.from, 0),
+            Message::Vote { granted: true, .. } => {
+                received.votes.insert(envelope.from, 0);
+            }
             Message::Append {
                 prev,
                 ref entries,
                 round,
                 ..
             } => {
-                raise(&mut received.offered, round, prev.index + entries.len() as Index);
+                received.offered.raise(round, prev.index + entries.len() as Index);
             }
-            Message::Snapshot { last, round, .. } => raise(&mut received.offered, round, last.index),
+            Message::Snapshot { last, round, .. } => received.offered.raise(round, last.index),
             Message::AppendReply {
                 index,
                 matched,
@@ -230,21 +262,26 @@ impl History {
                 ..
             } => {
                 let stored = if matched { index } else { 0 };
-                raise(
-                    received.acknowledged.entry(envelope.from).or_default(),
-                    round,
-                    stored,
-                );
+                received
+                    .acknowledged
+                    .entry(envelope.from)
+                    .or_default()
+                    .raise(round, stored);
             }
             Message::SnapshotReply { round, .. } => {
-                raise(received.acknowledged.entry(envelope.from).or_default(), round, 0);
+                received
+                    .acknowledged
+                    .entry(envelope.from)
+                    .or_default()
+                    .raise(round, 0);
             }
-            // These name a term that has not begun.
+            // These name a term that has not begun yet.
             Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. } => return Ok(()),
             _ => {}
         }
-        // A later frame of the same datagram may have made the replica join the group.
-        let is_stale = now.replica.group() == Some(envelope.group) && now.replica.term() < term;
+
+        // A later frame in the same datagram may have made the replica join the group.
+        let is_stale = now.replica.group() == Some(group) && now.replica.term() < term;
         // A node that has said goodbye refuses new sessions, and drops the frames that arrive with them.
         check!(
             ReplicaAdoptsHigherTerm.unless(now.replica.commit() == 0 || now.is_leaving),
@@ -255,15 +292,21 @@ impl History {
         )
     }
 
-    /// Checks that a reply answers a message that the replica has received, and says no more than is true.
+    /// Checks that a reply answers a message that the replica has received, and claims no more than is true.
     fn check_sent(&self, now: &Now<'_>, envelope: &Envelope) -> Result<(), String> {
-        let (replica, message) = (now.replica, &envelope.message);
+        let replica = now.replica;
+        let message = &envelope.message;
         let term = message.term().unwrap_or(0);
         let nothing = Received::default();
-        let received = self.received.get(&(envelope.group, term)).unwrap_or(&nothing);
-        let has_bootstrap = replica.group() == Some(envelope.group);
-        let is_past = replica.group() != Some(envelope.group) || replica.term() > term;
+        let group = envelope.group;
+        let received = self.received.get(&GroupTerm { group, term }).unwrap_or(&nothing);
+
+        let has_bootstrap = replica.group() == Some(group);
+        // Once the replica has moved on, its vote and its log say nothing about the reply's term.
+        let is_past = !has_bootstrap || replica.term() > term;
+        let was_offered = |round: Round| round == 0 || (has_bootstrap && round <= received.offered.round);
         let require = |holds, rule: Rule| check!(rule, holds, "sends {message:?} without a reason");
+
         match *message {
             Message::BootstrapVote { .. } => require(received.has_request, Rule::BootstrapVoteNeedsRequest),
             Message::PreVoteReply { granted: true, .. } => require(has_bootstrap, Rule::VoteNeedsBootstrap),
@@ -280,20 +323,14 @@ impl History {
                 round,
                 ..
             } => {
-                require(
-                    round == 0 || (has_bootstrap && round <= received.offered.0),
-                    Rule::AckNeedsOfferedRound,
-                )?;
-                let is_stored = index <= received.offered.1 && (is_past || index <= replica.last().index);
+                require(was_offered(round), Rule::AckNeedsOfferedRound)?;
+                let is_stored = index <= received.offered.index && (is_past || index <= replica.last().index);
                 require(
                     !matched || (has_bootstrap && is_stored),
                     Rule::AckNeedsStoredEntry,
                 )
             }
-            Message::SnapshotReply { round, .. } => require(
-                round == 0 || (has_bootstrap && round <= received.offered.0),
-                Rule::AckNeedsOfferedRound,
-            ),
+            Message::SnapshotReply { round, .. } => require(was_offered(round), Rule::AckNeedsOfferedRound),
             _ => Ok(()),
         }
     }
@@ -301,44 +338,32 @@ impl History {
     /// Checks that a leader counts only the votes and answers that it has received in its term.
     fn check_leader(&mut self, now: &Now<'_>) -> Result<(), String> {
         let replica = now.replica;
-        let (Some(term), Some(leadership), Some(seats)) =
-            (now.leads(), replica.leadership(), replica.seats())
+        let (Some(led), Some(leadership), Some(seats)) = (now.leads(), replica.leadership(), replica.seats())
         else {
             return Ok(());
         };
-        if self.led.replace(term) != Some(term) {
+
+        if self.led != Some(led) {
+            self.led = Some(led);
             self.commit = replica.commit();
             self.confirmed = 0;
-            self.check_election(now, term)?;
+            self.check_election(now, led)?;
         }
-        let acknowledged = |peer| {
-            let received = self.received.get(&term);
-            received
-                .and_then(|received| received.acknowledged.get(&peer).copied())
-                .unwrap_or_default()
-        };
+
         for (peer, progress) in leadership.peers() {
-            let (round, index) = acknowledged(peer);
+            let Watermark { round, index } = self.acknowledged(led, peer);
             check!(
                 LeaderCountsOnlyAnswers,
                 progress.round() <= round && progress.matched() <= index,
                 "counts round {} and entry {} for {peer}, which has acknowledged round {round} and entry {index} in \
-                     term {} (own term)",
+                 term {} (own term)",
                 progress.round(),
                 progress.matched(),
-                term.1
+                led.term
             )?;
         }
-        let answered = |seat| {
-            if seat == replica.id() {
-                leadership.round()
-            } else {
-                acknowledged(seat).0
-            }
-        };
-        let mut rounds: Vec<Round> = seats.iter().map(answered).collect();
-        rounds.sort_unstable();
-        let confirmed = rounds.iter().rev().nth(now.quorum() - 1).copied().unwrap_or(0);
+
+        let confirmed = self.confirmed_round(now, led, leadership, seats);
         check!(
             RoundNeedsQuorum,
             replica.completed_round() <= confirmed,
@@ -347,23 +372,62 @@ impl History {
         )?;
         self.confirmed = self.confirmed.max(confirmed);
 
-        let has_committed = std::mem::replace(&mut self.commit, replica.commit()) < replica.commit();
+        // A leader may advance its commit index, or serve locks, only with a committed entry of its own term.
+        let has_committed = self.commit < replica.commit();
+        self.commit = replica.commit();
         let committed_term = replica.log().and_then(|log| log.term(replica.commit()));
-        let is_own = committed_term.is_none_or(|committed| committed == term.1);
+        let is_own = committed_term.is_none_or(|committed| committed == led.term);
         check!(
             LeaderServesInOwnTerm,
             is_own || !(has_committed || now.service.leases().is_some()),
             "commits or serves in term {} with an entry of term {committed_term:?} (own term)",
-            term.1
+            led.term
         )
     }
 
-    fn check_election(&self, now: &Now<'_>, (group, term): GroupTerm) -> Result<(), String> {
+    /// Returns what `peer` has acknowledged in a term.
+    fn acknowledged(&self, term: GroupTerm, peer: RaftId) -> Watermark {
+        self.received
+            .get(&term)
+            .and_then(|received| received.acknowledged.get(&peer).copied())
+            .unwrap_or_default()
+    }
+
+    /// Returns the newest round that a quorum of seats has answered, counting the leader itself.
+    fn confirmed_round(
+        &self,
+        now: &Now<'_>,
+        led: GroupTerm,
+        leadership: &Leadership,
+        seats: &Seats,
+    ) -> Round {
+        let answered = |seat| {
+            if seat == now.replica.id() {
+                leadership.round()
+            } else {
+                self.acknowledged(led, seat).round
+            }
+        };
+
+        let mut rounds: Vec<Round> = seats.iter().map(answered).collect();
+        rounds.sort_unstable();
+        rounds.iter().rev().nth(now.quorum() - 1).copied().unwrap_or(0)
+    }
+
+    /// Checks that a new leader has received the votes for its election, or for its bootstrap in term 1.
+    fn check_election(&self, now: &Now<'_>, GroupTerm { group, term }: GroupTerm) -> Result<(), String> {
         let (Some(bootstrap), Some(seats)) = (now.replica.bootstrap(), now.replica.seats()) else {
             return Ok(());
         };
         let nothing = Received::default();
-        let votes = |term| &self.received.get(&(group, term)).unwrap_or(&nothing).votes;
+        let votes = |term| {
+            &self
+                .received
+                .get(&GroupTerm { group, term })
+                .unwrap_or(&nothing)
+                .votes
+        };
+
         if term > 1 {
             let count = 1 + votes(term).keys().filter(|&&voter| seats.contains(voter)).count();
             return check!(
@@ -372,13 +436,17 @@ impl History {
                 "leads in term {term} with {count} votes (quorum)"
             );
         }
-        let (votes, needed) = (votes(0), now.config.locks.fixed_voters() / 2 + 1);
+
+        // Bootstrap votes have no term, so they are filed under term 0.
+        let votes = votes(0);
+        let needed = now.config.locks.fixed_voters() / 2 + 1;
         check!(
             BootstrapNeedsReceivedVotes,
             votes.len() + 1 >= needed,
             "creates a group with {} votes instead of {needed} (quorum)",
             votes.len() + 1
         )?;
+
         for seat in bootstrap.seats.iter().filter(|&seat| seat != now.replica.id()) {
             let floor = require!(
                 BootstrapNeedsReceivedVotes,

@@ -1,10 +1,11 @@
-//! The names of all rules, and how often each one applies.
+//! The names of all rules, and counters for how often each one applies.
 //!
-//! A rule that never applies checks nothing, and a rule that is mostly excused checks little. `quorate-sim coverage`
-//! shows both. An excuse has to follow from the true history, or from facts that another rule checks.
+//! A rule that never applies checks nothing, and a rule that is usually excused checks little. `quorate-sim
+//! coverage` shows both. An excuse must follow from the true history, or from facts that another rule checks.
 //!
-//! No rule has an excuse for an [exotic](crate::FaultKind::is_exotic) fault, unless `docs/design/safety.md` states that
-//! exception. A rule that would need such an excuse is listed under `ordinary`, and is off in exotic runs.
+//! No rule is excused by an [exotic](crate::FaultKind::is_exotic) fault unless `docs/design/safety.md` states
+//! that exception. A rule that would need such an excuse is listed under `ordinary` and is off in exotic
+//! runs.
 
 use crate::report::RuleCount;
 use crate::world::{NodeIndex, World};
@@ -21,8 +22,8 @@ macro_rules! rule {
     }};
 }
 
-/// Returns the content of an `Option` that a rule requires, or else the message with the name of the rule. This also
-/// applies in exotic runs, because the checker cannot go on without that content.
+/// Unwraps an `Option` that a rule requires to be `Some`, or returns the message prefixed with the rule's
+/// name. This applies even in exotic runs, because the checker cannot continue without the value.
 macro_rules! require {
     ($rule:expr, $option:expr, $($message:tt)+) => {{
         let rule = rule!($rule);
@@ -33,12 +34,15 @@ macro_rules! require {
     }};
 }
 
-/// Checks a rule, which can have an excuse: `check!(Name.unless(is_excused), holds, "message")`.
+/// Checks a rule, optionally with an excuse: `check!(Name.unless(is_excused), holds, "message")`.
+///
+/// The condition is not evaluated if the rule is excused, and the message is formatted only on a violation.
 macro_rules! check {
     ($rule:ident.unless($is_excused:expr), $($rest:tt)+) => {
-        match rule!($rule).is_excused($is_excused) {
-            true => Ok(()),
-            false => check!($rule, $($rest)+),
+        if rule!($rule).is_excused($is_excused) {
+            Ok(())
+        } else {
+            check!($rule, $($rest)+)
         }
     };
     ($rule:expr, $holds:expr, $($message:tt)+) => {{
@@ -57,7 +61,7 @@ macro_rules! rules {
         pub(crate) enum Rule { $($always,)+ $($ordinary,)+ }
 
         const NAMES: &[&str] = &[$(stringify!($always),)+ $(stringify!($ordinary),)+];
-        /// Number of the first rule that applies only in ordinary runs.
+        /// Index of the first rule that applies only in ordinary runs.
         const FIRST_ORDINARY: usize = [$(Rule::$always,)+].len();
     };
 }
@@ -137,34 +141,49 @@ rules! {
     }
 }
 
+/// How often one rule applied and how often it was excused.
+struct RuleCounters {
+    applied: Cell<u64>,
+    excused: Cell<u64>,
+}
+
+impl RuleCounters {
+    const fn new() -> Self {
+        Self {
+            applied: Cell::new(0),
+            excused: Cell::new(0),
+        }
+    }
+}
+
 thread_local! {
-    /// How often each rule applied and was excused. A run stays on one thread.
-    static COUNTS: [[Cell<u64>; 2]; NAMES.len()] = const { [const { [Cell::new(0), Cell::new(0)] }; NAMES.len()] };
+    /// The counters of each rule. A run stays on one thread.
+    static COUNTS: [RuleCounters; NAMES.len()] = const { [const { RuleCounters::new() }; NAMES.len()] };
     /// Whether the run on this thread has become exotic.
     static IS_EXOTIC: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Switches the rules for ordinary runs off or on, for the run on this thread.
+/// Marks the run on this thread as exotic or ordinary, which switches the ordinary rules off or on.
 pub(crate) fn set_exotic(is_exotic: bool) {
     IS_EXOTIC.set(is_exotic);
 }
 
 impl Rule {
-    /// Returns whether this rule applies only in ordinary runs, and the present run is exotic.
+    /// Returns whether this rule applies only in ordinary runs, and the current run is exotic.
     pub(crate) fn is_off(self) -> bool {
         self as usize >= FIRST_ORDINARY && IS_EXOTIC.get()
     }
 
-    /// Counts that this rule applies to a value.
+    /// Counts one application of this rule and passes `value` through.
     pub(crate) fn apply<T>(self, value: T) -> T {
-        COUNTS.with(|counts| counts[self as usize][0].update(|count| count + 1));
+        COUNTS.with(|counts| counts[self as usize].applied.update(|count| count + 1));
         value
     }
 
-    /// Counts an excuse if there is one, and returns whether there is one.
+    /// Counts an excuse if `is_excused` is true, and passes it through.
     pub(crate) fn is_excused(self, is_excused: bool) -> bool {
         if is_excused && !self.is_off() {
-            COUNTS.with(|counts| counts[self as usize][1].update(|count| count + 1));
+            COUNTS.with(|counts| counts[self as usize].excused.update(|count| count + 1));
         }
         is_excused
     }
@@ -173,39 +192,49 @@ impl Rule {
 /// Returns the counts of all rules on this thread, and resets them.
 pub(crate) fn take_counts() -> BTreeMap<&'static str, RuleCount> {
     COUNTS.with(|counts| {
-        let counts = counts.iter().map(|[applied, excused]| RuleCount {
-            applied: applied.take(),
-            excused: excused.take(),
+        let counts = counts.iter().map(|counters| RuleCount {
+            applied: counters.applied.take(),
+            excused: counters.excused.take(),
         });
         NAMES.iter().copied().zip(counts).collect()
     })
 }
 
-/// Adds the subject to the message of a rule that begins with a verb.
+/// Inserts `node` as the subject of a violation message that starts with a verb.
 pub(super) fn about(node: NodeIndex, message: &str) -> String {
     message.replacen(": ", &format!(": {node} "), 1)
 }
 
-/// Adds the host to each process in the message of a rule, because the faults of a schedule name hosts.
+/// Adds the host after each process that a violation message names, because scheduled faults refer to hosts.
 pub(crate) fn with_hosts(world: &World, message: String) -> String {
-    if !message
+    let is_from_rule = message
         .split_once(':')
-        .is_some_and(|(name, _)| NAMES.contains(&name))
-    {
+        .is_some_and(|(name, _)| NAMES.contains(&name));
+    if !is_from_rule {
         return message;
     }
-    let parts = message.split_inclusive("process ").map(|part| {
-        let (number, rest) = part.split_at(part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len()));
+
+    // Splitting after the word leaves each process number at the start of a part.
+    let mut annotated = String::new();
+    for part in message.split_inclusive("process ") {
+        let digits = part
+            .find(|next: char| !next.is_ascii_digit())
+            .unwrap_or(part.len());
+        let (number, rest) = part.split_at(digits);
         let process = number
             .parse()
             .ok()
             .and_then(|number| world.processes().nth(number));
-        match process.filter(|_| !rest.starts_with(" on host")) {
-            Some((_, process)) => format!("{number} on host {}{rest}", process.host.0),
-            None => part.to_owned(),
+
+        if let Some((_, process)) = process
+            && !rest.starts_with(" on host")
+        {
+            annotated.push_str(&format!("{number} on host {}{rest}", process.host.0));
+        } else {
+            annotated.push_str(part);
         }
-    });
-    parts.collect()
+    }
+    annotated
 }
 
 #[cfg(test)]
@@ -226,6 +255,7 @@ mod tests {
         take_counts();
         assert_eq!(check!(LogsMatch, true, "unused"), Ok(()));
         assert_eq!(check!(LogsMatch.unless(true), false, "unused"), Ok(()));
+
         let broken = check!(LogsMatch.unless(false), false, "has entry {}", 7);
         let message = about(NodeIndex(1), &broken.unwrap_err());
         let sim = crate::checkers::testing::cluster();
@@ -236,6 +266,7 @@ mod tests {
                 sim.world().process(NodeIndex(1)).host.0
             )
         );
+
         take_counts();
         let _ = [false, true, true].map(|is_excused| check!(LogsMatch.unless(is_excused), true, "unused"));
         assert_eq!(

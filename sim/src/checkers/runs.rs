@@ -1,18 +1,20 @@
 //! Rules for planned runs. The checker counts a run when its holder reports that it has finished.
 //!
-//! - **Not repeated.** A run is not done again in a group that has confirmed its record. It is not done in a new group
-//!   either, if a process knew of it before that group was created, is still alive, and was a member for its leader.
-//!   The exception is a handover that has reached the leader's time limit while there were faults.
-//! - **Kept by the witness.** While all jobs fit, a write keeps the runs of the record that it replaces, and no later
-//!   group repeats a run that the witness has stored.
-//! - **Recorded before the release.** A run is not done again because its holder has released the lock. This applies
-//!   only to a run that has finished before the end of its lease.
+//! - **Not repeated.** A run is not repeated in a group that has confirmed its record. Nor is it repeated in
+//!   a new group if some process knew of it before that group was created, is still alive, and was listed as
+//!   a member by the group's leader. The exception is a handover that hit the leader's time limit during
+//!   faults.
+//! - **Kept by the witness.** As long as all jobs fit, a write keeps the runs of the record that it replaces,
+//!   and no later group repeats a run that the witness has stored.
+//! - **Recorded before the release.** A run is not repeated because its holder released the lock. This
+//!   applies only to a run that finished before its lease ended.
 //! - **Not invented.** A holder reads only runs that have finished.
-//! - **Not early.** A run begins early only if most clocks that a leader can hear are ahead.
+//! - **Not early.** A run begins early only if most of the clocks that a leader can hear are ahead.
 
 #[cfg(test)]
 mod tests;
 
+use super::consensus::ledger::Ledger;
 use super::consensus::{self, Consensus};
 use super::{Interval, about};
 use crate::clock::Clock;
@@ -26,11 +28,19 @@ use quorate_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The latest run of a job that a process or a group knows, and since when.
+/// The latest run of a job that a process or a group knows of, and since when.
 #[derive(Clone, Copy, Debug)]
 struct Knowledge {
     due: WallTime,
     since: Instant,
+}
+
+/// A run whose holder lost the lock after finishing it, before the record was confirmed.
+#[derive(Clone, Copy, Debug)]
+struct UnconfirmedRun {
+    holder: NodeIndex,
+    token: u64,
+    due: WallTime,
 }
 
 /// The history of one job.
@@ -38,35 +48,47 @@ struct Knowledge {
 struct Job {
     /// Each `due` that was ever finished.
     finished: BTreeSet<WallTime>,
-    /// The highest token under which a record was written, and the highest token that a removal may have cancelled.
+    /// The highest token under which a record was written.
     last_token: u64,
+    /// The highest token whose record a removal may have cancelled.
     removed: u64,
-    /// The latest run that each live process knows and each group has confirmed, since the last removal.
+    /// The latest run that each live process has learned of since the last removal.
     processes: BTreeMap<NodeIndex, Knowledge>,
+    /// The latest run that each group has confirmed since the last removal.
     groups: BTreeMap<GroupId, Knowledge>,
-    /// The latest run that the witness has stored since the last removal, unless the witness has lost its record.
+    /// The latest run that the witness has stored since the last removal, unless it has lost its record.
     stored: Option<Knowledge>,
-    /// The last holder that lost its lock after its run had finished: its process, its token and the run.
-    unconfirmed: Option<(NodeIndex, u64, WallTime)>,
+    /// The most recent run that went unconfirmed.
+    unconfirmed: Option<UnconfirmedRun>,
 }
 
 impl Job {
-    /// Returns the run of the unconfirmed holder, if that holder has released the lock in `group` since.
+    /// Returns the latest run that some process must have handed over to a group created at `created`.
+    fn handed_over_run(&self, created: Instant, handover: Option<&Handover>) -> Option<WallTime> {
+        let is_excused = |process| {
+            handover.is_some_and(|handover| handover.has_timed_out || handover.absent.contains(process))
+        };
+        self.processes
+            .iter()
+            .filter(|(process, known)| known.since < created && !is_excused(process))
+            .map(|(_, known)| known.due)
+            .max()
+    }
+
+    /// Returns the unconfirmed run if its holder has since released the lock in `group`.
     fn released_run(&self, world: &World, consensus: &Consensus, group: GroupId) -> Option<WallTime> {
-        let (holder, token, due) = self.unconfirmed?;
+        let UnconfirmedRun { holder, token, due } = self.unconfirmed?;
         let end = consensus.groups().get(&group)?.lease(token)?.end?;
-        // The lock of a process that has departed is free too.
-        let has_departed = world
-            .process(holder)
-            .leaving
-            .or(world.process(holder).ended)
-            .is_some();
+
+        // A lock is also freed when its owner departs, which is not a release.
+        let process = world.process(holder);
+        let has_departed = process.leaving.is_some() || process.ended.is_some();
         let is_released = end.expired_by.is_none() && !has_departed;
         (is_released && token > self.removed).then_some(due)
     }
 }
 
-/// Adds a run to the knowledge of a process or a group, unless a later run is known.
+/// Records that a process or a group knows of a run, unless it already knows of a later one.
 fn learn<K: Ord>(knowledge: &mut BTreeMap<K, Knowledge>, who: K, due: WallTime, since: Instant) {
     let known = knowledge.entry(who).or_insert(Knowledge { due, since });
     if known.due < due {
@@ -90,16 +112,17 @@ struct Held {
 #[derive(Debug, Default)]
 struct Handover {
     is_complete: bool,
-    /// Processes that a leader did not list meanwhile.
+    /// The processes that some leader did not list during the handover.
     absent: BTreeSet<NodeIndex>,
-    /// When each leader was first seen during the handover, on the clock of its host.
+    /// When each leader was first seen during the handover, on its host's clock.
     leaders: BTreeMap<NodeIndex, Instant>,
-    /// Whether there was a fault meanwhile, and whether a leader may have stopped waiting because of that fault.
+    /// Whether there was a fault during the handover.
     had_fault: bool,
+    /// Whether a leader may have stopped waiting because of that fault.
     has_timed_out: bool,
 }
 
-/// A period in which the wall clock of a host is ahead.
+/// A period in which a host's wall clock is ahead.
 #[derive(Debug)]
 struct ClockAhead {
     host: Host,
@@ -115,13 +138,13 @@ pub(super) struct Runs {
     tally: Tally,
     jobs: BTreeMap<LockKey, Job>,
     held: BTreeMap<(NodeIndex, LockId), Held>,
-    /// The lock of each open read.
+    /// The lock that each pending read belongs to.
     reads: BTreeMap<(NodeIndex, LockId), LockId>,
     handovers: BTreeMap<GroupId, Handover>,
-    /// By the number of the fault.
+    /// The periods in which wall clocks were ahead, by fault number.
     clocks_ahead: BTreeMap<usize, ClockAhead>,
     sample_interval: Interval,
-    /// The numbers of the faults that exist now.
+    /// The numbers of the active faults.
     faults: BTreeSet<usize>,
 }
 
@@ -132,7 +155,7 @@ impl Observer for Runs {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         match *sim_event {
-            // A stranger does the jobs of another service.
+            // A stranger runs the jobs of another service.
             SimEvent::Command { node, .. }
             | SimEvent::Event { node, .. }
             | SimEvent::RecordStored { node, .. }
@@ -154,26 +177,16 @@ impl Observer for Runs {
             } => return check_write(old, new).map_err(|what| about(node, &what)),
             SimEvent::RecordStored { record, .. } if has_room(record) => self.on_stored(world, record),
             SimEvent::RecordStored { .. } | SimEvent::RecordDeleted => {
-                self.jobs.values_mut().for_each(|job| job.stored = None);
+                for job in self.jobs.values_mut() {
+                    job.stored = None;
+                }
             }
             SimEvent::Stopped { node } => {
                 for job in self.jobs.values_mut() {
                     job.processes.remove(&node);
                 }
             }
-            SimEvent::FaultBegan { number, kind } => {
-                self.faults.insert(number);
-                let FaultKind::Wall { host, by_ms } = kind else {
-                    return Ok(());
-                };
-                let ahead = ClockAhead {
-                    host,
-                    by: Duration::from_millis(u64::try_from(by_ms).unwrap_or(0)),
-                    from: world.now(),
-                    until: Instant::FAR_FUTURE,
-                };
-                self.clocks_ahead.insert(number, ahead);
-            }
+            SimEvent::FaultBegan { number, kind } => self.on_fault_began(world, number, kind),
             SimEvent::FaultEnded { number } => {
                 self.faults.remove(&number);
                 if let Some(ahead) = self.clocks_ahead.get_mut(&number) {
@@ -186,7 +199,7 @@ impl Observer for Runs {
     }
 }
 
-/// Returns whether a record of the witness is so short that no job can have been left out.
+/// Returns whether a witness record is short enough that no job can have been left out.
 fn has_room(record: &str) -> bool {
     record.len() < 2_500
 }
@@ -195,33 +208,34 @@ fn runs_in(record: &str) -> BTreeMap<LockKey, RunRecord> {
     WitnessRecord::parse(record).map_or_else(BTreeMap::new, |record| record.runs().collect())
 }
 
-/// Checks that a write has each run of the record that it replaces, or a later run, or a later removal.
+/// Checks that a write keeps each run of the record that it replaces, or supersedes it with a later run or
+/// removal.
 fn check_write(old: &str, new: &str) -> Result<(), String> {
-    let kept = runs_in(new);
-    runs_in(old).iter().try_for_each(|(key, old)| {
-        let is_kept = |new: &RunRecord| new.removal > old.removal || new.due >= old.due;
-        let decides_nothing = old.due.is_none() && old.removal == 0;
+    let kept_runs = runs_in(new);
+    for (key, run) in &runs_in(old) {
+        let is_kept = |kept: &RunRecord| kept.removal > run.removal || kept.due >= run.due;
+        let decides_nothing = run.due.is_none() && run.removal == 0;
         check!(
             WitnessKeepsRuns.unless(decides_nothing || !has_room(new)),
-            kept.get(key).is_some_and(is_kept),
+            kept_runs.get(key).is_some_and(is_kept),
             "drops the record of {key} from the witness: {new}"
-        )
-    })
+        )?;
+    }
+    Ok(())
 }
 
-/// Returns the run that an attempt finishes. `None` for a removal, and for an attempt that is repeated.
+/// Returns the run that an attempt finishes, or `None` for a removal or an attempt that will be retried.
 fn finished_due(run: &FinishedRun) -> Option<WallTime> {
     let attempt = run.attempt.as_ref()?;
     attempt.outcome.is_final().then_some(attempt.due)
 }
 
-/// Returns the group that has granted a token, and when that group was created.
-fn group_of(consensus: &Consensus, token: u64) -> Option<(GroupId, Instant)> {
-    let ledger = consensus
+/// Returns the group that granted a token.
+fn group_of(consensus: &Consensus, token: u64) -> Option<&Ledger> {
+    consensus
         .groups()
         .values()
-        .find(|ledger| ledger.lease(token).is_some())?;
-    Some((ledger.group, ledger.created))
+        .find(|ledger| ledger.lease(token).is_some())
 }
 
 impl Runs {
@@ -236,6 +250,20 @@ impl Runs {
             clocks_ahead: BTreeMap::new(),
             sample_interval: Interval::new(Duration::from_millis(500)),
             faults: BTreeSet::new(),
+        }
+    }
+
+    fn on_fault_began(&mut self, world: &World, number: usize, kind: FaultKind) {
+        self.faults.insert(number);
+
+        if let FaultKind::Wall { host, by_ms } = kind {
+            let ahead = ClockAhead {
+                host,
+                by: Duration::from_millis(u64::try_from(by_ms).unwrap_or(0)),
+                from: world.now(),
+                until: Instant::FAR_FUTURE,
+            };
+            self.clocks_ahead.insert(number, ahead);
         }
     }
 
@@ -256,16 +284,20 @@ impl Runs {
         match *command {
             Command::ReadRun { id, result: Ok(read) } => {
                 self.reads.insert((node, read), id);
-                let held = self.held.get(&(node, id));
-                if let Some((group, _)) = held.and_then(|held| group_of(&self.consensus.borrow(), held.token))
+
+                // Start following the group's handover at its first read.
+                if let Some(held) = self.held.get(&(node, id))
+                    && let Some(ledger) = group_of(&self.consensus.borrow(), held.token)
                 {
-                    self.handovers.entry(group).or_default();
+                    self.handovers.entry(ledger.group).or_default();
                 }
                 Ok(())
             }
             Command::FinishRun { id, ref run, result } => {
-                // After an error, the lease had expired first, although `Lost` may still wait in the queue of events.
-                if let Some(held) = self.held.get_mut(&(node, id)).filter(|_| result.is_ok()) {
+                // An error means that the lease expired first, even if `Lost` is still in the event queue.
+                if result.is_ok()
+                    && let Some(held) = self.held.get_mut(&(node, id))
+                {
                     held.finished = finished_due(run);
                 }
                 self.on_finished(world, node, id, run)
@@ -294,10 +326,16 @@ impl Runs {
                 if let Some(held) = self.held.remove(&(node, id))
                     && let Some(due) = held.finished
                 {
-                    self.jobs.entry(held.key).or_default().unconfirmed = Some((node, held.token, due));
+                    self.jobs.entry(held.key).or_default().unconfirmed = Some(UnconfirmedRun {
+                        holder: node,
+                        token: held.token,
+                        due,
+                    });
                 }
             }
-            LockEvent::Failed { id, .. } => drop(self.reads.remove(&(node, id))),
+            LockEvent::Failed { id, .. } => {
+                self.reads.remove(&(node, id));
+            }
             _ => {}
         }
         Ok(())
@@ -317,23 +355,25 @@ impl Runs {
             "{node} reads a run without its lock"
         )?;
         let job = self.jobs.entry(held.key.clone()).or_default();
+
+        // Work out the latest run that this holder must not repeat.
         let consensus = self.consensus.borrow();
-        if let Some((group, created)) = group_of(&consensus, held.token).filter(|_| !consensus.is_broken()) {
-            let confirmed = job.groups.get(&group).filter(|known| known.since <= held.since);
-            let is_absent = |process| {
-                self.handovers
-                    .get(&group)
-                    .is_some_and(|handover| handover.has_timed_out || handover.absent.contains(process))
-            };
-            let handed_over = job
-                .processes
-                .iter()
-                .filter(|(process, known)| known.since < created && !is_absent(process));
-            let handed_over = handed_over.map(|(_, known)| known.due).max();
-            let released = job.released_run(world, &consensus, group);
-            held.protected = confirmed.map(|known| known.due).max(handed_over).max(released);
-            let stored = job.stored.filter(|stored| stored.since < created);
-            if let Some(stored) = stored.filter(|stored| Some(stored.due) > held.protected) {
+        if !consensus.is_broken()
+            && let Some(ledger) = group_of(&consensus, held.token)
+        {
+            let confirmed = job
+                .groups
+                .get(&ledger.group)
+                .filter(|known| known.since <= held.since)
+                .map(|known| known.due);
+            let handed_over = job.handed_over_run(ledger.created, self.handovers.get(&ledger.group));
+            let released = job.released_run(world, &consensus, ledger.group);
+            held.protected = confirmed.max(handed_over).max(released);
+
+            if let Some(stored) = job.stored
+                && stored.since < ledger.created
+                && Some(stored.due) > held.protected
+            {
                 held.protected = Some(stored.due);
                 self.tally.count(Situation::RunFromWitness);
             }
@@ -341,8 +381,9 @@ impl Runs {
                 self.tally.count(Situation::RunHandedOver);
             }
         }
+
         let Some(due) = finished else { return Ok(()) };
-        // After a removal it is unknown whether this record is cancelled, because the event has no token.
+        // The event has no token, so after a removal there is no telling whether this record was cancelled.
         if job.removed == 0 {
             learn(&mut job.processes, node, due, world.now());
         }
@@ -363,6 +404,8 @@ impl Runs {
     ) -> Result<(), String> {
         let job = self.jobs.entry(run.key.clone()).or_default();
         job.last_token = job.last_token.max(run.token);
+
+        // A report without an attempt removes the job's record, so nobody has to remember its runs any more.
         let Some(Attempt { due, outcome, .. }) = run.attempt else {
             self.tally.count(Situation::RunRemoved);
             job.removed = job.last_token;
@@ -371,6 +414,7 @@ impl Runs {
             job.stored = None;
             return Ok(());
         };
+
         if outcome.is_final() {
             self.tally.count(Situation::RunDone);
             job.finished.insert(due);
@@ -378,6 +422,7 @@ impl Runs {
                 learn(&mut job.processes, node, due, world.now());
             }
         }
+
         if let Some(held) = self.held.get(&(node, id)) {
             check!(
                 RunIsNotRepeated.unless(held.protected.is_none()),
@@ -389,17 +434,15 @@ impl Runs {
         self.check_not_early(world, node, run, due)
     }
 
-    /// The release of a lock whose run has finished confirms the record.
+    /// Handles the release of a lock, which confirms the record if the lock's run has finished.
     fn on_released(&mut self, world: &World, node: NodeIndex, id: LockId) {
         if let Some(held) = self.held.remove(&(node, id))
             && let Some(due) = held.finished
-            && let Some(job) = self
-                .jobs
-                .get_mut(&held.key)
-                .filter(|job| held.token > job.removed)
-            && let Some((group, _)) = group_of(&self.consensus.borrow(), held.token)
+            && let Some(job) = self.jobs.get_mut(&held.key)
+            && held.token > job.removed
+            && let Some(ledger) = group_of(&self.consensus.borrow(), held.token)
         {
-            learn(&mut job.groups, group, due, world.now());
+            learn(&mut job.groups, ledger.group, due, world.now());
         }
     }
 
@@ -412,11 +455,12 @@ impl Runs {
     ) -> Result<(), String> {
         let true_wall = Clock::default().wall(world.now());
         let early = Duration::from_micros(due.as_unix_micros().saturating_sub(true_wall.as_unix_micros()));
-        let config = &world.process(node).config;
-        // A leader advances the clock of a peer with its own steady clock, for at most `heartbeat_timeout`.
-        let tolerance = MAX_EARLY_START + config.tuning.heartbeat_timeout;
+
+        // A leader extrapolates a peer's clock with its own steady clock, for at most `heartbeat_timeout`.
+        let tolerance = MAX_EARLY_START + world.process(node).config.tuning.heartbeat_timeout;
+
+        // An announcement can be delayed for a long time, so every error since a process started counts.
         let consensus = self.consensus.borrow();
-        // An announcement can be delayed for long, so each error since the start of a process counts.
         let was_ahead = |process: &Process| {
             let is_relevant = |ahead: &ClockAhead| {
                 let overlaps =
@@ -428,6 +472,8 @@ impl Runs {
                     .clocks()
                     .within_bound_since(process.host, process.started)
         };
+
+        // A leader hears at least a quorum of clocks, so more than half of a quorum must have been ahead.
         let voters = || {
             world
                 .processes()
@@ -438,9 +484,9 @@ impl Runs {
             .map(|process| process.config.locks.quorum_size())
             .min()
             .unwrap_or(0);
-        // A leader hears at least a quorum of clocks.
         let is_excused =
             early > tolerance && voters().filter(|process| was_ahead(process)).count() > quorum / 2;
+
         check!(
             RunIsNotEarly.unless(is_excused),
             early <= tolerance,
@@ -451,28 +497,36 @@ impl Runs {
 
     /// Records the processes that a leader does not list, until its group has all records.
     fn follow_handover(&mut self, world: &World, leader: NodeIndex) {
-        let Some(node) = world
-            .process(leader)
-            .node()
-            .filter(|node| node.replica().leadership().is_some())
+        let Some(node) = world.process(leader).node() else {
+            return;
+        };
+        if node.replica().leadership().is_none() {
+            return;
+        }
+        let Some(handover) = node
+            .replica()
+            .group()
+            .and_then(|group| self.handovers.get_mut(&group))
         else {
             return;
         };
-        let handover = node
-            .replica()
-            .group()
-            .and_then(|group| self.handovers.get_mut(&group));
-        let Some(handover) = handover.filter(|handover| !handover.is_complete) else {
+        if handover.is_complete {
             return;
-        };
-        let absent = world
-            .processes()
-            .filter(|&(index, process)| index != leader && node.member(process.id).is_none());
-        handover.absent.extend(absent.map(|(index, _)| index));
+        }
+
+        for (index, process) in world.processes() {
+            if index != leader && node.member(process.id).is_none() {
+                handover.absent.insert(index);
+            }
+        }
+
+        // Running into the time limit is an excuse only if a fault can explain it.
         let now = world.clock(world.process(leader).host);
-        let waited = now - *handover.leaders.entry(leader).or_insert(now);
+        let first_seen = *handover.leaders.entry(leader).or_insert(now);
         handover.had_fault |= !self.faults.is_empty();
-        handover.has_timed_out |= handover.had_fault && waited >= 10 * node.config().tuning.heartbeat_timeout;
+        handover.has_timed_out |=
+            handover.had_fault && now - first_seen >= 10 * node.config().tuning.heartbeat_timeout;
+
         handover.is_complete = node.locks().table().is_handed_over();
     }
 
@@ -480,12 +534,10 @@ impl Runs {
     fn sample_tables(&mut self, world: &World) {
         for (key, job) in &mut self.jobs {
             for (index, process) in world.processes().filter(|(_, process)| process.ended.is_none()) {
-                let record = process
-                    .node()
-                    .and_then(|node| node.locks().table().run_record(key));
-                if let Some(due) = record
-                    .filter(|record| record.token > job.removed)
-                    .and_then(|record| record.due)
+                if let Some(node) = process.node()
+                    && let Some(record) = node.locks().table().run_record(key)
+                    && record.token > job.removed
+                    && let Some(due) = record.due
                 {
                     learn(&mut job.processes, index, due, world.now());
                 }

@@ -1,4 +1,5 @@
-//! Rules of sessions: which datagrams a process may accept as authentic, and how many handshakes it may need.
+//! Rules for sessions: which datagrams a process may accept as authentic, and how many handshakes it may
+//! need.
 
 #[cfg(test)]
 mod tests;
@@ -9,17 +10,17 @@ use crate::observe::{Datagram, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use quorate_core::Duration;
 
-/// Number of newest datagrams for which it is stored whether they were opened.
+/// Number of recent datagrams for which the checker remembers whether they were opened.
 const REMEMBERED: u64 = 1 << 16;
 const WORDS: u64 = REMEMBERED / 64;
 /// Interval over which handshakes are counted.
 const HANDSHAKE_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum handshakes that a node completes in that interval, and the additional number for each process that ran in
-/// it.
+/// Maximum number of handshakes that a node completes in that interval.
 const HANDSHAKES: u64 = 60;
-const HANDSHAKES_EACH: u64 = 40;
+/// Extra handshakes allowed for each process that ran in that interval.
+const HANDSHAKES_PER_PROCESS: u64 = 40;
 
-/// A set of the newest datagrams, by number.
+/// A set of recent datagram numbers, stored as a circular bitmap.
 #[derive(Debug, Default)]
 struct Recent {
     words: Vec<u64>,
@@ -27,15 +28,20 @@ struct Recent {
 }
 
 impl Recent {
-    /// Adds a number. Returns whether it was in the set before. Returns `false` if it is too old to know.
+    /// Adds a number and returns whether it was already in the set. Returns `false` if the number is too old
+    /// to tell.
     fn mark(&mut self, number: u64) -> bool {
         if self.words.is_empty() {
             self.words.resize(WORDS as usize, 0);
         }
-        let (word, newest_word) = (number / 64, self.newest / 64);
+
+        let word = number / 64;
+        let newest_word = self.newest / 64;
         if word + WORDS <= newest_word {
             return false;
         }
+
+        // Clear the words that the window reuses as it advances.
         for passed in newest_word + 1..=word.min(newest_word + WORDS) {
             self.words[(passed % WORDS) as usize] = 0;
         }
@@ -43,6 +49,7 @@ impl Recent {
             self.words.fill(0);
         }
         self.newest = self.newest.max(number);
+
         let bits = &mut self.words[(word % WORDS) as usize];
         let before = *bits;
         *bits |= 1 << (number % 64);
@@ -53,7 +60,7 @@ impl Recent {
 #[derive(Debug, Default)]
 struct NodeState {
     opened: Recent,
-    /// Number of its handshakes at the last check.
+    /// Its handshake count at the last check.
     handshakes: u64,
 }
 
@@ -100,6 +107,7 @@ impl Session {
                 datagram.number, datagram.from
             )
         };
+
         check!(
             OnlyAuthenticDatagramsOpen,
             datagram.head[1] == SEALED,
@@ -118,6 +126,7 @@ impl Session {
             "{}",
             violation("which no process sent".to_owned())
         )?;
+
         let other = datagram.recipient.filter(|&recipient| recipient != node);
         check!(
             DatagramOpensOnlyAtRecipient,
@@ -125,17 +134,18 @@ impl Session {
             "{}",
             violation(format!("which {sender} sent to {}", other.unwrap_or(node)))
         )?;
-        let (process, peer) = (world.process(node), world.process(sender));
+
         check!(
             OnlyAuthenticDatagramsOpen,
-            !have_different_keys(process, peer),
+            !have_different_keys(world.process(node), world.process(sender)),
             "{}",
             violation(format!("which {sender} sealed with another key"))
         )?;
-        let state = slot(&mut self.states, node.0);
+
+        let was_opened = slot(&mut self.states, node.0).opened.mark(datagram.number);
         check!(
             DatagramOpensOnce,
-            !state.opened.mark(datagram.number),
+            !was_opened,
             "{}",
             violation(format!("as it did before; {sender} sent it once"))
         )
@@ -149,16 +159,22 @@ impl Session {
                 .is_none_or(|at| now.saturating_since(at) < HANDSHAKE_WINDOW)
         };
         let count = world.processes().filter(|(_, process)| recent(process)).count() as u64;
+
         for (index, process) in world.processes() {
-            let Some(node) = process.node().filter(|_| process.ended.is_none()) else {
+            if process.ended.is_some() {
+                continue;
+            }
+            let Some(node) = process.node() else {
                 continue;
             };
+
             let state = slot(&mut self.states, index.0);
             let handshakes = node.stats().handshakes;
-            let made = handshakes - std::mem::replace(&mut state.handshakes, handshakes);
+            let made = handshakes - state.handshakes;
+            state.handshakes = handshakes;
             check!(
                 HandshakesAreBounded,
-                made <= HANDSHAKES + HANDSHAKES_EACH * count,
+                made <= HANDSHAKES + HANDSHAKES_PER_PROCESS * count,
                 "{index} completed {made} handshakes within {HANDSHAKE_WINDOW:?}, among {count} processes"
             )?;
         }
@@ -166,10 +182,12 @@ impl Session {
     }
 }
 
-/// Returns whether two processes have no key in common. A stranger differs from members in a setting or in its key.
-/// So it has another key if the settings are equal, unless it is another service with a witness.
-fn have_different_keys(a: &Process, b: &Process) -> bool {
-    a.member != b.member
-        && a.config.locks.witness_url().is_none()
-        && super::membership::compatible(&a.config, &b.config)
+/// Returns whether two processes have no key in common.
+///
+/// A stranger differs from the members in either a setting or its key. So if the settings are equal, it has
+/// another key, unless it is another service with a witness.
+fn have_different_keys(process: &Process, peer: &Process) -> bool {
+    process.member != peer.member
+        && process.config.locks.witness_url().is_none()
+        && super::membership::compatible(&process.config, &peer.config)
 }

@@ -1,4 +1,5 @@
-//! The rules of the standby (docs/design/safety.md), checked against the true record and the writes that can still land.
+//! The rules of the standby (docs/design/safety.md), checked against the true record and the writes that can
+//! still land.
 
 use super::about;
 use crate::coverage::{Situation, Tally};
@@ -8,7 +9,23 @@ use quorate_core::raft::{Seats, Term};
 use quorate_core::{GroupId, RaftId, WitnessAnswer, WitnessCall, WitnessRecord};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks each promotion, and the seats of each leader while a standby is named.
+/// What a write that names a standby does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StandbyWrite {
+    /// The writer names another node.
+    Nomination,
+    /// The standby promotes itself.
+    Promotion,
+}
+
+/// A replica that has one of two seats.
+#[derive(Clone, Copy, Debug)]
+struct PairedReplica {
+    id: RaftId,
+    term: Term,
+}
+
+/// Checks each promotion, and each leader's seats while a standby is named.
 #[derive(Debug)]
 pub(super) struct Standby {
     tally: Tally,
@@ -19,8 +36,8 @@ pub(super) struct Standby {
     promotions: BTreeSet<(Option<GroupId>, Term, RaftId)>,
     /// The processes whose last write is a promotion.
     promoting: BTreeSet<NodeIndex>,
-    /// The replicas that have had one of two seats after their last input, and their terms.
-    pairs: BTreeMap<NodeIndex, (RaftId, Term)>,
+    /// The processes that had one of two seats after their last input.
+    pairs: BTreeMap<NodeIndex, PairedReplica>,
 }
 
 impl Observer for Standby {
@@ -89,17 +106,25 @@ impl Standby {
         let Some(new) = WitnessRecord::parse(new).filter(|new| new.standby.is_some()) else {
             return Ok(());
         };
+
         let old = old.and_then(WitnessRecord::parse);
         let process = world.process(node);
-        let is_promotion = new.standby.is_some_and(|standby| standby.node == process.id);
-        check_write(old.as_ref(), &new, is_promotion).map_err(|what| format!("{what}: {new}"))?;
-        if is_promotion {
+        let kind = if new.standby.is_some_and(|standby| standby.node == process.id) {
+            StandbyWrite::Promotion
+        } else {
+            StandbyWrite::Nomination
+        };
+        check_write(old.as_ref(), &new, kind).map_err(|what| format!("{what}: {new}"))?;
+
+        if kind == StandbyWrite::Promotion {
             self.promoting.insert(node);
             let own_term = process.node().map(|node| node.replica().term());
             if old.as_ref().map(|old| old.term) > own_term {
                 self.tally.count(Situation::PromotionRepeated);
             }
         }
+
+        // A swap can land only while the record that it expects is the current one.
         if old == self.record {
             self.in_flight.push(new);
         }
@@ -117,6 +142,7 @@ impl Standby {
                 self.tally.count(Situation::StandbyNamed);
             }
         }
+
         self.record = record;
         self.in_flight.clear();
     }
@@ -125,17 +151,25 @@ impl Standby {
         let Some(replica) = world.process(node).node().map(|node| node.replica()) else {
             return Ok(());
         };
-        let (id, term) = (replica.id(), replica.term());
+        let id = replica.id();
+        let term = replica.term();
+
         let before = match replica.other_seat() {
-            Some(_) => self.pairs.insert(node, (id, term)),
+            Some(_) => self.pairs.insert(node, PairedReplica { id, term }),
             None => self.pairs.remove(&node),
         };
         let (Some(seats), Some(_)) = (replica.seats(), replica.leadership()) else {
             return Ok(());
         };
-        match before.filter(|&(earlier, _)| earlier == id && seats.len() == 1) {
-            Some((_, earlier)) if earlier == term => self.tally.count(Situation::StandbyGivenUp),
-            Some(_) => {
+
+        // A leader gets from two seats to one by giving up its standby or, in a new term, by being promoted.
+        if let Some(before) = before
+            && before.id == id
+            && seats.len() == 1
+        {
+            if before.term == term {
+                self.tally.count(Situation::StandbyGivenUp);
+            } else {
                 self.tally.count(Situation::StandbyPromoted);
                 check!(
                     PromotionIsStoredFirst,
@@ -143,23 +177,24 @@ impl Standby {
                     "begins term {term} as the only seat, but the witness has stored no such promotion"
                 )?;
             }
-            None => {}
         }
+
+        // A write in flight may land at any moment, so it binds the leader just like the stored record.
         let is_binding = |record: &&WitnessRecord| {
             record.standby.is_some() && record.group == replica.group() && record.term <= term
         };
-        let mut records = self.record.iter().chain(&self.in_flight).filter(is_binding);
-        records.try_for_each(|record| {
+        for record in self.record.iter().chain(&self.in_flight).filter(is_binding) {
             check!(
                 QuorumIncludesStandby,
                 needs_standby(seats, record),
                 "leads with the seats {seats:?}, but the record is or can become {record}"
-            )
-        })
+            )?;
+        }
+        Ok(())
     }
 }
 
-/// Returns whether each quorum of these seats includes the standby of a record, if the record names one.
+/// Returns whether every quorum of these seats includes the record's standby, if it names one.
 fn needs_standby(seats: &Seats, record: &WitnessRecord) -> bool {
     record
         .standby
@@ -167,16 +202,17 @@ fn needs_standby(seats: &Seats, record: &WitnessRecord) -> bool {
 }
 
 /// Checks a write that names a standby.
-fn check_write(old: Option<&WitnessRecord>, new: &WitnessRecord, is_promotion: bool) -> Result<(), String> {
+fn check_write(old: Option<&WitnessRecord>, new: &WitnessRecord, kind: StandbyWrite) -> Result<(), String> {
     let old = old.filter(|old| old.group == new.group && !new.hold.is_zero());
     let old = require!(
         StandbyIsNamedInRenewal,
         old,
         "names a standby in a release, a takeover or a first record"
     )?;
-    if !is_promotion {
+    if kind == StandbyWrite::Nomination {
         return Ok(());
     }
+
     check!(
         OnlyNamedStandbyIsPromoted,
         old.standby == new.standby,
@@ -203,14 +239,18 @@ mod tests {
     #[test]
     fn promotion_is_refused_when_it_breaks_a_rule() {
         let old = record(2, 1_000, 7);
-        assert_eq!(check_write(Some(&old), &record(3, 1_000, 7), true), Ok(()));
+        assert_eq!(
+            check_write(Some(&old), &record(3, 1_000, 7), StandbyWrite::Promotion),
+            Ok(())
+        );
         for (new, expected) in [
             (record(3, 1_000, 8), "does not name"),
             (record(2, 1_000, 7), "later term"),
             (record(3, 0, 7), "release"),
         ] {
             assert!(
-                check_write(Some(&old), &new, true).is_err_and(|error| error.contains(expected)),
+                check_write(Some(&old), &new, StandbyWrite::Promotion)
+                    .is_err_and(|error| error.contains(expected)),
                 "{new}"
             );
         }

@@ -1,4 +1,4 @@
-//! Helpers for the tests of checkers. Each rule needs a test in which it reports a violation.
+//! Helpers for testing the checkers. Every rule needs a test in which it reports a violation.
 
 use super::all;
 use crate::fault::{Difference, Fault, FaultKind};
@@ -44,7 +44,7 @@ pub(super) fn with_stranger(differs: Difference) -> Sim {
     sim
 }
 
-/// Shows the checkers an event that did not happen. Expects the checker `source` to report it first.
+/// Shows the checkers an event that did not happen, and expects the checker named `by` to report it first.
 pub(super) fn expect_violation(sim: &mut Sim, sim_event: &SimEvent<'_>, by: &str, expected: &str) {
     sim.notify(sim_event);
     let violation = sim
@@ -67,7 +67,7 @@ pub(super) fn expect_event_violation(event: Event, by: &str, expected: &str) {
     );
 }
 
-/// Returns the entry of the second process in the member list of the first.
+/// Returns the second process's entry in the first process's member list.
 pub(super) fn member(sim: &Sim) -> Member {
     sim.node_of(A)
         .member(sim.id(B))
@@ -93,7 +93,7 @@ pub(super) fn datagram(sim: &Sim) -> Datagram {
     }
 }
 
-/// Checkers outside of the simulation. They see only the events that a test shows them.
+/// Checkers that are not attached to the simulation, and so see only the events that a test shows them.
 pub(super) struct CheckerSet(Vec<Box<dyn Observer>>);
 
 impl CheckerSet {

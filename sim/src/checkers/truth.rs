@@ -1,4 +1,5 @@
-//! When faults last disturbed the cluster and each of its processes. Rules about time apply only without disturbances.
+//! Tracks when faults last disturbed the cluster and each of its processes. Timing rules apply only in the
+//! absence of disturbances.
 
 use super::slot;
 use crate::fault::{FaultKind, Host};
@@ -18,10 +19,10 @@ pub(super) const LATE: Duration = Duration::from_millis(100);
 /// Second byte of a sealed datagram.
 pub(super) const SEALED: u8 = 5;
 
-/// The end of a disturbance that still lasts: later than every event.
+/// The end time of an ongoing disturbance, which is later than any event.
 const ONGOING: Instant = Instant::FAR_FUTURE;
 
-/// A present fault that keeps processes from working in time, although no datagram is lost.
+/// An active fault that delays processes without losing any datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Hindrance {
     /// The host is slow, or its clock is wrong.
@@ -32,13 +33,13 @@ enum Hindrance {
 /// The disturbances of a run.
 #[derive(Debug, Default)]
 pub(super) struct Truth {
-    /// By the number of the fault.
+    /// The active hindrances, by fault number.
     hindrances: BTreeMap<usize, Hindrance>,
     /// For each host, when its last pause, hindrance or late timer ended.
     host_disturbed_until: Vec<Instant>,
-    /// For each process, when it has handled its last input.
+    /// For each process, when it handled its last input.
     last_inputs: Vec<Instant>,
-    /// The end of the last disturbance of any kind. It is in the future while a late datagram travels.
+    /// The end of the last disturbance of any kind. It lies in the future while a late datagram is in flight.
     disturbed_until: Instant,
 }
 
@@ -48,6 +49,7 @@ impl Truth {
         match *sim_event {
             SimEvent::Settled { node } => *slot(&mut self.last_inputs, node.0) = now,
             SimEvent::Sent { datagram, fate } => self.on_sent(now, datagram, fate),
+            // A genuine datagram that the receiver did not open is as good as lost.
             SimEvent::Arrived {
                 datagram,
                 received_before: false,
@@ -57,9 +59,7 @@ impl Truth {
                 self.disturb(now)
             }
             // An input may set the timer to the past, so only the time since that input counts.
-            SimEvent::Woke { node, late }
-                if late > LATE && *slot(&mut self.last_inputs, node.0) + LATE < now =>
-            {
+            SimEvent::Woke { node, late } if late > LATE && self.last_input(node) + LATE < now => {
                 self.disturb_host(world.process(node).host, now);
             }
             SimEvent::Started { node, .. } | SimEvent::Resumed { node } => {
@@ -72,12 +72,16 @@ impl Truth {
                 event: Event::Cluster(ClusterEvent::MemberJoined(_) | ClusterEvent::MemberLeft { .. }),
                 ..
             } => self.disturb(now),
-            // Members keep dialling the address of a process that has ended. That disturbs no running process.
+            // Members keep dialling the address of a stopped process, which disturbs no running process.
             SimEvent::Undelivered { datagram } if is_for_running_process(world, datagram) => {
                 self.disturb(now)
             }
             _ => {}
         }
+    }
+
+    fn last_input(&self, node: NodeIndex) -> Instant {
+        self.last_inputs.get(node.0).copied().unwrap_or_default()
     }
 
     fn on_sent(&mut self, now: Instant, datagram: &Datagram, fate: Fate) {
@@ -104,7 +108,7 @@ impl Truth {
         match self.hindrances.remove(&number) {
             Some(Hindrance::Host(host)) => self.disturb_host(host, world.now()),
             Some(Hindrance::Witness) => {
-                // A call that the fault has swallowed is given up only after a third of `max_ttl`.
+                // A call that the fault swallowed only times out after a third of `max_ttl`.
                 let max_ttl = world.processes().map(|(_, process)| process.config.max_ttl).max();
                 self.disturb(world.now() + max_ttl.unwrap_or_default() / 3);
             }
@@ -121,24 +125,26 @@ impl Truth {
         self.disturb(now);
     }
 
-    /// Returns the last instant at which any datagram was lost or late, any member came or went, or any process or the
-    /// witness did not work in time.
+    /// Returns the last time that a datagram was lost or late, a member joined or left, or a process or the
+    /// witness was delayed.
     pub(super) fn disturbed_until(&self, world: &World) -> Instant {
-        let mut processes = world.processes();
-        let has_pause = processes.any(|(_, process)| process.ended.is_none() && process.paused.is_some());
+        let has_pause = world
+            .processes()
+            .any(|(_, process)| process.ended.is_none() && process.paused.is_some());
         if has_pause || !self.hindrances.is_empty() {
             return ONGOING;
         }
         self.disturbed_until
     }
 
-    /// Returns whether a process has run since then without a pause, on a host with its normal speed and a right clock.
+    /// Returns whether a process has run without a pause since `since`, on a host with normal speed and an
+    /// accurate clock.
     pub(super) fn undisturbed_since(&self, world: &World, node: NodeIndex, since: Instant) -> bool {
         let process = world.process(node);
         let is_hindered = self
             .hindrances
             .values()
-            .any(|&it| it == Hindrance::Host(process.host));
+            .any(|&hindrance| hindrance == Hindrance::Host(process.host));
         let disturbed_until = self.host_disturbed_until.get(process.host.0);
         !is_hindered && process.paused.is_none() && disturbed_until.is_none_or(|&until| until < since)
     }

@@ -5,13 +5,13 @@ use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{DropReason, UsageRow};
 
-/// Number of inputs between two counts of a node. One count takes about as long as 100 inputs.
-const INPUTS: u32 = 256;
+/// Number of inputs between two checks of a node. One check costs about as much as 100 inputs.
+const INPUTS_PER_CHECK: u32 = 256;
 
 /// Counts the items that each node stores, in the node's own containers.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// For each process, the number of its inputs since the last count.
+    /// For each process, the number of inputs since its last check.
     inputs: Vec<u32>,
 }
 
@@ -25,9 +25,10 @@ impl Observer for Usage {
             SimEvent::Settled { node } => {
                 let inputs = slot(&mut self.inputs, node.0);
                 *inputs += 1;
-                if *inputs < INPUTS {
+                if *inputs < INPUTS_PER_CHECK {
                     return Ok(());
                 }
+
                 *inputs = 0;
                 check(world, node)
             }
@@ -37,8 +38,12 @@ impl Observer for Usage {
     }
 
     fn finish(&mut self, world: &World) -> Result<(), String> {
-        let mut processes = world.processes().filter(|(_, process)| process.ended.is_none());
-        processes.try_for_each(|(index, _)| check(world, index))
+        for (index, process) in world.processes() {
+            if process.ended.is_none() {
+                check(world, index)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -46,17 +51,19 @@ fn check(world: &World, index: NodeIndex) -> Result<(), String> {
     let Some(node) = world.process(index).node() else {
         return Ok(());
     };
+
     let dropped = node.stats().dropped(DropReason::ImplausibleNumber);
     check!(
         NumbersArePlausible,
         dropped == 0,
         "{index} dropped {dropped} messages of correct members because of implausible numbers"
     )?;
+
     check_limits(index, node.usage().rows())
 }
 
 fn check_limits(index: NodeIndex, rows: &[UsageRow]) -> Result<(), String> {
-    rows.iter().try_for_each(|row| {
+    for row in rows {
         check!(
             MemoryIsBounded,
             row.used <= row.limit,
@@ -64,8 +71,9 @@ fn check_limits(index: NodeIndex, rows: &[UsageRow]) -> Result<(), String> {
             row.name,
             row.used,
             row.limit
-        )
-    })
+        )?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

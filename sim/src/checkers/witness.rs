@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use super::clocks::Clocks;
 use super::{about, consensus};
 use crate::checkers::Rule;
 use crate::coverage::{Situation, Tally};
@@ -18,21 +19,74 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug)]
 struct Write {
     record: WitnessRecord,
-    /// When it was sent: in true time, and on the clock of its writer.
+    /// When it was sent, in true time and on the writer's clock.
     sent: Instant,
     sent_local: Instant,
 }
 
+/// How a write relates to the record that it replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteKind {
+    /// The write starts no new group.
+    Update,
+    /// The write names a group that the writer has yet to create.
+    Takeover,
+    /// A takeover that replaces the writer's own earlier takeover, whose group it never created.
+    RepeatedTakeover,
+}
+
+/// The true time that a landed write allows for leases.
+#[derive(Clone, Copy, Debug)]
+struct MandatePeriod {
+    /// When the write was sent.
+    sent: Instant,
+    /// When all leases under it must have ended.
+    end: Instant,
+}
+
+/// The write behind a leader's mandate.
+#[derive(Clone, Debug)]
+struct MandateSource {
+    write: Write,
+    /// The processes that have had the mandate, starting with the writer.
+    owners: Vec<NodeIndex>,
+}
+
+impl MandateSource {
+    /// Returns the longest mandate that `node` may still show on its own clock.
+    fn time_left(&self, world: &World, clocks: &Clocks, node: NodeIndex) -> Duration {
+        let process = world.process(node);
+        let config = &process.config;
+        let is_exact =
+            |&owner: &NodeIndex| clocks.within_bound_since(world.process(owner).host, self.write.sent);
+
+        let length = if self.owners.iter().all(|&owner| owner == node) {
+            // The writer measures its mandate on a single clock.
+            let full = config.max_ttl * u32::from(1000 - config.drift_permille) / 1000;
+            self.write.sent_local + full - world.clock(process.host)
+        } else if self.owners.iter().all(is_exact) {
+            // An heir's clock may be fast, in which case the mandate ends earlier than that clock shows.
+            let writer = world.process(self.owners[0]);
+            let rest = self.write.sent + writer.config.max_ttl - world.now();
+            rest * (1000 + u32::from(config.drift_permille)) / 1000
+        } else {
+            config.max_ttl
+        };
+        length.min(config.max_ttl)
+    }
+}
+
+/// One process's dealings with the witness.
 #[derive(Debug, Default)]
 struct Caller {
     /// Its writes that have not landed, by their text.
     sent: BTreeMap<String, Write>,
-    /// For each group and term, its last write that has landed and can give a mandate. A leader keeps the mandate of
-    /// its term while its promotion to a later term lands.
+    /// For each group and term, its last landed write that can confer a mandate. A leader keeps its term's
+    /// mandate while its promotion to a later term lands.
     landed: BTreeMap<(Option<GroupId>, Term), Write>,
-    /// The release that it has sent during the present input.
+    /// The release that it has sent during the current input.
     release: Option<WitnessRecord>,
-    /// The first instant on its clock at which it can have known each recent record, by the number of the record.
+    /// For each record's nonce, the first instant on its clock at which it can have known that record.
     known_since: BTreeMap<u128, Instant>,
 }
 
@@ -45,11 +99,10 @@ pub(super) struct Witness {
     nonces: BTreeSet<u128>,
     /// The groups and terms whose leaders have sent a release.
     released: BTreeSet<(Option<GroupId>, Term)>,
-    /// For each writer, when its last write that landed was sent, and the end of all leases under it in true time.
-    mandates: BTreeMap<NodeIndex, (Instant, Instant)>,
-    /// For each group and term, the write behind the last mandate of its leader, and the processes that have had that
-    /// mandate, the writer first. A release removes it.
-    sources: BTreeMap<(Option<GroupId>, Term), (Write, Vec<NodeIndex>)>,
+    /// For each writer, the period allowed by its last landed write.
+    mandates: BTreeMap<NodeIndex, MandatePeriod>,
+    /// For each group and term, the source of its leader's last mandate. A release removes it.
+    sources: BTreeMap<(Option<GroupId>, Term), MandateSource>,
 }
 
 impl Observer for Witness {
@@ -68,11 +121,7 @@ impl Observer for Witness {
                 answer: WitnessAnswer::Read(Some(record)),
             } => (node, self.learn(world, node, record)),
             SimEvent::RecordStored { node, record } => (node, self.on_stored(world, node, record)),
-            SimEvent::Settled { node } if !self.callers.is_empty() => (
-                node,
-                self.check_release(node)
-                    .and_then(|()| self.check_mandate(world, node)),
-            ),
+            SimEvent::Settled { node } if !self.callers.is_empty() => (node, self.on_settled(world, node)),
             SimEvent::Event {
                 node,
                 event: &Event::Lock(LockEvent::Granted { until, .. } | LockEvent::Renewed { until, .. }),
@@ -106,6 +155,12 @@ impl Witness {
         }
     }
 
+    fn on_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
+        self.check_release(node)?;
+        self.check_mandate(world, node)
+    }
+
+    /// Notes when a process first knew a record.
     fn learn(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
         let local = world.clock(world.process(node).host);
         let known_since = &mut self.callers.entry(node).or_default().known_since;
@@ -120,41 +175,44 @@ impl Witness {
         old: Option<&str>,
         new: &str,
     ) -> Result<(), String> {
-        let (process, record) = (world.process(node), parse(new)?);
-        let (local, caller) = (world.clock(process.host), self.callers.entry(node).or_default());
-        check!(
-            RecordIsWrittenOnce,
-            self.nonces.insert(record.nonce),
-            "writes a record twice: {new}"
-        )?;
+        let process = world.process(node);
+        let local = world.clock(process.host);
+        let record = parse(new)?;
+        let caller = self.callers.entry(node).or_default();
+
+        let is_new = self.nonces.insert(record.nonce);
+        check!(RecordIsWrittenOnce, is_new, "writes a record twice: {new}")?;
+
+        // A writer can count the old record's hold only from when it first knew that record.
         let old = old.map(parse).transpose()?;
         let age = match &old {
             Some(old) => {
-                local
-                    - *require!(
-                        WriteFollowsRead,
-                        caller.known_since.get(&old.nonce),
-                        "replaces a record that it has not read"
-                    )?
+                let known_since = require!(
+                    WriteFollowsRead,
+                    caller.known_since.get(&old.nonce),
+                    "replaces a record that it has not read"
+                )?;
+                local - *known_since
             }
             None => Duration::ZERO,
         };
+
         let exists = |group: GroupId| self.consensus.borrow().groups().contains_key(&group);
         let is_unused = |group: GroupId| group.creator.node == process.id && !exists(group);
-        let old_is_unused = old.as_ref().and_then(|old| old.group).is_some_and(is_unused);
-        let takes_over = record.group.is_some_and(is_unused);
-        check_write(
-            &process.config,
-            old.as_ref(),
-            age,
-            &record,
-            takes_over,
-            old_is_unused,
-        )
-        .map_err(|what| format!("{what}: {new}"))?;
-        if takes_over && old_is_unused {
+        let kind = if !record.group.is_some_and(is_unused) {
+            WriteKind::Update
+        } else if old.as_ref().and_then(|old| old.group).is_some_and(is_unused) {
+            WriteKind::RepeatedTakeover
+        } else {
+            WriteKind::Takeover
+        };
+        check_write(&process.config, old.as_ref(), age, &record, kind)
+            .map_err(|what| format!("{what}: {new}"))?;
+        if kind == WriteKind::RepeatedTakeover {
             self.tally.count(Situation::TakeoverRepeated);
         }
+
+        // A write without a hold is a release. The mandate ends as soon as it is sent.
         if record.hold.is_zero() {
             self.tally.count(Situation::RecordReleased);
             caller.landed.clear();
@@ -162,6 +220,7 @@ impl Witness {
             self.released.insert((record.group, record.term));
             caller.release = Some(record.clone());
         }
+
         let write = Write {
             record,
             sent: world.now(),
@@ -171,7 +230,8 @@ impl Witness {
         Ok(())
     }
 
-    /// Checks a release after the input that sent it, because the same input can commit the end of the last hold.
+    /// Checks a release once the input that sent it is over, because the same input may commit the end of the
+    /// last lease.
     fn check_release(&mut self, node: NodeIndex) -> Result<(), String> {
         let Some(record) = self
             .callers
@@ -180,6 +240,7 @@ impl Witness {
         else {
             return Ok(());
         };
+
         let consensus = self.consensus.borrow();
         let ledger = record.group.and_then(|group| consensus.groups().get(&group));
         let is_newest = ledger.is_some_and(|ledger| ledger.newest_term() == record.term);
@@ -193,16 +254,19 @@ impl Witness {
 
     fn on_stored(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
         self.learn(world, node, text)?;
+
         let caller = self.callers.entry(node).or_default();
-        let write = caller
-            .sent
-            .remove(text)
-            .filter(|write| write.record.group.is_some() && !write.record.hold.is_zero());
-        if let Some(write) = write {
-            self.mandates.insert(
-                node,
-                (write.sent, write.sent + world.process(node).config.max_ttl),
-            );
+        let Some(write) = caller.sent.remove(text) else {
+            return Ok(());
+        };
+
+        // Neither a release nor a record without a group confers a mandate.
+        if write.record.group.is_some() && !write.record.hold.is_zero() {
+            let period = MandatePeriod {
+                sent: write.sent,
+                end: write.sent + world.process(node).config.max_ttl,
+            };
+            self.mandates.insert(node, period);
             caller
                 .landed
                 .insert((write.record.group, write.record.term), write);
@@ -210,55 +274,52 @@ impl Witness {
         Ok(())
     }
 
-    /// Checks that a mandate comes from a write that has landed, and counts from its sending. That is a write of this
-    /// group and term, or the write behind the mandate of the term before.
+    /// Checks that a mandate comes from a write that has landed, and counts from when that write was sent. It
+    /// must be either a write of this group and term, or the write behind the previous term's mandate.
     fn check_mandate(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let process = world.process(node);
-        let (local, Some(locks)) = (world.clock(process.host), process.node().map(|node| node.locks()))
+        let Some(running) = process.node() else {
+            return Ok(());
+        };
+        let locks = running.locks();
+        let Some(left) = locks
+            .mandate_left(world.clock(process.host))
+            .filter(|left| !left.is_zero())
         else {
             return Ok(());
         };
-        let Some(left) = locks.mandate_left(local).filter(|left| !left.is_zero()) else {
-            return Ok(());
+
+        // Without a write of its own, a leader inherits the previous term's mandate, unless it has sent a
+        // release.
+        let group = locks.raft().group();
+        let term = locks.raft().term();
+        let own = self
+            .callers
+            .get(&node)
+            .and_then(|caller| caller.landed.get(&(group, term)));
+        let previous = self.sources.get(&(group, term - 1));
+        let source = match own {
+            Some(write) => Some(MandateSource {
+                write: write.clone(),
+                owners: Vec::new(),
+            }),
+            None if self.released.contains(&(group, term)) => None,
+            None => previous.cloned(),
         };
-        let (raft, config) = (locks.raft(), &process.config);
-        let (group, term) = (raft.group(), raft.term());
-        let caller = self.callers.get(&node);
-        let own = caller.and_then(|caller| caller.landed.get(&(group, term)));
-        let before = self.sources.get(&(group, term - 1));
-        let before = before.filter(|_| !self.released.contains(&(group, term)));
-        let source = own
-            .map(|own| (own.clone(), Vec::new()))
-            .or_else(|| before.cloned());
-        let (write, mut owners) = require!(
+        let mut source = require!(
             MandateNeedsWrite,
             source,
             "has a mandate without a write of its group and term, or of the term before"
         )?;
-        owners.push(node);
-        let writer = owners[0];
-        let clocks = self.consensus.borrow();
-        let is_exact = |&node: &NodeIndex| {
-            clocks
-                .clocks()
-                .within_bound_since(world.process(node).host, write.sent)
-        };
-        let length = match owners.iter().all(|&owner| owner == node) {
-            true => {
-                write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local
-            }
-            // This clock may be fast, and the mandate then ends earlier than it shows.
-            false if owners.iter().all(is_exact) => {
-                let rest = write.sent + world.process(writer).config.max_ttl - world.now();
-                rest * (1000 + u32::from(config.drift_permille)) / 1000
-            }
-            false => config.max_ttl,
-        };
-        let allowed = length.min(config.max_ttl);
+        source.owners.push(node);
+
+        let allowed = source.time_left(world, self.consensus.borrow().clocks(), node);
+        let ceiling = source.write.record.ceiling;
         if own.is_none() && !self.sources.contains_key(&(group, term)) {
             self.tally.count(Situation::MandateInherited);
         }
-        self.sources.insert((group, term), (write.clone(), owners));
+        self.sources.insert((group, term), source);
+
         check!(
             MandateFitsWrite,
             left <= allowed,
@@ -266,21 +327,23 @@ impl Witness {
         )?;
         check!(
             TokensStayBelowCeiling,
-            locks.table().last_token() <= write.record.ceiling,
-            "has a mandate, although its tokens are above the ceiling {}",
-            write.record.ceiling
+            locks.table().last_token() <= ceiling,
+            "has a mandate, although its tokens are above the ceiling {ceiling}"
         )
     }
 
     /// Checks that a local lease ends within `max_ttl` after a write that has landed.
     fn check_lease(&self, world: &World, node: NodeIndex, until: Instant) -> Result<(), String> {
-        let (process, consensus) = (world.process(node), self.consensus.borrow());
+        let process = world.process(node);
+        let consensus = self.consensus.borrow();
+
+        // The rule relies on the clocks of the holder, of every writer, and of every heir to a mandate.
         let is_exact = |node: NodeIndex, since| {
             consensus
                 .clocks()
                 .within_bound_since(world.process(node).host, since)
         };
-        let has_wrong_heir = |(write, owners): &(Write, Vec<NodeIndex>)| {
+        let has_wrong_heir = |MandateSource { write, owners }: &MandateSource| {
             owners[1..].iter().any(|&heir| !is_exact(heir, write.sent))
         };
         let has_wrong_clock = !is_exact(node, process.started)
@@ -288,16 +351,18 @@ impl Witness {
             || self
                 .mandates
                 .iter()
-                .any(|(&writer, &(sent, _))| !is_exact(writer, sent));
+                .any(|(&writer, period)| !is_exact(writer, period.sent));
         if Rule::LeaseFitsMandate.is_excused(has_wrong_clock) {
             return Ok(());
         }
+
+        // The holder's clock may be fast, so this is the least true time that the lease can last.
         let left =
             (until - world.clock(process.host)) * 1000 / (1000 + u32::from(process.config.drift_permille));
         let end = self
             .mandates
             .values()
-            .map(|&(_, end)| end)
+            .map(|period| period.end)
             .max()
             .unwrap_or(Instant::ZERO);
         check!(
@@ -309,15 +374,13 @@ impl Witness {
     }
 }
 
-/// Checks a write that replaces a record which its writer has known for `age`. `old_is_unused` is whether the writer
-/// has named the group of that record, but never created it.
+/// Checks a write that replaces a record which the writer has known for `age`.
 fn check_write(
     config: &Config,
     old: Option<&WitnessRecord>,
     age: Duration,
     new: &WitnessRecord,
-    takes_over: bool,
-    old_is_unused: bool,
+    kind: WriteKind,
 ) -> Result<(), String> {
     let Some(old) = old else {
         return check!(
@@ -326,14 +389,18 @@ fn check_write(
             "uses an empty witness without a wait",
         );
     };
+
+    // The writer's clock may be fast, so less than `age` of the hold may have passed.
     let rest = old
         .hold
         .saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
     check!(CeilingRises, new.ceiling >= old.ceiling, "lowers the ceiling")?;
+
+    let takes_over = kind != WriteKind::Update;
     if takes_over {
         check!(
             TakeoverWaitsForHold,
-            rest.is_zero() || old_is_unused,
+            rest.is_zero() || kind == WriteKind::RepeatedTakeover,
             "takes over before the hold has passed",
         )?;
         check!(
@@ -348,8 +415,9 @@ fn check_write(
             "writes over another group or a later term",
         )?;
     }
+
     let needed = match new.group {
-        // A record of no group gives no mandate.
+        // A record without a group confers no mandate.
         None => rest,
         Some(_) if new.hold.is_zero() && !takes_over => Duration::ZERO,
         Some(_) => rest.max(config.max_ttl),

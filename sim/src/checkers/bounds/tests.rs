@@ -6,13 +6,16 @@ use quorate_core::{Duration, LockFilter};
 fn excessive_sizes_wakes_and_datagrams_are_reported() {
     let mut sim = cluster();
     let mut datagram = datagram(&sim);
-    (datagram.sender, datagram.recipient, datagram.len) = (Some(A), Some(B), 1_201);
-    (datagram.from, datagram.to) = (datagram.to, datagram.from);
+    datagram.sender = Some(A);
+    datagram.recipient = Some(B);
+    datagram.len = 1_201;
+    std::mem::swap(&mut datagram.from, &mut datagram.to);
     let sim_event = SimEvent::Sent {
         datagram: &datagram,
         fate: Fate::Lost,
     };
     expect_violation(&mut sim, &sim_event, "bounds", "1201 bytes");
+
     let mut sim = cluster();
     sim.run_for(Duration::from_millis(400));
     for _ in 0..300 {
@@ -22,6 +25,7 @@ fn excessive_sizes_wakes_and_datagrams_are_reported() {
         });
     }
     assert!(sim.violations()[0].message.contains("again and again"));
+
     let mut sim = cluster();
     datagram.len = 100;
     for number in 0..20_000 {

@@ -5,36 +5,42 @@ use crate::world::{NodeIndex, World};
 use quorate_core::GroupId;
 use std::collections::BTreeMap;
 
-/// Start of the year 2020 in microseconds since 1970, and the number of tokens for each microsecond since then.
+/// The start of 2020, in microseconds since the Unix epoch.
 const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
-const TOKENS: u64 = 1 << 12;
+/// Number of tokens for each microsecond since [`EPOCH_MICROS`].
+const TOKENS_PER_MICRO: u64 = 1 << 12;
 
-/// Returns the lowest `token_base` that the wall clock of the creator allows for a new group.
+/// Returns the lowest `token_base` that the creator's wall clock allows for a new group.
 pub(super) fn wall_base(world: &World, creator: NodeIndex) -> u64 {
     let micros = world.wall(world.process(creator).host).as_unix_micros();
-    micros.saturating_sub(EPOCH_MICROS).saturating_mul(TOKENS)
+    micros
+        .saturating_sub(EPOCH_MICROS)
+        .saturating_mul(TOKENS_PER_MICRO)
 }
 
-/// Returns whether the creator of a group is a member of the cluster, not a stranger.
+/// Returns whether a group's creator is a member of the cluster rather than a stranger.
 pub(in crate::checkers) fn created_by_member(world: &World, group: GroupId) -> bool {
     let creator = world.find(group.creator.node);
     creator.is_some_and(|creator| world.process(creator).member)
 }
 
-/// Returns whether the tokens of the younger group must be above those of the older one.
+/// Returns whether the younger group's tokens must be higher than the older group's.
 ///
-/// They must if the creator's wall clock was ahead of the older tokens, or if the witness or one of its voters knew
-/// them. Otherwise, all processes that knew them had ended, and the wall clock had been set back.
+/// They must be if the creator's wall clock was ahead of the older tokens, or if the witness or one of the
+/// younger group's voters knew them. Otherwise every process that knew them had ended, and the wall clock had
+/// been set back.
 pub(in crate::checkers) fn tokens_must_rise(older: &Ledger, younger: &Ledger) -> bool {
-    let highest = older.tokens.map_or(older.bootstrap.token_base, |(_, last)| last);
+    let highest = older
+        .tokens
+        .map_or(older.bootstrap.token_base, |tokens| tokens.last);
     younger.knows_ceiling || younger.wall_base > highest || younger.known_floor > highest
 }
 
 /// Checks a changed group against all others.
 ///
-/// With fixed seats, when a group is bootstrapped, Q live processes have empty logs. At most N voters are alive, so fewer
-/// than Q of them belong to any older group. These cannot commit an entry that was appended later, nor complete a
-/// quorum round that began later.
+/// With fixed seats, Q live processes have empty logs when a group is bootstrapped. At most N voters are
+/// alive, so fewer than Q of them belong to any older group. That is too few to commit an entry that was
+/// appended later, or to complete a quorum round that began later.
 pub(super) fn check(
     world: &World,
     groups: &BTreeMap<GroupId, Ledger>,
@@ -43,11 +49,17 @@ pub(super) fn check(
     let Some(changed) = groups.get(&changed) else {
         return Ok(());
     };
-    let members = |ledger: &Ledger| created_by_member(world, ledger.group);
-    for other in groups.values().filter(|other| other.group != changed.group) {
-        if !members(changed) || !members(other) {
+
+    // A stranger's group belongs to another cluster.
+    if !created_by_member(world, changed.group) {
+        return Ok(());
+    }
+
+    for other in groups.values() {
+        if other.group == changed.group || !created_by_member(world, other.group) {
             continue;
         }
+
         let (older, younger) = if other.created <= changed.created {
             (other, changed)
         } else {
@@ -76,9 +88,12 @@ pub(super) fn check_pair(older: &Ledger, younger: &Ledger) -> Result<(), String>
             younger.group
         )?;
     }
-    let (Some((_, last)), Some((first, _))) = (older.tokens, younger.tokens) else {
+
+    let (Some(older_tokens), Some(younger_tokens)) = (older.tokens, younger.tokens) else {
         return Ok(());
     };
+    let last = older_tokens.last;
+    let first = younger_tokens.first;
     check!(
         TokensRiseAcrossGroups.unless(!tokens_must_rise(older, younger)),
         last < first,

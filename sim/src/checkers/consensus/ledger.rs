@@ -1,5 +1,5 @@
-//! One group, as observed in all its replicas: leaders and votes, the entries of every log, and the committed
-//! entries.
+//! The history of one group, pieced together from all its replicas: leaders, votes, the entries of every log,
+//! and which of them are committed.
 
 mod append;
 mod leases;
@@ -9,7 +9,7 @@ pub(super) mod tests;
 
 use super::view::{ReplicaRole, ReplicaSummary, View};
 use quorate_core::locks::{Change, Key, Table};
-use quorate_core::raft::{Bootstrap, Command, Index, SeatChange, Seats, Term};
+use quorate_core::raft::{Bootstrap, Command, Index, Position, SeatChange, Seats, Term};
 use quorate_core::{Duration, GroupId, Instant, LockMode, RaftId};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,11 +17,11 @@ use std::ops::RangeInclusive;
 pub(in crate::checkers) use leases::{Lease, LeaseEnd};
 use queues::Queues;
 
-/// Settings of a group, as its creator has them. All members must agree on them.
+/// A group's settings, taken from its creator. All members must agree on them.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::checkers) struct Rules {
     pub(super) mode: LockMode,
-    /// The fixed number of seats; 0 if the seats follow the replicas.
+    /// The fixed number of seats, or 0 if the seats follow the number of replicas.
     pub(super) seats: usize,
     /// Time that a group waits before it grants locks.
     pub(in crate::checkers) grace: Duration,
@@ -38,11 +38,12 @@ impl Rules {
 
     /// Returns how many seats may be filled. A group without fixed seats has at most `limit`.
     fn allowed_seats(&self, limit: u8) -> RangeInclusive<usize> {
-        self.seats / 2 + 1..=if self.is_fixed() { self.seats } else { limit.into() }
+        let most = if self.is_fixed() { self.seats } else { limit.into() };
+        self.seats / 2 + 1..=most
     }
 }
 
-/// An instant in true time, and on the clock of the host concerned.
+/// An instant, both in true time and on the local host's clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     pub(super) now: Instant,
@@ -63,18 +64,33 @@ pub(super) enum RareEvent {
     WaiterDropped,
 }
 
-/// Changes that a comparison of a replica with its earlier state has shown.
+/// A request that a leader dropped from a queue because its owner seemed to be silent.
+#[derive(Debug)]
+pub(super) struct DroppedWaiter {
+    /// The term of the entry that dropped it.
+    pub(super) term: Term,
+    pub(super) owner: RaftId,
+    pub(super) request: u64,
+}
+
+/// The first and last token that a group has granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::checkers) struct TokenRange {
+    pub(super) first: u64,
+    pub(super) last: u64,
+}
+
+/// The changes found by comparing a replica with its previous state.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaDiff {
     /// Replicas that were given a seat.
     pub(super) filled: Vec<RaftId>,
-    /// Whether an entry was committed that was not known to be committed before.
+    /// Whether this is the first time that some entry was seen to be committed.
     pub(super) committed: bool,
-    /// For an `Open` that the leader appended: the instant since which its clock must have been within the bound on
-    /// drift.
+    /// If the leader appended `Open`, the instant since which its clock must have been within the drift
+    /// bound.
     pub(super) opened_since: Option<Instant>,
-    /// Requests that were dropped from a queue because their owners seemed to be silent, with the term of the entry.
-    pub(super) dropped_waiters: Vec<(Term, RaftId, u64)>,
+    pub(super) dropped_waiters: Vec<DroppedWaiter>,
     pub(super) rare_events: Vec<RareEvent>,
 }
 
@@ -82,7 +98,7 @@ pub(super) struct ReplicaDiff {
 #[derive(Debug)]
 struct StoredEntry {
     command: Command,
-    /// Term of the entry before it.
+    /// The term of the preceding entry.
     before: Term,
     appended: Instant,
     holders: Vec<RaftId>,
@@ -100,21 +116,25 @@ struct State {
 #[derive(Debug)]
 struct CommittedEntry {
     term: Term,
-    /// Term of the first replica that was seen to know the commit. The entry was committed in this term or earlier.
+    /// The term of the first replica that was seen to know of the commit. The entry was committed in this
+    /// term or an earlier one.
     known_term: Term,
     state: State,
 }
 
+/// Everything that has been observed of one group.
 #[derive(Debug)]
 pub(in crate::checkers) struct Ledger {
     pub(in crate::checkers) group: GroupId,
     pub(super) bootstrap: Bootstrap,
     pub(in crate::checkers) rules: Rules,
     pub(in crate::checkers) created: Instant,
-    /// Lower bounds for its first token: by the creator's wall clock, and by the floors of its voters.
+    /// The lower bound on its first token that the creator's wall clock implies.
     pub(super) wall_base: u64,
+    /// The lower bound on its first token that its voters' floors imply.
     pub(super) known_floor: u64,
-    /// Whether it began with a witness whose record was never deleted, so that it is above all earlier tokens.
+    /// Whether it began with a witness whose record was never deleted, which puts it above all earlier
+    /// tokens.
     pub(super) knows_ceiling: bool,
     leaders: BTreeMap<Term, RaftId>,
     votes: BTreeMap<(Term, RaftId), RaftId>,
@@ -127,17 +147,18 @@ pub(in crate::checkers) struct Ledger {
     pub(super) newest_entry: Instant,
     /// When the newest completed quorum round began.
     pub(super) newest_round: Instant,
-    /// First and last token.
-    pub(in crate::checkers) tokens: Option<(u64, u64)>,
+    /// `None` until the group grants a lock.
+    pub(in crate::checkers) tokens: Option<TokenRange>,
     /// When it last granted a lock.
     pub(in crate::checkers) last_grant: Instant,
-    /// The locks after the last committed entry, and every lease that was ever granted, by token.
+    /// The locks after the last committed entry.
     table: Table,
+    /// Every lease that was ever granted, by token.
     leases: BTreeMap<u64, Lease>,
     /// When the holders or waiters of each lock last changed.
     changed: BTreeMap<Key, Instant>,
     queues: Queues,
-    /// Whether the clock of the leader that opened the group stayed within the bound on drift during the wait.
+    /// Whether the leader that opened the group had a clock within the drift bound while it waited.
     pub(in crate::checkers) opened_in_time: bool,
 }
 
@@ -146,7 +167,8 @@ impl Ledger {
     ///
     /// The creator must lead and have a seat, and between a quorum and all of the seats must be filled.
     pub(super) fn new(view: &View<'_>, rules: Rules, now: Instant) -> Result<Self, String> {
-        let (group, bootstrap) = (view.group, view.bootstrap);
+        let group = view.group;
+        let bootstrap = view.bootstrap;
         check!(
             CreatorLeadsFirst,
             view.summary.raft_id == group.creator && view.summary.leads(),
@@ -160,7 +182,9 @@ impl Ledger {
             "the group {group} begins with the entry of {}",
             bootstrap.group
         )?;
-        let (count, allowed) = (bootstrap.seats.len(), rules.allowed_seats(1));
+
+        let count = bootstrap.seats.len();
+        let allowed = rules.allowed_seats(1);
         check!(
             SeatsAreInRange,
             allowed.contains(&count),
@@ -173,6 +197,7 @@ impl Ledger {
             bootstrap.seats.contains(group.creator),
             "the creator of the group {group} has no seat in it"
         )?;
+
         Ok(Self {
             table: Table::new(bootstrap.token_base),
             group,
@@ -204,7 +229,7 @@ impl Ledger {
         !self.committed.is_empty()
     }
 
-    /// Compares a replica that has changed with its earlier state `before`, which may belong to another group.
+    /// Compares a changed replica with its previous state `before`, which may belong to another group.
     pub(super) fn check_replica(
         &mut self,
         at: Moment,
@@ -213,9 +238,11 @@ impl Ledger {
     ) -> Result<ReplicaDiff, String> {
         let mut diff = ReplicaDiff::default();
         let summary = &view.summary;
-        // Its earlier state in this group.
-        let before =
-            Some(before).filter(|before| before.group == summary.group && before.raft_id == summary.raft_id);
+
+        // The previous state is irrelevant if the replica has only just joined this group.
+        let is_same_replica = before.group == summary.group && before.raft_id == summary.raft_id;
+        let before = is_same_replica.then_some(before);
+
         check!(
             OneBootstrapPerGroup,
             *view.bootstrap == self.bootstrap,
@@ -224,6 +251,9 @@ impl Ledger {
             self.group
         )?;
         self.joined.entry(summary.raft_id).or_insert(at);
+
+        // The order matters: votes and entries must be on record before the leader and commit checks count
+        // them.
         self.check_vote(summary)?;
         self.check_log(at, before, view, &mut diff)?;
         if before.is_none_or(|before| before.last != summary.last) {
@@ -235,6 +265,7 @@ impl Ledger {
         self.check_commit(at, before, view, &mut diff)?;
         self.check_state(before, view)?;
         self.check_candidate(view)?;
+
         Ok(diff)
     }
 
@@ -251,13 +282,15 @@ impl Ledger {
     }
 
     fn check_leader(&mut self, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
-        let (raft_id, term) = (view.summary.raft_id, view.summary.term);
+        let raft_id = view.summary.raft_id;
+        let term = view.summary.term;
         check!(
             OnlySeatsLead,
             view.seats.contains(raft_id),
             "{raft_id} leads the group {} without a seat",
             self.group
         )?;
+
         if let Some(&leader) = self.leaders.get(&term) {
             return check!(
                 OneLeaderPerTerm,
@@ -267,21 +300,30 @@ impl Ledger {
             );
         }
         self.leaders.insert(term, raft_id);
+
+        // The creator leads the first term without an election.
         if term == 1 && raft_id == self.group.creator {
             return Ok(());
         }
         diff.rare_events.push(RareEvent::Elected);
+        self.check_election(view)
+    }
+
+    /// Checks that a newly elected leader has a quorum of votes and every committed entry.
+    fn check_election(&self, view: &View<'_>) -> Result<(), String> {
+        let raft_id = view.summary.raft_id;
+        let term = view.summary.term;
+
         let voted = |&seat: &RaftId| self.votes.get(&(term, seat)) == Some(&raft_id);
-        let (votes, quorum) = (
-            view.seats.iter().filter(voted).count(),
-            self.rules.quorum(view.seats),
-        );
+        let votes = view.seats.iter().filter(voted).count();
+        let quorum = self.rules.quorum(view.seats);
         check!(
             LeaderHasVotes,
             votes >= quorum,
             "{raft_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}"
         )?;
-        // Entries committed in earlier terms are in the log of every later leader (Ongaro 2014, section 3.6.3).
+
+        // Every later leader has the entries committed in earlier terms (Ongaro 2014, section 3.6.3).
         let last_committed = self
             .committed
             .iter()
@@ -289,7 +331,8 @@ impl Ledger {
         let Some(last_committed) = last_committed else {
             return Ok(());
         };
-        let (index, expected) = (last_committed as Index + 1, self.committed[last_committed].term);
+        let index = last_committed as Index + 1;
+        let expected = self.committed[last_committed].term;
         let has_entry = view.summary.base.index > index || view.term(index) == Some(expected);
         check!(
             LeaderHasCommittedEntries,
@@ -315,16 +358,17 @@ impl Ledger {
             summary.commit,
             summary.last.index
         )?;
+
         for index in known + 1..=summary.commit {
             let Some(term) = view.term(index) else {
-                // The entry is only in a snapshot, which covers committed entries only. A leader may commit and compact
-                // many entries in one input, so that the commit of some was never observed. If several terms have an
-                // entry with this index, the one of the latest term was committed.
+                // The entry exists only in a snapshot, which covers only committed entries. A leader may
+                // commit and compact many entries in one input, so some commits are never observed. If
+                // several terms have an entry at this index, the one from the latest term was committed.
                 if index > self.committed.len() as Index {
-                    let known = self.entries.range((index, 0)..=(index, summary.base.term));
+                    let candidates = self.entries.range((index, 0)..=(index, summary.base.term));
                     let term = require!(
                         SnapshotIsCommitted,
-                        known.map(|(&(_, term), _)| term).next_back(),
+                        candidates.map(|(&(_, term), _)| term).next_back(),
                         "the snapshot of {} covers entry {index}, which was never committed",
                         summary.raft_id
                     )?;
@@ -332,6 +376,7 @@ impl Ledger {
                 }
                 continue;
             };
+
             if let Some(committed) = self.committed.get(index as usize - 1) {
                 let expected = committed.term;
                 check!(
@@ -342,14 +387,13 @@ impl Ledger {
                 )?;
                 continue;
             }
+
             self.commit_entry(at, index, term, view, diff)?;
         }
         Ok(())
     }
 
-    /// Records an entry whose commit was not observed before.
-    ///
-    /// A quorum of seats must have stored it.
+    /// Records the first observed commit of an entry, which a quorum of seats must have stored.
     fn commit_entry(
         &mut self,
         at: Moment,
@@ -363,43 +407,24 @@ impl Ledger {
             self.entries.get_mut(&(index, term)),
             "entry {index} of term {term} is committed, but no replica has it"
         )?;
-        // A follower that commits by itself may store, commit and compact an entry in one input.
+
+        // A follower that commits on its own may store, commit and compact an entry in one input.
         if index <= view.summary.base.index && !stored.holders.contains(&view.summary.raft_id) {
             stored.holders.push(view.summary.raft_id);
         }
+
         let stored = &self.entries[&(index, term)];
-        // A seat change takes effect when it is appended. So the seats that counted may be those before a later entry.
-        let count = |seats: &Seats| {
-            let seated = stored.holders.iter().filter(|&&holder| seats.contains(holder));
-            (seated.count(), self.rules.quorum(seats))
-        };
-        let mut seats = view.seats.clone();
-        let (mut seated, mut quorum) = count(&seats);
-        for entry in (index + 1..=view.summary.last.index)
-            .rev()
-            .filter_map(|later| view.log.entry(later))
-        {
-            if let (true, Command::Seat(change)) = (seated < quorum, &entry.command) {
-                seats.apply(match *change {
-                    SeatChange::Fill(raft_id) => SeatChange::Empty(raft_id),
-                    SeatChange::Empty(raft_id) => SeatChange::Fill(raft_id),
-                });
-                (seated, quorum) = count(&seats);
-            }
-        }
-        check!(
-            CommitNeedsQuorum,
-            seated >= quorum,
-            "entry {index} of term {term} is committed by {seated} seats: a quorum is {quorum}"
-        )?;
-        let mut state = self.committed.last().map_or(
-            State {
+        self.check_commit_quorum(index, term, &stored.holders, view)?;
+
+        // Apply the entry to the ledger's own copy of the state machine.
+        let mut state = match self.committed.last() {
+            Some(last) => last.state,
+            None => State {
                 is_open: false,
                 counter: self.bootstrap.token_base,
                 seats: 0,
             },
-            |last| last.state,
-        );
+        };
         let appended = stored.appended;
         match stored.command {
             Command::Bootstrap(_) | Command::Noop => {}
@@ -416,16 +441,20 @@ impl Ledger {
                     Change::from_entry(data),
                     "entry {index} is malformed"
                 )?;
-                let leader = self.leaders.get(&term).copied();
+                let expired_by = match change {
+                    Change::Expire { .. } => self.leaders.get(&term).copied(),
+                    _ => None,
+                };
                 let end = LeaseEnd {
                     at: appended,
                     committed_at: at.now,
-                    expired_by: leader.filter(|_| matches!(change, Change::Expire { .. })),
+                    expired_by,
                 };
-                self.apply_change((index, term), &change, end, state.is_open, diff)?;
+                self.apply_change(Position { term, index }, &change, end, &state, diff)?;
                 state.counter = self.table.last_token();
             }
         }
+
         self.newest_entry = self.newest_entry.max(appended);
         self.committed.push(CommittedEntry {
             term,
@@ -436,13 +465,50 @@ impl Ledger {
         Ok(())
     }
 
-    /// Checks that the state of a replica follows from the committed entries.
+    /// Checks that the replicas that have stored a committed entry make up a quorum.
+    fn check_commit_quorum(
+        &self,
+        index: Index,
+        term: Term,
+        holders: &[RaftId],
+        view: &View<'_>,
+    ) -> Result<(), String> {
+        let count_seated = |seats: &Seats| holders.iter().filter(|&&holder| seats.contains(holder)).count();
+
+        // A seat change takes effect as soon as it is appended, so the commit may have been counted with
+        // earlier seats. Undo the later changes, newest first, until the holders form a quorum.
+        let mut seats = view.seats.clone();
+        for later in (index + 1..=view.summary.last.index).rev() {
+            if count_seated(&seats) >= self.rules.quorum(&seats) {
+                break;
+            }
+            if let Some(entry) = view.log.entry(later)
+                && let Command::Seat(change) = entry.command
+            {
+                seats.apply(match change {
+                    SeatChange::Fill(raft_id) => SeatChange::Empty(raft_id),
+                    SeatChange::Empty(raft_id) => SeatChange::Fill(raft_id),
+                });
+            }
+        }
+
+        let seated = count_seated(&seats);
+        let quorum = self.rules.quorum(&seats);
+        check!(
+            CommitNeedsQuorum,
+            seated >= quorum,
+            "entry {index} of term {term} is committed by {seated} seats: a quorum is {quorum}"
+        )
+    }
+
+    /// Checks that a replica's state follows from the committed entries.
     fn check_state(&self, before: Option<&ReplicaSummary>, view: &View<'_>) -> Result<(), String> {
         let applied = view.summary.applied;
         let decisions = view.decisions;
         if before.is_some_and(|before| before.applied == applied) {
             return Ok(());
         }
+
         let Some(committed) = (applied as usize)
             .checked_sub(1)
             .and_then(|at| self.committed.get(at))
@@ -454,6 +520,7 @@ impl Ledger {
                 view.summary.raft_id
             );
         };
+
         let State {
             is_open,
             counter,
@@ -471,20 +538,31 @@ impl Ledger {
             decisions.seats.len(),
             self.seats[seats].len()
         )?;
-        // The locks after earlier entries are not stored. A comparison takes long, and a difference stays. So the
-        // tables are compared after each snapshot, but otherwise only once for as many entries as there are locks.
+
+        self.check_table(before, view)
+    }
+
+    /// Compares a replica's lock table with the ledger's from time to time.
+    fn check_table(&self, before: Option<&ReplicaSummary>, view: &View<'_>) -> Result<(), String> {
+        let applied = view.summary.applied;
+
+        // Comparing tables is slow, and a difference persists. So compare after every snapshot, and otherwise
+        // only once per as many entries as there are locks.
         let step = 8 + self.table.locks().len() as Index;
         let is_due = before
             .is_none_or(|before| before.base != view.summary.base || before.applied / step < applied / step);
+        // The ledger keeps only the table after the last committed entry.
         if !is_due || applied as usize != self.committed.len() {
             return Ok(());
         }
+
         let raft_id = view.summary.raft_id;
         check!(
             TableFollowsLog,
             *view.table == self.table,
             "the locks of {raft_id} after entry {applied} do not follow from the log"
         )?;
+
         // A leader rarely sends a snapshot, so most states of a table would otherwise never be encoded.
         let is_restorable = || Table::restore(0, &view.table.save()).as_ref() == Some(view.table);
         check!(
@@ -507,7 +585,8 @@ impl Ledger {
     }
 }
 
-/// Checks that the seats in force follow from the whole log: those after the last applied entry, and all later changes.
+/// Checks that the current seats follow from the whole log, that is, from the seats after the last applied
+/// entry plus all later changes.
 fn check_seats(view: &View<'_>) -> Result<(), String> {
     let mut seats = view.decisions.seats.clone();
     let unapplied = view.summary.applied + 1..=view.summary.last.index;
@@ -516,6 +595,7 @@ fn check_seats(view: &View<'_>) -> Result<(), String> {
             seats.apply(change);
         }
     }
+
     check!(
         SeatsFollowLog,
         *view.seats == seats,

@@ -54,6 +54,7 @@ fn replica_change_is_reported_when_state_goes_back() {
         (|summary| summary.vote = None, "changed its vote to"),
         (|summary| summary.raft_id.generation = 1, ""),
     ];
+
     for (corrupt, expected) in cases {
         let mut after = summary();
         corrupt(&mut after);
@@ -63,13 +64,16 @@ fn replica_change_is_reported_when_state_goes_back() {
             Ok(()) => assert_eq!(expected, ""),
         }
     }
+
     let mut older = summary();
     older.raft_id.generation = 2;
     let error = check_raft_id(&older, &summary()).unwrap_err();
     assert!(error.contains("continues as"), "{error}");
+
     // A different vote in a later term is correct.
     let mut later = summary();
-    (later.term, later.vote) = (4, Some(raft_id(3)));
+    later.term = 4;
+    later.vote = Some(raft_id(3));
     assert_eq!(check_raft_id(&summary(), &later), Ok(()));
 }
 
@@ -95,7 +99,7 @@ const fn at(secs: u64) -> Instant {
     Instant::from_millis(secs * 1_000)
 }
 
-/// Returns a group of two replicas that is open and has granted its creator a lock, with the first token above
+/// Returns an open group of two replicas that has granted its creator a lock, with the first token above
 /// `token_base`.
 pub(in crate::checkers) fn group_with_lock(creator: RaftId, token_base: u64, created: u64) -> Ledger {
     let other = raft_id(9);
@@ -118,17 +122,17 @@ pub(in crate::checkers) fn group_with_lock(creator: RaftId, token_base: u64, cre
 #[test]
 fn older_group_is_reported_when_active_after_younger() {
     let pair = |older: &Ledger, younger: &Ledger| between::check_pair(older, younger);
-    let (mut older, younger) = (
-        group_with_lock(raft_id(1), 100, 1),
-        group_with_lock(raft_id(3), 200, 5),
-    );
+    let mut older = group_with_lock(raft_id(1), 100, 1);
+    let younger = group_with_lock(raft_id(3), 200, 5);
     assert_eq!(pair(&older, &younger), Ok(()));
+
     older.newest_entry = at(6);
     let error = pair(&older, &younger).unwrap_err();
     assert!(
         error.contains("commits an entry that was appended after"),
         "{error}"
     );
+
     older.newest_entry = at(5);
     older.newest_round = at(6);
     let error = pair(&older, &younger).unwrap_err();
@@ -140,19 +144,21 @@ fn older_group_is_reported_when_active_after_younger() {
 
 #[test]
 fn younger_group_is_reported_when_tokens_are_lower() {
-    let (older, mut younger) = (
-        group_with_lock(raft_id(1), 100, 1),
-        group_with_lock(raft_id(3), 100, 5),
-    );
+    let older = group_with_lock(raft_id(1), 100, 1);
+    let mut younger = group_with_lock(raft_id(3), 100, 5);
+
     // The wall clock was set back, and no voter knew the older tokens.
     assert_eq!(between::check_pair(&older, &younger), Ok(()));
+
     younger.known_floor = 102;
     let error = between::check_pair(&older, &younger).unwrap_err();
     assert!(
         error.contains("is not above token 101 of the older group"),
         "{error}"
     );
-    (younger.known_floor, younger.wall_base) = (0, 102);
+
+    younger.known_floor = 0;
+    younger.wall_base = 102;
     let error = between::check_pair(&older, &younger).unwrap_err();
     assert!(
         error.contains("is not above token 101 of the older group"),
@@ -208,6 +214,7 @@ fn initial_drift_is_compared_with_bound() {
         let checker = sim.observer::<Shared>().expect("it is there").borrow();
         checker.clocks().within_bound_since(Host(1), at(5))
     };
+
     assert!(is_within_bound(10_000) && is_within_bound(-10_000));
     assert!(!is_within_bound(10_001) && !is_within_bound(-10_001));
 }

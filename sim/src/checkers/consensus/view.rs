@@ -4,7 +4,7 @@ use quorate_core::locks::{Service, Table};
 use quorate_core::raft::{Bootstrap, Decisions, Entry, Index, Log, Position, RaftRole, Replica, Seats, Term};
 use quorate_core::{GroupId, RaftId};
 
-/// Role of a replica inside its group.
+/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum ReplicaRole {
     /// The replica has no group.
@@ -16,7 +16,7 @@ pub(super) enum ReplicaRole {
     Leader,
 }
 
-/// Summary of a replica. If it has not changed, the replica need not be checked again.
+/// A summary of a replica's state. As long as it stays the same, the replica need not be checked again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReplicaSummary {
     pub(super) raft_id: RaftId,
@@ -94,7 +94,8 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Returns the term of an entry, and 0 before the first one. `None` if the entry is not stored.
+    /// Returns the term of an entry, or `None` if it is not stored. The position before the first entry has
+    /// term 0.
     pub(super) fn term(&self, index: Index) -> Option<Term> {
         if index == self.summary.base.index {
             return Some(self.summary.base.term);

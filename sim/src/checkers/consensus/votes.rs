@@ -1,61 +1,71 @@
-//! Rules for the votes and answers of a replica, which compare it with the state of its candidate or leader.
+//! Rules for a replica's votes and acknowledgements, which compare it with its candidate or leader.
 
-use super::ObservedReplica;
 use super::view::ReplicaSummary;
+use super::{LastCampaign, ObservedReplica};
 use crate::world::World;
 use quorate_core::RaftId;
-use quorate_core::raft::{Leadership, Progress};
+use quorate_core::raft::Leadership;
 
-/// Checks that a leader counts an answer to a quorum round only if the replica has stored the group's `Bootstrap`.
-/// Without it, the replica may still join another group.
+/// Returns the observed state of a replica, or `None` if its process has since continued as another replica.
+fn find_replica<'a>(
+    world: &World,
+    observed: &'a [Option<ObservedReplica>],
+    raft_id: RaftId,
+) -> Option<&'a ObservedReplica> {
+    let index = world.find(raft_id.node)?;
+    let replica = observed.get(index.0)?.as_ref()?;
+    (replica.summary.raft_id == raft_id).then_some(replica)
+}
+
+/// Checks that a leader counts a replica towards a quorum round only if that replica has stored the group's
+/// `Bootstrap`. Without it, the replica may still join another group.
 ///
-/// A replica keeps its `Bootstrap` once it has stored one, so its present group shows whether it was this one.
+/// A replica never discards a `Bootstrap`, so its current group shows whether it has stored this one.
 pub(super) fn check_rounds(
     world: &World,
     observed: &[Option<ObservedReplica>],
     leader: &ObservedReplica,
     leadership: &Leadership,
 ) -> Result<(), String> {
-    let empty = |raft_id: RaftId| {
-        let peer = world.find(raft_id.node);
-        let peer = peer.and_then(|peer| observed.get(peer.0)?.as_ref());
-        peer.is_some_and(|peer| peer.summary.raft_id == raft_id && peer.summary.group != leader.summary.group)
+    let is_outside_group = |raft_id| {
+        find_replica(world, observed, raft_id).is_some_and(|peer| peer.summary.group != leader.summary.group)
     };
-    let unstored = |progress: &Progress| progress.matched() == 0 && progress.round() > 0;
-    let mut peers = leadership.peers();
-    let wrong = peers.find(|&(raft_id, progress)| unstored(progress) && empty(raft_id));
-    check!(RoundsNeedBootstrap, wrong.is_none(), "{}", {
-        let (raft_id, round) = wrong.map_or((leader.summary.raft_id, 0), |(raft_id, progress)| {
-            (raft_id, progress.round())
-        });
-        format!(
-            "{} counts an ack of round {round} by {raft_id}, which has not stored the bootstrap entry",
-            leader.summary.raft_id
-        )
-    })
+    let wrong = leadership.peers().find(|&(raft_id, progress)| {
+        progress.matched() == 0 && progress.round() > 0 && is_outside_group(raft_id)
+    });
+
+    check!(
+        RoundsNeedBootstrap,
+        wrong.is_none(),
+        "{} counts an ack of round {} by {}, which has not stored the bootstrap entry",
+        leader.summary.raft_id,
+        wrong.map_or(0, |(_, progress)| progress.round()),
+        wrong.map_or(leader.summary.raft_id, |(raft_id, _)| raft_id)
+    )
 }
 
-/// Checks a new vote: the candidate must have campaigned in this term, and its log must have ended no earlier
-/// than that of the voter (Ongaro 2014, section 3.6.1).
+/// Checks a new vote. The candidate must have campaigned in this term, with a log at least as up to date as
+/// the voter's (Ongaro 2014, section 3.6.1).
 pub(super) fn check_vote(
     world: &World,
     observed: &[Option<ObservedReplica>],
     before: &ReplicaSummary,
     summary: &ReplicaSummary,
 ) -> Result<(), String> {
+    let Some(vote) = summary.vote else {
+        return Ok(());
+    };
     let is_new = (before.term, before.vote) != (summary.term, summary.vote);
-    let Some(vote) = summary.vote.filter(|&vote| is_new && vote != summary.raft_id) else {
+    if !is_new || vote == summary.raft_id {
+        return Ok(());
+    }
+
+    let Some(candidate) = find_replica(world, observed, vote) else {
         return Ok(());
     };
-    let candidate = world
-        .find(vote.node)
-        .and_then(|index| observed.get(index.0)?.as_ref());
-    // The state of a candidate that continues as another replica is no longer known.
-    let Some(candidate) = candidate.filter(|candidate| candidate.summary.raft_id == vote) else {
-        return Ok(());
-    };
-    let (term, last) = candidate.campaign;
-    // The candidate may also have campaigned in a later term since then.
+    let LastCampaign { term, last } = candidate.campaign;
+
+    // The candidate may have moved on to a later term in the meantime.
     check!(
         VoteNeedsCampaign,
         term >= summary.term || candidate.summary.term > summary.term,
@@ -63,7 +73,8 @@ pub(super) fn check_vote(
         summary.raft_id,
         summary.term
     )?;
-    // The voter may have received entries of the new leader already.
+
+    // The voter may already have received entries from the new leader, and those do not count.
     let is_behind = term == summary.term && summary.last.term < term && last < summary.last;
     check!(
         VoteNeedsLongerLog,
@@ -92,6 +103,7 @@ mod tests {
         };
         let mut observed: Vec<_> = sim.world().processes().map(start).collect();
         let before = observed[A.0].as_ref().expect("it is there").summary;
+
         let position = |index| Position { term: 6, index };
         let candidate = sim.node_of(B).replica().id();
         let vote = |observed: &[_], last| {
@@ -99,8 +111,12 @@ mod tests {
             let summary = ReplicaSummary { vote, last, ..before };
             check_vote(sim.world(), observed, &before, &summary)
         };
+
         expect_error(vote(&observed, position(4)), "last campaigned in term 0");
-        observed[B.0].as_mut().expect("it is there").campaign = (7, position(4));
+        observed[B.0].as_mut().expect("it is there").campaign = LastCampaign {
+            term: 7,
+            last: position(4),
+        };
         assert_eq!(vote(&observed, position(4)), Ok(()));
         expect_error(vote(&observed, position(5)), "its own log ends at");
     }

@@ -1,15 +1,15 @@
-//! The rows that a filter for lists has to select. These rules do not use the code of the core that matches rows.
+//! Decides which rows a listing's filter must select, independently of the matching code in the core.
 
 use quorate_core::{LockFilter, NodeId};
 
-/// A pattern for keys, and its meaning.
+/// A key pattern and its meaning.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyPattern {
     pub(crate) pattern: &'static str,
     matches: fn(&str) -> bool,
 }
 
-/// The patterns with which the built-in users list locks.
+/// The patterns that the built-in users list locks with.
 #[rustfmt::skip]
 pub(crate) const KEY_PATTERNS: &[KeyPattern] = &[
     KeyPattern { pattern: "lock 0", matches: |key| key == "lock 0" },
@@ -20,19 +20,31 @@ pub(crate) const KEY_PATTERNS: &[KeyPattern] = &[
     KeyPattern { pattern: "*k 1*", matches: |key| key.contains("k 1") },
 ];
 
-/// Returns whether a filter selects a holder or a waiter. Returns `None` if these rules cannot decide that.
-pub(super) fn selects(filter: &LockFilter, key: &str, owner: NodeId, is_holder: bool) -> Option<bool> {
+/// What a row of a listing describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowKind {
+    Holder,
+    Waiter,
+}
+
+/// Returns whether a filter selects a row, or `None` if these rules cannot tell.
+pub(super) fn selects(filter: &LockFilter, key: &str, owner: NodeId, kind: RowKind) -> Option<bool> {
     let all = LockFilter::new;
-    if *filter == all() || *filter == all().owner(owner) || (*filter == all().contested() && !is_holder) {
+    if *filter == all() || *filter == all().owner(owner) {
+        return Some(true);
+    }
+    if *filter == all().contested() && kind == RowKind::Waiter {
         return Some(true);
     }
     if *filter == all().held() {
-        return Some(is_holder);
+        return Some(kind == RowKind::Holder);
     }
-    // Setting the owner removes the only difference, so the filter names another owner.
+
+    // If overwriting the owner removes the only difference, the filter names another owner.
     if filter.clone().owner(owner) == all().owner(owner) {
         return Some(false);
     }
+
     let known = KEY_PATTERNS
         .iter()
         .find(|known| *filter == all().key(known.pattern))?;

@@ -1,14 +1,14 @@
-//! Rules for grants and renewals: the group has granted the lock, and the local lease lasts no longer than requested.
+//! Rules for grants and renewals: the group really granted the lock, and the local lease lasts no longer than
+//! requested.
 
-use super::local_leases::{Judge, LocalLease};
-use super::{Locks, client_ttl};
+use super::local_leases::{HighestLeases, Judge, LocalLease};
+use super::{LockChecker, client_ttl};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::Key;
-use quorate_core::raft::Term;
 use quorate_core::{DEFAULT_LOCK_TTL, Instant, LockId};
 
-impl Locks {
+impl LockChecker {
     pub(super) fn on_granted(
         &mut self,
         world: &World,
@@ -19,7 +19,9 @@ impl Locks {
         until: Instant,
     ) -> Result<(), String> {
         let pending = self.take_request(node, id)?;
-        let (process, request) = (world.process(node), &pending.request);
+        let request = &pending.request;
+        let process = world.process(node);
+
         let local = world.clock(process.host);
         let ttl = request
             .ttl
@@ -31,6 +33,8 @@ impl Locks {
             is_correct && **key == *request.key,
             "{node} has a wrong local lease of {key} with token {token} until {until:?}; its clock shows {local:?}, and it requested {request:?}"
         )?;
+
+        // The event must match a grant in some group's committed log.
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
         let (ledger, granted) = require!(
@@ -40,28 +44,34 @@ impl Locks {
         )?;
         check!(
             GrantFitsRequest,
-            (granted.units, granted.capacity) == (request.units, request.capacity),
+            granted.units == request.units && granted.capacity == request.capacity,
             "{node} is granted {} of {} of {key}, but requested {request:?}",
             granted.units,
             granted.capacity
         )?;
+
         let group = ledger.group;
+        let is_new_token = self.reported_tokens.insert((group, token));
         check!(
             TokensRise,
-            self.reported_tokens.insert((group, token)),
+            is_new_token,
             "token {token} of the group {group} is reported twice"
         )?;
-        self.tally.count(match granted.queued {
-            false => Situation::LockGranted,
-            true => Situation::LockGrantedLater,
-        });
-        // The lease counts from the send time of the message that was answered. If the lock had been granted before
-        // that, a repeated request has found its grant.
+
+        if granted.queued {
+            self.tally.count(Situation::LockGrantedLater);
+        } else {
+            self.tally.count(Situation::LockGranted);
+        }
+
+        // The lease counts from when the answered call was sent. If the lock was granted before then, a retry
+        // has found the grant of an earlier attempt.
         let full_lease_end = local + client_ttl(ttl, process.config.drift_permille);
         let age = full_lease_end.saturating_since(until);
         if world.now() - age > granted.since {
             self.tally.count(Situation::GrantFoundByRetry);
         }
+
         let local_lease = LocalLease {
             node,
             key: key.clone(),
@@ -81,28 +91,15 @@ impl Locks {
             has_release: false,
             term: ledger.newest_term(),
         };
-        let others = self.clients.values().flat_map(|client| client.held.values());
-        judge.check_exclusive(&local_lease, others)?;
+        judge.check_exclusive(&local_lease, self.local_leases())?;
         judge.check_groups(&local_lease)?;
         judge.check_order(&local_lease, self.highest.get(key))?;
         self.resources.write(&judge, &local_lease, &self.tally)?;
-        let exclusive_lease = local_lease.is_exclusive().then(|| local_lease.clone());
-        match self.highest.get_mut(key) {
-            Some((newest, exclusive)) => {
-                if newest.token < token {
-                    *newest = local_lease.clone();
-                }
-                if exclusive.as_ref().is_none_or(|exclusive| exclusive.token < token)
-                    && exclusive_lease.is_some()
-                {
-                    *exclusive = exclusive_lease;
-                }
-            }
-            None => drop(
-                self.highest
-                    .insert(key.clone(), (local_lease.clone(), exclusive_lease)),
-            ),
-        }
+
+        self.highest
+            .entry(key.clone())
+            .and_modify(|highest| highest.record(&local_lease))
+            .or_insert_with(|| HighestLeases::new(&local_lease));
         self.clients.entry(node).or_default().held.insert(id, local_lease);
         Ok(())
     }
@@ -114,19 +111,25 @@ impl Locks {
         id: LockId,
         until: Instant,
     ) -> Result<(), String> {
+        let shared = self.consensus.clone();
+        let consensus = shared.borrow();
+        let judge = Judge::new(world, &consensus);
         let local = world.clock(world.process(node).host);
-        let consensus = self.consensus.clone();
-        let consensus = consensus.borrow();
         let local_lease = self.local_lease(node, id)?;
-        let same = until == local_lease.until && local_lease.capped_until == Some(until);
-        let later = until > local_lease.until || same;
+
+        // A renewal must move the expiry forward, unless it was queued before the TTL was lowered.
+        let repeats_cap = until == local_lease.until && local_lease.capped_until == Some(until);
+        let advances = until > local_lease.until || repeats_cap;
+
+        // Only a suspended lease may be renewed after it has run out.
         let resumes = std::mem::take(&mut local_lease.is_suspended);
         let is_valid = if resumes {
             until > local
         } else {
             local_lease.until > local
         };
-        let is_correct = is_valid && later && until.saturating_since(local) <= local_lease.ttl;
+
+        let is_correct = is_valid && advances && until.saturating_since(local) <= local_lease.ttl;
         check!(
             RenewalExtendsValidLease,
             is_correct,
@@ -135,11 +138,12 @@ impl Locks {
             local_lease.until,
             local_lease.ttl
         )?;
+
+        let term = judge.newest_term(local_lease.group);
+        let previous_term = std::mem::replace(&mut local_lease.term, term);
         local_lease.until = until;
-        let judge = Judge::new(world, &consensus);
-        let term: Term = judge.newest_term(local_lease.group);
-        let before = std::mem::replace(&mut local_lease.term, term);
         let local_lease = local_lease.clone();
+
         if resumes {
             self.tally.count(Situation::LockResumed);
             judge.check_resumed(&local_lease, self.highest.get(&local_lease.key))?;
@@ -149,12 +153,13 @@ impl Locks {
                 "{node} resumes a lease after its release or its end: {local_lease:?}"
             )?;
         }
-        if before < term {
+        if previous_term < term {
             self.tally.count(Situation::LockRenewedByOther);
         }
-        let others = self.clients.values().flat_map(|client| client.held.values());
-        let others =
-            others.filter(|other| other.token != local_lease.token || other.group != local_lease.group);
+
+        let others = self
+            .local_leases()
+            .filter(|other| other.token != local_lease.token || other.group != local_lease.group);
         judge.check_exclusive(&local_lease, others)?;
         judge.check_groups(&local_lease)?;
         self.resources.write(&judge, &local_lease, &self.tally)

@@ -10,10 +10,10 @@ use quorate_core::locks::{Key, Service, Token};
 use quorate_core::raft::Term;
 use quorate_core::{Duration, GroupId, Instant, NodeId, RaftId};
 
-/// Rounding of leases: they are counted in milliseconds.
+/// Allowance for rounding, since leases are counted in whole milliseconds.
 const ROUNDED: Duration = Duration::from_millis(1);
 
-/// The local lease of a holder, as its application knows it.
+/// A holder's local lease, as its application knows it.
 #[derive(Clone, Debug)]
 pub(super) struct LocalLease {
     pub(super) node: NodeIndex,
@@ -22,15 +22,15 @@ pub(super) struct LocalLease {
     pub(super) capacity: u32,
     pub(super) token: u64,
     pub(super) group: GroupId,
-    /// The replica that was granted the lock. A process that abandons its group continues as another one.
+    /// The replica that was granted the lock. A process that abandons its group continues as a new replica.
     pub(super) raft_id: RaftId,
     /// When the lock was requested.
     pub(super) requested_at: Instant,
     /// Longest lease that the application has requested.
     pub(super) ttl: Duration,
-    /// Expiry on the clock of the host.
+    /// Expiry on the host's clock.
     pub(super) until: Instant,
-    /// Expiry that a lower TTL has set. All events that were queued at that time report this expiry.
+    /// The expiry imposed by lowering the TTL. All events that were queued at that time report this expiry.
     pub(super) capped_until: Option<Instant>,
     /// Whether the holder has received `Stop`.
     pub(super) must_stop: bool,
@@ -40,7 +40,7 @@ pub(super) struct LocalLease {
     pub(super) is_suspended: bool,
     /// Whether its client has sent a release.
     pub(super) has_release: bool,
-    /// Newest term of the group when the lease was last extended.
+    /// The group's newest term when the lease was last extended.
     pub(super) term: Term,
 }
 
@@ -50,22 +50,46 @@ impl LocalLease {
         self.units == self.capacity
     }
 
-    /// Returns whether the lease has not expired on the clock of its host. The process must still exist.
+    /// Returns whether the lease has not expired on its host's clock. The process must still exist.
     pub(super) fn is_valid(&self, world: &World) -> bool {
         world.clock(world.process(self.node).host) < self.until
     }
 }
 
-/// Returns the lease with the highest token that excludes this lease. `highest` has the highest of all leases of the lock,
-/// and the highest of those with all units.
-fn latest_rival<'a>(
-    local_lease: &LocalLease,
-    highest: Option<&'a (LocalLease, Option<LocalLease>)>,
-) -> Option<&'a LocalLease> {
-    let (newest, exclusive) = highest?;
-    match local_lease.is_exclusive() {
-        true => Some(newest),
-        false => exclusive.as_ref(),
+/// The local leases with the highest tokens that one lock has had so far.
+#[derive(Debug)]
+pub(super) struct HighestLeases {
+    /// The highest of all leases.
+    pub(super) any: LocalLease,
+    /// The highest of the leases that had all units.
+    pub(super) exclusive: Option<LocalLease>,
+}
+
+impl HighestLeases {
+    pub(super) fn new(first: &LocalLease) -> Self {
+        Self {
+            any: first.clone(),
+            exclusive: first.is_exclusive().then(|| first.clone()),
+        }
+    }
+
+    pub(super) fn record(&mut self, local_lease: &LocalLease) {
+        let is_lower = |other: &LocalLease| other.token < local_lease.token;
+        if is_lower(&self.any) {
+            self.any = local_lease.clone();
+        }
+        if local_lease.is_exclusive() && self.exclusive.as_ref().is_none_or(is_lower) {
+            self.exclusive = Some(local_lease.clone());
+        }
+    }
+
+    /// Returns the highest lease that cannot be held at the same time as `local_lease`.
+    fn latest_rival(&self, local_lease: &LocalLease) -> Option<&LocalLease> {
+        if local_lease.is_exclusive() {
+            Some(&self.any)
+        } else {
+            self.exclusive.as_ref()
+        }
     }
 }
 
@@ -84,47 +108,54 @@ impl<'a> Judge<'a> {
         self.consensus.groups().get(&group)
     }
 
-    /// Returns the youngest group of the cluster that was bootstrapped. `None` if there may be several without a
-    /// quorum.
+    /// Returns the cluster's youngest bootstrapped group. Returns `None` if an assumption is broken, since
+    /// several groups may then be active.
     pub(super) fn current_group(&self) -> Option<&'a Ledger> {
         if self.consensus.is_broken() {
             return None;
         }
-        let groups = self.consensus.groups().values();
-        groups
+
+        self.consensus
+            .groups()
+            .values()
             .filter(|ledger| ledger.is_bootstrapped() && created_by_member(self.world, ledger.group))
             .max_by_key(|ledger| ledger.created)
     }
 
-    /// Returns the group that a process belongs to, unless another group has replaced it. That other group may answer
-    /// the calls of the process.
+    /// Returns the group that a process belongs to, unless it has been replaced. In that case, the newer
+    /// group may be the one that answers the process's calls.
     pub(super) fn group_of(&self, node: NodeIndex) -> Option<&'a Ledger> {
         let group = self.world.process(node).node()?.replica().group()?;
         let current = self.current_group()?;
+
         let is_stranger = !created_by_member(self.world, group);
+        if !is_stranger && current.group != group {
+            return None;
+        }
         self.ledger(group)
-            .filter(|_| is_stranger || current.group == group)
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {
         self.ledger(group).map_or(0, Ledger::newest_term)
     }
 
-    /// Returns the grant of a token to a process. If several groups granted the same token, returns that of the
-    /// youngest one.
+    /// Returns the grant of a token to a process. If several groups granted the same token, the youngest one
+    /// wins.
     pub(super) fn grant(&self, owner: NodeId, key: &Key, token: u64) -> Option<(&'a Ledger, &'a Lease)> {
-        let groups = self.consensus.groups().values();
-        let granted = groups.filter_map(|ledger| Some((ledger, ledger.lease(token)?)));
-        let own = granted.filter(|(_, lease)| lease.owner.node == owner && lease.key == *key);
-        own.max_by_key(|(ledger, _)| ledger.created)
+        self.consensus
+            .groups()
+            .values()
+            .filter_map(|ledger| Some((ledger, ledger.lease(token)?)))
+            .filter(|(_, lease)| lease.owner.node == owner && lease.key == *key)
+            .max_by_key(|(ledger, _)| ledger.created)
     }
 
     pub(super) fn lease(&self, local_lease: &LocalLease) -> Option<&'a Lease> {
         self.ledger(local_lease.group)?.lease(local_lease.token)
     }
 
-    /// Returns whether a clock has been within the bound on drift since `at`, and before that for the length of the
-    /// longest lease. Errors before `requested_at` do not count.
+    /// Returns whether a clock has been within the drift bound since `at`, and for the length of the longest
+    /// lease before that. Errors before `requested_at` do not count.
     fn clock_is_right(&self, host: Host, group: GroupId, at: Instant, requested_at: Instant) -> bool {
         let longest = self.ledger(group).map_or(Duration::ZERO, |ledger| {
             self.consensus.longest_lease(ledger) * 6 / 5
@@ -133,44 +164,54 @@ impl<'a> Judge<'a> {
         self.consensus.clocks().within_bound_since(host, since)
     }
 
-    /// Returns whether the rules for leases apply to a local lease.
+    /// Returns whether the lease rules apply to a local lease.
     ///
-    /// They apply if the clock of the holder was within the bound, and so was that of the leader that expired the
-    /// lease. The lock must not have been revoked at once. There must never have been a second group without a
-    /// quorum, because that may have granted the lock too.
+    /// They apply if the holder's clock was within the bound, and so was the clock of the leader that expired
+    /// the lease. There must also never have been a second best-effort group, because it may have granted the
+    /// lock too.
     pub(super) fn is_subject_to_rules(&self, local_lease: &LocalLease) -> bool {
-        let (world, group) = (self.world, local_lease.group);
-        let host = world.process(local_lease.node).host;
-        let ended = self.lease(local_lease).and_then(|lease| lease.end);
-        let expired_by = ended.and_then(|end| Some((end.at, world.find(end.expired_by?.node)?)));
-        !self.consensus.is_split()
-            && self.clock_is_right(host, group, world.now(), local_lease.requested_at)
-            && expired_by.is_none_or(|(at, expired_by)| {
-                self.clock_is_right(world.process(expired_by).host, group, at, Instant::ZERO)
-            })
+        if self.consensus.is_split() {
+            return false;
+        }
+
+        let world = self.world;
+        let group = local_lease.group;
+        let holder_host = world.process(local_lease.node).host;
+        if !self.clock_is_right(holder_host, group, world.now(), local_lease.requested_at) {
+            return false;
+        }
+
+        if let Some(lease) = self.lease(local_lease)
+            && let Some(end) = lease.end
+            && let Some(expired_by) = end.expired_by
+            && let Some(leader) = world.find(expired_by.node)
+        {
+            return self.clock_is_right(world.process(leader).host, group, end.at, Instant::ZERO);
+        }
+        true
     }
 
-    /// Returns whether the rules apply between two local leases. Both are of one group, or all leases of the older
-    /// group must have ended before the younger one grants a lock.
-    pub(super) fn are_related(&self, a: &LocalLease, b: &LocalLease) -> bool {
-        if a.group == b.group {
+    /// Returns whether the rules apply between two local leases. They do if both belong to the same group, or
+    /// if all leases of the older group must end before the younger one grants a lock.
+    pub(super) fn are_related(&self, one: &LocalLease, other: &LocalLease) -> bool {
+        if one.group == other.group {
             return true;
         }
-        let (Some(a), Some(b)) = (self.ledger(a.group), self.ledger(b.group)) else {
+
+        let (Some(one), Some(other)) = (self.ledger(one.group), self.ledger(other.group)) else {
             return false;
         };
-        self.ends_before(a, b) || self.ends_before(b, a)
+        self.ends_before(one, other) || self.ends_before(other, one)
     }
 
-    /// Returns whether all leases of `older` must have ended before `younger` grants a lock, because `younger` has
-    /// waited for that.
+    /// Returns whether all leases of `older` must have ended before `younger` grants a lock, because
+    /// `younger` has waited for them.
     fn ends_before(&self, older: &Ledger, younger: &Ledger) -> bool {
-        let members = |ledger: &Ledger| created_by_member(self.world, ledger.group);
         older.created < younger.created
             && younger.opened_in_time
             && !self.consensus.is_broken()
-            && members(older)
-            && members(younger)
+            && created_by_member(self.world, older.group)
+            && created_by_member(self.world, younger.group)
     }
 
     /// Returns whether any group has granted a lock at this instant.
@@ -191,6 +232,7 @@ impl<'a> Judge<'a> {
         let Some(younger) = self.consensus.groups().values().find(has_granted) else {
             return Ok(());
         };
+
         check!(
             OlderGroupHasNoLease.unless(!self.is_subject_to_rules(local_lease)),
             !local_lease.is_valid(self.world),
@@ -205,36 +247,50 @@ impl<'a> Judge<'a> {
 
     /// Returns whether the later of two grants must have the higher token.
     fn must_have_higher_token(&self, earlier: &LocalLease, later: &LocalLease) -> bool {
-        let ledgers = (self.ledger(earlier.group), self.ledger(later.group));
-        earlier.group == later.group
-            || matches!(ledgers, (Some(a), Some(b)) if a.created < b.created && tokens_must_rise(a, b))
+        if earlier.group == later.group {
+            return true;
+        }
+
+        let (Some(older), Some(younger)) = (self.ledger(earlier.group), self.ledger(later.group)) else {
+            return false;
+        };
+        older.created < younger.created && tokens_must_rise(older, younger)
     }
 
-    /// Returns whether a younger group has already written to a resource, although its tokens must be higher.
+    /// Returns whether a younger group, whose tokens must be higher, has already written to a resource.
     pub(super) fn is_overtaken<'g>(
         &self,
         group: GroupId,
         mut written: impl Iterator<Item = &'g GroupId>,
     ) -> bool {
-        let Some(own) = self.ledger(group).filter(|_| !self.consensus.is_broken()) else {
+        if self.consensus.is_broken() {
+            return false;
+        }
+        let Some(own) = self.ledger(group) else {
             return false;
         };
+
         let overtakes = |other: &Ledger| {
-            let members = [own, other]
-                .iter()
-                .all(|ledger| created_by_member(self.world, ledger.group));
-            other.created > own.created && members && tokens_must_rise(own, other)
+            other.created > own.created
+                && created_by_member(self.world, own.group)
+                && created_by_member(self.world, other.group)
+                && tokens_must_rise(own, other)
         };
         written.any(|&other| self.ledger(other).is_some_and(overtakes))
     }
 
     /// Returns whether a local lease that begins, or is used, after another one must have the higher token.
     pub(super) fn are_ordered(&self, local_lease: &LocalLease, after: &LocalLease) -> bool {
-        let younger = self.ledger(local_lease.group).zip(self.ledger(after.group));
-        let younger = younger.is_some_and(|(own, other)| own.created > other.created);
-        // A younger group may have lower tokens if none of its voters knew those of the older one.
-        let order = !younger || self.must_have_higher_token(after, local_lease);
-        self.is_subject_to_rules(local_lease) && self.are_related(local_lease, after) && order
+        let is_younger = match (self.ledger(local_lease.group), self.ledger(after.group)) {
+            (Some(own), Some(other)) => own.created > other.created,
+            _ => false,
+        };
+
+        // A younger group may have lower tokens if none of its voters knew the older group's.
+        if is_younger && !self.must_have_higher_token(after, local_lease) {
+            return false;
+        }
+        self.is_subject_to_rules(local_lease) && self.are_related(local_lease, after)
     }
 
     /// **Exclusive** At any time, the holders of a lock have no more units than its capacity.
@@ -246,14 +302,20 @@ impl<'a> Judge<'a> {
         if Rule::HoldersFitCapacity.is_excused(!self.is_subject_to_rules(local_lease)) {
             return Ok(());
         }
-        let others = others.filter(|other| other.key == local_lease.key && other.is_valid(self.world));
+
         let others: Vec<_> = others
+            .filter(|other| other.key == local_lease.key && other.is_valid(self.world))
             .filter(|other| self.are_related(local_lease, other) && self.is_subject_to_rules(other))
             .collect();
-        let units = |local_lease: &LocalLease| u64::from(local_lease.units);
-        let held = others.iter().map(|other| units(other)).sum::<u64>() + units(local_lease);
-        let capacity = others.iter().map(|other| other.capacity).min();
-        let capacity = capacity.map_or(local_lease.capacity, |least| least.min(local_lease.capacity));
+
+        // If the holders disagree on the capacity, the smallest one applies.
+        let mut held = u64::from(local_lease.units);
+        let mut capacity = local_lease.capacity;
+        for other in &others {
+            held += u64::from(other.units);
+            capacity = capacity.min(other.capacity);
+        }
+
         check!(HoldersFitCapacity, held <= u64::from(capacity), "{}", {
             let names: Vec<_> = others
                 .iter()
@@ -269,14 +331,14 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// **Tokens** The tokens of one key rise in the order in which its holders receive them. Holders that share the
-    /// lock are only compared with those that have all units.
+    /// **Tokens** A key's tokens rise in the order in which its holders receive them. Holders that share the
+    /// lock are compared only with those that have all units.
     pub(super) fn check_order(
         &self,
         local_lease: &LocalLease,
-        highest: Option<&(LocalLease, Option<LocalLease>)>,
+        highest: Option<&HighestLeases>,
     ) -> Result<(), String> {
-        let Some(before) = latest_rival(local_lease, highest) else {
+        let Some(before) = highest.and_then(|highest| highest.latest_rival(local_lease)) else {
             return Ok(());
         };
         check!(
@@ -290,13 +352,13 @@ impl<'a> Judge<'a> {
         )
     }
 
-    /// **Resume** No holder that excludes a suspended lease has had its lock meanwhile.
+    /// **Resume** No conflicting holder has had the lock while a lease was suspended.
     pub(super) fn check_resumed(
         &self,
         local_lease: &LocalLease,
-        highest: Option<&(LocalLease, Option<LocalLease>)>,
+        highest: Option<&HighestLeases>,
     ) -> Result<(), String> {
-        let Some(latest) = latest_rival(local_lease, highest) else {
+        let Some(latest) = highest.and_then(|highest| highest.latest_rival(local_lease)) else {
             return Ok(());
         };
         check!(
@@ -310,7 +372,7 @@ impl<'a> Judge<'a> {
         )
     }
 
-    /// **Abandon** When a process continues as another replica, all holders of the earlier replica have to stop.
+    /// **Abandon** When a process continues as a new replica, all holders under the old replica must stop.
     pub(super) fn check_raft_id<'b>(
         &self,
         node: NodeIndex,
@@ -327,10 +389,11 @@ impl<'a> Judge<'a> {
         )
     }
 
-    /// **First lease** Until its client has received a grant from the queue, the leader's deadline for it is at most
-    /// `waiter_ttl` (1 + drift) away. Signs of waiting do not extend it further.
+    /// **First lease** Until the client has received a grant from the queue, the leader's deadline for it is
+    /// at most `waiter_ttl` (1 + drift) away. Signs that the client is still waiting do not extend it beyond
+    /// that.
     ///
-    /// Checks the tokens above `above` that were granted in the leader's present term.
+    /// Checks the tokens above `above` that were granted in the leader's current term.
     pub(super) fn check_first_lease(
         &self,
         leader: NodeIndex,
@@ -342,19 +405,27 @@ impl<'a> Judge<'a> {
         let (Some(ledger), Some(leases)) = (found, locks.leases()) else {
             return Ok(());
         };
+
         let process = self.world.process(leader);
         let first = process.config.waiter_ttl;
         let drift = first * u32::from(process.config.drift_permille) / 1_000;
         let latest = self.world.clock(process.host) + first + drift + ROUNDED;
-        let held = locks.table().tokens();
-        for token in held.filter(|&token| token.0 > above && !is_reported(token.0)) {
-            // A group that takes over from another one inherits leases with its first entry. They begin again, as
-            // under every new leader.
-            let in_this_term = |lease: &&Lease| lease.index > 1 && lease.term == locks.raft().term();
-            let lease = ledger.lease(token.0).filter(in_this_term);
-            let Some(lease) = lease.filter(|lease| lease.queued) else {
+
+        for token in locks.table().tokens() {
+            if token.0 <= above || is_reported(token.0) {
+                continue;
+            }
+            let Some(lease) = ledger.lease(token.0) else {
                 continue;
             };
+
+            // A group that takes over from another inherits leases with its first entry. Those restart, as
+            // they do under every new leader.
+            let is_of_this_term = lease.index > 1 && lease.term == locks.raft().term();
+            if !is_of_this_term || !lease.queued {
+                continue;
+            }
+
             let deadline = leases.deadline(token);
             check!(
                 FirstLeaseIsShort,
@@ -366,8 +437,8 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// **Inside the service's view** The leader knows every local lease of its group, and its deadline is not earlier
-    /// than the end of that lease.
+    /// **Inside the service's view** The leader knows every local lease of its group, and its deadline is no
+    /// earlier than the end of that lease.
     pub(super) fn check_deadlines<'b>(
         &self,
         leader: NodeIndex,
@@ -377,24 +448,31 @@ impl<'a> Judge<'a> {
         let (Some(group), Some(leases)) = (locks.raft().group(), locks.leases()) else {
             return Ok(());
         };
-        let newest = self.newest_term(group) == locks.raft().term();
-        for local_lease in local_leases
-            .filter(|local_lease| newest && local_lease.group == group && local_lease.is_valid(self.world))
-        {
-            let clock = |node: NodeIndex| {
-                let host = self.world.process(node).host;
-                self.world.hosts[host.0].clock
-            };
-            let now = self.world.now();
-            let host = self.world.process(leader).host;
+
+        // A deposed leader need not know what its successor has granted.
+        if self.newest_term(group) != locks.raft().term() {
+            return Ok(());
+        }
+
+        let now = self.world.now();
+        let host = self.world.process(leader).host;
+        let clock = |node: NodeIndex| self.world.hosts[self.world.process(node).host.0].clock;
+        for local_lease in local_leases {
+            if local_lease.group != group || !local_lease.is_valid(self.world) {
+                continue;
+            }
+
             let is_binding =
                 self.is_subject_to_rules(local_lease) && self.clock_is_right(host, group, now, Instant::ZERO);
-            // A follower has applied its grant first. This leader can end the lease only after it has applied it too.
+            // A follower may apply its grant first. The leader cannot end the lease until it has applied it
+            // too.
             let is_unapplied = local_lease.token > locks.table().last_token()
                 && locks.raft().applied() < locks.raft().last().index;
             if Rule::LeaderOutlastsHolder.is_excused(!is_binding || is_unapplied) {
                 continue;
             }
+
+            // The two clocks differ, so compare both ends in true time.
             let deadline = leases.deadline(Token(local_lease.token));
             let leader_expiry = deadline.map_or(Some(Instant::ZERO), |at| clock(leader).due(at));
             let holder_expiry = clock(local_lease.node).due(local_lease.until);

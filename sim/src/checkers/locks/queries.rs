@@ -1,11 +1,12 @@
 //! Rules for listings, confirmed releases and revocations of locks.
 
+use super::filters::RowKind;
 use super::local_leases::Judge;
-use super::{Client, Locks, SLACK, filters};
+use super::{Client, LockChecker, SLACK, filters};
 use crate::checkers::ago;
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
-use quorate_core::locks::{Table, Token};
+use quorate_core::locks::{Key, Table, Token};
 use quorate_core::{GroupId, Instant, LockCursor, LockError, LockFilter, LockId, LockPage, LockRow, RaftId};
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 pub(super) struct Query {
     /// When it was requested.
     at: Instant,
-    /// Deadline for the reply, on the clock of the host.
+    /// Deadline for the reply, on the host's clock.
     deadline: Instant,
     subject: Subject,
 }
@@ -30,7 +31,7 @@ pub(super) enum Subject {
     },
 }
 
-/// A listing, of which some pages may have been received.
+/// A listing in progress, with the pages received so far.
 pub(super) struct Listing {
     filter: LockFilter,
     group: GroupId,
@@ -48,12 +49,18 @@ impl std::fmt::Debug for Listing {
 }
 
 impl Listing {
-    /// **Complete listings** A holder or waiter that exists during the whole listing, and that the filter selects, is
-    /// on one of the pages. No holder is on two pages, and no page has a row that the filter excludes.
+    /// **Complete listings** A holder or waiter that the filter selects and that exists throughout the
+    /// listing appears on one of the pages. No holder appears twice, and no page has a row that the filter
+    /// excludes.
     fn check(&self, after: &Table) -> Result<(), String> {
-        let selects =
-            |key: &str, owner: RaftId, is_holder| filters::selects(&self.filter, key, owner.node, is_holder);
-        let is_excluded = |row: &&LockRow| selects(&row.key, row.owner, row.token.is_some()) == Some(false);
+        let is_excluded = |row: &&LockRow| {
+            let kind = if row.token.is_some() {
+                RowKind::Holder
+            } else {
+                RowKind::Waiter
+            };
+            filters::selects(&self.filter, &row.key, row.owner.node, kind) == Some(false)
+        };
         let excluded = self.rows.iter().find(is_excluded);
         check!(
             ListObeysFilter,
@@ -61,25 +68,10 @@ impl Listing {
             "a list with {:?} has {excluded:?}, which the filter excludes",
             self.filter
         )?;
-        let holders = self.before.tokens().filter_map(|token| {
-            let (key, holder) = after.holder(token)?;
-            let count = self.rows.iter().filter(|row| row.token == Some(token.0)).count();
-            (selects(key, holder.owner, true)? && count != 1).then_some((key, holder.owner, count))
-        });
-        // Rows do not have the number of the request, so a process can have several equal ones.
-        let waiters = self.before.waiters().filter_map(|(key, waiter)| {
-            let waits = |table: &Table| {
-                let own = table.lock(key).into_iter().flat_map(|lock| lock.queue());
-                own.filter(|other| other.owner == waiter.owner)
-                    .map(|other| other.request)
-                    .collect::<BTreeSet<_>>()
-            };
-            let expected = waits(&self.before).intersection(&waits(after)).count();
-            let is_listed = |row: &&LockRow| (&row.key, row.owner, row.token) == (key, waiter.owner, None);
-            let count = self.rows.iter().filter(is_listed).count();
-            (selects(key, waiter.owner, false)? && count < expected).then_some((key, waiter.owner, count))
-        });
-        let wrong = holders.chain(waiters).next();
+
+        let wrong = self
+            .miscounted_holder(after)
+            .or_else(|| self.missing_waiter(after));
         check!(
             ListIsComplete,
             wrong.is_none(),
@@ -87,9 +79,54 @@ impl Listing {
             self.filter
         )
     }
+
+    /// Returns whether the filter is known to select a row.
+    fn must_list(&self, key: &str, owner: RaftId, kind: RowKind) -> bool {
+        filters::selects(&self.filter, key, owner.node, kind) == Some(true)
+    }
+
+    /// Returns the key, owner and row count of the first lasting holder that is not listed exactly once.
+    fn miscounted_holder<'a>(&self, after: &'a Table) -> Option<(&'a Key, RaftId, usize)> {
+        for token in self.before.tokens() {
+            let Some((key, holder)) = after.holder(token) else {
+                continue;
+            };
+
+            let count = self.rows.iter().filter(|row| row.token == Some(token.0)).count();
+            if self.must_list(key, holder.owner, RowKind::Holder) && count != 1 {
+                return Some((key, holder.owner, count));
+            }
+        }
+        None
+    }
+
+    /// Returns the key, owner and row count of the first lasting waiter that has too few rows.
+    fn missing_waiter(&self, after: &Table) -> Option<(&Key, RaftId, usize)> {
+        for (key, waiter) in self.before.waiters() {
+            // Rows carry no request number, so one process can have several identical rows. Compare counts.
+            let requests_in = |table: &Table| {
+                let queue = table.lock(key).into_iter().flat_map(|lock| lock.queue());
+                queue
+                    .filter(|other| other.owner == waiter.owner)
+                    .map(|other| other.request)
+                    .collect::<BTreeSet<_>>()
+            };
+            let expected = requests_in(&self.before)
+                .intersection(&requests_in(after))
+                .count();
+
+            let is_listed =
+                |row: &&LockRow| row.key == *key && row.owner == waiter.owner && row.token.is_none();
+            let count = self.rows.iter().filter(is_listed).count();
+            if self.must_list(key, waiter.owner, RowKind::Waiter) && count < expected {
+                return Some((key, waiter.owner, count));
+            }
+        }
+        None
+    }
 }
 
-impl Locks {
+impl LockChecker {
     pub(super) fn on_query(
         &mut self,
         world: &World,
@@ -104,6 +141,7 @@ impl Locks {
             subject,
         };
         self.last_activity = world.now();
+
         let client = self.clients.entry(node).or_default();
         let known = client.pending.contains_key(&id) || client.held.contains_key(&id);
         let is_duplicate = client.queries.insert(id, query).is_some();
@@ -114,7 +152,8 @@ impl Locks {
         )
     }
 
-    /// Returns the listing to which the page after `after` belongs.
+    /// Returns the listing that the page after the cursor `after` belongs to. Without a cursor, starts a new
+    /// one.
     pub(super) fn continue_listing(
         &mut self,
         world: &World,
@@ -126,6 +165,7 @@ impl Locks {
             let listing = self.clients.get_mut(&node)?.listing.take()?;
             return (listing.next.as_ref() == after && listing.filter == *filter).then_some(listing);
         }
+
         let consensus = self.consensus.borrow();
         let ledger = Judge::new(world, &consensus).group_of(node)?;
         Some(Box::new(Listing {
@@ -174,8 +214,10 @@ impl Locks {
         client: &Client,
     ) -> Result<(), String> {
         let local = world.clock(world.process(node).host);
-        let mut queries = client.queries.values();
-        let late = queries.find(|query| query.deadline + SLACK < local);
+        let late = client
+            .queries
+            .values()
+            .find(|query| query.deadline + SLACK < local);
         let is_disturbed = self.is_disturbed(world, node);
         check!(
             RequestEndsInTime.unless(is_disturbed),
@@ -236,7 +278,9 @@ impl Locks {
         } else {
             Situation::RevokedLockWasFree
         });
-        // A token that is not held can no longer be revoked. So the record is older than the answer.
+
+        // A token that is not held can no longer be revoked, so what the log shows now also applies to the
+        // answer.
         let consensus = self.consensus.borrow();
         let ledger = Judge::new(world, &consensus).current_group();
         let lease = ledger.and_then(|ledger| ledger.lease(token));
@@ -246,6 +290,7 @@ impl Locks {
             !(revoked && is_unrevoked),
             "{node} is told that it has revoked token {token}, but the log has no revocation"
         )?;
+
         let mut records = ledger.into_iter().flat_map(|ledger| ledger.table().records());
         check!(
             RevocationIsTrue,
@@ -254,8 +299,8 @@ impl Locks {
         )
     }
 
-    /// **Linearizable** Each listed holder was granted the lock, and its lease had not ended before the listing was
-    /// requested. The rows are in order and without duplicates.
+    /// **Linearizable** Each listed holder was granted the lock, and its lease had not ended before the
+    /// listing was requested. The rows are in order and have no duplicates.
     pub(super) fn on_listed(
         &mut self,
         world: &World,
@@ -275,31 +320,15 @@ impl Locks {
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
         for row in &page.rows {
-            let Some(token) = row.token else { continue };
-            let (_, lease) = require!(
-                ListedHolderIsReal,
-                judge.grant(row.owner.node, &row.key, token),
-                "{node} receives {row:?}, which was not granted"
-            )?;
-            let stale = lease.end.filter(|end| end.committed_at < query.at);
-            check!(
-                ListedHolderIsReal,
-                lease.owner == row.owner,
-                "{node} receives {row:?}, which was granted to {}",
-                lease.owner
-            )?;
-            check!(
-                ListIsLinearizable,
-                stale.is_none(),
-                "{node} requested a list {} and receives {row:?}, which had ended: {stale:?}",
-                ago(world.now(), query.at)
-            )?;
+            check_listed_holder(&judge, node, row, query.at)?;
         }
-        // Holders come before waiters, in the order of their grants.
+
+        // Within a lock, holders come first, in the order of their grants. Only waiters may tie.
         let sort_key = |row: &LockRow| (row.key.clone(), row.token.is_none(), row.token);
         let sorted = page.rows.windows(2).all(|rows| {
-            let (a, b) = (sort_key(&rows[0]), sort_key(&rows[1]));
-            a < b || (a == b && rows[0].token.is_none())
+            let first = sort_key(&rows[0]);
+            let second = sort_key(&rows[1]);
+            first < second || (first == second && rows[0].token.is_none())
         });
         check!(
             ListIsComplete,
@@ -307,6 +336,8 @@ impl Locks {
             "{node} receives locks out of order: {:?}",
             page.rows
         )?;
+
+        // Completeness can only be checked after the last page, and only if all pages were observed.
         let Some(mut listing) = listing else {
             return Ok(());
         };
@@ -316,12 +347,43 @@ impl Locks {
             self.clients.entry(node).or_default().listing = Some(listing);
             return Ok(());
         }
-        match judge
-            .group_of(node)
-            .filter(|ledger| ledger.group == listing.group)
-        {
-            Some(ledger) => listing.check(ledger.table()),
-            None => Ok(()),
+
+        match judge.group_of(node) {
+            Some(ledger) if ledger.group == listing.group => listing.check(ledger.table()),
+            _ => Ok(()),
         }
     }
+}
+
+/// Checks that a listed holder was granted its lock, and that its lease had not ended by
+/// `requested_at`.
+fn check_listed_holder(
+    judge: &Judge<'_>,
+    node: NodeIndex,
+    row: &LockRow,
+    requested_at: Instant,
+) -> Result<(), String> {
+    let Some(token) = row.token else {
+        return Ok(());
+    };
+
+    let (_, lease) = require!(
+        ListedHolderIsReal,
+        judge.grant(row.owner.node, &row.key, token),
+        "{node} receives {row:?}, which was not granted"
+    )?;
+    check!(
+        ListedHolderIsReal,
+        lease.owner == row.owner,
+        "{node} receives {row:?}, which was granted to {}",
+        lease.owner
+    )?;
+
+    let stale = lease.end.filter(|end| end.committed_at < requested_at);
+    check!(
+        ListIsLinearizable,
+        stale.is_none(),
+        "{node} requested a list {} and receives {row:?}, which had ended: {stale:?}",
+        ago(judge.world.now(), requested_at)
+    )
 }

@@ -1,11 +1,11 @@
 //! Rules for lock requests: each request has exactly one outcome.
 
-use super::{Locks, PendingRequest};
+use super::{LockChecker, PendingRequest};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::{LockError, LockId, LockRequest};
 
-impl Locks {
+impl LockChecker {
     pub(super) fn on_request(
         &mut self,
         world: &World,
@@ -18,6 +18,7 @@ impl Locks {
             at: world.now(),
             local_time: world.clock(world.process(node).host),
         };
+
         let previous = self.clients.entry(node).or_default().pending.insert(id, pending);
         check!(
             RequestHasOneOutcome,
@@ -34,6 +35,7 @@ impl Locks {
         error: LockError,
     ) -> Result<(), String> {
         let pending = self.take_request(node, id)?;
+
         self.tally.count(match error {
             LockError::Held { .. } => Situation::LockDeniedHeld,
             LockError::NotOpen => Situation::LockNotOpen,
@@ -45,6 +47,7 @@ impl Locks {
             LockError::TableFull => Situation::LockTableFull,
             _ => return Ok(()),
         });
+
         match error {
             LockError::Timeout | LockError::CannotStart(_) => self.check_timeout(world, node, id, &pending),
             LockError::Cancelled => self.confirm_release(node, id),
@@ -64,9 +67,10 @@ impl Locks {
 
     pub(super) fn confirm_release(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
         let client = self.clients.entry(node).or_default();
+        let was_releasing = client.releasing.remove(&id);
         check!(
             RequestHasOneOutcome,
-            client.releasing.remove(&id),
+            was_releasing,
             "{node} receives a release of {id:?}, which it did not release"
         )
     }

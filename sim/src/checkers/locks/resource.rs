@@ -1,4 +1,4 @@
-//! Simulated resources that are guarded by locks and check fencing tokens. There is one for each key.
+//! Simulated resources, one per key, that are guarded by locks and check fencing tokens.
 
 use super::local_leases::{Judge, LocalLease};
 use crate::coverage::{Situation, Tally};
@@ -8,19 +8,29 @@ use quorate_core::locks::Key;
 use quorate_core::raft::Index;
 use std::collections::BTreeMap;
 
-/// A resource. It refuses each write whose token is lower than the highest one so far.
+/// A resource that refuses any write whose token is lower than the highest one so far.
 #[derive(Debug, Default)]
 struct Resource {
     highest: Option<LocalLease>,
-    /// For each group: the log index of the newest grant with which a holder has written.
+    /// For each group, the log index of the newest grant whose holder has written.
     written: BTreeMap<GroupId, Index>,
+}
+
+/// Whether a writer is entitled to have its write accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteTiming {
+    /// The writer's local lease is valid.
+    DuringLease,
+    /// The lease has ended or may have ended, so the resource may refuse the write.
+    Late,
 }
 
 /// The resources of all keys.
 #[derive(Debug)]
 pub(super) struct Resources {
     resources: BTreeMap<Key, Resource>,
-    /// For each process and key: the lease with which it last wrote. It may write with that token again at any time.
+    /// For each process and key, the lease under which it last wrote. It may use that token again at any
+    /// time.
     last_writes: BTreeMap<(NodeIndex, Key), LocalLease>,
 }
 
@@ -36,24 +46,27 @@ impl Resources {
         self.last_writes.retain(|&(process, _), _| process != node);
     }
 
-    /// Writes with the last tokens of a process that continues after a pause.
+    /// Writes with the last tokens of a process that resumes after a pause.
     ///
-    /// Its application was about to write when the pause began. It checks neither events nor the clock before it
-    /// does, so its lease may have ended.
+    /// This models an application that was about to write when the pause began. It checks neither its events
+    /// nor the clock first, so its lease may have ended.
     pub(super) fn write_late(
         &mut self,
         judge: &Judge<'_>,
         node: NodeIndex,
         tally: &Tally,
     ) -> Result<(), String> {
-        let writes = self
+        let local_leases: Vec<_> = self
             .last_writes
             .iter()
-            .filter(|&(&(process, _), _)| process == node);
-        let local_leases: Vec<_> = writes.map(|(_, local_lease)| local_lease.clone()).collect();
-        local_leases
-            .iter()
-            .try_for_each(|local_lease| self.write_with(judge, local_lease, false, tally))
+            .filter(|&(&(process, _), _)| process == node)
+            .map(|(_, local_lease)| local_lease.clone())
+            .collect();
+
+        for local_lease in &local_leases {
+            self.write_with(judge, local_lease, WriteTiming::Late, tally)?;
+        }
+        Ok(())
     }
 
     /// Writes with the token of a lock that a process holds.
@@ -63,22 +76,28 @@ impl Resources {
         local_lease: &LocalLease,
         tally: &Tally,
     ) -> Result<(), String> {
-        self.write_with(judge, local_lease, local_lease.is_valid(judge.world), tally)
+        let timing = if local_lease.is_valid(judge.world) {
+            WriteTiming::DuringLease
+        } else {
+            WriteTiming::Late
+        };
+        self.write_with(judge, local_lease, timing, tally)
     }
 
-    /// Writes with a token. A write during a valid local lease must not be refused. No write may be accepted after
-    /// one with a later grant.
+    /// Writes with a token. A write during a valid local lease must not be refused, and no write may be
+    /// accepted after one from a later grant.
     fn write_with(
         &mut self,
         judge: &Judge<'_>,
         local_lease: &LocalLease,
-        is_valid: bool,
+        timing: WriteTiming,
         tally: &Tally,
     ) -> Result<(), String> {
         // Holders that share a lock may write in any order.
         if !local_lease.is_exclusive() {
             return Ok(());
         }
+
         let resource = self.resources.entry(local_lease.key.clone()).or_default();
         if let Some(highest) = &resource.highest
             && local_lease.token < highest.token
@@ -86,7 +105,7 @@ impl Resources {
             tally.count(Situation::StaleWrite);
             return check!(
                 TokensRise.unless(!judge.are_ordered(local_lease, highest)),
-                !is_valid,
+                timing == WriteTiming::Late,
                 "a write of {} to {} with token {} is refused during its local lease: there was one with token {}",
                 local_lease.node,
                 local_lease.key,
@@ -94,6 +113,8 @@ impl Resources {
                 highest.token
             );
         }
+
+        // The resource accepts the write. Use the log, not the token, to judge whether it should have.
         let newest = resource.written.get(&local_lease.group).copied().unwrap_or(0);
         let index = judge.lease(local_lease).map_or(0, |lease| lease.index);
         let wrong = index < newest || judge.is_overtaken(local_lease.group, resource.written.keys());
@@ -106,6 +127,7 @@ impl Resources {
             local_lease.token,
             local_lease.group
         )?;
+
         resource.highest = Some(local_lease.clone());
         resource.written.insert(local_lease.group, index);
         self.last_writes

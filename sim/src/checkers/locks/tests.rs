@@ -76,8 +76,8 @@ impl TestCluster {
     }
 
     /// Applies the rules to the present state of the checker.
-    fn with_judge<T>(&self, check: impl FnOnce(&Judge<'_>, &Locks) -> T) -> T {
-        let locks = self.0.observer::<Locks>().expect("the checker exists");
+    fn with_judge<T>(&self, check: impl FnOnce(&Judge<'_>, &LockChecker) -> T) -> T {
+        let locks = self.0.observer::<LockChecker>().expect("the checker exists");
         let consensus = locks.consensus.borrow();
         check(&Judge::new(self.0.world(), &consensus), locks)
     }
@@ -161,13 +161,16 @@ fn grant_is_reported_when_different_from_request() {
         ),
         (|_, _, _, _| {}, "is reported twice"),
     ];
+
     for (corrupt, expected) in cases {
         let mut cluster = TestCluster::new();
         let [id, ..] = foreign_ids(&mut cluster);
         let (_, key, mut token, _) = cluster.acquire(A, request_a());
         let clock = cluster.0.world().clock(Host(0));
-        let (mut request, mut until) = (request_a(), clock + secs(5));
+        let mut request = request_a();
+        let mut until = clock + secs(5);
         corrupt(clock, &mut request, &mut token, &mut until);
+
         cluster.show_request(A, request, id);
         let granted = LockEvent::Granted {
             id,
@@ -200,21 +203,22 @@ fn request_is_reported_when_outcome_misses_deadline() {
             cluster.show_request(A, request.clone(), id);
             cluster.0.run_for(Duration::from_millis(after));
             cluster.show_event(A, LockEvent::Failed { id, error });
-            match fits {
-                true => assert_eq!(cluster.0.violations(), []),
-                false => cluster.expect_violation(if after > wait * 1000 {
-                    ""
-                } else {
-                    "its deadline is"
-                }),
+            if fits {
+                assert_eq!(cluster.0.violations(), []);
+            } else if after > wait * 1000 {
+                cluster.expect_violation("");
+            } else {
+                cluster.expect_violation("its deadline is");
             }
         }
+
         let mut cluster = TestCluster::new();
         let [id, ..] = foreign_ids(&mut cluster);
         cluster.show_request(A, request, id);
         cluster.0.run_for(secs(wait + 4));
         cluster.expect_violation("has no outcome in its time");
     }
+
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
     cluster.show_request(A, request_a().wait(secs(100)), id);
@@ -250,17 +254,21 @@ fn end_is_reported_when_lock_was_not_held() {
         foreign_ids(&mut cluster);
         cluster.expect_event_violation(A, event, "which it does not hold");
     }
+
     let mut cluster = TestCluster::new();
     let (id, .., token, _) = cluster.acquire(A, request_a());
     let token = token + 1;
     cluster.expect_event_violation(A, LockEvent::Lost { id, token, reason }, "loses token");
+
     let mut cluster = TestCluster::new();
     let (id, .., token, _) = cluster.acquire(A, request_a());
     // The token is right, but the lease has not ended.
     cluster.expect_event_violation(A, LockEvent::Lost { id, token, reason }, "loses token");
+
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
     cluster.expect_event_violation(A, LockEvent::Released { id }, "which it did not release");
+
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
     let unlock = Command::Unlock {
@@ -270,6 +278,7 @@ fn end_is_reported_when_lock_was_not_held() {
     };
     cluster.show_command(A, &unlock);
     cluster.expect_violation("which it does not have");
+
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
     cluster.show_command(
@@ -282,6 +291,7 @@ fn end_is_reported_when_lock_was_not_held() {
     );
     cluster.0.run_for(secs(1));
     cluster.expect_violation("and receives no confirmation");
+
     let mut cluster = TestCluster::new();
     let (id, _, token, _) = cluster.acquire(A, request_a());
     cluster.show_command(
@@ -308,6 +318,7 @@ fn renewal_is_reported_when_expiry_is_wrong() {
         let event = renew(&cluster, id, by);
         cluster.expect_event_violation(A, event, "the longest requested ttl");
     }
+
     // For the checker, the lease ends at once.
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
@@ -316,6 +327,7 @@ fn renewal_is_reported_when_expiry_is_wrong() {
     cluster.show_command(A, &Command::SetLockTtl { id, ttl, result });
     let event = renew(&cluster, id, secs(1));
     cluster.expect_event_violation(A, event, "the longest requested ttl");
+
     // Events that were queued before the TTL was lowered report the new expiry.
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
@@ -324,6 +336,7 @@ fn renewal_is_reported_when_expiry_is_wrong() {
     let event = renew(&cluster, id, secs(0));
     cluster.show_event(A, event.clone());
     cluster.show_event(A, event);
+
     // A higher TTL does not change the expiry, so repeating it is an error.
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
@@ -342,7 +355,8 @@ fn change_is_reported_when_lock_is_not_watched() {
     // Events about a watched lock are correct until the watch ends.
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
-    let (key, result) = ("a".into(), Ok(id));
+    let key = "a".into();
+    let result = Ok(id);
     cluster.show_command(A, &Command::WatchLock { key, result });
     cluster.show_event(A, LockEvent::Changed { id });
     let result = Ok(());
@@ -391,6 +405,7 @@ fn holders_are_reported_when_units_exceed_capacity() {
     };
     let (mut cluster, first, second) = two_leases(request_a());
     expect_error(check(&cluster, &first, &second), "as does process 0");
+
     // The first lease is of another lock, or has ended.
     let key = Key::new("b").unwrap();
     assert_eq!(
@@ -409,6 +424,7 @@ fn holders_are_reported_when_units_exceed_capacity() {
         ),
         Ok(())
     );
+
     // The rule does not apply if one of the two clocks is wrong.
     for host in [Host(0), Host(1)] {
         let (mut cluster, first, second) = two_leases(request_a());
@@ -416,18 +432,22 @@ fn holders_are_reported_when_units_exceed_capacity() {
         cluster.0.notify(&SimEvent::FaultBegan { number: 0, kind });
         assert_eq!(check(&cluster, &first, &second), Ok(()));
     }
+
     // It does not apply either until the longest lease has passed since the clock was wrong.
     let kind = FaultKind::Freeze { host: Host(0) };
     cluster.0.notify(&SimEvent::FaultBegan { number: 0, kind });
     cluster.0.notify(&SimEvent::FaultEnded { number: 0 });
     cluster.0.run_for(secs(30));
     let until = cluster.0.world().clock(Host(0)) + secs(5);
-    let (first, second) = (LocalLease { until, ..first }, LocalLease { until, ..second });
+    let first = LocalLease { until, ..first };
+    let second = LocalLease { until, ..second };
     assert_eq!(check(&cluster, &first, &second), Ok(()));
     cluster.0.run_for(secs(8));
     let until = cluster.0.world().clock(Host(0)) + secs(5);
-    let (first, second) = (LocalLease { until, ..first }, LocalLease { until, ..second });
+    let first = LocalLease { until, ..first };
+    let second = LocalLease { until, ..second };
     expect_error(check(&cluster, &first, &second), "as does process 0");
+
     // Holders that share the lock.
     let (cluster, first, second) = two_leases(LockRequest::read("a"));
     assert_eq!(check(&cluster, &first, &second), Ok(()));
@@ -456,11 +476,13 @@ fn old_lease_is_reported_when_younger_group_grants() {
         consensus.borrow_mut().add(younger);
         cluster.with_judge(|judge, _| judge.check_groups(&local_lease))
     };
+
     expect_error(check(|_, _| {}), "and the younger group");
     // The group is not younger, has granted nothing, or the clock of its leader was wrong.
     assert_eq!(check(|_, group| group.created = Instant::ZERO), Ok(()));
     assert_eq!(check(|_, group| group.tokens = None), Ok(()));
     assert_eq!(check(|_, group| group.opened_in_time = false), Ok(()));
+
     // The lease has ended, or the clock of its holder was wrong.
     let expired = |cluster: &mut TestCluster, _: &mut Ledger| {
         cluster.0.crash(B);
@@ -468,6 +490,7 @@ fn old_lease_is_reported_when_younger_group_grants() {
         cluster.0.run_for(secs(20));
     };
     assert_eq!(check(expired), Ok(()));
+
     let frozen = |cluster: &mut TestCluster, _: &mut Ledger| {
         let host = cluster.0.world().process(A).host;
         let kind = FaultKind::Freeze { host };
@@ -480,7 +503,10 @@ fn old_lease_is_reported_when_younger_group_grants() {
 fn token_is_reported_when_lower_than_earlier_one() {
     let check =
         |cluster: &TestCluster, local_lease: &LocalLease, previous: &LocalLease, is_exclusive: bool| {
-            let highest = (previous.clone(), is_exclusive.then(|| previous.clone()));
+            let highest = HighestLeases {
+                any: previous.clone(),
+                exclusive: is_exclusive.then(|| previous.clone()),
+            };
             cluster.with_judge(|judge, _| judge.check_order(local_lease, Some(&highest)))
         };
     let (cluster, first, second) = two_leases(request_a());
@@ -489,6 +515,7 @@ fn token_is_reported_when_lower_than_earlier_one() {
         check(&cluster, &first, &second, true),
         "after another holder with token",
     );
+
     // Holders that share a lock may have tokens in any order, but not after a holder of all units.
     let shared = |local_lease: &LocalLease| LocalLease {
         capacity: 9,
@@ -509,7 +536,10 @@ fn token_is_reported_when_lower_than_earlier_one() {
 fn resumed_lease_is_reported_when_its_lock_has_had_another_holder() {
     let (cluster, first, second) = two_leases(request_a());
     let check = |latest: &LocalLease| {
-        let highest = (latest.clone(), Some(latest.clone()));
+        let highest = HighestLeases {
+            any: latest.clone(),
+            exclusive: Some(latest.clone()),
+        };
         cluster.with_judge(|judge, _| judge.check_resumed(&first, Some(&highest)))
     };
     assert_eq!(check(&first), Ok(()));
@@ -552,6 +582,7 @@ fn resource_write_is_reported_when_order_is_wrong() {
             resources.write(judge, &second, &tally),
             "after one with a later grant",
         );
+
         let mut resources = Resources::new();
         assert_eq!(resources.write(judge, &second, &tally), Ok(()));
         expect_error(
@@ -637,10 +668,12 @@ fn reply_is_reported_when_wrong_or_missing() {
         assert_eq!(cluster.0.violations(), []);
         (cluster, id)
     };
+
     // A request fails with `Cancelled` only if it was cancelled.
     let error = LockError::Cancelled;
     let (cluster, id) = pending(&list);
     cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "which it did not release");
+
     let (mut cluster, id) = pending(&list);
     let result = Ok(());
     cluster.show_command(
@@ -657,16 +690,20 @@ fn reply_is_reported_when_wrong_or_missing() {
         LockEvent::Listed { id, page: page() },
         "which is not an open query",
     );
+
     let (cluster, id) = pending(&list);
     cluster.expect_event_violation(A, LockEvent::Revoked { id, revoked }, "requested a list");
+
     let (cluster, id) = pending(&revoke);
     cluster.expect_event_violation(A, LockEvent::Listed { id, page: page() }, "without a query");
+
     let (cluster, id) = pending(&|_, _| {});
     cluster.expect_event_violation(
         A,
         LockEvent::Listed { id, page: page() },
         "which is not an open query",
     );
+
     let (mut cluster, id) = pending(&list);
     cluster.show_event(A, LockEvent::Listed { id, page: page() });
     cluster.expect_event_violation(
@@ -674,6 +711,7 @@ fn reply_is_reported_when_wrong_or_missing() {
         LockEvent::Listed { id, page: page() },
         "which is not an open query",
     );
+
     let (mut cluster, _) = pending(&list);
     cluster.0.run_for(secs(7));
     cluster.expect_violation("has no answer in its time");
@@ -736,6 +774,7 @@ fn list_is_reported_when_row_is_missing() {
         for number in 0..20 {
             cluster.acquire(A, LockRequest::new(format!("{number:0>200}")));
         }
+
         // The pages of a real listing are shown as those of another one.
         let mut pages: Vec<LockPage> = Vec::new();
         while pages.last().is_none_or(|page| page.next.is_some()) {
@@ -752,6 +791,7 @@ fn list_is_reported_when_row_is_missing() {
         }
         assert!(pages.len() > 3 && cluster.0.violations().is_empty());
         pages[1].rows.drain(..missing);
+
         // The first process has used the lower ids.
         let id = (0..8)
             .fold(None, |_, _| foreign_ids(&mut cluster).last().copied())
@@ -762,6 +802,7 @@ fn list_is_reported_when_row_is_missing() {
             after = page.next.clone();
             cluster.show_event(A, LockEvent::Listed { id, page });
         }
+
         match missing {
             0 => assert_eq!(cluster.0.violations(), []),
             _ => cluster.expect_violation("has a wrong number of rows"),
@@ -786,7 +827,8 @@ fn revocation_is_reported_when_denied_later() {
 fn watch_is_reported_when_change_is_missing() {
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
-    let (key, result) = ("a".into(), Ok(id));
+    let key = "a".into();
+    let result = Ok(id);
     cluster.show_command(A, &Command::WatchLock { key, result });
     cluster.show_event(A, LockEvent::Changed { id });
     cluster.0.run_for(secs(5));

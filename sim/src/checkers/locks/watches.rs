@@ -1,17 +1,19 @@
-//! Rule for watches: a watcher that reads the lock after each report knows its true state.
+//! The rule for watches: a watcher that reads the lock after each report knows its true state.
 
-use super::{Judge, Locks};
+use super::{Judge, LockChecker};
 use crate::checkers::ago;
 use crate::world::World;
 use quorate_core::locks::{RequestNumber, Table, Token};
 use quorate_core::{Duration, RaftId};
 
-/// Maximum time from a change or a disturbance until the watchers have a report. A client repeats each watch every second.
+/// Maximum time from a change or a disturbance until watchers get a report. A client resends each watch every
+/// second.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
-/// The holders and waiters of a lock. Each holder has its units, and whether it is revoked.
+/// The holders and waiters of a lock.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct LockState {
+    /// Each holder's token, its units, and whether it is revoked.
     holders: Vec<(Token, u32, bool)>,
     waiters: Vec<(RaftId, RequestNumber)>,
 }
@@ -38,7 +40,8 @@ impl LockState {
 #[derive(Debug)]
 pub(super) struct Watch {
     key: String,
-    /// The state of the lock at the last report. `None` before the first report, or if no group had the lock then.
+    /// The lock's state at the last report. `None` before the first report, or if there was no current group
+    /// at that time.
     known: Option<LockState>,
 }
 
@@ -54,8 +57,8 @@ impl Watch {
     }
 }
 
-impl Locks {
-    /// **Watches** Whatever was lost before, a watcher knows the state of the lock at the end of the run.
+impl LockChecker {
+    /// **Watches** No matter what was lost earlier, a watcher knows the lock's state at the end of the run.
     pub(super) fn check_watches(&self, world: &World) -> Result<(), String> {
         let now = world.now();
         let disturbed_until = self.truth.borrow().disturbed_until(world);
@@ -64,10 +67,12 @@ impl Locks {
         let Some(ledger) = judge.current_group() else {
             return Ok(());
         };
+
         for (&node, client) in &self.clients {
             for Watch { key, known } in client.watches.values() {
-                let changed_at = ledger.changed_at(key).unwrap_or(ledger.created);
                 let Some(known) = known else { continue };
+
+                let changed_at = ledger.changed_at(key).unwrap_or(ledger.created);
                 let state = LockState::of(ledger.table(), key);
                 check!(
                     WatcherKnowsState.unless(now <= changed_at.max(disturbed_until) + REPORT_TIME),

@@ -14,6 +14,7 @@ fn impossible_member_is_reported() {
         |member| Event::Cluster(ClusterEvent::MemberJoined(member)),
         "reports twice",
     );
+
     let sim = cluster();
     let own = sim
         .node_of(B)
@@ -24,6 +25,7 @@ fn impossible_member_is_reported() {
         "membership",
         "not another process",
     );
+
     expect_member_violation(
         |mut member| {
             member.id = NodeId::from_bytes([9; 16]);
@@ -31,6 +33,7 @@ fn impossible_member_is_reported() {
         },
         "unknown process",
     );
+
     expect_member_violation(
         |mut member| {
             member.addr = "10.7.7.7:7".parse().expect("an address");
@@ -38,6 +41,7 @@ fn impossible_member_is_reported() {
         },
         "where it never ran",
     );
+
     expect_member_violation(
         |mut member| {
             member.role = quorate_core::Role::Observer;

@@ -1,7 +1,7 @@
 //! Rules for outcomes: each message has one true outcome for each receiver, in time.
 
 use super::super::{describe_id, slot};
-use super::{Answer, Fate, Messaging, NodeState, Sent};
+use super::{DeliveryResult, Fate, Messaging, NodeState, Sent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{DeliveryError, Duration, Instant, MessageId, MessageKind, NodeId, Target};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ fn find(sent: &mut BTreeMap<MessageId, Sent>, node: NodeIndex, id: MessageId) ->
 }
 
 impl Sent {
-    /// Returns whether the receiver has to learn that it may have missed this message.
+    /// Returns whether the receiver must be told that it may have missed this message.
     fn is_lost(&self, error: &DeliveryError) -> bool {
         match error {
             DeliveryError::Full | DeliveryError::Unreachable | DeliveryError::TooLarge => self.has_departed,
@@ -27,6 +27,30 @@ impl Sent {
             _ => false,
         }
     }
+
+    /// Returns whether `result` is a truthful outcome for `receiver`.
+    ///
+    /// A refusal passes only if it is the receiver's own answer. Other refusals have a rule of their own.
+    fn allows_outcome(&self, receiver: NodeId, result: &DeliveryResult) -> bool {
+        match (self.fates.get(&receiver), result) {
+            (Some(Fate::Answered(answer)), _) if answer == result => true,
+            (Some(Fate::Answered(Ok(_))), Err(DeliveryError::BadReply(_))) => true,
+            (_, Err(DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving)) => true,
+            (Some(_), Err(DeliveryError::TooSlow)) => self.message.kind == MessageKind::Subscription,
+            _ => false,
+        }
+    }
+}
+
+/// Returns whether an outcome claims that the message did not run.
+fn is_refusal(result: &DeliveryResult) -> bool {
+    matches!(
+        result,
+        Err(DeliveryError::Full
+            | DeliveryError::Unreachable
+            | DeliveryError::TooLarge
+            | DeliveryError::NoHolder)
+    )
 }
 
 impl Messaging {
@@ -45,10 +69,14 @@ impl Messaging {
         } = slot(&mut self.states, node.0);
         let sent = find(sent, node, id)?;
         sent.has_departed = true;
+
+        // A cast's deadline applies only until it departs.
         if sent.message.kind == MessageKind::Cast {
             deadlines.remove(&(sent.deadline, id));
             sent.deadline = Instant::FAR_FUTURE;
         }
+
+        // A broadcast goes to the members at the time of its departure, so absent peers miss it.
         if sent.is_broadcast() {
             let own_id = (sent.to == Target::All).then(|| world.process(node).id);
             sent.receivers = Some(members.iter().copied().chain(own_id).collect());
@@ -59,7 +87,7 @@ impl Messaging {
         Ok(())
     }
 
-    /// A stream has no deadline.
+    /// Handles a value of a stream, which has no deadline from then on.
     pub(super) fn on_received_value(&mut self, node: NodeIndex, id: MessageId) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
         let sent = find(&mut state.sent, node, id)?;
@@ -74,12 +102,13 @@ impl Messaging {
         node: NodeIndex,
         id: MessageId,
         from: NodeId,
-        result: &Answer,
+        result: &DeliveryResult,
     ) -> Result<(), String> {
         let NodeState { sent, channels, .. } = slot(&mut self.states, node.0);
         let sent = find(sent, node, id)?;
         let violation =
             |detail: &str| format!("{node} reports {id:?} to {}: {detail}", describe_id(world, from));
+
         check!(
             OneOutcomePerTarget,
             sent.receivers.iter().flatten().any(|&to| to == from) && !sent.reported.contains(&from),
@@ -87,36 +116,29 @@ impl Messaging {
             violation("a second outcome, or the outcome of a node that it was not sent to")
         )?;
         sent.reported.push(from);
-        if let (Err(error), Some(peer)) = (result, world.find(from))
+
+        if let Err(error) = result
+            && let Some(peer) = world.find(from)
             && sent.is_lost(error)
         {
             channels.entry(peer).or_default().unreported_loss = Some(world.now());
         }
-        let is_true = match (sent.fates.get(&from), result) {
-            (Some(Fate::Answered(answer)), _) if answer == result => true,
-            (Some(Fate::Answered(Ok(_))), Err(DeliveryError::BadReply(_))) => true,
-            (_, Err(DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving)) => true,
-            (Some(_), Err(DeliveryError::TooSlow)) => sent.message.kind == MessageKind::Subscription,
-            (
-                fate,
-                Err(
-                    DeliveryError::Full
-                    | DeliveryError::Unreachable
-                    | DeliveryError::TooLarge
-                    | DeliveryError::NoHolder,
-                ),
-            ) => {
-                check!(
-                    RefusedRequestDoesNotRun,
-                    fate.is_none(),
-                    "{}",
-                    violation(&format!("{result:?}, although the receiver has it: {fate:?}"))
-                )?;
-                sent.fates.insert(from, Fate::Withdrawn);
-                true
-            }
-            _ => false,
-        };
+
+        // A refusal that the receiver did not give itself means that the message has not arrived and never
+        // will.
+        let mut is_true = sent.allows_outcome(from, result);
+        if !is_true && is_refusal(result) {
+            let fate = sent.fates.get(&from);
+            check!(
+                RefusedRequestDoesNotRun,
+                fate.is_none(),
+                "{}",
+                violation(&format!("{result:?}, although the receiver has it: {fate:?}"))
+            )?;
+            sent.fates.insert(from, Fate::Withdrawn);
+            is_true = true;
+        }
+
         check!(
             ReplyFitsRequest,
             is_true,
@@ -130,20 +152,26 @@ impl Messaging {
         world: &World,
         node: NodeIndex,
         id: MessageId,
-        is_ok: bool,
+        result: &Result<(), DeliveryError>,
     ) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
         let sent = find(&mut state.sent, node, id)?;
+
+        // A message finishes successfully with one outcome per receiver, or fails before it has any
+        // receivers.
+        let expected_receivers = result.is_ok().then_some(sent.reported.len());
         check!(
             OneOutcomePerTarget,
-            sent.receivers.as_ref().map(Vec::len) == is_ok.then_some(sent.reported.len()),
+            sent.receivers.as_ref().map(Vec::len) == expected_receivers,
             "{node} reports the end of {id:?} without an outcome for each of {:?}",
             sent.receivers
         )?;
+
         let late = world
             .clock(world.process(node).host)
             .saturating_since(sent.deadline);
         state.end(id);
+
         let undisturbed = self
             .truth
             .borrow()
@@ -155,7 +183,7 @@ impl Messaging {
         )
     }
 
-    /// Each message must have its outcomes by its deadline.
+    /// Checks that each message has its outcomes by its deadline.
     pub(super) fn check_overdue(&self, world: &World) -> Result<(), String> {
         let truth = self.truth.borrow();
         for (index, state) in self.states.iter().enumerate() {
@@ -167,6 +195,7 @@ impl Messaging {
             if process.ended.is_some() {
                 continue;
             }
+
             let late = world.clock(process.host).saturating_since(deadline);
             let is_disturbed = !truth.undisturbed_since(world, node, world.now() - late - SLACK);
             check!(

@@ -88,6 +88,7 @@ fn wrong_outcome_is_reported() {
         (sim, message.reply_to.id())
     };
     let finished = |id| Event::Finished { id, result: Ok(()) };
+
     let (mut sim, id_1) = id();
     let event = Event::Outcome {
         id: id_1,
@@ -95,11 +96,14 @@ fn wrong_outcome_is_reported() {
         result: Err(DeliveryError::Timeout),
     };
     expect_for_event(&mut sim, &event, "not sent to");
+
     let (mut sim, id_2) = id();
     let event = outcome(&sim, id_2, Ok("made up".into()));
     expect_for_event(&mut sim, &event, "did not give");
+
     let (mut sim, id_3) = id();
     expect_for_event(&mut sim, &finished(id_3), "without an outcome");
+
     let (mut sim, id_4) = id();
     sim.run_for(secs(20));
     assert_eq!(sim.violations(), []);

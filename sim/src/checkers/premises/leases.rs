@@ -1,4 +1,4 @@
-//! The premises of the claim that a local lease ends before its lock is free.
+//! The premises behind the claim that a local lease ends before its lock becomes free.
 
 use super::{GroupTerm, History, Now};
 use crate::checkers::Rule;
@@ -12,18 +12,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Maximum number of calls that are kept for a leader. A reply to an older call is not checked.
 const MAX_CALLS: usize = 1024;
 
-/// Returns a length in milliseconds as a duration, longer (`sign` 1) or shorter (`sign` -1) by the maximum drift.
-fn with_drift(config: &Config, millis: u32, sign: i64) -> Duration {
-    let permille = 1000 + sign * i64::from(config.drift_permille);
-    Duration::from_micros(u64::from(millis) * permille.unsigned_abs())
+/// Returns a length in milliseconds as a duration, extended by the maximum drift.
+fn plus_drift(config: &Config, millis: u32) -> Duration {
+    let permille = 1000 + u64::from(config.drift_permille);
+    Duration::from_micros(u64::from(millis) * permille)
+}
+
+/// Returns a length in milliseconds as a duration, shortened by the maximum drift.
+fn minus_drift(config: &Config, millis: u32) -> Duration {
+    let permille = u64::from(config.drift_permille).abs_diff(1000);
+    Duration::from_micros(u64::from(millis) * permille)
 }
 
 /// A lease that a reply promises.
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     token: Token,
-    /// The stamp of the call that is answered, and the length of the lease in milliseconds.
+    /// The stamp of the call that the reply answers.
     sent_at: Instant,
+    /// The length of the lease, in milliseconds.
     lease: u32,
     is_grant: bool,
 }
@@ -65,58 +72,71 @@ struct Arrival {
     round: Round,
     /// The end of the log before the call.
     last: Index,
-    /// For each token that the calls renew: whether its end or its revocation was appended before.
+    /// For each token that the calls renew, whether its end or revocation had already been appended.
     has_ended: BTreeMap<Token, bool>,
 }
 
 impl Arrival {
-    /// Returns whether the call arrived before this entry was appended, which grants its lock. The commit of a grant
-    /// shows a quorum after the call, as a round does.
+    /// Returns whether the call arrived before `grant`, the entry that grants its lock, was appended.
+    /// Committing that entry then proves a quorum after the call, just as a round does.
     fn precedes(&self, grant: Option<Index>) -> bool {
         grant.is_some_and(|index| index > self.last)
     }
 }
 
-/// The calls that a leader has received, by their stamps. Equal stamps of two clients are rare, and only make the checks
-/// weaker.
+/// The calls of a term that has ended.
+#[derive(Debug)]
+struct PastTerm {
+    arrivals: BTreeMap<Instant, Arrival>,
+    /// The last round that a quorum answered in that term.
+    confirmed: Round,
+}
+
+/// The calls that a leader has received, by stamp. Two clients rarely use the same stamp, and when they do,
+/// it only weakens the checks.
 #[derive(Debug, Default)]
 struct Calls {
     /// The first arrivals of the last [`MAX_CALLS`] calls of this term.
     arrivals: BTreeMap<Instant, Arrival>,
-    /// The keys of `arrivals`, oldest first. The leader's clock cannot give this order, because it can stand still.
+    /// The keys of `arrivals`, oldest first. The leader's clock cannot provide this order because it may be
+    /// frozen.
     order: VecDeque<Instant>,
     /// The stamps of all calls of this term.
     stamps: BTreeSet<Instant>,
     /// The stamps of earlier terms. They are kept because a reply can wait in the outbox.
     earlier_stamps: BTreeSet<Instant>,
-    /// The arrivals of earlier terms, each with the last round that a quorum has answered in its term.
-    earlier_arrivals: Vec<(BTreeMap<Instant, Arrival>, Round)>,
+    past_terms: Vec<PastTerm>,
 }
 
 impl Calls {
     /// Ends a term in which a quorum has answered the round `confirmed`.
     fn for_next_term(mut self, confirmed: Round) -> Self {
         self.earlier_stamps.extend(self.stamps);
-        self.earlier_arrivals.push((self.arrivals, confirmed));
+        self.past_terms.push(PastTerm {
+            arrivals: self.arrivals,
+            confirmed,
+        });
         Self {
             earlier_stamps: self.earlier_stamps,
-            earlier_arrivals: self.earlier_arrivals,
+            past_terms: self.past_terms,
             ..Self::default()
         }
     }
 
-    /// Returns whether the process had the right to answer this call in an earlier term. That reply can wait for a
-    /// session until the process leads again. `grant` is the entry that grants the lock, if the reply is a grant.
+    /// Returns whether the process was entitled to answer this call in an earlier term. Such a reply can wait
+    /// for a session until the process leads again. If the reply is a grant, `grant` is the entry that grants
+    /// the lock.
     fn was_answerable(&self, stamp: Instant, grant: Option<Index>) -> bool {
-        self.earlier_arrivals.iter().any(|(arrivals, confirmed)| {
-            let arrival = arrivals.get(&stamp);
-            arrival.is_some_and(|arrival| *confirmed > arrival.round || arrival.precedes(grant))
+        self.past_terms.iter().any(|past| {
+            let arrival = past.arrivals.get(&stamp);
+            arrival.is_some_and(|arrival| past.confirmed > arrival.round || arrival.precedes(grant))
         })
     }
 
-    /// Records a copy of a call. Returns the arrival of its first copy, unless that arrival is no longer kept.
+    /// Records a copy of a call. Returns the arrival of its first copy, if that is still kept.
     fn record(&mut self, stamp: Instant, arrival: Arrival) -> Option<&mut Arrival> {
-        if self.stamps.insert(stamp) {
+        let is_first_copy = self.stamps.insert(stamp);
+        if is_first_copy {
             if self.order.len() >= MAX_CALLS
                 && let Some(oldest) = self.order.pop_front()
             {
@@ -125,6 +145,7 @@ impl Calls {
             self.order.push_back(stamp);
             self.arrivals.insert(stamp, arrival);
         }
+
         self.arrivals.get_mut(&stamp)
     }
 
@@ -142,17 +163,18 @@ impl Calls {
 pub(super) struct Lessor {
     term: Option<GroupTerm>,
     serves: bool,
-    /// The end of the log and the round after the last input. A call is observed only after it was handled.
+    /// The end of the log and the round as of the previous input, since a call is observed only after it has
+    /// been handled.
     last: Index,
     round: Round,
     /// The newest round that a quorum has answered.
     confirmed: Round,
     calls: Calls,
-    /// The promises of the present input. They are checked when the ledger has the commits of this input.
+    /// The promises made during the current input. They are checked once the ledger has that input's commits.
     unchecked: Vec<Promise>,
-    /// For each token: the instant before which the leader must not end its lease.
+    /// For each token, the earliest instant at which the leader may end its lease.
     owed: BTreeMap<Token, Instant>,
-    /// The tokens whose end is appended.
+    /// The tokens whose end has been appended to the log.
     ended: BTreeSet<Token>,
 }
 
@@ -178,12 +200,14 @@ impl Lessor {
         };
         // A call can share its datagram with the vote that decides the election.
         self.begin_term_if_new(now, term);
+
         let (sent_at, tokens) = match call {
             LockCall::Acquire { sent_at, .. } | LockCall::Wait { sent_at, .. } => (sent_at, &[][..]),
             LockCall::Renew { sent_at, tokens } => (sent_at, &tokens[..]),
             LockCall::Raise { sent_at, token, .. } => (sent_at, std::slice::from_ref(token)),
             _ => return,
         };
+
         let arrival = Arrival {
             local: now.local,
             round: self.round,
@@ -193,6 +217,8 @@ impl Lessor {
         let Some(arrival) = self.calls.record(sent_at.instant(), arrival) else {
             return;
         };
+
+        // Only a token's state when it is first named counts, so later copies of the call change nothing.
         for &token in tokens {
             let is_revoked = now
                 .service
@@ -221,35 +247,36 @@ impl Lessor {
             self.unchecked.clear();
             return Ok(());
         };
+
         self.begin_term_if_new(now, term);
         self.round = now
             .replica
             .leadership()
             .map_or(0, |leadership| leadership.round());
         self.confirmed = history.confirmed;
-        if now.service.leases().is_some() && !std::mem::replace(&mut self.serves, true) {
+
+        if now.service.leases().is_some() && !self.serves {
+            self.serves = true;
             self.check_restart(now, ledger)?;
         }
+
         for promise in std::mem::take(&mut self.unchecked) {
             self.check_promise(now, ledger, promise)?;
         }
         self.check_new_entries(now)
     }
 
-    /// Checks that a new leader counts each lease of an earlier leader in full.
+    /// Checks that a new leader grants each lease from an earlier term its full length again.
     fn check_restart(&mut self, now: &Now<'_>, ledger: &Ledger) -> Result<(), String> {
-        for (_, lock) in now.service.table().locks() {
-            for (token, holder) in now.service.table().holders_of(lock) {
-                if ledger
+        let table = now.service.table();
+        for (_, lock) in table.locks() {
+            for (token, holder) in table.holders_of(lock) {
+                let is_inherited = ledger
                     .lease(token.0)
-                    .is_some_and(|lease| lease.term < now.replica.term())
-                {
-                    self.owe(
-                        now,
-                        token,
-                        now.local + with_drift(now.config, holder.ttl, 1),
-                        "new leader",
-                    )?;
+                    .is_some_and(|lease| lease.term < now.replica.term());
+                if is_inherited {
+                    let until = now.local + plus_drift(now.config, holder.ttl);
+                    self.owe(now, token, until, "new leader")?;
                 }
             }
         }
@@ -263,6 +290,7 @@ impl Lessor {
             self.calls.has_received(promise.sent_at),
             "sends {promise:?}, but has received no such call as leader (stamps, addressed replicas)"
         )?;
+
         let (Some(call), Some(grant)) = (self.calls.first_arrival(promise.sent_at), ledger.lease(token.0))
         else {
             return Ok(());
@@ -270,6 +298,7 @@ impl Lessor {
         let granting_entry = promise.is_grant.then_some(grant.index);
         let precedes_grant = call.precedes(granting_entry);
         let require = |holds, rule: Rule| check!(rule, holds, "sends {promise:?} for a call with {call:?}");
+
         let is_short = Duration::from_millis(lease.into()) <= now.config.waiter_ttl;
         let holder = now.service.table().holder(token);
         require(
@@ -280,14 +309,16 @@ impl Lessor {
             holder.is_none_or(|(_, holder)| lease <= holder.ttl),
             Rule::LeaseIsWithinCommittedTtl,
         )?;
-        // The other rules compare the reply with the arrival of the call in this term.
-        let quorum_rule = match promise.is_grant {
-            true => Rule::GrantNeedsLaterQuorum,
-            false => Rule::RenewalNeedsLaterRound,
+
+        // The remaining rules compare the reply with the call's arrival in this term, so they do not apply to
+        // a reply that is left over from an earlier one.
+        let quorum_rule = if promise.is_grant {
+            Rule::GrantNeedsLaterQuorum
+        } else {
+            Rule::RenewalNeedsLaterRound
         };
-        if quorum_rule
-            .is_excused(!precedes_grant && self.calls.was_answerable(promise.sent_at, granting_entry))
-        {
+        let is_left_over = !precedes_grant && self.calls.was_answerable(promise.sent_at, granting_entry);
+        if quorum_rule.is_excused(is_left_over) {
             return Ok(());
         }
         require(precedes_grant || self.confirmed > call.round, quorum_rule)?;
@@ -299,22 +330,25 @@ impl Lessor {
             is_short || !promise.is_grant || precedes_grant,
             Rule::RepeatedGrantIsShort,
         )?;
+
         if holder.is_none() {
             return Ok(());
         }
         self.owe(
             now,
             token,
-            call.local + with_drift(now.config, lease, 1),
+            call.local + plus_drift(now.config, lease),
             "leader's clock",
         )
     }
 
-    /// Records that a lease lasts until then, and checks that the leader's deadline covers all such records.
+    /// Records that a lease must last until `until`, and checks that the leader's deadline covers everything
+    /// owed so far.
     fn owe(&mut self, now: &Now<'_>, token: Token, until: Instant, rule: &str) -> Result<(), String> {
         let owed = self.owed.entry(token).or_insert(until);
         let rule = if *owed > until { "never earlier" } else { rule };
         *owed = until.max(*owed);
+
         let deadline = now.service.leases().and_then(|leases| leases.deadline(token));
         check!(
             LeaderCoversPromises,
@@ -324,13 +358,15 @@ impl Lessor {
     }
 
     fn check_new_entries(&mut self, now: &Now<'_>) -> Result<(), String> {
-        let last = now.replica.last().index;
-        let indexes = std::mem::replace(&mut self.last, last) + 1..=last;
-        for entry in indexes.filter_map(|index| now.replica.log()?.get(index)) {
+        let first = self.last + 1;
+        self.last = now.replica.last().index;
+
+        for entry in (first..=self.last).filter_map(|index| now.replica.log()?.get(index)) {
             let raft::Command::Data(data) = &entry.command else {
                 continue;
             };
-            let token = match Change::from_entry(data) {
+
+            match Change::from_entry(data) {
                 Some(Change::Expire { token }) => {
                     let owed = self.owed.get(&token).copied().unwrap_or_default();
                     check!(
@@ -339,7 +375,7 @@ impl Lessor {
                         "ends the lease of {token} at {:?}, before {owed:?} (leader's clock)",
                         now.local
                     )?;
-                    token
+                    self.ended.insert(token);
                 }
                 Some(Change::Grant { offer, .. }) => {
                     check!(
@@ -347,9 +383,10 @@ impl Lessor {
                         Duration::from_millis(offer.lease.into()) <= now.config.waiter_ttl,
                         "appends {offer:?} for a waiter (first lease)"
                     )?;
-                    continue;
                 }
-                Some(Change::Release { token, .. }) => token,
+                Some(Change::Release { token, .. }) => {
+                    self.ended.insert(token);
+                }
                 Some(Change::DropOwner { node }) => {
                     let owner = now.world.find(node).map(|index| now.world.process(index));
                     check!(
@@ -357,17 +394,15 @@ impl Lessor {
                         owner.is_none_or(|owner| owner.leaving.is_some()),
                         "frees the locks of {node}, which has not begun to leave (failed owners)"
                     )?;
-                    continue;
                 }
-                _ => continue,
-            };
-            self.ended.insert(token);
+                _ => {}
+            }
         }
         Ok(())
     }
 }
 
-/// A local lease that has to come from the entry of its grant.
+/// A local lease that no reply accounts for, so it must come from the log entry that granted it.
 #[derive(Debug)]
 struct FromLog {
     token: Token,
@@ -377,49 +412,46 @@ struct FromLog {
     commit: Index,
 }
 
+/// Whether the checker sees every reply that a process receives to its lock calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReplyVisibility {
+    Visible,
+    Hidden,
+}
+
 /// A process as the holder of leases.
 #[derive(Debug, Default)]
 pub(super) struct Holder {
-    /// For each token: the latest end that a received reply allows.
+    /// For each token, the latest end that a received reply allows.
     allowed: BTreeMap<Token, Instant>,
-    /// The token and the last reported end of each lock that the application holds.
-    held: BTreeMap<LockId, (Token, Instant)>,
-    /// The leases that no reply allows. They are checked when the ledger has the commits of this input.
+    /// The token of each lock that the application holds.
+    held: BTreeMap<LockId, Token>,
+    /// The leases that no reply allows. They are checked once the ledger has the current input's commits.
     from_log: Vec<FromLog>,
 }
 
 impl Holder {
     pub(super) fn on_reply(&mut self, now: &Now<'_>, reply: &LockReply) {
-        for Promise {
-            token,
-            sent_at,
-            lease,
-            ..
-        } in Promise::all_of(reply)
-        {
-            let allowed = self.allowed.entry(token).or_default();
-            *allowed = (sent_at + with_drift(now.config, lease, -1)).max(*allowed);
+        for promise in Promise::all_of(reply) {
+            let until = promise.sent_at + minus_drift(now.config, promise.lease);
+            let allowed = self.allowed.entry(promise.token).or_default();
+            *allowed = until.max(*allowed);
         }
     }
 
     pub(super) fn on_command(&mut self, command: &Command) {
-        match *command {
-            Command::Unlock { id, .. } | Command::FinishRun { id, .. } => _ = self.held.remove(&id),
-            Command::SetLockTtl {
-                id,
-                result: Ok(until),
-                ..
-            } => _ = self.held.entry(id).and_modify(|held| held.1 = until),
-            _ => {}
+        if let Command::Unlock { id, .. } | Command::FinishRun { id, .. } = command {
+            self.held.remove(id);
         }
     }
 
-    /// Handles an event. If `sees_replies`, a received reply or a committed entry has to allow the reported end of a lease.
-    pub(super) fn on_event(&mut self, now: &Now<'_>, event: &LockEvent, sees_replies: bool) {
+    /// Handles an event. If replies are visible, the reported end of a lease must be allowed by a received
+    /// reply or a committed entry.
+    pub(super) fn on_event(&mut self, now: &Now<'_>, event: &LockEvent, replies: ReplyVisibility) {
         let (id, token, until) = match *event {
             LockEvent::Granted { id, token, until, .. } => (id, Token(token), until),
             LockEvent::Renewed { id, until } => match self.held.get(&id) {
-                Some(&(token, _)) => (id, token, until),
+                Some(&token) => (id, token, until),
                 None => return,
             },
             LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
@@ -428,30 +460,33 @@ impl Holder {
             }
             _ => return,
         };
-        self.held.insert(id, (token, until));
-        let allowed = self.allowed.get(&token);
-        if !Rule::LeaseNeedsReply.is_excused(!sees_replies) && allowed < Some(&until) {
-            let (group, commit) = (now.replica.group(), now.replica.commit());
+        self.held.insert(id, token);
+
+        if Rule::LeaseNeedsReply.is_excused(replies == ReplyVisibility::Hidden) {
+            return;
+        }
+        if self.allowed.get(&token) < Some(&until) {
             self.from_log.push(FromLog {
                 token,
                 until,
-                group,
-                commit,
+                group: now.replica.group(),
+                commit: now.replica.commit(),
             });
         }
     }
 
-    /// Checks each lease without a reply against the entry that has granted its token.
+    /// Checks each lease without a reply against the entry that granted its token.
     pub(super) fn check(&mut self, now: &Now<'_>, ledgers: &BTreeMap<GroupId, Ledger>) -> Result<(), String> {
         for lease in std::mem::take(&mut self.from_log) {
+            // The holder can only rely on an entry that it knew to be committed.
             let grant = lease
                 .group
                 .and_then(|group| ledgers.get(&group)?.lease(lease.token.0));
             let offer = grant
                 .filter(|grant| grant.index <= lease.commit)
                 .and_then(|grant| grant.offer);
-            let allowed =
-                offer.map(|offer| offer.sent_at.instant() + with_drift(now.config, offer.lease, -1));
+
+            let allowed = offer.map(|offer| offer.sent_at.instant() + minus_drift(now.config, offer.lease));
             check!(
                 LeaseNeedsReply,
                 allowed >= Some(lease.until),

@@ -1,4 +1,5 @@
-//! Tests of the checker of premises. Each shows it a frame that no correct node sends, or hides a frame from it.
+//! Tests of the premise checker. Each one either shows it a frame that no correct node sends, or hides a
+//! frame from it.
 
 use crate::checkers::testing::{A, B, C, CheckerSet, cluster, expect_violation, secs};
 use crate::observe::{Observer, SimEvent};
@@ -35,6 +36,7 @@ fn reply_is_reported_when_nothing_justifies_it() {
         matched: true,
         round,
     };
+
     for (message, rule) in [
         (
             Message::Vote {
@@ -114,12 +116,14 @@ fn expect_rule(rule: &str, distort: fn(&Content) -> Option<Content>) {
         .observer(blind)
         .collect_violations()
         .build();
+
     sim.run_for(secs(35));
     if sim.violations().is_empty() {
         sim.with(roles(&sim).1, |cx| cx.lock(LockRequest::new("a").ttl(secs(1))))
             .unwrap();
         sim.run_for(secs(5));
     }
+
     let message = &sim.violations().first().expect("a violation").message;
     assert!(message.contains(rule), "{message}");
 }

@@ -1,4 +1,4 @@
-//! Tests of the checker of promises. The events are invented: the cluster only supplies processes and clocks.
+//! Tests of the promise checker. The events are made up, and the cluster only supplies processes and clocks.
 
 use super::*;
 use crate::checkers::testing::{A, B, expect_error, secs};
@@ -53,7 +53,8 @@ impl Scene {
     }
 
     fn grant(&mut self, node: NodeIndex, token: u64) -> Result<(), String> {
-        let (id, request) = (self.id, LockRequest::new("k").resumable());
+        let id = self.id;
+        let request = LockRequest::new("k").resumable();
         self.command(
             node,
             &Command::Lock {
@@ -61,6 +62,7 @@ impl Scene {
                 result: Ok(id),
             },
         );
+
         let granted = LockEvent::Granted {
             id,
             key: LockKey::new("k").unwrap(),

@@ -1,4 +1,4 @@
-//! Tests of the checker of planned runs. The application of these tests ignores what it reads.
+//! Tests of the checker for planned runs. The application in these tests ignores what it reads.
 
 use crate::checkers::testing::{A, B, C, cluster, expect_error, secs};
 use crate::sim::Sim;
@@ -20,6 +20,7 @@ fn force_run(sim: &mut Sim, node: NodeIndex, due: Option<WallTime>) -> Result<()
         }),
         _ => None,
     });
+
     sim.with(node, |cx| cx.node_mut(|node, now| node.read_run(now, lock)))
         .unwrap();
     sim.run_for(secs(2));
@@ -28,6 +29,7 @@ fn force_run(sim: &mut Sim, node: NodeIndex, due: Option<WallTime>) -> Result<()
     })
     .unwrap();
     sim.run_for(secs(2));
+
     sim.violations()
         .first()
         .map_or(Ok(()), |violation| Err(violation.to_string()))

@@ -32,6 +32,7 @@ fn opened_datagram_is_reported_when_not_authentic_or_new() {
         };
         expect_violation(&mut sim, &sim_event, "session", expected);
     }
+
     let mut sim = cluster();
     let datagram = datagram(&sim);
     let sim_event = SimEvent::Arrived {

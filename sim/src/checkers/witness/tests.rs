@@ -27,25 +27,33 @@ fn write_is_refused_when_it_breaks_a_rule() {
         (10_099, record(2, 1, 2_000, 6), "before the hold"),
         (10_100, record(2, 1, 2_000, 5), "below the ceiling"),
     ] {
-        let takes_over = new.group != old.group;
-        let result = check_write(
-            &config,
-            Some(&old),
-            Duration::from_millis(age_ms),
-            &new,
-            takes_over,
-            false,
-        );
+        let kind = if new.group == old.group {
+            WriteKind::Update
+        } else {
+            WriteKind::Takeover
+        };
+        let result = check_write(&config, Some(&old), Duration::from_millis(age_ms), &new, kind);
         let error = result.err().unwrap_or_default();
         assert!(
             error.contains(expected) && error.is_empty() == expected.is_empty(),
             "{new}: {error}"
         );
     }
-    let (old, age) = (record(0, 0, 2_000, 1), Duration::from_millis(1_010));
-    let shortens =
-        |hold_ms| check_write(&config, Some(&old), age, &record(0, 0, hold_ms, 1), false, false).is_ok();
+
+    let old = record(0, 0, 2_000, 1);
+    let age = Duration::from_millis(1_010);
+    let shortens = |hold_ms| {
+        check_write(
+            &config,
+            Some(&old),
+            age,
+            &record(0, 0, hold_ms, 1),
+            WriteKind::Update,
+        )
+        .is_ok()
+    };
     assert!(shortens(1_000) && !shortens(999) && !shortens(0));
-    let fills = |new| check_write(&config, None, Duration::ZERO, &new, false, false).is_ok();
+
+    let fills = |new| check_write(&config, None, Duration::ZERO, &new, WriteKind::Update).is_ok();
     assert!(fills(record(0, 0, 2_000, 1)) && !fills(record(0, 0, 0, 1)) && !fills(record(1, 1, 2_000, 1)));
 }

@@ -2,7 +2,7 @@
 
 use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
-use quorate_core::raft::{Command, Index, SeatChange, Term};
+use quorate_core::raft::{Command, Index, SeatChange};
 use quorate_core::{LockMode, MAX_CLUSTER_SIZE};
 
 impl Ledger {
@@ -15,11 +15,14 @@ impl Ledger {
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
         let summary = &view.summary;
-        let (last, base) = (summary.last.index, summary.base.index);
-        let previous = before.map_or((0, 0), |before| (before.base.index, before.last.index));
-        if base > previous.0 {
-            // The replica has compacted entries that it had, or installed a snapshot.
-            let installed = base > previous.1 || last == base;
+        let last = summary.last.index;
+        let base = summary.base.index;
+        let previous_base = before.map_or(0, |before| before.base.index);
+        let previous_last = before.map_or(0, |before| before.last.index);
+
+        if base > previous_base {
+            // The replica has either installed a snapshot or compacted its own entries.
+            let installed = base > previous_last || last == base;
             diff.rare_events.push(if installed {
                 RareEvent::SnapshotInstalled
             } else {
@@ -29,8 +32,9 @@ impl Ledger {
         if before.is_some_and(|before| before.last == summary.last) {
             return Ok(());
         }
-        // Searches backwards for the last entry that this replica was seen to have. It had all earlier ones at that
-        // time.
+
+        // Find the last entry that this replica was already seen to have. It had all earlier ones at that
+        // time, so only the entries after it are new.
         let has_entry = |index: Index| {
             let stored = view.term(index).and_then(|term| self.entries.get(&(index, term)));
             stored.is_some_and(|stored| stored.holders.contains(&summary.raft_id))
@@ -42,6 +46,7 @@ impl Ledger {
         if before.is_some_and(|before| before.last.index > known && known < last) {
             diff.rare_events.push(RareEvent::Truncated);
         }
+
         for index in known + 1..=last {
             self.check_entry(at, index, view, diff)?;
         }
@@ -63,6 +68,7 @@ impl Ledger {
             summary.raft_id
         )?;
         let term = entry.term;
+
         let before = if index == 1 { Some(0) } else { view.term(index - 1) };
         let before = require!(
             LogIsWellFormed,
@@ -70,6 +76,7 @@ impl Ledger {
             "the terms in the log of {} are out of order at entry {index}",
             summary.raft_id
         )?;
+
         let is_bootstrap = matches!(entry.command, Command::Bootstrap(_));
         check!(
             LogIsWellFormed,
@@ -78,6 +85,8 @@ impl Ledger {
             summary.raft_id,
             entry.command
         )?;
+
+        // An index and a term identify an entry, so the first copy seen is the reference for all others.
         let is_new = !self.entries.contains_key(&(index, term));
         let stored = self.entries.entry((index, term)).or_insert_with(|| StoredEntry {
             command: entry.command.clone(),
@@ -98,6 +107,7 @@ impl Ledger {
         if !stored.holders.contains(&summary.raft_id) {
             stored.holders.push(summary.raft_id);
         }
+
         if is_new && summary.leads() && term == summary.term {
             self.check_appended(at, index, &entry.command, view, diff)?;
         }
@@ -130,9 +140,11 @@ impl Ledger {
     }
 
     fn check_seat_change(&self, index: Index, view: &View<'_>) -> Result<(), String> {
-        let (summary, rules) = (&view.summary, &self.rules);
+        let summary = &view.summary;
         let leader = summary.raft_id;
-        let (filled, allowed) = (view.seats.len(), rules.allowed_seats(MAX_CLUSTER_SIZE));
+
+        let filled = view.seats.len();
+        let allowed = self.rules.allowed_seats(MAX_CLUSTER_SIZE);
         check!(
             SeatsAreInRange,
             allowed.contains(&filled),
@@ -140,26 +152,34 @@ impl Ledger {
             allowed.start(),
             allowed.end()
         )?;
+
+        // With `voters`, a node id encodes the position of the node's name.
         let mut names: Vec<u8> = view.seats.iter().map(|seat| seat.node.voter_index()).collect();
         names.sort_unstable();
         check!(
             OneSeatPerName,
-            rules.mode != LockMode::Voters || names.is_sorted_by(|a, b| a < b),
+            self.rules.mode != LockMode::Voters || names.is_sorted_by(|left, right| left < right),
             "{leader} gives two seats to the same name: {:?}",
             view.seats
         )?;
-        let is_seat = |&at: &Index| matches!(view.log.entry(at), Some(entry) if matches!(entry.command, Command::Seat(_)));
-        let pending = (summary.commit + 1..index).find(is_seat);
+
+        let is_seat_change = |&at: &Index| {
+            view.log
+                .entry(at)
+                .is_some_and(|entry| matches!(entry.command, Command::Seat(_)))
+        };
+        let pending = (summary.commit + 1..index).find(is_seat_change);
         check!(
             OneSeatChangeAtATime,
             pending.is_none(),
             "{leader} changes a seat before the previous change, entry {}, is committed",
             pending.unwrap_or(0)
         )?;
-        let own: Option<Term> = view.term(summary.commit);
+
+        let committed_term = view.term(summary.commit);
         check!(
             SeatChangeNeedsOwnTerm,
-            own == Some(summary.term),
+            committed_term == Some(summary.term),
             "{leader} changes a seat in term {} before it has committed an entry of that term",
             summary.term
         )
@@ -170,13 +190,15 @@ impl Ledger {
         let Some(joined) = self.joined.get(&view.summary.raft_id) else {
             return Ok(());
         };
-        // Other groups are kept apart by the witness, or not at all.
+        // Without fixed seats, groups are kept apart by the witness or not at all.
         if !self.rules.is_fixed() {
             return Ok(());
         }
-        let waited = at.local.saturating_since(joined.local);
+
         diff.rare_events.push(RareEvent::Opened);
         diff.opened_since = Some(joined.now);
+
+        let waited = at.local.saturating_since(joined.local);
         check!(
             GroupWaitsForGrace,
             waited >= self.rules.grace,

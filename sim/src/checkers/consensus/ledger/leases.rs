@@ -1,6 +1,6 @@
-//! Record of the locks that a group has granted, and of the end of each lease.
+//! A record of the locks that a group has granted, and of how each lease ended.
 
-use super::{Index, Ledger, ReplicaDiff, Term};
+use super::{DroppedWaiter, Index, Ledger, Position, RareEvent, ReplicaDiff, State, Term, TokenRange};
 use quorate_core::locks::{Change, Effect, Key, Offer, Table};
 use quorate_core::{Instant, RaftId};
 
@@ -24,14 +24,14 @@ pub(in crate::checkers) struct Lease {
     pub(in crate::checkers) end: Option<LeaseEnd>,
 }
 
-/// End of a lease in the log of the group.
+/// The end of a lease, as recorded in the group's log.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::checkers) struct LeaseEnd {
     /// When the entry was appended.
     pub(in crate::checkers) at: Instant,
     /// When its commit was first observed.
     pub(in crate::checkers) committed_at: Instant,
-    /// The leader that ended the lease because its deadline had passed. `None` if the lease ended for another reason.
+    /// The leader that expired the lease, or `None` if it ended for another reason than its deadline.
     pub(in crate::checkers) expired_by: Option<RaftId>,
 }
 
@@ -56,14 +56,16 @@ impl Ledger {
     }
 
     /// Checks that a change grants a lock only in an open group, and frees only the lock that it names.
-    fn check_effect(&self, change: &Change, effect: &Effect, open: bool) -> Result<(), String> {
+    fn check_effect(&self, change: &Change, effect: &Effect, state: &State) -> Result<(), String> {
         let is_allowed = match *effect {
-            Effect::Granted { token, .. } => open && self.tokens.is_none_or(|(_, last)| last < token.0),
+            Effect::Granted { token, .. } => {
+                state.is_open && self.tokens.is_none_or(|tokens| tokens.last < token.0)
+            }
             Effect::Freed { owner, token, .. } => match *change {
                 Change::Release {
                     owner: by,
                     token: named,
-                } => (by, named) == (owner, token),
+                } => by == owner && named == token,
                 Change::Expire { token: named } => named == token,
                 Change::Cancel { owner: by, .. } => by == owner,
                 Change::DropOwner { node } => node == owner.node,
@@ -71,6 +73,7 @@ impl Ledger {
             },
             _ => true,
         };
+
         check!(
             EffectFitsChange,
             is_allowed,
@@ -78,7 +81,7 @@ impl Ledger {
         )
     }
 
-    /// Checks that the table shows a change that was just applied.
+    /// Checks that the table reflects a change that was just applied.
     fn check_applied(&self, change: &Change) -> Result<(), String> {
         let table = &self.table;
         let held = |owner, token| {
@@ -87,6 +90,7 @@ impl Ledger {
                 .map(|(_, holder)| holder)
                 .filter(|holder| holder.owner == owner)
         };
+
         let is_shown = match *change {
             Change::Acquire {
                 owner, lowest_open, ..
@@ -102,6 +106,7 @@ impl Ledger {
             Change::HandedOver => table.is_handed_over(),
             Change::Grant { .. } | Change::ForgetOwner { .. } | Change::Record { .. } => true,
         };
+
         check!(
             TableShowsChange,
             is_shown,
@@ -109,32 +114,23 @@ impl Ledger {
         )
     }
 
-    /// Applies a committed change, and records the leases that it grants and ends. `end` is used for the latter.
+    /// Applies the committed change at `position`, and records the leases that it grants and ends.
+    ///
+    /// `end` is recorded for each lease that the change ends. `state` is the state before the change.
     pub(super) fn apply_change(
         &mut self,
-        (index, term): (Index, Term),
+        position: Position,
         change: &Change,
         end: LeaseEnd,
-        open: bool,
+        state: &State,
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
         let now = end.committed_at;
         for effect in self.table.apply(change) {
             self.queues.apply(change, &effect)?;
-            if let Effect::Granted { key, .. }
-            | Effect::Queued { key, .. }
-            | Effect::Freed { key, .. }
-            | Effect::Ended { key: Some(key), .. } = &effect
-            {
-                self.changed.insert(key.clone(), now);
-            }
-            if let Effect::Revoked { token, .. } = effect
-                && let Some(lease) = self.leases.get_mut(&token.0)
-            {
-                lease.is_revoked = true;
-                self.changed.insert(lease.key.clone(), now);
-            }
-            self.check_effect(change, &effect, open)?;
+            self.record_lock_change(&effect, now);
+            self.check_effect(change, &effect, state)?;
+
             match effect {
                 Effect::Granted {
                     owner,
@@ -151,15 +147,17 @@ impl Ledger {
                         capacity: lock.map_or(0, |lock| lock.capacity()),
                         key,
                         queued,
-                        index,
-                        term,
+                        index: position.index,
+                        term: position.term,
                         offer: change.offer(),
                         since: now,
                         is_revoked: false,
                         end: None,
                     };
                     self.leases.insert(token.0, lease);
-                    self.tokens = Some((self.tokens.map_or(token.0, |(first, _)| first), token.0));
+
+                    let first = self.tokens.map_or(token.0, |tokens| tokens.first);
+                    self.tokens = Some(TokenRange { first, last: token.0 });
                     self.last_grant = now;
                 }
                 Effect::Freed { token, .. } => {
@@ -167,16 +165,40 @@ impl Ledger {
                         lease.end = Some(end);
                     }
                     if end.expired_by.is_some() {
-                        diff.rare_events.push(super::RareEvent::LeaseExpired);
+                        diff.rare_events.push(RareEvent::LeaseExpired);
                     }
                 }
                 Effect::Ended { owner, request, .. } if matches!(change, Change::DropWaiter { .. }) => {
-                    diff.dropped_waiters.push((term, owner, request.0));
-                    diff.rare_events.push(super::RareEvent::WaiterDropped);
+                    diff.dropped_waiters.push(DroppedWaiter {
+                        term: position.term,
+                        owner,
+                        request: request.0,
+                    });
+                    diff.rare_events.push(RareEvent::WaiterDropped);
                 }
                 _ => {}
             }
         }
+
         self.check_applied(change)
+    }
+
+    /// Notes that a lock's holders or waiters changed at `now`, and marks a revoked lease as such.
+    fn record_lock_change(&mut self, effect: &Effect, now: Instant) {
+        match effect {
+            Effect::Granted { key, .. }
+            | Effect::Queued { key, .. }
+            | Effect::Freed { key, .. }
+            | Effect::Ended { key: Some(key), .. } => {
+                self.changed.insert(key.clone(), now);
+            }
+            Effect::Revoked { token, .. } => {
+                if let Some(lease) = self.leases.get_mut(&token.0) {
+                    lease.is_revoked = true;
+                    self.changed.insert(lease.key.clone(), now);
+                }
+            }
+            _ => {}
+        }
     }
 }

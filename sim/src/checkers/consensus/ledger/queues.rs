@@ -1,7 +1,7 @@
-//! Rule for queues: the order in which waiters are served.
+//! The rule for queues, which fixes the order in which waiters are served.
 //!
-//! The order is computed only from the effects of the log entries. It uses neither the queue in the lock table nor
-//! the state of a leader. A waiter that was dropped or has cancelled no longer counts.
+//! The expected order is derived solely from the effects of log entries, without using the lock table's queue
+//! or any leader's state. A waiter that was dropped or cancelled no longer counts.
 
 use quorate_core::RaftId;
 use quorate_core::locks::{Change, Effect, Key, RequestNumber};
@@ -22,11 +22,11 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Applies an effect of a log entry.
+    /// Applies one effect of a log entry.
     ///
     /// # Errors
-    /// **Queue order** A lock must be granted to the waiter with the highest priority. Among equal priorities, the
-    /// one that has waited longest must be first.
+    /// **Queue order** A lock must be granted to the waiter with the highest priority. Among equal
+    /// priorities, the longest-waiting one comes first.
     pub(super) fn apply(&mut self, change: &Change, effect: &Effect) -> Result<(), String> {
         match *effect {
             Effect::Queued {
@@ -53,6 +53,7 @@ impl Queues {
             } => {
                 let next = self.next(key);
                 self.remove(key, owner, request);
+
                 let wrong = next.filter(|next| (next.owner, next.request) != (owner, request));
                 check!(
                     QueueIsServedInOrder,

@@ -54,6 +54,7 @@ impl FakeReplica {
             seats,
             token_base,
         };
+
         let mut replica = Self {
             summary: ReplicaSummary {
                 raft_id: creator,
@@ -77,6 +78,7 @@ impl FakeReplica {
             entries: Vec::new(),
             bootstrap,
         };
+
         let bootstrap_entry = Command::Bootstrap(replica.bootstrap.clone());
         replica.append(bootstrap_entry);
         replica
@@ -89,11 +91,9 @@ impl FakeReplica {
 
     pub(in crate::checkers::consensus) fn follower_with_id(&self, raft_id: RaftId) -> Self {
         let mut replica = self.clone();
-        (
-            replica.summary.raft_id,
-            replica.summary.role,
-            replica.summary.vote,
-        ) = (raft_id, ReplicaRole::Follower, None);
+        replica.summary.raft_id = raft_id;
+        replica.summary.role = ReplicaRole::Follower;
+        replica.summary.vote = None;
         replica
     }
 
@@ -122,12 +122,14 @@ impl FakeReplica {
                 _ => {}
             }
         }
-        (self.summary.commit, self.summary.applied) = (index, index);
+        self.summary.commit = index;
+        self.summary.applied = index;
     }
 
     pub(in crate::checkers::consensus) fn vote_for(&mut self, term: Term, number: u8) {
-        (self.summary.term, self.summary.vote, self.summary.role) =
-            (term, Some(raft_id(number)), ReplicaRole::Follower);
+        self.summary.term = term;
+        self.summary.vote = Some(raft_id(number));
+        self.summary.role = ReplicaRole::Follower;
     }
 
     fn become_leader(&mut self, term: Term) {
@@ -184,6 +186,7 @@ impl TestLedger {
             .before
             .insert(replica.summary.raft_id, replica.summary)
             .unwrap_or(fresh);
+
         let at = Moment {
             now: self.now,
             local: self.now,
@@ -208,7 +211,7 @@ const fn at(secs: u64) -> Instant {
     Instant::from_millis(secs * 1_000)
 }
 
-/// Returns a group of three replicas, the leader first. All have stored `Bootstrap` and know that it is committed.
+/// Returns a group of three replicas, leader first. All have stored `Bootstrap` and know it is committed.
 fn bootstrapped_group(rules: Rules) -> (TestLedger, [FakeReplica; 3]) {
     let mut a = FakeReplica::creator(1, &[1, 2, 3], 100);
     let (mut b, mut c) = (a.follower(2), a.follower(3));
@@ -245,6 +248,7 @@ pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
 #[test]
 fn correct_group_is_accepted() {
     let (mut test, [mut a, _, mut c]) = bootstrapped_group(RULES);
+
     // The grace passes, then a lock is granted.
     test.now = at(11);
     a.append(Command::Open);
@@ -257,7 +261,14 @@ fn correct_group_is_accepted() {
     let diff = test.check(&a).unwrap();
     let lease = test.ledger.lease(101).unwrap();
     assert!(diff.committed && (lease.owner, lease.index) == (raft_id(3), 3));
-    assert_eq!(test.ledger.tokens, Some((101, 101)));
+    assert_eq!(
+        test.ledger.tokens,
+        Some(TokenRange {
+            first: 101,
+            last: 101
+        })
+    );
+
     // The leader has crashed. Another replica is elected by its own vote and that of the third one.
     b.become_leader(2);
     c.vote_for(2, 2);
@@ -269,6 +280,7 @@ fn correct_group_is_accepted() {
     test.check(&c).unwrap();
     b.commit(4);
     test.check(&b).unwrap();
+
     // It empties the seat of the first leader, and gives it to a new process.
     b.append(Command::Seat(SeatChange::Empty(raft_id(1))));
     assert_eq!(test.check(&b).unwrap().rare_events, [RareEvent::SeatEmptied]);
@@ -328,6 +340,7 @@ fn leader_is_reported_without_quorum_of_votes_or_seat() {
     let (mut test, [_, mut b, _]) = bootstrapped_group(RULES);
     b.become_leader(2);
     test.expect_violation(&b, "by the votes of 1 seats: a quorum is 2");
+
     // The vote of a replica without a seat does not count.
     let (mut test, [a, mut b, _]) = bootstrapped_group(RULES);
     let mut other = a.follower(4);
@@ -335,6 +348,7 @@ fn leader_is_reported_without_quorum_of_votes_or_seat() {
     test.check(&other).unwrap();
     b.become_leader(2);
     test.expect_violation(&b, "by the votes of 1 seats: a quorum is 2");
+
     let (mut test, [a, ..]) = bootstrapped_group(RULES);
     let mut other = a.follower(4);
     other.become_leader(2);
@@ -367,10 +381,12 @@ fn logs_are_reported_when_entries_differ() {
     test.check(&a).unwrap();
     b.append(acquire(raft_id(2)));
     test.expect_violation(&b, "elsewhere");
+
     // The same entry follows a different one.
     let (mut test, [mut a, mut b, _]) = bootstrapped_group(RULES);
     a.append(Command::Noop);
-    (a.summary.term, a.summary.role) = (3, ReplicaRole::Follower);
+    a.summary.term = 3;
+    a.summary.role = ReplicaRole::Follower;
     a.append(Command::Noop);
     test.check(&a).unwrap();
     b.summary.term = 2;
@@ -378,10 +394,12 @@ fn logs_are_reported_when_entries_differ() {
     b.summary.term = 3;
     b.append(Command::Noop);
     test.expect_violation(&b, "after term 2 in the log");
+
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     let second_bootstrap = Command::Bootstrap(a.bootstrap.clone());
     a.append(second_bootstrap);
     test.expect_violation(&a, "entry 2 of");
+
     let (mut test, [_, mut b, _]) = bootstrapped_group(RULES);
     b.summary.term = 3;
     b.append(Command::Noop);
@@ -396,12 +414,14 @@ fn commit_is_reported_when_quorum_is_missing() {
     a.append(Command::Noop);
     a.commit(2);
     test.expect_violation(&a, "is committed by 1 seats: a quorum is 2");
+
     // A replica without a seat does not count.
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     a.append(Command::Noop);
     test.check_all(&[&a, &a.follower(4)]);
     a.commit(2);
     test.expect_violation(&a, "is committed by 1 seats: a quorum is 2");
+
     // Without fixed seats, the quorum is a majority of the filled seats.
     let mut a = FakeReplica::creator(1, &[1], 100);
     let mut test = TestLedger::new(&a, WITNESS_RULES, at(1));
@@ -437,15 +457,14 @@ fn commit_is_reported_when_another_entry_was_committed() {
     test.expect_violation(&c, "committed that of term 2");
     b.summary.commit = 7;
     test.expect_violation(&b, "but its log ends at");
+
     // A snapshot of entries that were never committed.
     let (mut test, [_, mut b, _]) = bootstrapped_group(RULES);
     let last = Position { term: 1, index: 9 };
-    (
-        b.summary.base,
-        b.summary.last,
-        b.summary.commit,
-        b.summary.applied,
-    ) = (last, last, 9, 9);
+    b.summary.base = last;
+    b.summary.last = last;
+    b.summary.commit = 9;
+    b.summary.applied = 9;
     b.entries.clear();
     test.expect_violation(&b, "which was never committed");
 }
@@ -468,6 +487,7 @@ fn state_is_reported_when_log_implies_another() {
         corrupt(&mut a.decisions, &mut a.table);
         test.expect_violation(&a, "does not follow from the log");
     }
+
     let (mut test, [_, mut b, _]) = bootstrapped_group(RULES);
     b.summary.applied = 2;
     test.expect_violation(&b, "which is not committed");
@@ -480,6 +500,7 @@ fn seat_change_is_reported_when_previous_is_pending() {
     a.append(change.clone());
     a.append(Command::Seat(SeatChange::Fill(raft_id(4))));
     test.expect_violation(&a, "before the previous change, entry 2, is committed");
+
     let (mut test, [_, mut b, mut c]) = bootstrapped_group(RULES);
     c.vote_for(2, 2);
     test.check(&c).unwrap();
@@ -487,9 +508,11 @@ fn seat_change_is_reported_when_previous_is_pending() {
     b.append(Command::Noop);
     b.append(change.clone());
     test.expect_violation(&b, "before it has committed an entry of that term");
+
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     a.append(Command::Seat(SeatChange::Fill(raft_id(4))));
     test.expect_violation(&a, "so that 4 are filled: must be 2 to 3");
+
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     a.append(change);
     test.check_all(&[&a, &a.follower(2)]);

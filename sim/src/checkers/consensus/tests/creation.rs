@@ -26,7 +26,8 @@ impl BootstrapTest {
         };
         for node in [A, B, C] {
             let summary = &mut test.observed(node).summary;
-            (summary.group, summary.floor) = (None, 0);
+            summary.group = None;
+            summary.floor = 0;
         }
         test
     }
@@ -35,8 +36,8 @@ impl BootstrapTest {
         self.checker.observed[node.0].as_mut().unwrap()
     }
 
-    /// Lets the first process create a group with these seats. `base_offset` and `floor_offset` are offsets from its
-    /// wall clock: the base of the group's tokens, and the floor of the first process.
+    /// Has the first process create a group with these seats. The group's token base and the process's floor
+    /// are given as offsets from its wall clock.
     fn bootstrap(&mut self, seats: Seats, base_offset: i64, floor_offset: i64) -> Result<(), String> {
         let base = |base_offset| self.wall_base.checked_add_signed(base_offset).unwrap();
         let creator = self.sim.node_of(A).replica().id();
@@ -75,6 +76,7 @@ fn correct_bootstrap_is_accepted() {
 fn token_base_is_reported_below_wall_clock_or_floor() {
     BootstrapTest::new().expect_violation(-1, -1, "below the wall clock of its creator");
     BootstrapTest::new().expect_violation(5, 6, "but the floor of its creator is");
+
     let floor =
         |test: &mut BootstrapTest, base_offset| test.observed(B).summary.floor = test.wall_base + base_offset;
     let mut test = BootstrapTest::new();
@@ -83,6 +85,7 @@ fn token_base_is_reported_below_wall_clock_or_floor() {
     let mut test = BootstrapTest::new();
     floor(&mut test, 5);
     assert_eq!(test.bootstrap(test.seats(), 5, 0), Ok(()));
+
     // The seat has learned this floor from a group that it joined after its vote.
     let mut test = BootstrapTest::new();
     floor(&mut test, 6);
@@ -102,11 +105,14 @@ fn bootstrap_is_reported_when_creator_saw_objection() {
         }
         test.bootstrap(test.seats(), 5, 0)
     };
+
     let error = try_bootstrap(true, true).unwrap_err();
     assert!(error.contains(expected), "{error}");
+
     // A reason that began or ended with this input does not count.
     assert_eq!(try_bootstrap(true, false), Ok(()));
     assert_eq!(try_bootstrap(false, true), Ok(()));
+
     // The maximum number of voters, and one more.
     for (others, is_refused) in [(2, false), (3, true)] {
         let mut test = BootstrapTest::new();
