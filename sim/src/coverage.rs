@@ -1,4 +1,4 @@
-//! Counters of rare situations. A situation that never occurs was never tested.
+//! Counters for rare situations. A situation that never occurs was never tested.
 
 mod combinations;
 #[cfg(test)]
@@ -8,15 +8,16 @@ use crate::fault::FaultKind;
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{
-    ClusterEvent, Config, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node,
-    RejectReason, SendRefusal,
+    ClusterEvent, Config, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Member, Node,
+    RejectReason, SendRefusal, Target,
 };
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Second byte of a datagram that opens a handshake, and of a sealed one.
+/// Second byte of a datagram that starts a handshake.
 const HELLO: u8 = 1;
+/// Second byte of a sealed datagram.
 const SEALED: u8 = 5;
 /// Payload length in bytes above which a message needs several datagrams.
 const ONE_DATAGRAM: usize = 1_100;
@@ -169,11 +170,13 @@ struct NodeState {
     had_quorum: Option<bool>,
     dns_failed: bool,
     paused: Option<Instant>,
+    /// The highest number of an opened datagram from each sender.
     newest: BTreeMap<NodeIndex, u64>,
+    /// When it last sent a HELLO to each peer.
     hellos: BTreeMap<NodeIndex, Instant>,
 }
 
-/// The counters. The checkers of groups and locks add to them too.
+/// A shared handle to the counters, which the group and lock checkers also add to.
 #[derive(Clone, Debug)]
 pub(crate) struct Tally {
     situations: Rc<[Cell<u64>; COUNT]>,
@@ -213,6 +216,7 @@ pub struct Coverage {
     states: Vec<NodeState>,
     live: usize,
     all_stopped: bool,
+    /// The fault numbers of the key rotations in progress.
     rotating: Vec<usize>,
 }
 
@@ -251,6 +255,7 @@ impl Coverage {
         if config.locks.witness_url().is_some() && config.seeds.is_empty() {
             self.count(Situation::WitnessWithoutSeeds);
         }
+
         let default = Config::default();
         if config.max_ttl == default.max_ttl
             && config.tuning.election_timeout == default.tuning.election_timeout
@@ -263,6 +268,7 @@ impl Coverage {
         if fate == Fate::TooLong {
             self.count(Situation::TooLong);
         }
+
         if datagram.head[1] == HELLO
             && datagram.provenance == Provenance::Original
             && let (Some(from), Some(to)) = (datagram.sender, datagram.recipient)
@@ -276,22 +282,20 @@ impl Coverage {
         }
     }
 
-    fn on_arrived(&mut self, node: NodeIndex, datagram: &Datagram, opened: bool) {
-        let Some(sender) = datagram.sender.filter(|_| datagram.head[1] == SEALED) else {
-            return;
-        };
-        if opened {
-            if datagram.provenance != Provenance::Original {
-                return;
-            }
-            let newest = self.state(node).newest.entry(sender).or_default();
-            let overtaken = datagram.number < *newest;
-            *newest = datagram.number.max(*newest);
-            if overtaken {
-                self.count(Situation::OvertakenOpened);
-            }
+    fn on_opened(&mut self, node: NodeIndex, sender: NodeIndex, datagram: &Datagram) {
+        if datagram.provenance != Provenance::Original {
             return;
         }
+
+        let newest = self.state(node).newest.entry(sender).or_default();
+        if datagram.number < *newest {
+            self.count(Situation::OvertakenOpened);
+        } else {
+            *newest = datagram.number;
+        }
+    }
+
+    fn on_refused(&self, datagram: &Datagram) {
         match datagram.provenance {
             Provenance::Altered => self.count(Situation::AlteredRefused),
             Provenance::Replayed => self.count(Situation::ReplayRefused),
@@ -300,51 +304,61 @@ impl Coverage {
         }
     }
 
+    fn on_member_joined(&mut self, world: &World, node: NodeIndex, member: &Member) {
+        let state = self.state(node);
+        state.members += 1;
+        let dns_failed = std::mem::take(&mut state.dns_failed);
+        let removed_incarnation = world
+            .find(member.id)
+            .and_then(|subject| state.removed_live.remove(&subject));
+
+        if dns_failed {
+            self.count(Situation::ResolvedAgain);
+        }
+        if let Some(incarnation) = removed_incarnation {
+            self.count(Situation::Healed);
+            if member.incarnation > incarnation {
+                self.count(Situation::Rejoined);
+            }
+        }
+    }
+
+    fn on_member_left(&mut self, world: &World, node: NodeIndex, member: &Member, reason: LeaveReason) {
+        let live_subject = world
+            .find(member.id)
+            .filter(|&subject| world.process(subject).is_live());
+        let state = self.state(node);
+        state.members = state.members.saturating_sub(1);
+        if let Some(subject) = live_subject {
+            state.removed_live.insert(subject, member.incarnation);
+        }
+
+        if state.members == 0 {
+            self.count(Situation::LostAllMembers);
+        }
+        match reason {
+            LeaveReason::Left => self.count(Situation::LeftWithGoodbye),
+            LeaveReason::Replaced => self.count(Situation::Replaced),
+            LeaveReason::Failed if live_subject.is_some() => self.count(Situation::FalseFailure),
+            LeaveReason::Failed => self.count(Situation::FailureDetected),
+            // A quarantine is counted when it begins.
+            _ => {}
+        }
+    }
+
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) {
         match event {
-            Event::Cluster(ClusterEvent::MemberJoined(member)) => {
-                let subject = world.find(member.id);
-                let state = self.state(node);
-                state.members += 1;
-                let dns_failed = std::mem::take(&mut state.dns_failed);
-                let before = subject.and_then(|subject| state.removed_live.remove(&subject));
-                if dns_failed {
-                    self.count(Situation::ResolvedAgain);
-                }
-                if let Some(before) = before {
-                    self.count(Situation::Healed);
-                    if member.incarnation > before {
-                        self.count(Situation::Rejoined);
-                    }
-                }
-            }
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => self.on_member_joined(world, node, member),
             Event::Cluster(ClusterEvent::MemberUpdated(_)) => {}
             Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
-                let subject = world.find(member.id);
-                let is_live = subject.is_some_and(|subject| world.process(subject).is_live());
-                let state = self.state(node);
-                state.members = state.members.saturating_sub(1);
-                if let Some(subject) = subject.filter(|_| is_live) {
-                    state.removed_live.insert(subject, member.incarnation);
-                }
-                if state.members == 0 {
-                    self.count(Situation::LostAllMembers);
-                }
-                self.count(match (reason, is_live) {
-                    (LeaveReason::Left, _) => Situation::LeftWithGoodbye,
-                    (LeaveReason::Replaced, _) => Situation::Replaced,
-                    (LeaveReason::Failed, true) => Situation::FalseFailure,
-                    (LeaveReason::Failed, false) => Situation::FailureDetected,
-                    // A quarantine is counted when it begins.
-                    _ => return,
-                });
+                self.on_member_left(world, node, member, *reason)
             }
             Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, .. }) => {
                 let before = self.state(node).had_quorum.replace(*has_quorum);
-                match (before, has_quorum) {
-                    (_, false) => self.count(Situation::QuorumLost),
-                    (Some(false), true) => self.count(Situation::QuorumRegained),
-                    (_, true) => {}
+                if !has_quorum {
+                    self.count(Situation::QuorumLost);
+                } else if before == Some(false) {
+                    self.count(Situation::QuorumRegained);
                 }
             }
             Event::Cluster(ClusterEvent::Ready) => self.count(Situation::Ready),
@@ -420,22 +434,27 @@ impl Coverage {
         }
     }
 
-    fn on_send(&mut self, world: &World, node: NodeIndex, to: quorate_core::Target, len: usize) {
+    fn on_send(&mut self, world: &World, node: NodeIndex, to: Target, len: usize) {
         if len > ONE_DATAGRAM {
             self.count(Situation::Fragmented);
         }
+
         let no_quorum = world.process(node).node().is_some_and(|node| !node.has_quorum());
-        if !matches!(to, quorate_core::Target::Node(_)) && no_quorum {
+        if !matches!(to, Target::Node(_)) && no_quorum {
             self.count(Situation::BroadcastWaited);
         }
     }
 
     fn on_fault(&mut self, world: &World, number: usize, kind: FaultKind) {
-        let config = world.processes().next().map(|(_, process)| &process.config);
-        let Some(config) = config else { return };
+        let Some((_, first)) = world.processes().next() else {
+            return;
+        };
+        let config = &first.config;
+
         for name in combinations::of_fault(world, kind) {
             self.tally.count_combination(name);
         }
+
         match kind {
             FaultKind::Rotate => self.rotating.push(number),
             FaultKind::Rebind { .. } | FaultKind::Swap { .. } => self.count(Situation::PathChange),
@@ -458,6 +477,7 @@ impl Coverage {
         self.add(Situation::LateTimers, stats.late_timeouts);
         self.add(Situation::Retransmitted, stats.retransmits);
         self.add(Situation::Busy, stats.busy);
+
         for (reason, situation) in [
             (DropReason::UnknownSession, Situation::UnknownSession),
             (DropReason::SessionExpired, Situation::SessionExpired),
@@ -487,21 +507,32 @@ impl Observer for Coverage {
                 datagram,
                 opened,
                 ..
-            } => self.on_arrived(node, datagram, opened),
+            } => {
+                if datagram.head[1] == SEALED
+                    && let Some(sender) = datagram.sender
+                {
+                    if opened {
+                        self.on_opened(node, sender, datagram);
+                    } else {
+                        self.on_refused(datagram);
+                    }
+                }
+            }
             SimEvent::Undelivered { .. } => self.count(Situation::SocketFull),
             SimEvent::Event { node, event } => self.on_event(world, node, event),
             SimEvent::Command { node, command } => self.on_command(world, node, command),
             SimEvent::Started { config, .. } => {
                 self.count_settings(config);
                 self.live += 1;
-                if std::mem::take(&mut self.all_stopped) {
+                if self.all_stopped {
+                    self.all_stopped = false;
                     self.count(Situation::AllStopped);
                 }
             }
             SimEvent::Stopped { node } => {
                 self.live = self.live.saturating_sub(1);
                 self.all_stopped = self.live == 0;
-                // The node of a crashed process exists until all observers have seen this event.
+                // A crashed process's node exists until all observers have seen this event.
                 if let Some(node) = world.process(node).node() {
                     self.collect(node);
                 }

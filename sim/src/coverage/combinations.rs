@@ -1,4 +1,4 @@
-//! Counters of combinations: a fault that meets a process in a certain state.
+//! Counters for combinations of a fault and the state of the process that it strikes.
 
 use crate::fault::{FaultKind, HostSet};
 use crate::world::{Process, World};
@@ -11,6 +11,7 @@ macro_rules! product {
     (@row $row:literal, [$($column:literal),+]) => { [$(concat!($row, "+", $column)),+] };
 }
 
+/// The names of all combinations, with one row per process state and one column per kind of fault.
 const FAULTS: [[&str; 4]; 9] = product!(
     [
         "leader",
@@ -31,7 +32,7 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
     FAULTS.into_iter().flatten()
 }
 
-/// Returns the combinations of a fault that begins now.
+/// Returns the combinations that a fault causes if it begins now.
 pub(super) fn of_fault(world: &World, kind: FaultKind) -> Vec<&'static str> {
     let (column, hosts) = match kind {
         FaultKind::Crash { host } => (0, HostSet::of([host.0])),
@@ -43,6 +44,7 @@ pub(super) fn of_fault(world: &World, kind: FaultKind) -> Vec<&'static str> {
         }
         _ => return Vec::new(),
     };
+
     let running = || {
         world
             .processes()
@@ -50,15 +52,22 @@ pub(super) fn of_fault(world: &World, kind: FaultKind) -> Vec<&'static str> {
             .filter(|process| process.ended.is_none())
     };
     let is_large = running().count() > 24;
-    let struck = running().filter(|process| hosts.contains(process.host));
-    let rows = struck
-        .filter_map(|process| states(process, is_large))
-        .flat_map(|states| FAULTS.into_iter().zip(states));
-    rows.filter_map(|(row, applies)| applies.then_some(row[column]))
-        .collect()
+
+    let mut names = Vec::new();
+    for process in running().filter(|process| hosts.contains(process.host)) {
+        let Some(states) = states(process, is_large) else {
+            continue;
+        };
+        for (row, applies) in FAULTS.iter().zip(states) {
+            if applies {
+                names.push(row[column]);
+            }
+        }
+    }
+    names
 }
 
-/// Returns whether a process is in the state of each row of [`FAULTS`].
+/// Returns, for each row of [`FAULTS`], whether a process is in that state.
 fn states(process: &Process, is_large: bool) -> Option<[bool; FAULTS.len()]> {
     let service = process.node()?.locks();
     let replica = service.raft();
@@ -67,6 +76,7 @@ fn states(process: &Process, is_large: bool) -> Option<[bool; FAULTS.len()]> {
         replica.role(),
         Some(RaftRole::PreCandidate { .. } | RaftRole::Candidate { .. })
     );
+
     Some([
         leads,
         leads && process.config.locks == Locks::cluster_size(3),

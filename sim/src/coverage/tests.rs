@@ -74,6 +74,7 @@ fn situations_are_counted_when_they_occur() {
         ("5s +20s stranger differs=name", &["other-cluster-met"]),
         ("5s +20s stranger differs=max-ttl", &["quarantined"]),
     ];
+
     for (text, names) in cases {
         let counts = counts(&format!("hosts 3\nchaos 40s\n{text}"));
         for &name in names {
