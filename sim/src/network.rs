@@ -7,7 +7,7 @@ mod tests;
 
 pub use link::Link;
 
-use crate::fault::{Corruption, FaultKind, Host};
+use crate::fault::{Corruption, FaultKind, Host, HostSet};
 use crate::observe::{Datagram, Fate, Provenance};
 use chacha20::ChaCha8Rng;
 use quorate_core::{Duration, Instant, tap};
@@ -58,7 +58,7 @@ impl Ord for InFlight {
     }
 }
 
-/// Random streams of the network, one for each purpose, so that a draw for one does not change another.
+/// The network's random streams. Each purpose has its own, so that draws for one do not affect the others.
 #[derive(Debug)]
 pub(crate) struct RandomStreams {
     pub(crate) loss: ChaCha8Rng,
@@ -68,17 +68,64 @@ pub(crate) struct RandomStreams {
     pub(crate) replay: ChaCha8Rng,
 }
 
-/// A fault of the network in progress, with its state for each link.
+/// An active fault, with its state for each path.
 #[derive(Debug)]
 struct ActiveFault {
     number: usize,
     kind: FaultKind,
-    /// Links that are in a burst of losses or of long delays.
-    bursting: BTreeSet<(Option<Host>, Option<Host>)>,
+    /// Paths that are in a burst of losses or of long delays.
+    bursting: BTreeSet<Path>,
 }
 
-/// Sending and receiving host. `None` is an address outside of all hosts.
-type Path = (Option<Host>, Option<Host>);
+/// The sending and the receiving host of a datagram. `None` stands for an address that belongs to no host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Path {
+    pub(crate) from: Option<Host>,
+    pub(crate) to: Option<Host>,
+}
+
+impl Path {
+    /// Returns whether the path leads from a host in `from` to a host in `to`. An address that belongs to no
+    /// host is only in [`HostSet::ALL`].
+    fn matches(self, from: HostSet, to: HostSet) -> bool {
+        let contains = |set: HostSet, end: Option<Host>| match end {
+            Some(host) => set.contains(host),
+            None => set == HostSet::ALL,
+        };
+        contains(from, self.from) && contains(to, self.to)
+    }
+
+    /// Returns whether exactly one end of the path is a host in `left`.
+    fn crosses(self, left: HostSet) -> bool {
+        let is_left = |end: Option<Host>| end.is_some_and(|host| left.contains(host));
+        is_left(self.from) != is_left(self.to)
+    }
+
+    fn touches(self, host: Host) -> bool {
+        self.from == Some(host) || self.to == Some(host)
+    }
+
+    /// Returns whether the two ends are neighbours in the ring of all members. Other hosts have no
+    /// neighbours.
+    fn joins_neighbours(self, members: usize) -> bool {
+        let (Some(Host(from)), Some(Host(to))) = (self.from, self.to) else {
+            return false;
+        };
+        if from >= members || to >= members {
+            return false;
+        }
+
+        let distance = from.abs_diff(to);
+        distance <= 1 || distance == members - 1
+    }
+}
+
+/// A datagram that was just sent, and what the network does with it.
+#[derive(Debug)]
+pub(crate) struct Transmission {
+    pub(crate) datagram: Datagram,
+    pub(crate) fate: Fate,
+}
 
 /// The datagrams in flight, and the conditions on their links.
 #[derive(Debug)]
@@ -89,23 +136,26 @@ pub(crate) struct Network {
     /// Ordered pairs of addresses between which all datagrams are dropped.
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     in_flight: BinaryHeap<InFlight>,
-    /// When each path with a limited rate has sent its queue.
+    /// When each rate-limited path will have drained its queue.
     busy_until: BTreeMap<Path, Instant>,
-    /// Datagrams that wait for a clog to end, by the number of the fault.
+    /// Datagrams that wait for a clog to end, by fault number.
     clogged: BTreeMap<usize, Vec<InFlight>>,
-    /// Recorded datagrams, oldest first. At most `capture` are kept.
+    /// Recorded datagrams, oldest first. At most `capture_limit` are kept.
     captured: VecDeque<Captured>,
-    capture: usize,
+    capture_limit: usize,
+    /// Payload buffers for reuse.
     buffers: Vec<Vec<u8>>,
     /// Number of hosts that are members. [`FaultKind::Ring`] connects these.
     pub(crate) members: usize,
+    /// The last [`InFlight::order`] that was assigned.
     order: u64,
+    /// The last [`Datagram::number`] that was assigned.
     sent: u64,
     /// Fates of the datagrams that were just sent, and of their copies.
-    pub(crate) fates: Vec<(Datagram, Fate)>,
+    pub(crate) fates: Vec<Transmission>,
 }
 
-/// Maximum number of datagrams that wait behind one clog, because real queues are bounded too.
+/// Maximum number of datagrams that wait behind one clog. Real queues are bounded too.
 const MAX_CLOGGED: usize = 4_096;
 
 impl Network {
@@ -119,7 +169,7 @@ impl Network {
             busy_until: BTreeMap::new(),
             clogged: BTreeMap::new(),
             captured: VecDeque::new(),
-            capture: 0,
+            capture_limit: 0,
             buffers: Vec::new(),
             members: 0,
             order: 0,
@@ -138,7 +188,7 @@ impl Network {
 
     /// Records datagrams from now on, and keeps the last `count`.
     pub(crate) fn capture(&mut self, count: usize) {
-        self.capture = count;
+        self.capture_limit = count;
         while self.captured.len() > count {
             self.captured.pop_front();
         }
@@ -156,7 +206,7 @@ impl Network {
         });
     }
 
-    /// Ends a fault. The datagrams that waited for its end arrive now.
+    /// Ends a fault. Any datagrams that it has held back arrive now.
     pub(crate) fn end(&mut self, now: Instant, number: usize) {
         self.active.retain(|active| active.number != number);
         for mut waiting in self.clogged.remove(&number).unwrap_or_default() {
@@ -175,6 +225,7 @@ impl Network {
         self.in_flight.iter().map(|datagram| datagram.at).max()
     }
 
+    /// Removes the datagram that arrives next.
     pub(crate) fn take(&mut self) -> Option<InFlight> {
         self.in_flight.pop()
     }
@@ -185,6 +236,7 @@ impl Network {
         }
     }
 
+    /// Copies a payload into a recycled buffer.
     fn copy(&mut self, payload: &[u8]) -> Vec<u8> {
         let mut copy = self.buffers.pop().unwrap_or_default();
         copy.clear();
@@ -192,113 +244,132 @@ impl Network {
         copy
     }
 
-    /// Returns the number of a new datagram.
-    pub(crate) const fn number(&mut self) -> u64 {
+    /// Allocates the number for a new datagram.
+    pub(crate) const fn next_number(&mut self) -> u64 {
         self.sent += 1;
         self.sent
     }
 
     /// Sends a datagram, and adds its fate and the fates of its copies to `fates`.
     pub(crate) fn send(&mut self, now: Instant, path: Path, mut datagram: Datagram, original: &[u8]) {
-        if self.capture > 0 {
+        if self.capture_limit > 0 {
             self.record(datagram, original);
         }
         if let Some(fate) = self.drop_fate(path, &datagram) {
-            self.fates.push((datagram, fate));
+            self.add_fate(datagram, fate);
             return;
         }
+
+        // If a fault drops some of the frames, observers see the whole datagram as lost, followed by a
+        // shorter one with the remaining frames.
         let shorter;
         let mut original = original;
         let drops = |kind, body: &[u8]| self.drops_frame(path, kind, body);
         if !self.active.is_empty() && tap::frames(original).any(|(kind, body)| drops(kind, body)) {
             let rest = tap::with_frames(original, |kind, body| !drops(kind, body));
-            // Observers see a datagram that is lost, and then the rest of it.
-            self.fates.push((datagram, Fate::Lost));
+            self.add_fate(datagram, Fate::Lost);
             let Some(rest) = rest else { return };
             shorter = rest;
             original = &shorter;
             datagram.len = original.len();
         }
-        let Some(departure) = self.departure(now, path, original.len()) else {
-            return self.fates.push((datagram, Fate::Lost));
+
+        let Some(mut departure) = self.departure(now, path, original.len()) else {
+            self.add_fate(datagram, Fate::Lost);
+            return;
         };
-        let departure = departure + self.frame_delay(path, original);
+        departure += self.frame_delay(path, original);
+
+        // Two corruptions can cancel out, so compare the bytes to decide whether the datagram was altered.
         let mut payload = self.copy(original);
         self.corrupt(path, &mut payload);
-        // Two changes can undo each other. Only the bytes that arrive decide whether the datagram counts as altered.
         if payload != original {
             datagram.provenance = Provenance::Altered;
             datagram.len = payload.len();
             datagram.head = head(&payload);
         }
-        let copies = 1 + usize::from(self.duplicated(path));
-        for number in 0..copies {
-            let mut copy = datagram;
-            if number > 0 && copy.provenance == Provenance::Original {
-                copy.provenance = Provenance::Duplicate;
-            }
-            let bytes = if number + 1 < copies {
-                self.copy(&payload)
-            } else {
-                std::mem::take(&mut payload)
-            };
+
+        // Each copy draws its own delay. The second one is marked as the duplicate, unless both are altered.
+        if self.draw_duplicate(path) {
+            let copy = self.copy(&payload);
             let at = departure + self.travel_time(path);
-            self.enqueue(at, path, copy, bytes);
+            self.enqueue(at, path, datagram, copy);
+            if datagram.provenance == Provenance::Original {
+                datagram.provenance = Provenance::Duplicate;
+            }
         }
+        let at = departure + self.travel_time(path);
+        self.enqueue(at, path, datagram, payload);
+    }
+
+    pub(crate) fn add_fate(&mut self, datagram: Datagram, fate: Fate) {
+        self.fates.push(Transmission { datagram, fate });
     }
 
     fn drops_frame(&self, path: Path, kind: u8, body: &[u8]) -> bool {
         self.active.iter().any(|active| match active.kind {
-            FaultKind::DropFrames { from, to, frame } => {
-                matches_path(path, from, to) && frame.matches(kind, body)
-            }
+            FaultKind::DropFrames { from, to, frame } => path.matches(from, to) && frame.matches(kind, body),
             _ => false,
         })
     }
 
-    /// Returns the additional delay of a datagram because of its frames.
+    /// Returns the extra delay that faults impose on a datagram because of the frames it contains.
     fn frame_delay(&self, path: Path, datagram: &[u8]) -> Duration {
-        let delays = self.active.iter().map(|active| match active.kind {
-            FaultKind::DelayFrames { from, to, frame, by }
-                if matches_path(path, from, to) && frame.is_in(datagram) =>
+        let mut longest = Duration::ZERO;
+        for active in &self.active {
+            if let FaultKind::DelayFrames { from, to, frame, by } = active.kind
+                && path.matches(from, to)
+                && frame.is_in(datagram)
             {
-                by
+                longest = longest.max(by);
             }
-            _ => Duration::ZERO,
-        });
-        delays.max().unwrap_or_default()
+        }
+        longest
     }
 
-    /// Returns when a datagram has left the queue of its path; `None` if the queue is full.
+    /// Queues a datagram on its path and returns when it leaves the queue, or `None` if the queue is full.
     fn departure(&mut self, now: Instant, path: Path, len: usize) -> Option<Instant> {
-        let limit = self.active.iter().rev().find_map(|active| match active.kind {
-            FaultKind::Limit {
+        let link = self.limited_link(path);
+        // A rate of 0 means unlimited.
+        if link.kbit_per_second == 0 {
+            return Some(now);
+        }
+
+        let busy_until = self.busy_until.entry(path).or_default();
+        if *busy_until - now > link.max_wait {
+            return None;
+        }
+
+        let nanos = len as u64 * 8_000_000 / u64::from(link.kbit_per_second);
+        *busy_until = now.max(*busy_until) + Duration::from_nanos(nanos);
+        Some(*busy_until)
+    }
+
+    /// Returns the link with the rate of the latest [`FaultKind::Limit`] on this path, if there is one.
+    fn limited_link(&self, path: Path) -> Link {
+        for active in self.active.iter().rev() {
+            if let FaultKind::Limit {
                 from,
                 to,
                 kbit,
                 queue,
-            } if matches_path(path, from, to) => Some((kbit, queue)),
-            _ => None,
-        });
-        let (kbit_per_second, max_wait) = limit.unwrap_or((self.link.kbit_per_second, self.link.max_wait));
-        let Some(nanos) = (len as u64 * 8_000_000).checked_div(kbit_per_second.into()) else {
-            return Some(now);
-        };
-        let busy_until = self.busy_until.entry(path).or_default();
-        (*busy_until - now <= max_wait).then(|| {
-            *busy_until = now.max(*busy_until) + Duration::from_nanos(nanos);
-            *busy_until
-        })
+            } = active.kind
+                && path.matches(from, to)
+            {
+                return self.link.rate(kbit, queue);
+            }
+        }
+        self.link
     }
 
-    /// Sends a recorded datagram again.
+    /// Replays a recorded datagram.
     pub(crate) fn resend(&mut self, now: Instant, path: Path, datagram: Datagram, payload: &[u8]) {
         let bytes = self.copy(payload);
         let at = now + self.travel_time(path);
         self.enqueue(at, path, datagram, bytes);
     }
 
-    /// Creates a datagram that arrives at once.
+    /// Creates a datagram that arrives immediately.
     pub(crate) fn make(&mut self, now: Instant, datagram: Datagram, payload: &[u8]) -> InFlight {
         self.order += 1;
         InFlight {
@@ -309,6 +380,7 @@ impl Network {
         }
     }
 
+    /// Puts a datagram in flight, unless a clog holds it back.
     fn enqueue(&mut self, at: Instant, path: Path, datagram: Datagram, payload: Vec<u8>) {
         self.order += 1;
         let in_flight = InFlight {
@@ -317,29 +389,35 @@ impl Network {
             datagram,
             payload,
         };
+
         let clog = self.active.iter().find(|active| match active.kind {
-            FaultKind::Clog { from, to } => matches_path(path, from, to),
+            FaultKind::Clog { from, to } => path.matches(from, to),
             _ => false,
         });
-        let Some(number) = clog.map(|clog| clog.number) else {
-            self.fates.push((datagram, Fate::Arrives(at)));
+        let Some(clog) = clog else {
+            self.add_fate(datagram, Fate::Arrives(at));
             self.in_flight.push(in_flight);
             return;
         };
-        let queue = self.clogged.entry(number).or_default();
-        let has_room = queue.len() < MAX_CLOGGED;
-        self.fates
-            .push((datagram, if has_room { Fate::Waits } else { Fate::Lost }));
-        if has_room {
+
+        let queue = self.clogged.entry(clog.number).or_default();
+        if queue.len() < MAX_CLOGGED {
             queue.push(in_flight);
+            self.add_fate(datagram, Fate::Waits);
+        } else {
+            self.add_fate(datagram, Fate::Lost);
         }
     }
 
     fn record(&mut self, datagram: Datagram, payload: &[u8]) {
-        let mut bytes = match self.captured.len() == self.capture {
-            true => self.captured.pop_front().map_or_else(Vec::new, |old| old.payload),
-            false => Vec::new(),
-        };
+        // Once the recording is full, evict the oldest datagram and reuse its buffer.
+        let mut bytes = Vec::new();
+        if self.captured.len() == self.capture_limit
+            && let Some(oldest) = self.captured.pop_front()
+        {
+            bytes = oldest.payload;
+        }
+
         bytes.clear();
         bytes.extend_from_slice(payload);
         self.captured.push_back(Captured {
@@ -350,9 +428,12 @@ impl Network {
 
     /// Draws one of the recorded datagrams.
     pub(crate) fn random_captured(&mut self) -> Option<Captured> {
-        let count = self.captured.len() as u64;
-        let i = (count > 0).then(|| below(&mut self.random.replay, count))?;
-        self.captured.get(usize::try_from(i).ok()?).cloned()
+        if self.captured.is_empty() {
+            return None;
+        }
+
+        let index = below(&mut self.random.replay, self.captured.len() as u64);
+        self.captured.get(index as usize).cloned()
     }
 
     /// Draws the host to which a replayed datagram goes.
@@ -360,46 +441,52 @@ impl Network {
         below(&mut self.random.replay, count.max(1) as u64) as usize
     }
 
-    /// Returns why a datagram does not arrive, if it does not.
+    /// Decides whether a datagram is dropped, and returns the reason if so.
     fn drop_fate(&mut self, path: Path, datagram: &Datagram) -> Option<Fate> {
         if !self.cut.is_empty() && self.cut.contains(&(datagram.from, datagram.to)) {
             return Some(Fate::Cut);
         }
-        let (members, rng) = (self.members, &mut self.random.loss);
+
+        // The first fault that drops the datagram decides its fate, and later faults draw no random numbers.
+        let rng = &mut self.random.loss;
         for active in &mut self.active {
-            let fate = match active.kind {
-                FaultKind::OneWay { from, to } => matches_path(path, from, to).then_some(Fate::Cut),
-                FaultKind::Split { left } => {
-                    let side = |end: Option<Host>| end.is_some_and(|host| left.contains(host));
-                    (side(path.0) != side(path.1)).then_some(Fate::Cut)
+            match active.kind {
+                FaultKind::OneWay { from, to } if path.matches(from, to) => return Some(Fate::Cut),
+                FaultKind::Split { left } if path.crosses(left) => return Some(Fate::Cut),
+                FaultKind::Bridge { left, over } if path.crosses(left) && !path.touches(over) => {
+                    return Some(Fate::Cut);
                 }
-                FaultKind::Bridge { left, over } => {
-                    let side = |end: Option<Host>| end.is_some_and(|host| left.contains(host));
-                    let bridged = path.0 == Some(over) || path.1 == Some(over);
-                    (side(path.0) != side(path.1) && !bridged).then_some(Fate::Cut)
+                FaultKind::Ring if !path.joins_neighbours(self.members) => return Some(Fate::Cut),
+                FaultKind::Mtu { from, to, bytes }
+                    if path.matches(from, to) && datagram.len > usize::from(bytes) =>
+                {
+                    return Some(Fate::TooLong);
                 }
-                FaultKind::Ring => (!neighbours(path, members)).then_some(Fate::Cut),
-                FaultKind::Mtu { from, to, bytes } => (matches_path(path, from, to)
-                    && datagram.len > usize::from(bytes))
-                .then_some(Fate::TooLong),
                 FaultKind::Loss { from, to, permille } => {
-                    (matches_path(path, from, to) && delay::permille(rng, permille)).then_some(Fate::Lost)
+                    let is_lost = path.matches(from, to) && delay::permille(rng, permille);
+                    if is_lost {
+                        return Some(Fate::Lost);
+                    }
                 }
                 FaultKind::BurstLoss {
                     from,
                     to,
                     permille,
                     burst,
-                } if matches_path(path, from, to) => {
-                    lost_in_burst(rng, &mut active.bursting, path, permille, burst).then_some(Fate::Lost)
+                } if path.matches(from, to) => {
+                    let is_lost = lost_in_burst(rng, &mut active.bursting, path, permille, burst);
+                    if is_lost {
+                        return Some(Fate::Lost);
+                    }
                 }
-                _ => None,
-            };
-            if fate.is_some() {
-                return fate;
+                _ => {}
             }
         }
-        delay::permille(rng, self.link.loss_permille).then_some(Fate::Lost)
+
+        if delay::permille(rng, self.link.loss_permille) {
+            return Some(Fate::Lost);
+        }
+        None
     }
 
     fn corrupt(&mut self, path: Path, payload: &mut Vec<u8>) {
@@ -414,16 +501,17 @@ impl Network {
             else {
                 continue;
             };
-            if !matches_path(path, from, to) || !delay::permille(rng, permille) || payload.is_empty() {
+            if !path.matches(from, to) || !delay::permille(rng, permille) || payload.is_empty() {
                 continue;
             }
+
             let index = below(rng, payload.len() as u64) as usize;
             match how {
                 Corruption::Flip => payload[index] ^= 1 << below(rng, 8),
                 Corruption::Truncate => payload.truncate(index),
                 Corruption::Extend => payload.extend((0..=index % 64).map(|_| rng.next_u32() as u8)),
-                // The first byte always changes.
                 Corruption::Garbage => {
+                    // Make sure that the first byte changes.
                     let first = payload[0];
                     rng.fill_bytes(payload);
                     payload[0] = first ^ (1 + below(rng, 255) as u8);
@@ -432,31 +520,37 @@ impl Network {
         }
     }
 
-    fn duplicated(&mut self, path: Path) -> bool {
+    /// Draws whether a datagram is delivered twice.
+    fn draw_duplicate(&mut self, path: Path) -> bool {
         let rng = &mut self.random.duplicate;
-        let by_fault = self.active.iter().any(|active| match active.kind {
-            FaultKind::Duplicate { from, to, permille } => {
-                matches_path(path, from, to) && delay::permille(rng, permille)
+        for active in &self.active {
+            if let FaultKind::Duplicate { from, to, permille } = active.kind
+                && path.matches(from, to)
+                && delay::permille(rng, permille)
+            {
+                return true;
             }
-            _ => false,
-        });
-        by_fault || delay::permille(rng, self.link.duplicate_permille)
+        }
+
+        delay::permille(rng, self.link.duplicate_permille)
     }
 
     /// Draws the travel time of a datagram.
     fn travel_time(&mut self, path: Path) -> Duration {
         let rng = &mut self.random.delay;
-        let mut total = None;
+        let mut fault_delay = None;
         let mut extra = Duration::ZERO;
+
+        // If several faults of one kind apply, the latest wins.
         for active in &mut self.active {
             match active.kind {
-                FaultKind::Delay { from, to, delay } if matches_path(path, from, to) => {
-                    let mut slow = active.bursting.contains(&path);
-                    let before = slow;
-                    total = Some(delay::draw(rng, delay, &mut slow));
-                    if slow && !before {
+                FaultKind::Delay { from, to, delay } if path.matches(from, to) => {
+                    let was_in_burst = active.bursting.contains(&path);
+                    let mut in_burst = was_in_burst;
+                    fault_delay = Some(delay::draw(rng, delay, &mut in_burst));
+                    if in_burst && !was_in_burst {
                         active.bursting.insert(path);
-                    } else if before && !slow {
+                    } else if was_in_burst && !in_burst {
                         active.bursting.remove(&path);
                     }
                 }
@@ -465,18 +559,25 @@ impl Network {
                     to,
                     permille,
                     by,
-                } if matches_path(path, from, to) && delay::permille(rng, permille) => {
-                    extra = delay::between(rng, Duration::ZERO, by);
+                } if path.matches(from, to) => {
+                    let is_delayed = delay::permille(rng, permille);
+                    if is_delayed {
+                        extra = delay::between(rng, Duration::ZERO, by);
+                    }
                 }
                 _ => {}
             }
         }
-        let total = total.unwrap_or_else(|| delay::between(rng, self.link.min_delay, self.link.max_delay));
-        total + extra
+
+        let base = match fault_delay {
+            Some(delay) => delay,
+            None => delay::between(rng, self.link.min_delay, self.link.max_delay),
+        };
+        base + extra
     }
 }
 
-/// Returns the first two bytes. Missing ones are 0.
+/// Returns the first two bytes of a payload, padded with zeros.
 pub(crate) fn head(payload: &[u8]) -> [u8; 2] {
     [
         payload.first().copied().unwrap_or_default(),
@@ -484,30 +585,8 @@ pub(crate) fn head(payload: &[u8]) -> [u8; 2] {
     ]
 }
 
-/// Returns whether a link leads from a host in `from` to a host in `to`. An address outside of all hosts is only in the
-/// set of all hosts.
-fn matches_path(path: Path, from: crate::fault::HostSet, to: crate::fault::HostSet) -> bool {
-    let within = |set: crate::fault::HostSet, end: Option<Host>| match end {
-        Some(host) => set.contains(host),
-        None => set == crate::fault::HostSet::ALL,
-    };
-    within(from, path.0) && within(to, path.1)
-}
-
-/// Returns whether two hosts are neighbours in the ring of all members. Hosts that are no members have no neighbours.
-fn neighbours(path: Path, members: usize) -> bool {
-    let (Some(Host(a)), Some(Host(b))) = path else {
-        return false;
-    };
-    if a >= members || b >= members {
-        return false;
-    }
-    let distance = a.abs_diff(b);
-    distance <= 1 || distance == members - 1
-}
-
-/// Advances the two-state chain of a link by one datagram, and returns whether this datagram is lost (Gilbert 1960,
-/// "Capacity of a burst-noise channel"). In the bad state, all datagrams are lost.
+/// Advances the two-state Markov chain of a path by one datagram, and returns whether this datagram is lost
+/// (Gilbert 1960, "Capacity of a burst-noise channel"). In the bad state, all datagrams are lost.
 fn lost_in_burst(
     rng: &mut ChaCha8Rng,
     bursting: &mut BTreeSet<Path>,
@@ -515,24 +594,22 @@ fn lost_in_burst(
     permille: u16,
     burst: u16,
 ) -> bool {
-    let (permille, burst) = (u64::from(permille.min(900)), u64::from(burst.max(1)));
-    let in_burst = bursting.contains(&path);
-    // A bad state ends with probability 1/burst. A good one ends with the probability that makes the share of bad
-    // states `permille`.
-    let change = if in_burst {
-        below(rng, burst) == 0
-    } else {
-        below(rng, (1_000 - permille) * burst) < permille
-    };
-    match (in_burst, change) {
-        (false, true) => {
-            bursting.insert(path);
-            true
-        }
-        (true, true) => {
+    let permille = u64::from(permille.min(900));
+    let burst = u64::from(burst.max(1));
+
+    if bursting.contains(&path) {
+        // The bad state ends with probability 1/burst.
+        let ends = below(rng, burst) == 0;
+        if ends {
             bursting.remove(&path);
-            false
         }
-        _ => in_burst,
+        !ends
+    } else {
+        // The good state ends with the probability that makes the share of bad states `permille`.
+        let begins = below(rng, (1_000 - permille) * burst) < permille;
+        if begins {
+            bursting.insert(path);
+        }
+        begins
     }
 }

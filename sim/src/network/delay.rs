@@ -24,33 +24,37 @@ fn fraction(rng: &mut ChaCha8Rng, of: Duration) -> Duration {
     Duration::from_nanos(below(rng, nanos.saturating_add(1)))
 }
 
-/// Draws a delay. `slow` is the state of [`Delay::Bursts`]: whether the last datagram on this link was in a burst.
-pub(crate) fn draw(rng: &mut ChaCha8Rng, delay: Delay, slow: &mut bool) -> Duration {
+/// Draws a delay. `in_burst` is the state of [`Delay::Bursts`]: whether the last datagram on this path was in
+/// a burst.
+pub(crate) fn draw(rng: &mut ChaCha8Rng, delay: Delay, in_burst: &mut bool) -> Duration {
     match delay {
         Delay::Constant(delay) => delay,
         Delay::Uniform(min, max) => between(rng, min, max),
         Delay::Exponential(mean) => exponential(rng, mean),
         Delay::LongTail(typical) => {
             // Pareto with shape 1: for a uniform draw u, the delay is typical / u.
-            let u = 1 + below(rng, 10_000);
-            (typical * 10_000 / u32::try_from(u).unwrap_or(10_000)).min(typical * 100)
+            let uniform = 1 + below(rng, 10_000);
+            (typical * 10_000 / u32::try_from(uniform).unwrap_or(10_000)).min(typical * 100)
         }
         Delay::Bursts(fast, full) => {
-            // A burst has 32 datagrams on average, and a pause between two bursts 96.
-            let change = if *slow { 32 } else { 96 };
-            if below(rng, change) == 0 {
-                *slow = !*slow;
+            // On average, a burst lasts 32 datagrams and the gap between two bursts 96.
+            let mean_length = if *in_burst { 32 } else { 96 };
+            if below(rng, mean_length) == 0 {
+                *in_burst = !*in_burst;
             }
-            let delay = if *slow { full } else { fast };
+
+            let delay = if *in_burst { full } else { fast };
             delay / 2 + fraction(rng, delay / 2)
         }
     }
 }
 
-/// Draws from the exponential distribution by von Neumann's method (1951, "Various techniques used in connection with
-/// random digits", section 6). It needs only comparisons. The integer part is the number of rejected rounds.
+/// Draws from the exponential distribution by von Neumann's method (1951, "Various techniques used in
+/// connection with random digits", section 6). It needs only comparisons. The integer part is the number of
+/// rejected rounds.
 fn exponential(rng: &mut ChaCha8Rng, mean: Duration) -> Duration {
-    for unchanged in 0..20_u32 {
+    for rejected in 0..20_u32 {
+        // Measure the length of a strictly decreasing run of draws.
         let first = rng.next_u32();
         let mut last = first;
         let mut run = 1_u32;
@@ -62,12 +66,15 @@ fn exponential(rng: &mut ChaCha8Rng, mean: Duration) -> Duration {
             last = next;
             run += 1;
         }
+
+        // A run of odd length is accepted, and its first draw becomes the fractional part.
         if run % 2 == 1 {
             let nanos = u64::try_from(mean.as_nanos()).unwrap_or(u64::MAX);
             let part = u64::try_from((u128::from(nanos) * u128::from(first)) >> 32).unwrap_or(u64::MAX);
-            return mean * unchanged + Duration::from_nanos(part);
+            return mean * rejected + Duration::from_nanos(part);
         }
     }
+
     mean * 20
 }
 

@@ -1,8 +1,8 @@
-//! Conditions of the network while no fault changes them.
+//! Baseline network conditions, which apply unless a fault overrides them.
 
 use quorate_core::Duration;
 
-/// Delays, losses and duplicates of datagrams while no fault changes them.
+/// The network's baseline delay, loss and duplication, which apply unless a fault overrides them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
     /// Minimum delay. Each datagram draws its own delay uniformly, so that datagrams can overtake each other.
@@ -13,9 +13,10 @@ pub struct Link {
     pub loss_permille: u16,
     /// Datagrams per thousand that arrive twice.
     pub duplicate_permille: u16,
-    /// Rate at which each host can send to each other host, in kbit/s of UDP payload. 0 is unlimited.
+    /// Rate at which each host can send to each other host, in kbit/s of UDP payload. 0 means unlimited.
     pub kbit_per_second: u32,
-    /// Maximum time that a datagram waits for its turn at this rate. A datagram that would wait longer is lost.
+    /// Maximum time that a datagram is queued because of the rate limit. A datagram that would wait longer is
+    /// lost.
     pub max_wait: Duration,
 }
 
@@ -34,7 +35,7 @@ impl Default for Link {
 }
 
 impl Link {
-    /// Returns this link with another loss, in datagrams per thousand.
+    /// Returns this link with a different loss rate, in datagrams per thousand.
     #[must_use]
     pub const fn loss(self, loss_permille: u16) -> Self {
         Self {
@@ -43,7 +44,7 @@ impl Link {
         }
     }
 
-    /// Returns this link with another share of duplicates, in datagrams per thousand.
+    /// Returns this link with a different duplication rate, in datagrams per thousand.
     #[must_use]
     pub const fn duplicates(self, duplicate_permille: u16) -> Self {
         Self {
@@ -62,7 +63,7 @@ impl Link {
         }
     }
 
-    /// Returns this link with other delays.
+    /// Returns this link with a different delay range.
     #[must_use]
     pub const fn delay(self, min_delay: Duration, max_delay: Duration) -> Self {
         Self {

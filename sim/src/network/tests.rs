@@ -1,5 +1,5 @@
 use super::*;
-use crate::fault::HostSet;
+
 use rand_core::SeedableRng as _;
 
 fn network() -> Network {
@@ -13,21 +13,22 @@ fn network() -> Network {
     })
 }
 
-/// Sends datagrams through two corruptions at once. Returns how many arrive unchanged, and how many arrive altered.
+/// Sends datagrams through two corruptions at once. Returns how many arrive unchanged, and how many arrive
+/// altered.
 fn corrupt_twice(first: Corruption, second: Corruption) -> (usize, usize) {
     let mut network = network();
     for (number, how) in [first, second].into_iter().enumerate() {
-        let (from, to) = (HostSet::ALL, HostSet::ALL);
         network.begin(
             number,
             FaultKind::Corrupt {
-                from,
-                to,
+                from: HostSet::ALL,
+                to: HostSet::ALL,
                 permille: 1_000,
                 how,
             },
         );
     }
+
     let addr = SocketAddr::from(([10, 0, 0, 1], 5000));
     let sent = [0x7f, 5, 9];
     let datagram = Datagram {
@@ -40,9 +41,12 @@ fn corrupt_twice(first: Corruption, second: Corruption) -> (usize, usize) {
         head: head(&sent),
         provenance: Provenance::Original,
     };
-    let (mut unchanged, mut altered) = (0, 0);
+    let path = Path { from: None, to: None };
+
+    let mut unchanged = 0;
+    let mut altered = 0;
     for _ in 0..1_000 {
-        network.send(Instant::ZERO, (None, None), datagram, &sent);
+        network.send(Instant::ZERO, path, datagram, &sent);
         let arrived = network.take().expect("nothing is lost");
         if arrived.payload == sent {
             assert_eq!(arrived.datagram, datagram);
