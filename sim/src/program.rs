@@ -1,10 +1,10 @@
-//! Programs: async code that uses a `Cluster`, with the driver of real nodes.
+//! Programs: async code that uses a `Cluster`, on top of the production driver.
 //!
-//! A process that runs a program has a set of tasks, and its driver is the first of them. The [`Hub`] keeps the tasks
-//! that were woken, of all processes, in one queue. The simulator polls them all before time passes.
+//! A process that runs a program has a set of tasks, the first of which is its driver. The [`Hub`] keeps the
+//! woken tasks of all processes in one queue. The simulator polls them all before it lets time pass.
 //!
-//! A process can also have a tokio runtime. The simulator then polls its own tasks inside of that runtime, and all tasks of
-//! tokio together have one more place in the queue.
+//! A process can also have a tokio runtime. The simulator then polls its own tasks inside that runtime, and
+//! all tokio tasks share one extra entry in the queue.
 
 mod clock;
 mod env;
@@ -16,16 +16,16 @@ mod shared;
 mod tasks;
 
 pub(crate) use clock::HostClock;
-pub(crate) use env::{Context, Request, StartRequest as NodeStart};
 pub use env::{Env, Sleep, Start, Task};
+pub(crate) use env::{ProcessInfo, Request, StartRequest, TaskContext};
 pub(crate) use hub::{DRIVER, Hub, TOKIO, Turn, Wakeup};
-pub(crate) use io::{Lookup, SimIo};
+pub(crate) use io::{Egress, Lookup, SimIo};
 pub(crate) use panics::quietly;
 use quorate_driver::Cluster;
 pub(crate) use shared::SharedValues;
 use std::pin::Pin;
 use std::rc::Rc;
-pub(crate) use tasks::{Spawned, TURNS, Tasks};
+pub(crate) use tasks::{NewTask, Spawned, TURNS, Tasks};
 
 /// The future of a task.
 pub(crate) type TaskFuture = Pin<Box<dyn Future<Output = ()>>>;

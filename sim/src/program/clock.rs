@@ -1,4 +1,4 @@
-//! The clocks of a host, as programs read them.
+//! A host's clocks, as programs read them.
 
 use crate::clock::Clock;
 use quorate_core::{Instant, WallTime};

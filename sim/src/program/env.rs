@@ -4,7 +4,7 @@ use super::clock::HostClock;
 use super::hub::{Hub, TOKIO, Turn, Wakeup, lock};
 use super::panics;
 use super::runtime::Runtime;
-use super::tasks::{Panic, Spawned};
+use super::tasks::{NewTask, Panic, Spawned, Tokio};
 use crate::fault::Host;
 use crate::world::{NodeIndex, host_of, name_of};
 use chacha20::ChaCha8Rng;
@@ -27,30 +27,41 @@ use tokio::sync::{Semaphore, oneshot};
 
 thread_local! {
     /// Context of the task that is being polled or dropped on this thread.
-    static CURRENT: RefCell<Option<Context>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<TaskContext>> = const { RefCell::new(None) };
 }
 
-/// Environment of a running task, and the tasks that it has spawned.
-pub(crate) struct Context {
+/// The environment of a running task, and the tasks that it has spawned.
+pub(crate) struct TaskContext {
     env: Env,
-    spawned: Vec<(Turn, Spawned)>,
+    spawned: Vec<NewTask>,
 }
 
-impl Context {
+/// The outcome of [`TaskContext::enter`].
+pub(crate) struct ContextOutcome<T> {
+    pub(crate) result: Result<T, Panic>,
+    pub(crate) spawned: Vec<NewTask>,
+}
+
+impl TaskContext {
     /// Runs `act` in the context of a process. Returns its result or panic, and the tasks that it spawned.
-    pub(crate) fn enter<T>(env: &Env, act: impl FnOnce() -> T) -> (Result<T, Panic>, Vec<(Turn, Spawned)>) {
+    pub(crate) fn enter<T>(env: &Env, act: impl FnOnce() -> T) -> ContextOutcome<T> {
         let context = Self {
             env: env.clone(),
             spawned: Vec::new(),
         };
+
         let before = CURRENT.replace(Some(context));
         let result = catch_unwind(AssertUnwindSafe(act));
         let after = CURRENT.replace(before);
-        (result, after.map_or_else(Vec::new, |context| context.spawned))
+
+        ContextOutcome {
+            result,
+            spawned: after.map_or_else(Vec::new, |context| context.spawned),
+        }
     }
 }
 
-/// A request of a task to the simulator.
+/// A request from a task to the simulator.
 #[derive(Debug)]
 pub(crate) enum Request {
     Start(Box<StartRequest>),
@@ -58,7 +69,7 @@ pub(crate) enum Request {
     PauseBeforeWrite(Host),
 }
 
-/// A node to start.
+/// A request to start a node.
 #[derive(Debug)]
 pub(crate) struct StartRequest {
     pub(crate) config: Config,
@@ -79,41 +90,55 @@ impl StartRequest {
         result.started = Some(started);
         let waker = result.waker.take();
         drop(result);
+
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 }
 
-/// Environment of a simulated program. A clone is cheap, and all tasks of a process share one environment.
+/// The environment of a simulated program. Clones are cheap, and all tasks of a process share one
+/// environment.
 ///
-/// It gives a test shared state, the true time, random numbers and the stop signal. Its timers and tasks work without
-/// tokio. Real clocks, real random numbers and threads are not simulated.
+/// It gives a test shared state, the true time, random numbers and the stop signal. Its timers and tasks work
+/// without tokio. Real clocks, real random numbers and threads are not simulated.
 #[derive(Clone)]
-pub struct Env(Arc<Inner>);
+pub struct Env {
+    inner: Arc<Inner>,
+}
 
-struct Inner {
-    /// `None` outside of all processes.
-    process: Option<(NodeIndex, Host)>,
+/// The process to which an [`Env`] belongs.
+#[derive(Clone, Copy)]
+pub(crate) struct ProcessInfo {
+    pub(crate) index: NodeIndex,
+    pub(crate) host: Host,
     #[cfg_attr(
         not(feature = "checkers"),
         expect(dead_code, reason = "only the built-in program reads it")
     )]
-    is_member: bool,
-    attempt: u32,
+    pub(crate) is_member: bool,
+    /// See [`Env::attempt`].
+    pub(crate) attempt: u32,
+}
+
+struct Inner {
+    /// `None` outside all processes.
+    process: Option<ProcessInfo>,
     clock: HostClock,
     hub: Arc<Hub>,
     timers: Mutex<Timers>,
     rng: Mutex<ChaCha8Rng>,
-    /// Number of the last task.
+    /// The number of the most recently created task.
     tasks: AtomicU64,
     /// Whether the program has asked for the stop signal.
     handles_stop: AtomicBool,
-    /// Has no permits, and the stop signal closes it. That wakes the waiting tasks in a fixed order.
+    /// A semaphore without permits, which the stop signal closes. Closing it wakes the waiting tasks in a
+    /// fixed order.
     stop: Semaphore,
 }
 
-/// Wakers by time on the host's clock. At the same time, they are called in the order in which the waits began.
+/// The wakers of sleeping tasks, by deadline on the host's clock. Ties are woken in the order in which the
+/// waits began.
 #[derive(Debug, Default)]
 struct Timers {
     wait_number: u64,
@@ -122,17 +147,13 @@ struct Timers {
 
 impl Env {
     pub(crate) fn new(
-        process: Option<(NodeIndex, Host)>,
-        is_member: bool,
-        attempt: u32,
+        process: Option<ProcessInfo>,
         clock: HostClock,
         hub: Arc<Hub>,
         rng: ChaCha8Rng,
     ) -> Self {
-        Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             process,
-            is_member,
-            attempt,
             clock,
             hub,
             timers: Mutex::default(),
@@ -140,143 +161,165 @@ impl Env {
             tasks: AtomicU64::new(0),
             handles_stop: AtomicBool::new(false),
             stop: Semaphore::new(0),
-        }))
+        });
+        Self { inner }
     }
 
-    /// Returns whether the process belongs to the cluster of the run. A stranger, which has other settings, does not.
+    /// Returns whether the process is a member of the run's cluster rather than a stranger.
     #[cfg(feature = "checkers")]
     pub(crate) fn is_member(&self) -> bool {
-        self.0.is_member
+        self.inner.process.is_some_and(|process| process.is_member)
     }
 
     /// Returns the environment of the current task.
     ///
     /// # Panics
-    /// Outside of simulated tasks.
+    /// If called outside a simulated task.
     pub fn current() -> Self {
         Self::try_current().expect("a simulated task is running on this thread")
     }
 
-    /// Never panics, because the panic hook calls it.
+    /// Returns the environment of the current task, if any. Must not panic, because the panic hook calls it.
     pub(super) fn try_current() -> Option<Self> {
-        let current = CURRENT.try_with(|current| Some(current.try_borrow().ok()?.as_ref()?.env.clone()));
+        let current = CURRENT.try_with(|current| {
+            let context = current.try_borrow().ok()?;
+            Some(context.as_ref()?.env.clone())
+        });
         current.ok().flatten()
     }
 
-    /// Returns the value of this type that all processes of the run share, such as a database or a log for the final
-    /// check. The first call in each run creates the value with `default`. Crashes have no effect on it.
+    /// Returns the value of this type that all processes of the run share, such as a database or a log for
+    /// the final check. The first call in each run creates the value with `default`. Crashes have no effect
+    /// on it.
     pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        let values = self.0.hub.shared.upgrade();
+        let values = self.inner.hub.shared.upgrade();
         values.unwrap_or_default().get()
     }
 
-    /// Returns a future that waits for the stop signal, which stands for SIGTERM. A process gets the signal from the faults
-    /// `leave` and `rolling-update`, and at the end of a `crowd`.
+    /// Returns a future that waits for the stop signal, the simulator's SIGTERM. A process gets the signal
+    /// from the `leave` and `rolling-update` faults, and at the end of a `crowd`.
     ///
-    /// This call installs the handler of the signal, even if the future is never polled. After the signal, the process ends
-    /// when its program returns, or is killed after the [`stop_timeout`](crate::Simulation::stop_timeout).
+    /// This call installs the signal handler, even if the future is never polled. After the signal, the
+    /// process ends when its program returns, or is killed after the
+    /// [`stop_timeout`](crate::Simulation::stop_timeout).
     ///
-    /// Without a handler, the signal kills the process in [`simulate`](crate::simulate). In a [`Sim`](crate::Sim), it acts
-    /// like [`Cluster::shutdown`].
+    /// Without a handler, the signal kills the process in [`simulate`](crate::simulate). In a
+    /// [`Sim`](crate::Sim), it acts like [`Cluster::shutdown`].
     ///
     /// # Cancel safety
-    /// Cancel safe: each future completes, also if it is created after the signal.
+    /// Cancel safe: each future completes, even if it is created after the signal.
     pub fn stop_requested(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.0.handles_stop.store(true, Ordering::Relaxed);
+        self.inner.handles_stop.store(true, Ordering::Relaxed);
         let env = self.clone();
-        async move { drop(env.0.stop.acquire().await) }
+        async move {
+            // The semaphore has no permits, so this returns only once the signal has closed it.
+            let _ = env.inner.stop.acquire().await;
+        }
     }
 
     pub(crate) fn handles_stop(&self) -> bool {
-        self.0.handles_stop.load(Ordering::Relaxed)
+        self.inner.handles_stop.load(Ordering::Relaxed)
     }
 
     pub(crate) fn request_stop(&self) {
-        self.0.stop.close();
+        self.inner.stop.close();
     }
 
     pub(crate) fn is_stop_requested(&self) -> bool {
-        self.0.stop.is_closed()
+        self.inner.stop.is_closed()
     }
 
-    /// Creates the tokio runtime of the process and the waker for its turns, and queues the first turn.
-    pub(super) fn new_runtime(&self) -> (Runtime, Arc<Wakeup>) {
+    /// Creates the process's tokio runtime and the waker for its turns, and queues the first turn.
+    pub(super) fn new_runtime(&self) -> Tokio {
         panics::install_hook();
-        let hub = Arc::clone(&self.0.hub);
+
+        let hub = Arc::clone(&self.inner.hub);
         let on_thread = move || hub.report(|reports| reports.started_thread = true);
+        let runtime = Runtime::new(self.now(), self.random(), on_thread);
+
         let turn = Turn {
             owner: self.process(),
             task: TOKIO,
         };
-        let runtime = Runtime::new(self.now(), self.random(), on_thread);
-        (runtime, Wakeup::queued(turn, &self.0.hub))
+        let wakeup = Wakeup::queued(turn, &self.inner.hub);
+        Tokio { runtime, wakeup }
     }
 
-    /// Returns the host, or `None` outside of all processes ([`block_on`](crate::block_on)).
+    /// Returns the host, or `None` outside all processes ([`block_on`](crate::block_on)).
     pub fn host(&self) -> Option<Host> {
-        self.0.process.map(|(_, host)| host)
+        self.inner.process.map(|process| process.host)
     }
 
-    /// Returns the process, or `None` outside of all processes.
+    /// Returns the process, or `None` outside all processes.
     pub fn process(&self) -> Option<NodeIndex> {
-        self.0.process.map(|(index, _)| index)
+        self.inner.process.map(|process| process.index)
     }
 
     /// Returns how many processes were started on this host so far, including this one: 1 for the first.
     pub fn attempt(&self) -> u32 {
-        self.0.attempt
+        self.inner.process.map_or(0, |process| process.attempt)
     }
 
     /// Returns the time on this host's steady clock, which may be wrong.
     pub fn now(&self) -> Instant {
-        self.0.clock.now()
+        self.inner.clock.now()
     }
 
-    /// Returns the true time, for the bookkeeping of tests. A real program cannot know it.
+    /// Returns the true time, for a test's bookkeeping. A real program cannot know it.
     pub fn true_time(&self) -> Instant {
-        self.0.clock.true_time()
+        self.inner.clock.true_time()
     }
 
-    /// Draws 64 bits from the random stream of this process.
+    /// Draws 64 bits from this process's random stream.
     pub fn random(&self) -> u64 {
-        lock(&self.0.rng).next_u64()
+        lock(&self.inner.rng).next_u64()
     }
 
     /// Reports a violation that the program itself has found. The task continues until its next `.await`.
     pub fn fail(&self, message: impl Into<String>) {
         let message = format!("{self}: {}", message.into());
-        self.0.hub.report(|reports| {
+        self.inner.hub.report(|reports| {
             reports.failure.get_or_insert(message);
         });
     }
 
-    /// Counts one occurrence of a rare situation, see [`Sim::coverage`](crate::Sim::coverage).
+    /// Counts one occurrence of a rare situation. See [`Sim::coverage`](crate::Sim::coverage).
     pub fn cover(&self, name: &'static str) {
-        self.0
+        self.inner
             .hub
             .report(|reports| *reports.covered.entry(name).or_default() += 1);
     }
 
-    /// Does a write of a fake store, and returns its result. Usually that happens at once. But during the chaos of
-    /// [`simulate`](crate::simulate), the process is sometimes paused just before the write, for longer than any lease. The write
-    /// then lands after those of the next holder, and only a fence can refuse it.
+    /// Performs a write to a fake store, and returns its result. Usually the write happens immediately. But
+    /// during the chaos of [`simulate`](crate::simulate), the process is sometimes paused just before the
+    /// write, for longer than any lease. The write then lands after the next holder's writes, and only a
+    /// fence can reject it.
     ///
-    /// Random pauses hardly find a missing fence, because they begin between the steps of a task, and quorate stops the work
-    /// before its next step. FoundationDB's `BUGGIFY` has the same purpose (Zhou et al., SIGMOD 2021, section 4).
+    /// Random pauses rarely expose a missing fence, because they begin between the steps of a task, and
+    /// quorate stops the work before its next step. FoundationDB's `BUGGIFY` has the same purpose (Zhou et
+    /// al., SIGMOD 2021, section 4).
     ///
     /// # Cancel safety
-    /// The write happens even if the future is dropped after its first poll, unless the process ends during the pause.
+    /// The write happens even if the future is dropped after its first poll, unless the process ends during
+    /// the pause.
     pub async fn may_pause_before<T: Send + 'static>(&self, write: impl FnOnce() -> T + Send + 'static) -> T {
-        let host = match self.host() {
-            Some(host) if self.0.hub.take_pause(self.true_time()) => host,
-            _ => return write(),
+        let Some(host) = self.host() else {
+            return write();
         };
-        self.0.hub.send_request(Request::PauseBeforeWrite(host));
+        if !self.inner.hub.take_pause(self.true_time()) {
+            return write();
+        }
+
+        // Write from a separate task, which runs after the pause even if this future has been dropped.
+        self.inner.hub.send_request(Request::PauseBeforeWrite(host));
         let (sender, result) = oneshot::channel();
-        drop(self.spawn(async move { drop(sender.send(write())) }));
+        self.spawn(async move {
+            let _ = sender.send(write());
+        });
+
         match result.await {
             Ok(result) => result,
-            // The process ends, or the write has panicked and has failed the test.
+            // Either the process is ending, or the write has panicked and failed the test.
             Err(_) => std::future::pending().await,
         }
     }
@@ -295,9 +338,11 @@ impl Env {
         }
     }
 
-    /// Runs a future for at most `limit` on this host's steady clock. Returns `None` if it is not done by then.
+    /// Runs a future for at most `limit` on this host's steady clock. Returns `None` on timeout.
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
-        let (mut future, mut sleep) = (pin!(future), self.sleep(limit));
+        let mut future = pin!(future);
+        let mut sleep = self.sleep(limit);
+
         poll_fn(|cx| {
             if let Poll::Ready(output) = future.as_mut().poll(cx) {
                 return Poll::Ready(Some(output));
@@ -307,10 +352,11 @@ impl Env {
         .await
     }
 
-    /// Runs a future concurrently, as a new task of this environment's process. The task ends with the process.
+    /// Runs a future concurrently, as a new task of this environment's process. The task ends with the
+    /// process.
     ///
     /// # Panics
-    /// Outside of simulated tasks.
+    /// If called outside a simulated task.
     pub fn spawn<F>(&self, future: F) -> Task<F::Output>
     where
         F: Future + 'static,
@@ -320,6 +366,7 @@ impl Env {
             state: JoinState::Running,
             waiter: None,
         }));
+
         let join = Rc::clone(&shared);
         let body = async move {
             let mut future = Box::pin(future);
@@ -331,6 +378,7 @@ impl Env {
             })
             .await;
             drop(future);
+
             let mut join = join.borrow_mut();
             if let Some(output) = output {
                 join.state = JoinState::Done(output);
@@ -339,36 +387,40 @@ impl Env {
                 waiter.wake();
             }
         };
+
         let (turn, wakeup) = self.next_task();
         let waker = Waker::from(Arc::clone(&wakeup));
-        let spawned = Spawned {
+        let task = Spawned {
             future: Box::pin(body),
             wakeup,
         };
-        let entered = CURRENT.with_borrow_mut(|current| match current {
-            Some(context) => {
-                context.spawned.push((turn, spawned));
-                true
-            }
-            None => false,
+
+        // The simulator collects the new task from the context when the current turn ends.
+        let is_in_task = CURRENT.with_borrow_mut(|current| {
+            let Some(context) = current else {
+                return false;
+            };
+            context.spawned.push(NewTask { turn, task });
+            true
         });
-        assert!(entered, "a simulated task is running on this thread");
+        assert!(is_in_task, "a simulated task is running on this thread");
+
         Task { shared, waker }
     }
 
-    /// Creates the number and the waker of a new task, and queues its first turn.
+    /// Allocates a number and a waker for a new task, and queues its first turn.
     pub(crate) fn next_task(&self) -> (Turn, Arc<Wakeup>) {
         let turn = Turn {
             owner: self.process(),
-            task: self.0.tasks.fetch_add(1, Ordering::Relaxed) + 1,
+            task: self.inner.tasks.fetch_add(1, Ordering::Relaxed) + 1,
         };
-        (turn, Wakeup::queued(turn, &self.0.hub))
+        (turn, Wakeup::queued(turn, &self.inner.hub))
     }
 
     /// Starts a node. `bind` selects its host: `127.0.0.1:0` and all unspecified addresses mean a new host.
     ///
-    /// The address of an earlier node ([`Cluster::local_addr`]) means its host. The earlier process must have ended.
-    /// Otherwise, the start fails with [`StartError::Bind`].
+    /// The address of an earlier node ([`Cluster::local_addr`]) selects that node's host. The start fails
+    /// with [`StartError::Bind`] unless the earlier process has ended.
     pub fn start(&self, config: Config) -> Start {
         self.start_with(config, None)
     }
@@ -378,41 +430,48 @@ impl Env {
         self.start_with(config, Some(filter))
     }
 
-    /// Returns the name that resolves only to this address, such as `host-0.sim` for the first host. Returns `None` if
-    /// the address belongs to no host.
+    /// Returns the name that resolves only to this address, such as `host-0.sim` for the first host. Returns
+    /// `None` if the address belongs to no host.
     pub fn name_of(&self, addr: SocketAddr) -> Option<String> {
         host_of(addr).map(name_of)
     }
 
-    /// Ends the process of a node as soon as this task waits, without a notice to other members. Has no effect on a
-    /// process that has already ended.
+    /// Kills a node's process as soon as this task yields, without notifying other members. Has no effect on
+    /// a process that has already ended.
     pub fn crash(&self, node: NodeId) {
-        self.0.hub.send_request(Request::Crash(node));
+        self.inner.hub.send_request(Request::Crash(node));
     }
 
     fn start_with(&self, config: Config, filter: Option<PacketFilter>) -> Start {
         Start {
-            hub: Arc::clone(&self.0.hub),
-            config: Some((config, filter)),
+            hub: Arc::clone(&self.inner.hub),
+            config: Some(config),
+            filter,
             result: Arc::default(),
         }
     }
 
     /// Returns when the first timer is due.
     pub(crate) fn next_timer(&self) -> Option<Instant> {
-        lock(&self.0.timers).waiting.keys().next().map(|&(at, _)| at)
+        lock(&self.inner.timers).waiting.keys().next().map(|&(at, _)| at)
     }
 
     /// Wakes all tasks whose timers are due.
     pub(crate) fn fire(&self) {
         let now = self.now();
         loop {
-            let mut timers = lock(&self.0.timers);
-            let first = timers.waiting.first_entry();
-            let Some(due) = first.filter(|first| first.key().0 <= now) else {
+            let mut timers = lock(&self.inner.timers);
+            let Some(first) = timers.waiting.first_entry() else {
                 return;
             };
-            let waker = due.remove();
+            let &(at, _) = first.key();
+            if at > now {
+                return;
+            }
+
+            let waker = first.remove();
+
+            // Release the lock first, because a waker can run arbitrary code.
             drop(timers);
             waker.wake();
         }
@@ -421,8 +480,8 @@ impl Env {
 
 impl std::fmt::Display for Env {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.0.process {
-            Some((index, host)) => write!(f, "process {} on host {}", index.0, host.0),
+        match self.inner.process {
+            Some(ProcessInfo { index, host, .. }) => write!(f, "process {} on host {}", index.0, host.0),
             None => f.write_str("beside all processes"),
         }
     }
@@ -430,19 +489,20 @@ impl std::fmt::Display for Env {
 
 impl std::fmt::Debug for Env {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let process = self.inner.process.map(|process| (process.index, process.host));
         f.debug_struct("Env")
-            .field("process", &self.0.process)
+            .field("process", &process)
             .finish_non_exhaustive()
     }
 }
 
-/// A future that waits until a given time, see [`Env::sleep`].
+/// A future that waits until a given time. See [`Env::sleep`].
 #[derive(Debug)]
 #[must_use = "a future does not wait before its first poll"]
 pub struct Sleep {
     env: Env,
     at: Instant,
-    /// Number of this wait in the timers.
+    /// This wait's number in [`Timers`], assigned by the first poll that has to wait.
     wait_number: Option<u64>,
 }
 
@@ -454,7 +514,8 @@ impl Future for Sleep {
         if this.env.now() >= this.at {
             return Poll::Ready(());
         }
-        let mut timers = lock(&this.env.0.timers);
+
+        let mut timers = lock(&this.env.inner.timers);
         let number = *this.wait_number.get_or_insert_with(|| {
             timers.wait_number += 1;
             timers.wait_number
@@ -467,17 +528,19 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(number) = self.wait_number {
-            lock(&self.env.0.timers).waiting.remove(&(self.at, number));
+            lock(&self.env.inner.timers).waiting.remove(&(self.at, number));
         }
     }
 }
 
-/// A future that starts a node, see [`Env::start`]. Nothing starts before the first poll.
+/// A future that starts a node. See [`Env::start`]. Nothing starts before the first poll.
 #[derive(Debug)]
 #[must_use = "a future starts nothing before its first poll"]
 pub struct Start {
     hub: Arc<Hub>,
-    config: Option<(Config, Option<PacketFilter>)>,
+    /// `None` once the request has been sent.
+    config: Option<Config>,
+    filter: Option<PacketFilter>,
     result: Arc<Mutex<StartResult>>,
 }
 
@@ -486,13 +549,15 @@ impl Future for Start {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut std::task::Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        if let Some((config, filter)) = this.config.take() {
-            this.hub.send_request(Request::Start(Box::new(StartRequest {
+        if let Some(config) = this.config.take() {
+            let request = StartRequest {
                 config,
-                filter,
+                filter: this.filter.take(),
                 result: Arc::clone(&this.result),
-            })));
+            };
+            this.hub.send_request(Request::Start(Box::new(request)));
         }
+
         let mut result = lock(&this.result);
         match result.started.take() {
             Some(started) => Poll::Ready(started),
@@ -504,7 +569,8 @@ impl Future for Start {
     }
 }
 
-/// Handle of a task, see [`Env::spawn`]. Await it to get the task's output. Dropping it does not end the task.
+/// A handle to a task from [`Env::spawn`]. Await it to get the task's output. Dropping it does not cancel the
+/// task.
 pub struct Task<T> {
     shared: Rc<RefCell<Join<T>>>,
     waker: Waker,
@@ -549,6 +615,7 @@ impl<T> Future for Task<T> {
         {
             return Poll::Ready(output);
         }
+
         join.waiter = Some(cx.waker().clone());
         Poll::Pending
     }

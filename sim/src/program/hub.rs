@@ -1,4 +1,4 @@
-//! The connection between all tasks of a run and the simulator: the queue of turns, reports and requests.
+//! Connects a run's tasks to the simulator, through the run queue, reports and requests.
 
 use super::env::Request;
 use super::shared::SharedValues;
@@ -11,20 +11,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Wake;
 use std::thread::{self, ThreadId};
 
-/// Number of the task that runs a process's driver.
+/// The task number of a process's driver.
 pub(crate) const DRIVER: u64 = 0;
-/// Number that stands for all tasks of a process's tokio runtime.
+/// The task number that stands for all tasks in a process's tokio runtime.
 pub(crate) const TOKIO: u64 = u64::MAX;
 
 /// A task to be polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Turn {
-    /// `None` outside of all processes.
+    /// `None` for a task outside all processes.
     pub(crate) owner: Option<NodeIndex>,
     pub(crate) task: u64,
 }
 
-/// Reports of tasks.
+/// What tasks have reported since the simulator last checked.
 #[derive(Debug, Default)]
 pub(crate) struct TaskReports {
     pub(crate) failure: Option<String>,
@@ -33,22 +33,24 @@ pub(crate) struct TaskReports {
     pub(crate) started_thread: bool,
 }
 
+/// The state that the simulator shares with all tasks of a run.
 #[derive(Debug)]
 pub(crate) struct Hub {
-    /// The thread of the simulation.
+    /// The thread that runs the simulation.
     simulation_thread: ThreadId,
     /// Whether a task was woken from another thread.
     woken_by_other_thread: AtomicBool,
     turns: Mutex<VecDeque<Turn>>,
     reports: Mutex<TaskReports>,
     requests: Mutex<VecDeque<Request>>,
-    /// The true time from which the next marked write pauses its process.
+    /// The first call to `Env::may_pause_before` at or after this true time pauses its process.
     next_pause: Mutex<Option<Instant>>,
-    /// The simulation owns the values, because a value may contain an environment, which owns the hub.
+    /// A weak reference, to avoid a cycle: a value may contain an environment, which owns the hub. The
+    /// simulation owns the values.
     pub(super) shared: Weak<SharedValues>,
 }
 
-/// Locks a mutex. A poisoned one is still valid, because no code panics while it holds such a lock.
+/// Locks a mutex, ignoring poisoning. No code panics while it holds one of these locks.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -70,7 +72,7 @@ impl Hub {
         *lock(&self.next_pause) = at;
     }
 
-    /// Returns whether a marked write has to pause its process now.
+    /// Returns whether a write has to pause its process now, and disarms the pause if so.
     pub(super) fn take_pause(&self, now: Instant) -> bool {
         lock(&self.next_pause).take_if(|at| *at <= now).is_some()
     }
@@ -108,7 +110,7 @@ impl Hub {
     }
 }
 
-/// The waker of a task.
+/// A task's waker.
 #[derive(Debug)]
 pub(crate) struct Wakeup {
     turn: Turn,

@@ -26,12 +26,13 @@ struct LookupState {
 }
 
 impl Lookup {
-    /// Completes the lookup. No addresses mean a failure.
+    /// Completes the lookup. An empty list means that it failed.
     pub(crate) fn complete(&self, addrs: &[SocketAddr]) {
         let mut state = lock(&self.state);
         state.addrs = Some(addrs.iter().map(SocketAddr::ip).collect());
         let waker = state.waker.take();
         drop(state);
+
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -55,11 +56,18 @@ impl Lookup {
 pub(crate) struct Sent {
     pub(crate) to: SocketAddr,
     pub(crate) len: usize,
-    /// Whether the process's own filter dropped it.
-    pub(crate) dropped: bool,
+    pub(crate) egress: Egress,
 }
 
-/// Socket, clock, timer and resolver of a simulated process. The simulator adds input and takes output.
+/// Whether an outgoing datagram gets past its sender's own packet filter.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Egress {
+    Passed,
+    Dropped,
+}
+
+/// The socket, clock, timer and resolver of a simulated process. The simulator supplies its input and
+/// collects its output.
 #[derive(Debug)]
 pub(crate) struct SimIo {
     clock: HostClock,
@@ -70,7 +78,7 @@ pub(crate) struct SimIo {
     /// The datagram received in this step. There is at most one, so that observers see the effect of each.
     pub(crate) received: Option<InFlight>,
     pub(crate) outbox: Vec<Sent>,
-    /// The bytes of the outbox, one datagram after the other.
+    /// The payloads of the datagrams in `outbox`, concatenated.
     pub(crate) sent: Vec<u8>,
     pub(crate) timer: Option<Instant>,
     pub(crate) lookups: Arc<Mutex<Vec<Lookup>>>,
@@ -123,6 +131,7 @@ impl Io for SimIo {
         let Some(mut in_flight) = self.inbox.pop_front() else {
             return Poll::Pending;
         };
+
         sink(in_flight.datagram.from.into(), &mut in_flight.payload);
         self.received = Some(in_flight);
         Poll::Ready(Ok(()))
@@ -131,17 +140,18 @@ impl Io for SimIo {
     fn poll_send(&mut self, _: &mut Context<'_>, batch: &mut SendBatch) -> Poll<()> {
         while let Some(run) = batch.front(usize::MAX) {
             for datagram in run.datagrams() {
-                let dropped = self
-                    .filter
-                    .as_mut()
-                    .is_some_and(|filter| !filter.passes(run.path.remote, datagram));
+                let passes = match &mut self.filter {
+                    Some(filter) => filter.passes(run.path.remote, datagram),
+                    None => true,
+                };
                 self.sent.extend_from_slice(datagram);
                 self.outbox.push(Sent {
                     to: run.path.remote,
                     len: datagram.len(),
-                    dropped,
+                    egress: if passes { Egress::Passed } else { Egress::Dropped },
                 });
             }
+
             let len = run.bytes.len();
             batch.advance(len);
         }

@@ -1,4 +1,4 @@
-//! Reports the panics of tokio's tasks. tokio catches them, and the simulator would not see them without a panic hook.
+//! Reports panics in tokio tasks. tokio catches them, so the simulator needs a panic hook to see them.
 
 use super::env::Env;
 use crate::report::panic_message;
@@ -7,11 +7,11 @@ use std::panic;
 use std::sync::Once;
 
 thread_local! {
-    /// Whether the panics of this thread are not printed.
+    /// Whether panic messages are suppressed on this thread.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Adds the hook before the present hook of the program, unless that was done before.
+/// Installs the hook in front of the existing panic hook. Later calls do nothing.
 pub(super) fn install_hook() {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {
@@ -25,6 +25,7 @@ pub(super) fn install_hook() {
                     panic_message(info.payload())
                 ));
             }
+
             if !IS_QUIET.get() {
                 previous(info);
             }
@@ -32,7 +33,8 @@ pub(super) fn install_hook() {
     });
 }
 
-/// Calls `act`, and prints neither its panics nor its log. Repeated runs would print the same lines many times.
+/// Calls `act` with panic messages and logging suppressed, because repeated runs would print the same lines
+/// many times.
 pub(crate) fn quietly<T>(act: impl FnOnce() -> T) -> T {
     struct Restore(bool);
     impl Drop for Restore {
@@ -40,6 +42,7 @@ pub(crate) fn quietly<T>(act: impl FnOnce() -> T) -> T {
             IS_QUIET.set(self.0);
         }
     }
+
     let _restore = Restore(IS_QUIET.replace(true));
     let _muted = crate::log::mute();
     act()

@@ -1,8 +1,9 @@
 //! The tokio runtime of a process.
 //!
-//! The runtime has a paused clock, and runs only inside of [`Runtime::run`], which first sets that clock to the host's.
-//! So tokio's tasks and timers follow the pauses and the drift of the host. tokio does not reveal when its next timer is
-//! due. The simulator therefore runs the runtime at each millisecond, which is the resolution of tokio's timers.
+//! The runtime has a paused clock and runs only inside [`Runtime::run`], which first sets that clock to the
+//! host's. As a result, tokio's tasks and timers follow the host's pauses and drift. tokio does not reveal
+//! when its next timer is due, so the simulator runs the runtime every millisecond, which is the resolution
+//! of tokio's timers.
 
 use super::tasks::TURNS;
 use quorate_core::{Duration, Instant};
@@ -29,23 +30,29 @@ pub(crate) struct Runtime {
 }
 
 impl Runtime {
-    /// Creates a runtime at `now` on the host's clock. It calls `on_thread` before it starts a thread for blocking work.
+    /// Creates a runtime at `now` on the host's clock. It calls `on_thread` before it starts a thread for
+    /// blocking work.
     pub(crate) fn new(now: Instant, seed: u64, on_thread: impl Fn() + Send + Sync + 'static) -> Self {
         let mut builder = Builder::new_current_thread();
         builder.enable_time().start_paused(true);
-        // Each `yield_now` in `run` then polls exactly one task, and tasks that were woken from outside come first.
+
+        // Each `yield_now` in `run` then polls exactly one task, and tasks that were woken from outside come
+        // first.
         builder.event_interval(1).global_queue_interval(1);
+
         // Unlike `on_thread_start`, this function runs in the task that causes the thread.
         builder.thread_name_fn(move || {
             on_thread();
             "blocking".to_owned()
         });
         set_seed(&mut builder, seed);
+
         let tokio = builder.build().expect("a runtime without I/O needs no resources");
         let origin = {
             let _entered = tokio.enter();
             time::Instant::now()
         };
+
         Self {
             metrics: tokio.metrics(),
             started: now,
@@ -57,16 +64,20 @@ impl Runtime {
         }
     }
 
-    /// Fires the timers that are due at `now` on the host's clock, and calls `act` inside of the runtime. Then polls
-    /// tasks until all of them wait, or about [`TURNS`] times. Returns the number of polls.
+    /// Fires the timers that are due at `now` on the host's clock, and calls `act` inside the runtime. Then
+    /// polls tasks until all of them are idle, or about [`TURNS`] times. Returns the number of polls.
     pub(crate) fn run(&mut self, now: Instant, act: &mut dyn FnMut()) -> u32 {
         let age = now.saturating_since(self.started);
         self.next_tick = self.started + Duration::from_millis(age.as_millis() as u64 + 1);
-        // `advance` yields once.
+
+        // `advance` yields once, which polls a task if one is queued.
         let mut polls = u32::from(self.has_work());
         let is_busy = self.tokio.block_on(async {
             time::advance((self.origin + age).saturating_duration_since(time::Instant::now())).await;
             act();
+
+            // Each yield polls one task. If that was not the marker, it was one of the program's. The queue
+            // is empty once the marker runs immediately after being queued.
             while polls < TURNS {
                 let was_last = self.marker.enqueue();
                 yield_now().await;
@@ -78,6 +89,7 @@ impl Runtime {
             }
             true
         });
+
         self.is_busy = is_busy;
         polls
     }
@@ -91,7 +103,7 @@ impl Runtime {
         }
     }
 
-    /// Returns whether the last run ended before all tasks waited.
+    /// Returns whether the last run ended before all tasks were idle.
     pub(crate) const fn is_busy(&self) -> bool {
         self.is_busy
     }
@@ -117,12 +129,12 @@ fn set_seed(builder: &mut Builder, seed: u64) {
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
 }
 
-/// The stable API of tokio cannot set a seed.
+/// tokio's stable API cannot set a seed.
 #[cfg(not(tokio_unstable))]
 const fn set_seed(_: &mut Builder, _: u64) {}
 
-/// A task without work, which shows whether the queue of the runtime is empty. It joins the queue at the end. So if it is
-/// the next task that runs, no other task was waiting for its turn.
+/// A no-op task that reveals whether the runtime's queue is empty. It joins the back of the queue, so if it
+/// is the next task to run, no other task was waiting for its turn.
 struct Marker {
     waker: OnceLock<Waker>,
     is_queued: AtomicBool,
@@ -134,6 +146,7 @@ impl Marker {
             waker: OnceLock::new(),
             is_queued: AtomicBool::new(true),
         });
+
         let task = Arc::clone(&marker);
         runtime.spawn(poll_fn(move |cx| {
             task.waker.get_or_init(|| cx.waker().clone());

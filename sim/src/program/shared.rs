@@ -6,22 +6,25 @@ use std::sync::{Arc, Mutex};
 
 /// At most one value of each type, in the order of their creation.
 #[derive(Debug, Default)]
-pub(crate) struct SharedValues(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
+pub(crate) struct SharedValues {
+    values: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+}
 
 impl SharedValues {
-    /// Returns the value of this type, which the first call creates.
+    /// Returns the value of this type, creating it on the first call.
     pub(super) fn get<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         if let Some(value) = self.find() {
             return value;
         }
-        // The mutex is not locked here, because `default` may need another shared value.
+
+        // Don't hold the mutex here, because `default` may need another shared value.
         let value = Arc::new(T::default());
-        lock(&self.0).push(Arc::clone(&value) as _);
+        lock(&self.values).push(Arc::clone(&value) as _);
         value
     }
 
     fn find<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
-        let values = lock(&self.0);
+        let values = lock(&self.values);
         values.iter().find_map(|value| Arc::clone(value).downcast().ok())
     }
 }

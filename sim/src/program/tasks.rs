@@ -1,57 +1,78 @@
-//! The tasks of one process, or those outside of all processes.
+//! The tasks of one process, or those outside all processes.
 
 use super::TaskFuture;
-use super::env::{Context, Env};
+use super::env::{Env, TaskContext};
 use super::hub::{DRIVER, TOKIO, Turn, Wakeup};
 use super::runtime::Runtime;
 use quorate_core::Instant;
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::task::{Poll, Wake as _, Waker};
+use std::task::{Context, Poll, Wake as _, Waker};
 
+/// A task's future and its waker.
 pub(crate) struct Spawned {
     pub(crate) future: TaskFuture,
     pub(crate) wakeup: Arc<Wakeup>,
 }
 
+impl Spawned {
+    fn poll(&mut self) -> Poll<()> {
+        self.wakeup.begin_turn();
+        let waker = Waker::from(Arc::clone(&self.wakeup));
+        self.future.as_mut().poll(&mut Context::from_waker(&waker))
+    }
+}
+
+/// A task that was just spawned, and has yet to be added to its owner's [`Tasks`].
+pub(crate) struct NewTask {
+    pub(crate) turn: Turn,
+    pub(crate) task: Spawned,
+}
+
+/// A process's tokio runtime, and the waker for its turns.
+pub(super) struct Tokio {
+    pub(super) runtime: Runtime,
+    pub(super) wakeup: Arc<Wakeup>,
+}
+
 /// Payload of a panic.
 pub(crate) type Panic = Box<dyn Any + Send>;
 
-/// Results of a turn.
+/// The outcome of a turn.
 #[derive(Default)]
 pub(crate) struct TurnOutcome {
-    pub(crate) spawned: Vec<(Turn, Spawned)>,
+    pub(crate) spawned: Vec<NewTask>,
     pub(crate) panic: Option<Panic>,
-    /// Number of polls of tokio's tasks.
+    /// How many times tokio tasks were polled.
     pub(crate) tokio_polls: u32,
 }
 
-/// The tasks of one process, or those outside of all processes.
+/// The tasks of one process, or those outside all processes.
 pub(crate) struct Tasks {
     pub(crate) env: Env,
     tasks: BTreeMap<u64, Spawned>,
-    /// Waker of the driver.
+    /// The driver's waker.
     driver: Option<Arc<Wakeup>>,
-    /// The tokio runtime, and the waker for its turns.
-    tokio: Option<(Runtime, Arc<Wakeup>)>,
-    /// Turns that came while the process was paused or busy.
+    tokio: Option<Tokio>,
+    /// Turns that were postponed because the process was paused or busy.
     waiting: VecDeque<Turn>,
     /// The task that runs the program.
     main: Option<u64>,
     turns: Turns,
 }
 
-/// Number of turns that keep a process busy for a while. So time passes even if a task never waits.
+/// The number of turns at one instant after which a process is busy for a while. This lets time pass even if
+/// a task never waits.
 pub(crate) const TURNS: u32 = 1_000;
 
-/// Number of turns, without those of the driver.
+/// Turn counts, excluding the driver's turns.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Turns {
     at: Instant,
-    /// Turns at the current time.
+    /// Turns at the instant `at`.
     pub(crate) now: u32,
-    /// Turns since the last moment at which all tasks waited.
+    /// Turns since all tasks were last idle.
     pub(crate) turns_without_wait: u32,
     /// Whether turns were postponed.
     postponed: bool,
@@ -75,28 +96,31 @@ impl Tasks {
         self.tokio = Some(self.env.new_runtime());
     }
 
-    /// Returns when a task next needs a turn although nothing wakes it, on the host's clock.
+    /// Returns when the next timer of any task is due, on the host's clock.
     pub(crate) fn next_timer(&self) -> Option<Instant> {
         self.env.next_timer().into_iter().chain(self.tokio_due()).min()
     }
 
     /// Returns when tokio needs its next turn, unless that turn is queued.
     fn tokio_due(&self) -> Option<Instant> {
-        let (runtime, wakeup) = self.tokio.as_ref()?;
-        (!wakeup.is_queued()).then(|| runtime.due())
+        let tokio = self.tokio.as_ref()?;
+        if tokio.wakeup.is_queued() {
+            return None;
+        }
+        Some(tokio.runtime.due())
     }
 
     /// Wakes all tasks that are due at `now` on the host's clock.
     pub(crate) fn fire(&self, now: Instant) {
         self.env.fire();
-        if let Some((runtime, wakeup)) = &self.tokio
+        if let Some(Tokio { runtime, wakeup }) = &self.tokio
             && runtime.due() <= now
         {
             wakeup.wake_by_ref();
         }
     }
 
-    /// Counts turns. Returns the new numbers.
+    /// Adds `count` turns, and returns the updated counts.
     pub(crate) fn count_turns(&mut self, now: Instant, count: u32) -> Turns {
         let turns = &mut self.turns;
         if turns.at != now {
@@ -109,6 +133,7 @@ impl Tasks {
                 ..Turns::default()
             };
         }
+
         turns.now += count;
         turns.turns_without_wait += count;
         *turns
@@ -123,7 +148,7 @@ impl Tasks {
         !self.waiting.is_empty()
     }
 
-    /// Returns the postponed turns, whose time has come.
+    /// Removes and returns the postponed turns.
     pub(crate) fn take_postponed(&mut self) -> impl Iterator<Item = Turn> {
         self.waiting.drain(..)
     }
@@ -156,45 +181,50 @@ impl Tasks {
         self.main.is_none_or(|main| !self.tasks.contains_key(&main))
     }
 
-    /// Polls a task, and then the tasks of tokio that can continue. [`TOKIO`] polls only the tasks of tokio.
+    /// Polls a task, and then any tokio tasks that are ready. [`TOKIO`] polls only the tokio tasks.
     pub(crate) fn poll(&mut self, number: u64) -> TurnOutcome {
         let mut task = self.tasks.get_mut(&number);
         if task.is_none() && number != TOKIO {
             return TurnOutcome::default();
         }
+
         let mut poll = Poll::Pending;
         let mut poll_task = || {
             if let Some(task) = &mut task {
-                task.wakeup.begin_turn();
-                let waker = Waker::from(Arc::clone(&task.wakeup));
-                poll = task
-                    .future
-                    .as_mut()
-                    .poll(&mut std::task::Context::from_waker(&waker));
+                poll = task.poll();
             }
         };
-        let (polls, spawned) = Context::enter(&self.env, || {
-            let Some((runtime, wakeup)) = &mut self.tokio else {
+        let entered = TaskContext::enter(&self.env, || {
+            let Some(Tokio { runtime, wakeup }) = &mut self.tokio else {
                 poll_task();
                 return 0;
             };
+
             if number == TOKIO {
                 wakeup.begin_turn();
             }
+
+            // Poll the task inside the runtime, so that it can use tokio's timers and `spawn`.
             let polls = runtime.run(self.env.now(), &mut poll_task);
             if runtime.is_busy() {
                 wakeup.wake_by_ref();
             }
             polls
         });
+
         let mut outcome = TurnOutcome {
-            spawned,
+            spawned: entered.spawned,
             panic: None,
-            tokio_polls: *polls.as_ref().unwrap_or(&0),
+            tokio_polls: 0,
         };
-        match polls.map(|_| poll) {
-            Ok(Poll::Pending) => {}
-            Ok(Poll::Ready(())) => outcome.panic = self.remove(number),
+        match entered.result {
+            Ok(polls) => {
+                outcome.tokio_polls = polls;
+                if poll.is_ready() {
+                    // Dropping the finished task can still panic.
+                    outcome.panic = self.remove(number);
+                }
+            }
             Err(panic) => {
                 self.remove(number);
                 outcome.panic = Some(panic);
@@ -203,26 +233,32 @@ impl Tasks {
         outcome
     }
 
-    /// Drops a task. Tasks that it spawns while it is dropped never run.
+    /// Drops a task, and returns the panic if that caused one. Tasks that it spawns while being dropped never
+    /// run.
     fn remove(&mut self, number: u64) -> Option<Panic> {
         let task = self.tasks.remove(&number);
-        let _entered = self.tokio.as_ref().map(|(runtime, _)| runtime.enter());
-        Context::enter(&self.env, || drop(task)).0.err()
+        let _entered = self.tokio.as_ref().map(|tokio| tokio.runtime.enter());
+        TaskContext::enter(&self.env, || drop(task)).result.err()
     }
 
-    /// Drops all tasks, the latest ones first. Returns the first panic.
+    /// Drops all tasks, newest first. Returns the first panic, with the number of its task.
     pub(crate) fn end(&mut self) -> Option<(u64, Panic)> {
         self.waiting.clear();
-        let mut first = None;
+
+        let mut first_panic = None;
         while let Some(number) = self.tasks.keys().next_back().copied() {
             let panic = self.remove(number);
-            first = first.or(panic.map(|panic| (number, panic)));
+            if first_panic.is_none() {
+                first_panic = panic.map(|panic| (number, panic));
+            }
         }
-        if let Some((runtime, _)) = self.tokio.take() {
-            // tokio catches the panics of its tasks, and the panic hook reports them.
-            drop(Context::enter(&self.env, || runtime.end()));
+
+        if let Some(Tokio { runtime, .. }) = self.tokio.take() {
+            // Ignore the result: tokio catches the panics of its tasks, and the panic hook reports them.
+            TaskContext::enter(&self.env, || runtime.end());
         }
-        first
+
+        first_panic
     }
 }
 
