@@ -1,4 +1,4 @@
-//! The simulator. It executes one event after the other, and reports each to the observers.
+//! The simulator, which executes one event at a time and reports each to the observers.
 
 mod arrivals;
 mod builder;
@@ -35,8 +35,9 @@ use crate::trace::TraceHash;
 use crate::world::{NodeIndex, World};
 use chacha20::ChaCha8Rng;
 use faults::Agenda;
+use hints::Destination;
 use quorate_core::tap::{self, Content};
-use quorate_core::{Config, Duration, Event, Instant, Stats};
+use quorate_core::{Config, Duration, Event, Instant};
 use quorate_driver::journal::Entry;
 use rand_core::SeedableRng as _;
 use std::any::Any;
@@ -45,10 +46,10 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
 use tracing::span::EnteredSpan;
 
-/// Maximum number of datagrams that wait for a process, as in the buffer of a socket.
+/// Maximum number of datagrams that wait for a process, as in a socket's receive buffer.
 const SOCKET_BUFFER: usize = 1024;
 
-/// Purposes of random draws. Each has its own stream, so that a draw for one does not change another.
+/// The purposes of random draws. Each has its own stream, so that draws for one do not affect the others.
 #[derive(Clone, Copy, Debug)]
 enum Purpose {
     Loss = 1,
@@ -62,7 +63,8 @@ enum Purpose {
     Witness,
 }
 
-/// First stream of the processes. Each start on a host has two streams: one for the node and one for the application.
+/// The first stream number used by processes. Each start on a host gets two streams: one for the node and one
+/// for the application.
 const PROCESS_STREAMS: u64 = 1 << 32;
 
 fn stream(seed: u64, number: u64) -> ChaCha8Rng {
@@ -71,30 +73,33 @@ fn stream(seed: u64, number: u64) -> ChaCha8Rng {
     rng
 }
 
-/// State of a process that only the simulator needs.
+/// Per-process state that only the simulator needs.
 struct Slot<A> {
     app: A,
-    /// Tasks of a process that runs a program.
+    /// The process's tasks, if it runs a program.
     tasks: Option<Tasks>,
     rng: ChaCha8Rng,
-    /// Timer of the application, on the host's clock.
+    /// The application's timer, on the host's clock.
     timer: Option<Instant>,
     /// Datagrams that arrived while the process was paused or busy.
     inbox: VecDeque<InFlight>,
-    /// Number of parked datagrams that the process has handled since the last timer.
+    /// Number of datagrams from `inbox` that the process has handled since the node's timer last fired.
     batch: usize,
-    /// End of the work on the last input. Each input takes `cost`.
+    /// When the process finishes handling its last input.
     busy_until: Instant,
+    /// The time that each input takes to handle.
     cost: Duration,
-    /// Whether the application takes messages, see [`Sim::set_reading`].
+    /// Whether the application reads messages. See [`Sim::set_reading`].
     reading: bool,
-    /// Whether a fault stops the application from taking messages.
+    /// Whether a fault stops the application from reading messages.
     unread: bool,
-    /// Whether [`Sim::pause`] stopped the process. Faults pause it independently of this.
+    /// Whether [`Sim::pause`] paused the process. Faults pause it independently of this.
     paused_by_test: bool,
-    /// Its call to the witness, and the answer that it has not taken yet.
+    /// The process's call to the witness, and the answers that it has not taken yet.
     mailbox: witness::Mailbox,
+    /// The time of the process's valid entry in `Sim::timers`.
     armed_at: Option<Instant>,
+    /// See [`Sim::wakes`].
     wakes: u64,
 }
 
@@ -102,6 +107,29 @@ impl<A> Slot<A> {
     const fn reads(&self) -> bool {
         self.reading && !self.unread
     }
+}
+
+/// The time of the next event from each source, or [`Instant::FAR_FUTURE`] if the source has none.
+struct DueTimes {
+    agenda: Instant,
+    /// The tasks outside all processes.
+    external: Instant,
+    datagram: Instant,
+    /// The timers of all processes.
+    timer: Instant,
+}
+
+impl DueTimes {
+    fn earliest(&self) -> Instant {
+        self.agenda.min(self.external).min(self.datagram).min(self.timer)
+    }
+}
+
+/// Whether a datagram is being sent or received.
+#[derive(Clone, Copy)]
+enum Direction {
+    Sent,
+    Received,
 }
 
 /// A cluster of simulated hosts in virtual time. Each process has a node and an application `A`.
@@ -116,19 +144,23 @@ pub struct Sim<A: App = Recorder> {
     dns: Dns,
     witness: witness::Witness,
     crypto: Crypto,
-    /// Whether each process starts at a new address, and the name of the cluster has the addresses of all members.
+    /// Whether each process starts at a new address, like a pod, and the cluster's name resolves to all
+    /// members.
     has_pods: bool,
     slots: Vec<Slot<A>>,
     factory: Box<dyn FnMut(Host) -> A>,
     /// Returns the config with which a process starts on a host.
     template: Box<dyn Fn(Host) -> Config>,
+    /// The config of the next process on each host.
     configs: Vec<Config>,
-    /// Timers of the processes, earliest first. An entry is ignored if it differs from `armed_at` of its process.
+    /// The processes' timers, earliest first. An entry is stale, and ignored, if it differs from its
+    /// process's `armed_at`.
     timers: BinaryHeap<Reverse<(Instant, NodeIndex)>>,
     agenda: Agenda,
     hints: Option<hints::Hints>,
     observers: Vec<Box<dyn Observer>>,
     violations: Vec<Violation>,
+    /// Whether violations are collected instead of causing a panic.
     collect: bool,
     covered: BTreeMap<&'static str, u64>,
     fault_counts: BTreeMap<&'static str, u64>,
@@ -138,25 +170,25 @@ pub struct Sim<A: App = Recorder> {
     buf: Vec<u8>,
     journal: Vec<Entry>,
     hub: Arc<Hub>,
-    /// Program of all hosts that have none of their own. With `None`, these hosts run an application.
+    /// The default program, for hosts that have no entry in `programs`. If `None`, they run an application.
     program: Option<Program>,
     programs: BTreeMap<Host, Program>,
-    /// Tasks outside of all processes.
+    /// Tasks outside all processes.
     external_tasks: Option<Tasks>,
-    /// End of the current work of these tasks.
+    /// Until when the external tasks are busy.
     external_busy_until: Instant,
     /// Whether each process that runs a program has a tokio runtime.
     has_tokio: bool,
     /// Time from the stop signal until a platform kills a process. `None` without a platform.
     stop_timeout: Option<Duration>,
-    /// The values of [`Env::shared`](crate::Env::shared). This field is the last, because the `Drop` code of tasks may use
-    /// them.
+    /// The values of [`Env::shared`](crate::Env::shared). This field must come last, because the `Drop` code
+    /// of tasks may use them.
     _shared: Arc<SharedValues>,
 }
 
 impl Sim<Recorder> {
-    /// Creates a simulation without hosts, as [`Builder`] does. A test starts the nodes that it needs. All random choices
-    /// are drawn from `seed`.
+    /// Creates a simulation without hosts, with the defaults of [`Builder`]. The test starts the nodes that
+    /// it needs. All random choices are drawn from `seed`.
     pub fn new(seed: u64) -> Self {
         Self::builder().seed(seed).build()
     }
@@ -171,7 +203,7 @@ impl Sim<Recorder> {
         &self.app(index).events
     }
 
-    /// Returns all messages that the application of a process has taken so far, with their true times.
+    /// Returns all messages that a process's application has read so far, with their true times.
     pub fn messages(&self, index: NodeIndex) -> &[(Instant, quorate_core::Message)] {
         &self.app(index).messages
     }
@@ -188,7 +220,7 @@ impl<A: App> Sim<A> {
         self.world.now
     }
 
-    /// Returns how many datagrams were delivered and how many timers fired so far, in total.
+    /// Returns the number of datagrams delivered plus timers fired so far.
     pub const fn handled(&self) -> u64 {
         self.handled
     }
@@ -203,8 +235,8 @@ impl<A: App> Sim<A> {
         &self.violations
     }
 
-    /// Returns how often [`Cx::cover`](crate::Cx::cover) and [`Env::cover`](crate::Env::cover) were called so far, by
-    /// name.
+    /// Returns how often [`Cx::cover`](crate::Cx::cover) and [`Env::cover`](crate::Env::cover) were called so
+    /// far, by name.
     pub const fn coverage(&self) -> &BTreeMap<&'static str, u64> {
         &self.covered
     }
@@ -233,7 +265,7 @@ impl<A: App> Sim<A> {
         &self.fault_counts
     }
 
-    /// Reports a violation that was found from outside, for example by a test. `source` names its source.
+    /// Reports a violation found outside the simulator, for example by a test. `source` names who found it.
     ///
     /// # Panics
     /// Unless violations are collected.
@@ -247,8 +279,8 @@ impl<A: App> Sim<A> {
         while self.step(end) {}
     }
 
-    /// Runs until `done` returns true, for at most `limit` of true time. Returns whether it did. `done` is called
-    /// before each event.
+    /// Runs until `done` returns true, for at most `limit` of true time. Returns whether it did. `done` is
+    /// called before each event.
     pub fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.world.now + limit;
         loop {
@@ -261,57 +293,72 @@ impl<A: App> Sim<A> {
         }
     }
 
-    /// Executes the next event if it is due at `end` (true time) or before. Otherwise, moves the time to `end` and
-    /// returns false. After a collected violation, does nothing and returns false.
+    /// Executes the next event, if it is due by the true time `end`. Otherwise, advances the time to `end`
+    /// and returns false. Once a violation has been collected, does nothing and returns false.
     ///
-    /// At the same instant, the order is: tasks that can continue, faults and other scheduled actions, timers outside
-    /// of all processes, datagrams, timers of processes.
+    /// Events at the same instant run in this order: ready tasks, faults and other scheduled actions, timers
+    /// outside all processes, datagrams, and process timers.
     pub fn step(&mut self, end: Instant) -> bool {
         if !self.violations.is_empty() {
             return false;
         }
+
+        // Time does not pass while any task is ready.
         if let Some(turn) = self.hub.pop() {
             self.take_turn(turn);
             return true;
         }
-        let [agenda, external, datagram, timer] = self.due();
-        let next = datagram.min(timer).min(agenda).min(external);
+
+        let due = self.due();
+        let next = due.earliest();
         if next > end {
             self.world.advance(end);
             return false;
         }
+
         self.world.advance(next);
-        if agenda == next {
+        if due.agenda == next {
             self.run_next_action();
-        } else if external == next {
+        } else if due.external == next {
             self.run_external_tasks();
-        } else if datagram == next {
+        } else if due.datagram == next {
             if let Some(in_flight) = self.network.take() {
                 self.arrive(in_flight);
             }
-        } else if let Some(Reverse((at, index))) = self.timers.pop()
-            && self.slots[index.0].armed_at == Some(at)
-        {
-            self.slots[index.0].armed_at = None;
-            self.run_due(index);
+        } else {
+            self.fire_next_timer();
         }
         true
     }
 
-    /// Returns when the next event is due on the agenda, outside of all processes, on the network, and for the timers
-    /// of processes.
-    fn due(&self) -> [Instant; 4] {
-        [
-            self.agenda.next_at(),
-            self.external_due(),
-            self.network.next_at().unwrap_or(Instant::FAR_FUTURE),
-            self.timers
-                .peek()
-                .map_or(Instant::FAR_FUTURE, |Reverse((at, _))| *at),
-        ]
+    fn fire_next_timer(&mut self) {
+        let Some(Reverse((at, index))) = self.timers.pop() else {
+            return;
+        };
+
+        // Re-arming a timer leaves its old entry in the heap.
+        let slot = &mut self.slots[index.0];
+        if slot.armed_at == Some(at) {
+            slot.armed_at = None;
+            self.run_due(index);
+        }
     }
 
-    /// Ends the run: every observer checks the final state. Call this after the cluster had time to recover.
+    /// Returns when each source has its next event.
+    fn due(&self) -> DueTimes {
+        DueTimes {
+            agenda: self.agenda.next_at(),
+            external: self.external_due(),
+            datagram: self.network.next_at().unwrap_or(Instant::FAR_FUTURE),
+            timer: self
+                .timers
+                .peek()
+                .map_or(Instant::FAR_FUTURE, |Reverse((at, _))| *at),
+        }
+    }
+
+    /// Ends the run: every observer checks the final state. Call this after the cluster has had time to
+    /// recover.
     pub fn finish(&mut self) {
         for i in 0..self.observers.len() {
             let observer = &mut self.observers[i];
@@ -331,6 +378,7 @@ impl<A: App> Sim<A> {
         log::enter(self.seed, host, self.world.elapsed())
     }
 
+    /// Reports an event to all observers.
     pub(crate) fn notify(&mut self, sim_event: &SimEvent<'_>) {
         for i in 0..self.observers.len() {
             let observer = &mut self.observers[i];
@@ -341,12 +389,12 @@ impl<A: App> Sim<A> {
         }
     }
 
-    /// # Panics
-    /// Unless violations are collected.
+    /// Records a violation if violations are collected, and panics otherwise.
     fn report_violation(&mut self, source: &'static str, message: String) {
         let at = self.world.elapsed();
         #[cfg(feature = "checkers")]
         let message = crate::checkers::rules::with_hosts(&self.world, message);
+
         let violation = Violation { message, source, at };
         assert!(self.collect, "seed {:#x}: {violation}", self.seed);
         self.violations.push(violation);
@@ -355,26 +403,37 @@ impl<A: App> Sim<A> {
     /// Delivers a datagram. If its receiver is paused or busy, the datagram waits.
     fn arrive(&mut self, in_flight: InFlight) {
         let receiver = self.world.process_at(in_flight.datagram.to);
-        let receiver = receiver.filter(|&index| self.world.process(index).ended.is_none());
-        self.draw_hint(&in_flight.datagram, receiver.is_none());
-        let Some(index) = receiver else {
-            return self.undelivered(in_flight);
+        let Some(index) = receiver.filter(|&index| self.is_running(index)) else {
+            self.draw_hint(&in_flight.datagram, Destination::Dead);
+            self.undelivered(in_flight);
+            return;
         };
+        self.draw_hint(&in_flight.datagram, Destination::Alive);
+
         if self.world.process(index).is_driven() {
-            return self.push_to_socket(index, in_flight);
+            self.push_to_socket(index, in_flight);
+            return;
         }
-        let slot = &mut self.slots[index.0];
-        let waits = self.world.processes[index.0].paused.is_some()
-            || self.world.now < slot.busy_until
-            || !slot.inbox.is_empty();
-        if !waits {
-            return self.deliver(index, in_flight);
+
+        // The datagram must not overtake those that are already waiting.
+        let must_wait = self.is_blocked(index) || !self.slots[index.0].inbox.is_empty();
+        if !must_wait {
+            self.deliver(index, in_flight);
+            return;
         }
-        if slot.inbox.len() >= SOCKET_BUFFER {
-            return self.undelivered(in_flight);
+
+        let inbox = &mut self.slots[index.0].inbox;
+        if inbox.len() >= SOCKET_BUFFER {
+            self.undelivered(in_flight);
+            return;
         }
-        slot.inbox.push_back(in_flight);
+        inbox.push_back(in_flight);
         self.rearm(index);
+    }
+
+    /// Returns whether a process is paused or busy.
+    fn is_blocked(&self, index: NodeIndex) -> bool {
+        self.world.process(index).paused.is_some() || self.world.now < self.slots[index.0].busy_until
     }
 
     fn undelivered(&mut self, in_flight: InFlight) {
@@ -384,6 +443,7 @@ impl<A: App> Sim<A> {
         self.network.recycle(in_flight.payload);
     }
 
+    /// Passes a datagram to a node that has no driver.
     fn deliver(&mut self, index: NodeIndex, mut in_flight: InFlight) {
         let _span = self.enter_span(index);
         let process = &mut self.world.processes[index.0];
@@ -391,10 +451,12 @@ impl<A: App> Sim<A> {
         let Some(node) = process.node_mut() else {
             return;
         };
+
         let local = self.world.hosts[host.0].clock.read(self.world.now);
-        let before = opened(node.stats());
+        let before = node.stats().datagrams_opened;
         node.handle_datagram(local, in_flight.datagram.from, &mut in_flight.payload);
-        let opened = opened(node.stats()) > before;
+        let opened = node.stats().datagrams_opened > before;
+
         self.report_arrival(index, in_flight, opened);
         self.flush(index);
     }
@@ -405,40 +467,46 @@ impl<A: App> Sim<A> {
         let received_before = self.arrivals.insert(in_flight.datagram.number, index);
         slot.busy_until = self.world.now + slot.cost;
         self.handled += 1;
+
         self.notify(&SimEvent::Arrived {
             node: index,
             datagram: &in_flight.datagram,
             received_before,
             opened,
         });
-        if let Some(sender) = in_flight.datagram.sender.filter(|_| opened) {
-            self.report_frames(sender, index, &in_flight.payload, false);
+        if opened && let Some(sender) = in_flight.datagram.sender {
+            self.report_frames(sender, index, &in_flight.payload, Direction::Received);
         }
+
         self.network.recycle(in_flight.payload);
     }
 
-    /// Reports the frames of consensus and locks that a process has written or read, but not those that it relays.
-    fn report_frames(&mut self, from: NodeIndex, to: NodeIndex, datagram: &[u8], is_sent: bool) {
+    /// Reports the consensus and lock frames that a process has written or read, except those that it only
+    /// relays.
+    fn report_frames(&mut self, from: NodeIndex, to: NodeIndex, datagram: &[u8], direction: Direction) {
         if self.observers.is_empty() {
             return;
         }
-        let (from_id, to_id) = (self.id(from), self.id(to));
+
+        let from_id = self.id(from);
+        let to_id = self.id(to);
         for (kind, body) in tap::frames(datagram) {
-            match &Content::read(from_id, to_id, kind, body) {
-                Some(content) if is_sent && content.ends().0 == from_id => {
+            let Some(content) = &Content::read(from_id, to_id, kind, body) else {
+                continue;
+            };
+
+            let (author, addressee) = content.ends();
+            match direction {
+                Direction::Sent if author == from_id => {
                     self.notify(&SimEvent::FrameSent { node: from, content });
                 }
-                Some(content) if !is_sent && content.ends().1 == to_id => {
+                Direction::Received if addressee == to_id => {
                     self.notify(&SimEvent::FrameReceived { node: to, content });
                 }
                 _ => {}
             }
         }
     }
-}
-
-fn opened(stats: &Stats) -> u64 {
-    stats.datagrams_opened
 }
 
 impl RandomStreams {

@@ -6,24 +6,32 @@ use std::collections::BTreeSet;
 /// The receivers of all datagrams. Its size does not depend on the number of processes.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
-    /// The first receiver, counted from 1, by the number of the datagram. 0 stands for none.
+    /// The first receiver of each datagram, indexed by datagram number. Receivers count from 1, and 0 means
+    /// none.
     first: Vec<u32>,
-    /// Further receivers, which only replays and changes of address cause.
+    /// Any further receivers, which only replays and address changes cause.
     others: BTreeSet<(u64, NodeIndex)>,
 }
 
 impl Arrivals {
     /// Records an arrival. Returns whether the process had received this datagram before.
     pub(super) fn insert(&mut self, number: u64, process: NodeIndex) -> bool {
-        let (place, receiver) = (number as usize, process.0 as u32 + 1);
-        if self.first.len() <= place {
-            self.first.resize(place + 1024, 0);
+        let index = number as usize;
+        let receiver = process.0 as u32 + 1;
+        if self.first.len() <= index {
+            self.first.resize(index + 1024, 0);
         }
-        if self.first[place] == 0 {
-            self.first[place] = receiver;
+
+        if self.first[index] == 0 {
+            self.first[index] = receiver;
             return false;
         }
-        self.first[place] == receiver || !self.others.insert((number, process))
+        if self.first[index] == receiver {
+            return true;
+        }
+
+        let is_new = self.others.insert((number, process));
+        !is_new
     }
 }
 

@@ -27,8 +27,8 @@ const SMALL_MESSAGE: usize = 64 << 10;
 
 type Adjust = Box<dyn Fn(Host, Config) -> Config>;
 
-/// Settings of a [`Sim`]. By default: seed 0, no hosts, a quiet network, no faults, and a violation panics.
-/// With the feature `checkers`, all checkers are on.
+/// Configures a [`Sim`]. The defaults are seed 0, no hosts, a quiet network, no faults, and a panic on any
+/// violation. With the `checkers` feature, all checkers are on.
 #[must_use]
 pub struct Builder {
     schedule: Schedule,
@@ -75,28 +75,28 @@ impl Builder {
         self
     }
 
-    /// Starts members on this number of hosts, at most 64, within the first 300 ms. They find each other.
+    /// Starts members on this many hosts, at most 64. They start within the first 300 ms and find each other.
     pub const fn hosts(mut self, hosts: usize) -> Self {
         self.schedule.hosts = hosts;
         self
     }
 
-    /// Runs this schedule: its seed, hosts and faults. Its load runs only with the application `Users`.
+    /// Runs this schedule: its seed, hosts and faults. Its load runs only with the `Users` application.
     ///
-    /// A schedule without hosts (`hosts` is 0) is allowed here. The test then starts the nodes that it needs, and
-    /// faults can name no host other than 0.
+    /// A schedule without hosts (`hosts` is 0) is allowed here. The test then starts the nodes that it needs,
+    /// and faults can name no host other than 0.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.schedule = schedule;
         self
     }
 
-    /// Adjusts the config of members. `adjust` receives the host, and the config that follows from the schedule.
+    /// Adjusts each member's config. `adjust` receives the host and the config derived from the schedule.
     pub fn config(mut self, adjust: impl Fn(Host, Config) -> Config + 'static) -> Self {
         self.adjust = Box::new(adjust);
         self
     }
 
-    /// Sets how datagrams travel while no fault changes it.
+    /// Sets the baseline network conditions, which apply unless a fault overrides them.
     pub const fn link(mut self, link: Link) -> Self {
         self.link = link;
         self
@@ -119,14 +119,14 @@ impl Builder {
         self
     }
 
-    /// Stores a violation and stops the run, instead of a panic. See [`Sim::violations`].
+    /// Makes a violation stop the run instead of panicking. [`Sim::violations`] then returns it.
     pub const fn collect_violations(mut self) -> Self {
         self.collect = true;
         self
     }
 
-    /// Runs a program on every host of the schedule, and on hosts that faults add. Each process that starts there calls
-    /// `program` again. See [`Sim::node`].
+    /// Runs a program on every host of the schedule, and on hosts that faults add. Each process that starts
+    /// there calls `program` again. See [`Sim::node`].
     pub fn program<F>(mut self, program: impl Fn(Cluster, Env) -> F + 'static) -> Self
     where
         F: Future<Output = ()> + 'static,
@@ -135,15 +135,15 @@ impl Builder {
         self
     }
 
-    /// Sets whether each process that runs a program has a tokio runtime, as in [`simulate`](crate::simulate). Default
-    /// `false`, because such a process wakes up in each millisecond.
+    /// Sets whether each process that runs a program has a tokio runtime, as in
+    /// [`simulate`](crate::simulate). Defaults to `false`, because such a process wakes up every millisecond.
     pub const fn tokio(mut self, has_tokio: bool) -> Self {
         self.has_tokio = has_tokio;
         self
     }
 
-    /// Lets a platform stop the processes: it kills a process that has no handler for the stop signal, or that still runs
-    /// after `stop_timeout`.
+    /// Lets a platform stop the processes: it kills a process that has no handler for the stop signal, or
+    /// that still runs after `stop_timeout`.
     pub(crate) const fn platform(mut self, stop_timeout: Duration) -> Self {
         self.stop_timeout = Some(stop_timeout);
         self
@@ -152,7 +152,7 @@ impl Builder {
     /// Builds a simulation whose applications record all events and messages.
     ///
     /// # Panics
-    /// As [`Builder::build_with`].
+    /// The same as [`Builder::build_with`].
     pub fn build(self) -> Sim<Recorder> {
         self.build_with(|_| Recorder::default())
     }
@@ -160,7 +160,7 @@ impl Builder {
     /// Builds a simulation with your own application. `app` is called for each process that starts.
     ///
     /// # Panics
-    /// If the schedule is not valid ([`Schedule::validate`]). Here, it may have no hosts.
+    /// If the schedule fails [`Schedule::validate`], except that it may have no hosts.
     pub fn build_with<A: App>(self, app: impl FnMut(Host) -> A + 'static) -> Sim<A> {
         let Self {
             mut schedule,
@@ -174,41 +174,29 @@ impl Builder {
             has_tokio,
             stop_timeout,
         } = self;
+
         // Without hosts, the test starts its own. All other fields still have to be valid.
         let hosts = schedule.hosts;
         schedule.hosts = hosts.max(1);
         schedule.expect_valid();
         schedule.hosts = hosts;
+
         #[cfg(feature = "checkers")]
-        let observers = match checkers {
-            true => observers.into_iter().chain(crate::checkers::all()).collect(),
-            false => observers,
+        let observers = if checkers {
+            observers.into_iter().chain(crate::checkers::all()).collect()
+        } else {
+            observers
         };
+
         let seed = schedule.seed;
-        let mut network = Network::new(RandomStreams::new(seed));
-        network.link = link;
-        network.members = schedule.hosts;
-        if schedule
-            .faults
-            .iter()
-            .any(|fault| matches!(fault.kind, FaultKind::Replay { .. }))
-        {
-            network.capture(RECORDED);
-        }
-        let mut agenda = Agenda::default();
-        let mut starts = stream(seed, Purpose::Start as u64);
-        for host in (0..schedule.hosts).map(Host) {
-            let within = STARTS_WITHIN.as_nanos() as u64;
-            let after = Duration::from_nanos(below(&mut starts, within));
-            agenda.start(START + after, host);
-        }
-        for &fault in &schedule.faults {
-            agenda.fault(fault);
-        }
-        let (crypto, has_pods) = (schedule.crypto, schedule.witness && schedule.by_name);
+        let crypto = schedule.crypto;
+        let has_pods = schedule.witness && schedule.by_name;
+        let network = new_network(&schedule, link);
+        let agenda = new_agenda(&schedule);
         let hints = super::hints::Hints::of(&schedule);
         let template = move |host| adjust(host, member_config(&schedule, host));
         let shared = Arc::<SharedValues>::default();
+
         let mut sim = Sim {
             seed,
             world: World::new(),
@@ -244,6 +232,7 @@ impl Builder {
             stop_timeout,
             _shared: shared,
         };
+
         for host in (0..hosts).map(Host) {
             let config = (sim.template)(host);
             sim.add_host(config);
@@ -252,28 +241,61 @@ impl Builder {
     }
 }
 
-/// Returns the config that follows from a schedule for the member on a host.
+/// Creates the network for a schedule. It records datagrams if a fault will replay them.
+fn new_network(schedule: &Schedule, link: Link) -> Network {
+    let mut network = Network::new(RandomStreams::new(schedule.seed));
+    network.link = link;
+    network.members = schedule.hosts;
+
+    let has_replay = schedule
+        .faults
+        .iter()
+        .any(|fault| matches!(fault.kind, FaultKind::Replay { .. }));
+    if has_replay {
+        network.capture(RECORDED);
+    }
+    network
+}
+
+/// Creates an agenda with the first start on each host, and the schedule's faults.
+fn new_agenda(schedule: &Schedule) -> Agenda {
+    let mut agenda = Agenda::default();
+
+    let mut rng = stream(schedule.seed, Purpose::Start as u64);
+    let within = STARTS_WITHIN.as_nanos() as u64;
+    for host in (0..schedule.hosts).map(Host) {
+        let after = Duration::from_nanos(below(&mut rng, within));
+        agenda.start(START + after, host);
+    }
+
+    for &fault in &schedule.faults {
+        agenda.fault(fault);
+    }
+    agenda
+}
+
+/// Derives the config of the member on a host from a schedule.
 fn member_config(schedule: &Schedule, host: Host) -> Config {
-    // Names and metadata differ, so that a mix-up of members has a visible effect.
+    // Give each host its own name and metadata, so that mixing up members has a visible effect.
     let mut config = crate::config()
         .max_ttl(schedule.max_ttl)
         .name(name(schedule, host.0))
         .metadata(vec![host.0 as u8; host.0 * 37 % 200]);
-    let (size, first_observer) = (
-        usize::from(schedule.cluster_size),
-        schedule.hosts.saturating_sub(schedule.observers),
-    );
+
+    let size = usize::from(schedule.cluster_size);
+    let first_observer = schedule.hosts.saturating_sub(schedule.observers);
     if schedule.witness {
         config = config.locks(Locks::witness(WITNESS));
     } else if schedule.voters && size > 0 {
         config = config.locks(Locks::voters((0..size).map(|host| name(schedule, host))));
         if host.0 < first_observer {
-            // Surplus voters have the name of another voter.
+            // Surplus voters reuse another voter's name.
             config = config.name(name(schedule, host.0 % size));
         }
     } else if size > 0 {
         config = config.locks(Locks::cluster_size(schedule.cluster_size));
     }
+
     if schedule.fast {
         config = config.local();
     }
@@ -285,6 +307,7 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
     if schedule.small && schedule.cluster_size > 1 {
         config = config.tune(|tuning| tuning.log_entries(64_usize));
     }
+
     let has_seeds = schedule.seeds || !schedule.witness;
     if has_seeds && schedule.by_name {
         config = config.seed(CLUSTER);
@@ -293,12 +316,14 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
             config = config.seed(home_of(first).to_string());
         }
     }
+
     if (first_observer..schedule.hosts).contains(&host.0) {
         config = config.role(Role::Observer);
     }
     config
 }
 
+/// Returns a host's node name. With small limits, it is padded to the maximum length.
 fn name(schedule: &Schedule, host: usize) -> String {
     let digits = if schedule.small {
         MAX_NAME - "host ".len()
@@ -326,9 +351,9 @@ fn with_small_limits(config: Config) -> Config {
         })
         .max_waiters(8_u32)
         .max_locks(64_u32)
-        // A node that has been alone for a quarter of this timeout forgets its former members. The timeout is longer
-        // than any drawn delay of a datagram (at most 50 s). Otherwise, a late datagram could bring a departed member
-        // back.
+        // A node that has been alone for a quarter of this timeout forgets its former members. The timeout is
+        // longer than any drawn delay of a datagram (at most 50 s). Otherwise, a late datagram could bring a
+        // departed member back.
         .tune(|tuning| tuning.tombstone_timeout(Duration::from_secs(60)))
 }
 

@@ -1,4 +1,4 @@
-//! Methods with which a test controls the network directly.
+//! Methods that let a test control the network directly.
 
 use super::Sim;
 use crate::app::App;
@@ -18,20 +18,20 @@ impl<A: App> Sim<A> {
         });
     }
 
-    /// Returns how datagrams travel while no fault changes it.
+    /// Returns the baseline network conditions, which apply unless a fault overrides them.
     pub const fn link(&self) -> Link {
         self.network.link
     }
 
-    /// Sets how datagrams travel from now on, while no fault changes it.
+    /// Changes the baseline network conditions, which apply unless a fault overrides them.
     pub fn set_link(&mut self, link: Link) {
         self.network.link = link;
     }
 
-    /// Makes a name resolve to these addresses. Without addresses, its resolution fails.
+    /// Makes a name resolve to these addresses. If `addrs` is empty, lookups fail.
     ///
-    /// The simulator itself sets two kinds of names: `cluster.sim` resolves to all running processes on hosts of the
-    /// schedule, and `host-3.sim` to the fourth host.
+    /// The simulator itself sets two kinds of names: `cluster.sim` resolves to all running processes on hosts
+    /// of the schedule, and `host-3.sim` to the fourth host.
     pub fn set_dns(&mut self, name: &str, addrs: &[SocketAddr]) {
         self.dns.set(name, addrs);
     }
@@ -41,13 +41,15 @@ impl<A: App> Sim<A> {
         self.crypto = crypto;
     }
 
-    /// Cuts the link between the current addresses of two processes, in both directions. [`Sim::heal`] opens it.
+    /// Cuts the link between the current addresses of two processes, in both directions. [`Sim::heal`]
+    /// restores it.
     pub fn cut(&mut self, a: NodeIndex, b: NodeIndex) {
         self.cut_one_way(a, b);
         self.cut_one_way(b, a);
     }
 
-    /// Cuts the link from the current address of one process to that of another. The opposite direction stays open.
+    /// Cuts the link from the current address of one process to that of another. The opposite direction stays
+    /// open.
     pub fn cut_one_way(&mut self, from: NodeIndex, to: NodeIndex) {
         self.network.cut(self.addr(from), self.addr(to));
     }
@@ -71,10 +73,10 @@ impl<A: App> Sim<A> {
         self.network.captured()
     }
 
-    /// Delivers a forged datagram to a process at once, with `from` as its source address.
+    /// Delivers a forged datagram to a process immediately, with `from` as its source address.
     pub fn inject_datagram(&mut self, index: NodeIndex, from: SocketAddr, payload: &[u8]) {
         let datagram = Datagram {
-            number: self.network.number(),
+            number: self.network.next_number(),
             sender: None,
             recipient: None,
             from,
@@ -86,7 +88,7 @@ impl<A: App> Sim<A> {
         self.hand_over(datagram, payload);
     }
 
-    /// Delivers a recorded datagram to a process at once, with `from` as its source address.
+    /// Delivers a recorded datagram to a process immediately, with `from` as its source address.
     pub fn replay(&mut self, index: NodeIndex, from: SocketAddr, recorded: &Captured) {
         let datagram = Datagram {
             from,
@@ -97,6 +99,7 @@ impl<A: App> Sim<A> {
         self.hand_over(datagram, &recorded.payload);
     }
 
+    /// Delivers a datagram immediately, bypassing the network's delays and faults.
     fn hand_over(&mut self, datagram: Datagram, payload: &[u8]) {
         let in_flight = self.network.make(self.world.now, datagram, payload);
         let fate = Fate::Arrives(self.world.now);

@@ -1,8 +1,8 @@
-//! Code that runs outside of all processes.
+//! Code that runs outside all processes.
 
 use super::{Purpose, Sim, stream};
 use crate::app::{App, Idle};
-use crate::program::{self, Env, Tasks};
+use crate::program::{Env, TaskContext, Tasks};
 use crate::report::panic_message;
 use crate::schedule::{Crypto, Schedule};
 use quorate_core::{Duration, Instant};
@@ -14,9 +14,9 @@ use std::task::{Context, Poll, Waker};
 /// Maximum duration of [`Sim::block_on`], in true time.
 const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
 
-/// Runs a future in a simulation of its own, with a healthy network and the real cryptography. The future belongs to no
-/// node. It starts the nodes that it needs with [`Env::start`]. All random choices are drawn from `seed`. With the feature
-/// `checkers`, all checkers are on.
+/// Runs a future in its own simulation, with a healthy network and real cryptography. The future belongs to
+/// no node, and starts the nodes that it needs with [`Env::start`]. All random choices are drawn from `seed`.
+/// With the `checkers` feature, all checkers are on.
 ///
 /// ```
 /// use quorate_sim::{Env, block_on, config};
@@ -24,7 +24,8 @@ const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
 /// let members = block_on(7, async {
 ///     let env = Env::current();
 ///     let first = env.start(config()).await.expect("the settings are right");
-///     let second = env.start(config().seed(first.local_addr().to_string())).await.expect("these too");
+///     let seed = first.local_addr().to_string();
+///     let second = env.start(config().seed(seed)).await.expect("these too");
 ///     second.ready().await.expect("it runs");
 ///     second.members().len()
 /// });
@@ -32,7 +33,7 @@ const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
 /// ```
 ///
 /// # Panics
-/// As [`Sim::block_on`].
+/// The same as [`Sim::block_on`].
 pub fn block_on<F: Future>(seed: u64, future: F) -> F::Output {
     let schedule = Schedule {
         crypto: Crypto::Real,
@@ -45,46 +46,57 @@ pub fn block_on<F: Future>(seed: u64, future: F) -> F::Output {
 }
 
 impl<A: App> Sim<A> {
-    /// Runs a future outside of all processes until it is done, while the simulation continues. In the future,
-    /// [`Env::current`] returns an environment without a host, whose clock is right. The future has no tokio runtime.
+    /// Runs a future outside all processes until it is done, while the simulation continues. In the future,
+    /// [`Env::current`] returns an environment without a host, whose clock shows the true time. The future
+    /// has no tokio runtime.
     ///
     /// # Panics
-    /// If the future panics, if there is a violation, if nothing is left that could wake the future, or if it is not
-    /// done after two hours of true time.
+    /// If the future panics, if there is a violation, if nothing is left that could wake the future, or if it
+    /// is not done after two hours of true time.
     pub fn block_on<F: Future>(&mut self, future: F) -> F::Output {
         let env = match &self.external_tasks {
             Some(tasks) => tasks.env.clone(),
             None => {
                 let env = self.new_external_env();
-                self.external_tasks.insert(Tasks::new(env, None)).env.clone()
+                self.external_tasks = Some(Tasks::new(env.clone(), None));
+                env
             }
         };
+
+        // The future need not be `'static`, so it can't be stored with the other tasks. It still gets its
+        // turns from the same queue.
         let (own_turn, wakeup) = env.next_task();
         let waker = Waker::from(Arc::clone(&wakeup));
         let mut future = pin!(future);
         let end = self.world.now + MAX_BLOCK_ON;
+
         loop {
-            match self.hub.pop() {
-                Some(turn) if turn == own_turn => {
-                    if self.postpone(turn) {
-                        continue;
-                    }
-                    self.count_turns(turn, 1);
-                    wakeup.begin_turn();
-                    fastrand::seed(self.trace.value());
-                    let mut cx = Context::from_waker(&waker);
-                    let (polled, spawned) = program::Context::enter(&env, || future.as_mut().poll(&mut cx));
-                    self.add_tasks(spawned);
-                    self.process_hub();
-                    match polled {
-                        Ok(Poll::Ready(output)) => return output,
-                        Ok(Poll::Pending) => {}
-                        Err(panic) => resume_unwind(panic),
-                    }
+            let Some(turn) = self.hub.pop() else {
+                if !self.step(end) {
+                    self.panic_unfinished();
                 }
-                Some(turn) => self.take_turn(turn),
-                None if self.step(end) => {}
-                None => self.panic_unfinished(),
+                continue;
+            };
+            if turn != own_turn {
+                self.take_turn(turn);
+                continue;
+            }
+            if self.postpone(turn) {
+                continue;
+            }
+
+            self.count_turns(turn, 1);
+            wakeup.begin_turn();
+            fastrand::seed(self.trace.value());
+            let mut cx = Context::from_waker(&waker);
+            let outcome = TaskContext::enter(&env, || future.as_mut().poll(&mut cx));
+
+            self.add_tasks(outcome.spawned);
+            self.process_hub();
+            match outcome.result {
+                Ok(Poll::Ready(output)) => return output,
+                Ok(Poll::Pending) => {}
+                Err(panic) => resume_unwind(panic),
             }
         }
     }
@@ -94,7 +106,7 @@ impl<A: App> Sim<A> {
         let seed = self.seed;
         match self.violations.first() {
             Some(violation) => panic!("seed {seed:#x}: {violation}"),
-            None if self.due() == [Instant::FAR_FUTURE; 4] => {
+            None if self.due().earliest() == Instant::FAR_FUTURE => {
                 panic!("seed {seed:#x}: deadlock: the future is not done, and nothing is left to happen")
             }
             None => panic!("seed {seed:#x}: the future is not done after {MAX_BLOCK_ON:?} of the run"),
@@ -103,32 +115,30 @@ impl<A: App> Sim<A> {
 
     fn new_external_env(&self) -> Env {
         let rng = stream(self.seed, Purpose::External as u64);
-        Env::new(
-            None,
-            false,
-            0,
-            self.world.program_clock(None),
-            Arc::clone(&self.hub),
-            rng,
-        )
+        let clock = self.world.program_clock(None);
+        Env::new(None, clock, Arc::clone(&self.hub), rng)
     }
 
-    /// Calls a check outside of all processes. Returns its error, or the message of its panic.
+    /// Calls a check outside all processes. Returns its error, or the message of its panic.
     pub(crate) fn check_outside(&mut self, check: &dyn Fn(Env) -> Option<String>) -> Option<String> {
         let env = self.new_external_env();
-        let (result, _) = program::Context::enter(&env, || check(env.clone()));
+        let result = TaskContext::enter(&env, || check(env.clone())).result;
         self.process_hub();
         result.unwrap_or_else(|panic| Some(panic_message(&*panic)))
     }
 
-    /// Returns when the tasks outside of all processes need their next turn.
+    /// Returns when the tasks outside all processes need their next turn.
     pub(super) fn external_due(&self) -> Instant {
         let Some(tasks) = &self.external_tasks else {
             return Instant::FAR_FUTURE;
         };
-        let busy = tasks.has_postponed().then_some(self.external_busy_until);
-        let due = [busy, tasks.env.next_timer()].into_iter().flatten().min();
-        due.unwrap_or(Instant::FAR_FUTURE)
+
+        let timer = tasks.env.next_timer().unwrap_or(Instant::FAR_FUTURE);
+        if tasks.has_postponed() {
+            timer.min(self.external_busy_until)
+        } else {
+            timer
+        }
     }
 
     pub(super) fn run_external_tasks(&mut self) {
@@ -136,6 +146,7 @@ impl<A: App> Sim<A> {
         let Some(tasks) = &mut self.external_tasks else {
             return;
         };
+
         if !busy {
             for turn in tasks.take_postponed() {
                 self.hub.push(turn);

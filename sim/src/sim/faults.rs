@@ -1,16 +1,18 @@
 //! Faults: their start, their end, and their effects while they last.
 
 use super::Sim;
+use super::processes::Membership;
 use super::witness::InTransit;
 use crate::app::App;
 use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault};
 use crate::frame::FrameType;
 use crate::log;
+use crate::network::Path;
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::random::Random;
 use crate::schedule::MAX_HOSTS;
-use crate::world::{ATTACKER, NodeIndex, START};
+use crate::world::{ATTACKER, NodeIndex, START, home_of};
 use quorate_core::{Config, Duration, Instant, KeyRing, LockMode, Locks, ResolveId, Role, SecretKey, Tuning};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,20 +23,39 @@ const RETRY: Duration = Duration::from_millis(100);
 /// An action that is scheduled for a known time.
 #[derive(Debug)]
 enum ScheduledAction {
-    /// The process of a member starts on its host.
+    /// A member's process starts on its host.
     Start(Host),
     /// A process is killed, unless it has obeyed the stop signal.
     Kill(NodeIndex),
     Begin(Fault),
+    /// The fault with this number ends.
     End(usize),
-    /// One of the steps of a fault that has several.
-    Step(usize, u32),
-    Resolved(NodeIndex, ResolveId, Vec<SocketAddr>),
-    /// A name was resolved for a program.
-    LookupDone(Lookup, Vec<SocketAddr>),
-    Witness(NodeIndex, InTransit),
-    /// A process gets an ICMP error about this destination.
-    Hint(NodeIndex, SocketAddr),
+    /// One step of a multi-step fault.
+    Step {
+        fault: usize,
+        step: u32,
+    },
+    /// A lookup completes for a node without a driver.
+    Resolved {
+        node: NodeIndex,
+        id: ResolveId,
+        addrs: Vec<SocketAddr>,
+    },
+    /// A lookup completes for a program.
+    LookupDone {
+        lookup: Lookup,
+        addrs: Vec<SocketAddr>,
+    },
+    /// A process's call reaches the witness, or the answer reaches the process.
+    Witness {
+        node: NodeIndex,
+        arrival: InTransit,
+    },
+    /// A process gets an ICMP error about the destination `to`.
+    Hint {
+        node: NodeIndex,
+        to: SocketAddr,
+    },
 }
 
 /// A fault in progress.
@@ -49,8 +70,9 @@ struct ActiveFault {
 /// Scheduled actions, and the faults in progress.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
+    /// Ordered by time, and then by the order in which they were added.
     actions: BTreeMap<(Instant, u64), ScheduledAction>,
-    /// Time of the first item.
+    /// The time of the first action, cached.
     next: Option<Instant>,
     action_count: u64,
     /// Faults that wait for their frame.
@@ -60,6 +82,7 @@ pub(super) struct Agenda {
     begun: Vec<Fault>,
     /// Number of rotation steps so far, three for each key.
     rotation: u32,
+    /// Number of unused addresses that have been handed out.
     rebinds: u16,
     /// The `max_ttl` of new processes, if a fault has changed it.
     max_ttl: Option<Duration>,
@@ -73,7 +96,21 @@ impl Agenda {
     fn add(&mut self, at: Instant, action: ScheduledAction) {
         self.action_count += 1;
         self.actions.insert((at, self.action_count), action);
+        self.update_next();
+    }
+
+    fn update_next(&mut self) {
         self.next = self.actions.keys().next().map(|&(at, _)| at);
+    }
+
+    /// Schedules `count` steps of the fault with this number, spread evenly over `duration`.
+    fn add_steps(&mut self, fault: usize, start: Instant, duration: Duration, count: u32) {
+        for step in 0..count {
+            self.add(
+                start + duration / count * step,
+                ScheduledAction::Step { fault, step },
+            );
+        }
     }
 
     pub(super) fn start(&mut self, at: Instant, host: Host) {
@@ -86,8 +123,16 @@ impl Agenda {
 
     /// Returns whether the start of a process is scheduled.
     pub(super) fn has_start(&self) -> bool {
-        let mut actions = self.actions.values();
-        actions.any(|action| matches!(action, ScheduledAction::Start(_)))
+        self.actions
+            .values()
+            .any(|action| matches!(action, ScheduledAction::Start(_)))
+    }
+
+    /// Returns whether the start of a process is scheduled on this host.
+    fn has_start_on(&self, host: Host) -> bool {
+        self.actions
+            .values()
+            .any(|action| matches!(action, ScheduledAction::Start(other) if *other == host))
     }
 
     pub(super) fn fault(&mut self, fault: Fault) {
@@ -95,31 +140,33 @@ impl Agenda {
     }
 
     pub(super) fn resolved(&mut self, at: Instant, node: NodeIndex, id: ResolveId, addrs: Vec<SocketAddr>) {
-        self.add(at, ScheduledAction::Resolved(node, id, addrs));
+        self.add(at, ScheduledAction::Resolved { node, id, addrs });
     }
 
     pub(super) fn lookup_done(&mut self, at: Instant, lookup: Lookup, addrs: Vec<SocketAddr>) {
-        self.add(at, ScheduledAction::LookupDone(lookup, addrs));
+        self.add(at, ScheduledAction::LookupDone { lookup, addrs });
     }
 
     pub(super) fn witness(&mut self, at: Instant, node: NodeIndex, arrival: InTransit) {
-        self.add(at, ScheduledAction::Witness(node, arrival));
+        self.add(at, ScheduledAction::Witness { node, arrival });
     }
 
     pub(super) fn hint(&mut self, at: Instant, node: NodeIndex, to: SocketAddr) {
-        self.add(at, ScheduledAction::Hint(node, to));
+        self.add(at, ScheduledAction::Hint { node, to });
     }
 
     fn take(&mut self) -> Option<ScheduledAction> {
         let action = self.actions.pop_first().map(|(_, action)| action);
-        self.next = self.actions.keys().next().map(|&(at, _)| at);
+        self.update_next();
         action
     }
 
+    /// Returns whether any active fault matches.
     fn any(&self, matches: impl FnMut(&FaultKind) -> bool) -> bool {
         self.active.iter().map(|active| &active.kind).any(matches)
     }
 
+    /// Returns what `select` returns for the latest active fault that it accepts.
     fn last<T>(&self, select: impl FnMut(&FaultKind) -> Option<T>) -> Option<T> {
         self.active
             .iter()
@@ -129,11 +176,13 @@ impl Agenda {
     }
 }
 
-/// Returns the keys after this number of rotation steps. A rotation first accepts the new key, then encrypts with it,
-/// and then removes the old one.
+/// Returns the keys after this number of rotation steps. A rotation first accepts the new key, then encrypts
+/// with it, and then removes the old one.
 fn key_ring(rotation: u32) -> KeyRing {
-    let key = |n: u32| SecretKey::from_bytes([u8::try_from(7 + n % 200).unwrap_or(7); 32]);
-    let (old, new) = (key(rotation / 3), key(rotation / 3 + 1));
+    let key = |number: u32| SecretKey::from_bytes([u8::try_from(7 + number % 200).unwrap_or(7); 32]);
+    let old = key(rotation / 3);
+    let new = key(rotation / 3 + 1);
+
     let keys = match rotation % 3 {
         0 => vec![old],
         1 => vec![old, new],
@@ -149,8 +198,8 @@ impl<A: App> Sim<A> {
         self.begin(Fault::new(at, duration, kind));
     }
 
-    /// Lets a later write of [`Env::may_pause_before`](crate::Env::may_pause_before) pause its process: the first write after a
-    /// random part of the time `within`, counted from the end of the time `after`.
+    /// Arms a pause for [`Env::may_pause_before`](crate::Env::may_pause_before). It strikes the first write
+    /// after a delay of `after` plus a random part of `within`.
     pub(crate) fn aim_at_writes(&self, after: Duration, within: Duration) {
         let mut random = Random::new(self.seed, "aim at writes", self.agenda.begun.len() as u64);
         let at = self.world.now + after + random.millis(0, within.as_millis() as u64);
@@ -158,7 +207,8 @@ impl<A: App> Sim<A> {
     }
 
     pub(super) fn pause_before_write(&mut self, host: Host) {
-        // A new coordinator first waits for the longest lease, and the next holder then needs time for a write.
+        // A new coordinator first waits for the longest lease, and the next holder then needs time for a
+        // write.
         let pause = self.configs[host.0].max_ttl + Duration::from_secs(15);
         self.inject(FaultKind::Pause { host }, pause);
         self.aim_at_writes(pause, pause);
@@ -169,7 +219,7 @@ impl<A: App> Sim<A> {
         let mut addr = self.unused_addr();
         let process = self.world.process(index);
         if process.is_driven() {
-            // The resolver of a program returns no ports, so no seed would lead to another port.
+            // A program's resolver returns no ports, so peers could not find the process on another port.
             addr.set_port(process.addr.port());
         }
         self.rebind(index, addr);
@@ -181,7 +231,7 @@ impl<A: App> Sim<A> {
         SocketAddr::from(([10, 200, high, low], 6000))
     }
 
-    /// Returns how the witness fails for a process now.
+    /// Returns the witness fault that currently affects a process.
     pub(super) fn witness_fault(&self, index: NodeIndex) -> Option<WitnessFault> {
         let host = self.world.process(index).host;
         self.agenda.last(|kind| match *kind {
@@ -190,7 +240,8 @@ impl<A: App> Sim<A> {
         })
     }
 
-    /// Returns the number of the fault whose record a process uses now. `None` stands for the record of the cluster.
+    /// Returns the number of the fault whose record a process currently uses, or `None` if it uses the
+    /// cluster's.
     pub(super) fn other_record(&self, index: NodeIndex) -> Option<usize> {
         let host = self.world.process(index).host;
         let applies = |fault: &&ActiveFault| match fault.kind {
@@ -201,24 +252,27 @@ impl<A: App> Sim<A> {
         self.agenda.active.iter().rfind(applies).map(|fault| fault.number)
     }
 
-    /// Ends all faults, opens all cut links, and drops the faults that have not begun. Hosts get back the processes
-    /// that faults have ended.
+    /// Ends all faults, restores all cut links, and cancels the faults that have not begun. Processes that
+    /// faults have ended are restarted.
     ///
     /// The effects of [`Sim::pause`] and [`Sim::set_link`] remain.
     pub fn heal(&mut self) {
         self.network.restore_all();
+
         self.agenda.aimed.clear();
         self.hub.set_next_pause(None);
         self.agenda.actions.retain(|_, action| {
             !matches!(
                 action,
-                ScheduledAction::Begin(_) | ScheduledAction::End(_) | ScheduledAction::Step(..)
+                ScheduledAction::Begin(_) | ScheduledAction::End(_) | ScheduledAction::Step { .. }
             )
         });
-        self.agenda.next = self.agenda.actions.keys().next().map(|&(at, _)| at);
+        self.agenda.update_next();
+
         while let Some(number) = self.agenda.active.first().map(|active| active.number) {
             self.end_fault(number);
         }
+
         self.world.healed = Some(self.world.now);
         self.notify(&SimEvent::Healed);
     }
@@ -232,25 +286,36 @@ impl<A: App> Sim<A> {
     }
 
     pub(super) fn run_next_action(&mut self) {
-        match self.agenda.take() {
-            Some(ScheduledAction::Start(host)) if self.has_stopping_process(host) => {}
-            Some(ScheduledAction::Kill(node)) => self.crash(node),
-            Some(ScheduledAction::Start(host)) if self.running(host).is_none() && !self.is_down(host) => {
-                self.start_on(host);
-            }
-            // A new process starts only after the old one has left, so that the two never run at the same time.
-            Some(ScheduledAction::Start(host)) if self.is_leaving(host) && !self.is_down(host) => {
-                self.agenda.start(self.world.now + RETRY, host);
-            }
-            Some(ScheduledAction::Begin(fault)) if fault.on.is_some() => self.agenda.aimed.push(fault),
-            Some(ScheduledAction::Begin(fault)) => self.begin(fault),
-            Some(ScheduledAction::End(number)) => self.end_fault(number),
-            Some(ScheduledAction::Step(number, step)) => self.take_step(number, step),
-            Some(ScheduledAction::Resolved(node, id, addrs)) => self.resolved(node, id, &addrs),
-            Some(ScheduledAction::LookupDone(lookup, addrs)) => lookup.complete(&addrs),
-            Some(ScheduledAction::Witness(node, arrival)) => self.on_witness_arrival(node, arrival),
-            Some(ScheduledAction::Hint(node, to)) => self.on_hint(node, to),
-            Some(ScheduledAction::Start(_)) | None => {}
+        let Some(action) = self.agenda.take() else {
+            return;
+        };
+
+        match action {
+            ScheduledAction::Start(host) => self.start_scheduled(host),
+            ScheduledAction::Kill(node) => self.crash(node),
+            ScheduledAction::Begin(fault) if fault.on.is_some() => self.agenda.aimed.push(fault),
+            ScheduledAction::Begin(fault) => self.begin(fault),
+            ScheduledAction::End(number) => self.end_fault(number),
+            ScheduledAction::Step { fault, step } => self.take_step(fault, step),
+            ScheduledAction::Resolved { node, id, addrs } => self.resolved(node, id, &addrs),
+            ScheduledAction::LookupDone { lookup, addrs } => lookup.complete(&addrs),
+            ScheduledAction::Witness { node, arrival } => self.on_witness_arrival(node, arrival),
+            ScheduledAction::Hint { node, to } => self.on_hint(node, to),
+        }
+    }
+
+    /// Carries out a scheduled start, if the host is free.
+    fn start_scheduled(&mut self, host: Host) {
+        // The host gets its process later, when the old one has stopped or the fault ends.
+        if self.has_stopping_process(host) || self.is_down(host) {
+            return;
+        }
+
+        if self.running(host).is_none() {
+            self.start_on(host);
+        } else if self.is_leaving(host) {
+            // Wait until the old process has left, so that the two never run at the same time.
+            self.agenda.start(self.world.now + RETRY, host);
         }
     }
 
@@ -264,20 +329,24 @@ impl<A: App> Sim<A> {
         if self.agenda.aimed.is_empty() {
             return;
         }
-        let [sender, recipient] = [sender, recipient].map(|index| self.world.process(index).host);
-        // A set of hosts cannot name any others.
+
+        // A `HostSet` cannot name hosts beyond `MAX_HOSTS`.
+        let sender = self.world.process(sender).host;
+        let recipient = self.world.process(recipient).host;
         if sender.max(recipient).0 >= MAX_HOSTS {
             return;
         }
+
         let is_due = |fault: &mut Fault| fault.on.is_some_and(&is_sent);
-        for fault in self.agenda.aimed.extract_if(.., is_due).collect::<Vec<_>>() {
+        let due: Vec<_> = self.agenda.aimed.extract_if(.., is_due).collect();
+        for fault in due {
             let kind = fault.kind.aimed_at(sender, recipient);
             self.agenda
                 .fault(Fault::new(self.world.elapsed(), fault.duration, kind));
         }
     }
 
-    /// Returns the faults that have begun. Aimed faults have the time and the hosts that they really hit.
+    /// Returns the faults that have begun. Aimed faults have the time and the hosts that they actually hit.
     pub(crate) fn begun_faults(&self) -> &[Fault] {
         &self.agenda.begun
     }
@@ -299,50 +368,36 @@ impl<A: App> Sim<A> {
             number,
             kind: fault.kind,
         });
+
         self.network.begin(number, fault.kind);
-        let now = self.world.now;
         self.agenda
-            .add(now + fault.duration, ScheduledAction::End(number));
-        let mut steps = |count: u32| {
-            for step in 0..count {
-                self.agenda.add(
-                    now + fault.duration / count.max(1) * step,
-                    ScheduledAction::Step(number, step),
-                );
-            }
-        };
+            .add(self.world.now + fault.duration, ScheduledAction::End(number));
+        self.strike(number, fault);
+        self.refresh_all();
+    }
+
+    /// Applies the one-off effects of a fault that is beginning, and schedules its steps. The network and
+    /// [`Sim::refresh_all`] apply the lasting effects.
+    fn strike(&mut self, number: usize, fault: Fault) {
+        let now = self.world.now;
+        let members = self.network.members;
+
         match fault.kind {
-            FaultKind::Replay { count, .. } => steps(u32::from(count)),
-            FaultKind::Rotate => steps(3),
-            FaultKind::RollingUpdate => steps(self.network.members as u32),
+            FaultKind::Replay { count, .. } => {
+                self.agenda.add_steps(number, now, fault.duration, count.into())
+            }
+            FaultKind::Rotate => self.agenda.add_steps(number, now, fault.duration, 3),
+            FaultKind::RollingUpdate => self.agenda.add_steps(number, now, fault.duration, members as u32),
             FaultKind::Crash { host } => self.crash_host(host),
             FaultKind::Blackout { .. } => {
-                for host in (0..self.network.members).map(Host) {
+                for host in (0..members).map(Host) {
                     self.crash_host(host);
                 }
             }
             FaultKind::Leave { host } => self.leave_host(host),
             FaultKind::DeleteRecord => self.delete_record(),
-            FaultKind::MaxTtl { to } => {
-                let max_ttl = to.max(Duration::from_secs(1));
-                self.agenda.max_ttl = Some(max_ttl);
-                for config in self
-                    .configs
-                    .iter_mut()
-                    .filter(|config| config.locks.quorum_size() == 0)
-                {
-                    config.max_ttl = max_ttl;
-                }
-            }
-            FaultKind::Crowd { count } => {
-                for _ in 0..count {
-                    let mut config = self.template_for(Host(self.world.hosts.len()));
-                    if config.locks.quorum_size() > 0 {
-                        config = config.role(Role::Observer);
-                    }
-                    self.start_extra(number, config, true);
-                }
-            }
+            FaultKind::MaxTtl { to } => self.change_max_ttl(to.max(Duration::from_secs(1))),
+            FaultKind::Crowd { count } => self.start_crowd(number, count),
             FaultKind::Stranger { differs } => self.start_stranger(number, differs),
             FaultKind::Witness {
                 how: WitnessFault::Copy,
@@ -353,14 +408,7 @@ impl<A: App> Sim<A> {
                     self.assign_new_addr(index);
                 }
             }
-            FaultKind::Swap { host, with } => {
-                if let (Some(first), Some(second)) = (self.running(host), self.running(with)) {
-                    let addrs = [first, second].map(|index| self.addr(index));
-                    self.assign_new_addr(first);
-                    self.rebind(second, addrs[0]);
-                    self.rebind(first, addrs[1]);
-                }
-            }
+            FaultKind::Swap { host, with } => self.swap_addrs(host, with),
             FaultKind::Jump { host, by } => {
                 if let Some(host_state) = self.world.hosts.get_mut(host.0) {
                     host_state.set_clock(|clock| clock.jump(by));
@@ -368,36 +416,70 @@ impl<A: App> Sim<A> {
             }
             _ => {}
         }
-        self.refresh_all();
+    }
+
+    /// Sets the `max_ttl` of future processes, except those with a fixed number of voters.
+    fn change_max_ttl(&mut self, max_ttl: Duration) {
+        self.agenda.max_ttl = Some(max_ttl);
+        for config in &mut self.configs {
+            if config.locks.quorum_size() == 0 {
+                config.max_ttl = max_ttl;
+            }
+        }
+    }
+
+    fn start_crowd(&mut self, number: usize, count: u16) {
+        for _ in 0..count {
+            let mut config = self.template_for(Host(self.world.hosts.len()));
+            if config.locks.quorum_size() > 0 {
+                config = config.role(Role::Observer);
+            }
+            self.start_extra(number, config, Membership::Member);
+        }
+    }
+
+    /// Swaps the addresses of the processes on two hosts, if both are running.
+    fn swap_addrs(&mut self, host: Host, with: Host) {
+        let (Some(first), Some(second)) = (self.running(host), self.running(with)) else {
+            return;
+        };
+        let first_addr = self.addr(first);
+        let second_addr = self.addr(second);
+
+        // Move the first process out of the way, so that the two never share an address.
+        self.assign_new_addr(first);
+        self.rebind(second, first_addr);
+        self.rebind(first, second_addr);
     }
 
     fn end_fault(&mut self, number: usize) {
-        let Some(index) = self
-            .agenda
-            .active
-            .iter()
-            .position(|active| active.number == number)
-        else {
+        let active = &mut self.agenda.active;
+        let Some(position) = active.iter().position(|fault| fault.number == number) else {
             return;
         };
-        let ended = self.agenda.active.remove(index);
+        let ended = active.remove(position);
+
         let _span = self.enter_host_span(None);
         tracing::info!(target: log::TARGET, "fault ended: {}", ended.kind);
 
         self.network.end(self.world.now, number);
         for index in ended.extra_processes {
+            if !self.is_running(index) {
+                continue;
+            }
             match ended.kind {
-                _ if !self.is_running(index) => {}
                 FaultKind::Stranger { .. } => self.crash(index),
                 _ => self.request_leave(index),
             }
         }
+
         if ended.kind == FaultKind::Rotate {
-            // Completes a rotation that was cut short. Otherwise, a process that restarts halfway could miss the last
-            // step.
+            // Complete a rotation that was cut short. Otherwise, a process that restarts halfway could miss
+            // the last step.
             let full = self.agenda.rotation.next_multiple_of(3);
             self.rotate_to(full);
         }
+
         self.notify(&SimEvent::FaultEnded { number });
         self.refresh_all();
     }
@@ -412,12 +494,11 @@ impl<A: App> Sim<A> {
             Some(FaultKind::RollingUpdate) => {
                 let host = Host(step as usize);
                 self.leave_host(host);
+
                 // The new process starts after `leave_timeout`, or later if the old one is still leaving.
-                let leave = self
-                    .configs
-                    .get(host.0)
-                    .map_or(Duration::ZERO, |c| c.tuning.leave_timeout);
-                let restart_at = self.world.now + leave + Duration::from_millis(100);
+                let config = self.configs.get(host.0);
+                let leave_timeout = config.map_or(Duration::ZERO, |config| config.tuning.leave_timeout);
+                let restart_at = self.world.now + leave_timeout + Duration::from_millis(100);
                 self.agenda.start(restart_at, host);
             }
             _ => {}
@@ -426,21 +507,28 @@ impl<A: App> Sim<A> {
 
     /// Returns the process that runs on a host, even if its address has changed.
     pub(super) fn running(&self, host: Host) -> Option<NodeIndex> {
-        let mut processes = self.world.processes.iter().enumerate().rev();
-        let found = processes.find(|(_, process)| process.host == host)?;
-        found.1.ended.is_none().then_some(NodeIndex(found.0))
+        self.last_process_on(host).filter(|&index| self.is_running(index))
+    }
+
+    /// Returns the process that started most recently on a host, even if it has ended.
+    pub(super) fn last_process_on(&self, host: Host) -> Option<NodeIndex> {
+        self.world
+            .processes
+            .iter()
+            .rposition(|process| process.host == host)
+            .map(NodeIndex)
     }
 
     fn is_leaving(&self, host: Host) -> bool {
-        let running = self.running(host);
-        running.is_some_and(|index| self.world.process(index).leaving.is_some())
+        self.running(host)
+            .is_some_and(|index| self.world.process(index).leaving.is_some())
     }
 
     fn crash_host(&mut self, host: Host) {
         match self.running(host) {
             Some(index) => self.crash(index),
             // Tasks that outlived their node end too.
-            None => self.clear(host),
+            None => self.end_orphaned_tasks(host),
         }
     }
 
@@ -452,11 +540,15 @@ impl<A: App> Sim<A> {
         }
     }
 
+    /// Returns the config for a new host, with the `max_ttl` and the keys that faults have rolled out.
     fn template_for(&self, host: Host) -> Config {
         let mut config = (self.template)(host);
-        if let Some(max_ttl) = self.agenda.max_ttl.filter(|_| config.locks.quorum_size() == 0) {
+        if let Some(max_ttl) = self.agenda.max_ttl
+            && config.locks.quorum_size() == 0
+        {
             config.max_ttl = max_ttl;
         }
+
         match self.agenda.rotation {
             0 => config,
             rotation => config.keys(key_ring(rotation)),
@@ -465,22 +557,33 @@ impl<A: App> Sim<A> {
 
     fn start_stranger(&mut self, number: usize, differs: Difference) {
         let template = self.template_for(Host(self.world.hosts.len()));
-        // A test may have started its members with other settings than those of the schedule.
+
+        // Look at the hosts' configs rather than the template, because a test may have started its members
+        // with settings other than the schedule's.
         let service = self
             .configs
             .iter()
             .find(|config| config.locks.mode() == LockMode::Witness);
-        let (Some(service), Difference::Record | Difference::CopiedRecord) = (service, differs) else {
-            self.start_extra(number, with_difference(template, differs), false);
-            return;
+        let mut config = match service {
+            Some(service) if matches!(differs, Difference::Record | Difference::CopiedRecord) => {
+                service.clone()
+            }
+            _ => {
+                self.start_extra(number, with_difference(template, differs), Membership::Stranger);
+                return;
+            }
         };
-        let mut config = service.clone();
+
+        // This stranger has the cluster's settings, but no seeds and a different record.
         config.seeds.clear();
-        let stranger = self.start_extra(number, config, false);
+        let stranger = self.start_extra(number, config, Membership::Stranger);
         if differs == Difference::CopiedRecord {
-            return self.witness.copy(number, 2);
+            self.witness.copy(number, 2);
+            return;
         }
         self.witness.add_released(number);
+
+        // Give it the address of the process that ended most recently, if that is still free.
         let last_ended = self.world.processes.iter().max_by_key(|process| process.ended);
         if let Some(addr) = last_ended.map(|process| process.addr)
             && self.world.process_at(addr).is_none()
@@ -490,20 +593,23 @@ impl<A: App> Sim<A> {
     }
 
     /// Starts a process on a new host, for the duration of a fault.
-    fn start_extra(&mut self, number: usize, config: Config, member: bool) -> NodeIndex {
+    fn start_extra(&mut self, number: usize, config: Config, membership: Membership) -> NodeIndex {
         let host = self.add_host(config);
-        let extra_process = self.start_on_as(host, member);
-        if let Some(active) = self.agenda.active.iter_mut().find(|a| a.number == number) {
+        let extra_process = self.start_on_as(host, membership);
+        if let Some(active) = self.agenda.active.iter_mut().find(|fault| fault.number == number) {
             active.extra_processes.push(extra_process);
         }
         extra_process
     }
 
+    /// Gives all hosts except strangers the keys for this rotation step, in their configs and in their
+    /// running nodes.
     fn rotate_to(&mut self, rotation: u32) {
         if rotation == self.agenda.rotation {
             return;
         }
         self.agenda.rotation = rotation;
+
         for host in (0..self.world.hosts.len()).map(Host) {
             let is_stranger = self
                 .running(host)
@@ -511,6 +617,7 @@ impl<A: App> Sim<A> {
             if is_stranger {
                 continue;
             }
+
             self.configs[host.0] = self.configs[host.0].clone().keys(key_ring(rotation));
             if let Some(index) = self.running(host) {
                 self.with(index, |cx| {
@@ -520,19 +627,24 @@ impl<A: App> Sim<A> {
         }
     }
 
-    /// Sends one of the recorded datagrams again.
+    /// Replays a random recorded datagram. See [`FaultKind::Replay`] for the arguments.
     fn replay_one(&mut self, elsewhere: bool, spoofed: bool) {
         let Some(captured) = self.network.random_captured() else {
             return;
         };
+
         let to = if elsewhere {
             let host = Host(self.network.random_host(self.network.members));
-            crate::world::home_of(host)
+            home_of(host)
         } else {
             captured.datagram.to
         };
         let from = if spoofed { captured.datagram.from } else { ATTACKER };
-        let path = (self.host_at(from), self.host_at(to));
+
+        let path = Path {
+            from: self.host_at(from),
+            to: self.host_at(to),
+        };
         let datagram = Datagram {
             from,
             to,
@@ -544,7 +656,7 @@ impl<A: App> Sim<A> {
         self.report_fates();
     }
 
-    /// Returns whether a fault keeps a host without a process.
+    /// Returns whether a fault is keeping a host down.
     fn is_down(&self, host: Host) -> bool {
         self.agenda.any(|kind| match *kind {
             FaultKind::Crash { host: stopped } | FaultKind::Leave { host: stopped } => stopped == host,
@@ -560,6 +672,7 @@ impl<A: App> Sim<A> {
             _ => None,
         });
         self.dns.set_fault(dns);
+
         for host in (0..self.world.hosts.len()).map(Host) {
             self.refresh_clock(host);
             if host.0 < self.network.members && !self.is_down(host) {
@@ -571,32 +684,50 @@ impl<A: App> Sim<A> {
 
     /// Starts a new process on a host of the schedule, unless one runs there.
     fn restart_if_down(&mut self, host: Host) {
-        let Some(last) = self.world.processes.iter().rev().find(|p| p.host == host) else {
+        let Some(index) = self.last_process_on(host) else {
             // Either a fault kept the host down from the start, or its first start is still scheduled.
-            let mut actions = self.agenda.actions.values();
-            if !actions.any(|action| matches!(action, ScheduledAction::Start(affected) if *affected == host))
-            {
+            if !self.agenda.has_start_on(host) {
                 self.start_on(host);
             }
             return;
         };
-        let rolling = self.agenda.any(|kind| *kind == FaultKind::RollingUpdate);
-        let is_live = last.ended.is_none() && last.leaving.is_none();
+
         // During a rolling update, the restart of a leaving process is already scheduled.
-        if is_live || (rolling && last.leaving.is_some()) || self.has_stopping_process(host) {
+        let last = self.world.process(index);
+        let is_rolling = self.agenda.any(|kind| *kind == FaultKind::RollingUpdate);
+        if last.is_live() || (is_rolling && last.leaving.is_some()) || self.has_stopping_process(host) {
             return;
         }
-        // A process that is still leaving is stopped.
+
+        // Kill the old process if it is still leaving.
         self.crash_host(host);
         self.start_on(host);
     }
 
+    /// Applies the faults in progress to a host's clocks.
     fn refresh_clock(&mut self, host: Host) {
-        let rate = self.agenda.last(|kind| match *kind {
-            FaultKind::Freeze { host: affected } if affected == host => Some(None),
-            FaultKind::Drift { host: affected, ppm } if affected == host => Some(Some(ppm)),
+        // The latest fault that affects the steady clock sets its drift. `None` stops the clock.
+        let mut drift_ppm = Some(0);
+        for active in &self.agenda.active {
+            match active.kind {
+                FaultKind::Freeze { host: affected } if affected == host => drift_ppm = None,
+                FaultKind::Drift { host: affected, ppm } if affected == host => drift_ppm = Some(ppm),
+                _ => {}
+            }
+        }
+        let now = self.world.now;
+        let host_state = &mut self.world.hosts[host.0];
+        host_state.set_clock(|clock| clock.set_rate(now, drift_ppm));
+
+        // A blackout's offset outlasts the fault, because only the processes that start afterwards see it.
+        let wall_back = self.agenda.last(|kind| match *kind {
+            FaultKind::Blackout { wall_back } => i64::try_from(wall_back.as_micros()).ok(),
             _ => None,
         });
+        if let Some(wall_back) = wall_back {
+            host_state.wall_blackout = -wall_back;
+        }
+
         let wall_ms = self.agenda.last(|kind| match *kind {
             FaultKind::Wall {
                 host: affected,
@@ -604,17 +735,6 @@ impl<A: App> Sim<A> {
             } if affected == host => Some(by_ms),
             _ => None,
         });
-        let now = self.world.now;
-        let wall_back = self.agenda.last(|kind| match *kind {
-            FaultKind::Blackout { wall_back } => i64::try_from(wall_back.as_micros()).ok(),
-            _ => None,
-        });
-        let host_state = &mut self.world.hosts[host.0];
-        host_state.set_clock(|clock| clock.set_rate(now, rate.unwrap_or(Some(0))));
-        if let Some(wall_back) = wall_back {
-            // The offset remains after the fault, because only the processes that start afterwards see it.
-            host_state.wall_blackout = -wall_back;
-        }
         let wall_error = host_state.wall_blackout + wall_ms.unwrap_or(0) * 1_000;
         host_state.set_clock(|clock| clock.set_wall_error(wall_error));
     }
@@ -624,21 +744,20 @@ impl<A: App> Sim<A> {
         let Some(index) = self.running(host) else {
             return;
         };
+
         let cost = self.agenda.last(|kind| match *kind {
             FaultKind::Slow { host: affected, each } if affected == host => Some(each),
             _ => None,
         });
-        let unread = self
-            .agenda
-            .any(|kind| matches!(kind, FaultKind::Unread { host: affected } if *affected == host));
-        let paused = self
-            .agenda
-            .any(|kind| matches!(kind, FaultKind::Pause { host: affected } if *affected == host));
+        let unread = self.agenda.any(|kind| *kind == FaultKind::Unread { host });
+        let paused_by_fault = self.agenda.any(|kind| *kind == FaultKind::Pause { host });
+
         let slot = &mut self.slots[index.0];
         slot.cost = cost.unwrap_or_default();
         let reads_again = slot.unread && !unread;
         slot.unread = unread;
-        let paused = paused || slot.paused_by_test;
+        let paused = paused_by_fault || slot.paused_by_test;
+
         self.set_paused(index, paused);
         if reads_again {
             self.flush(index);
@@ -649,7 +768,7 @@ impl<A: App> Sim<A> {
 
 /// Changes one setting, so that it differs from the cluster's.
 fn with_difference(config: Config, differs: Difference) -> Config {
-    // This stranger must not use the record of the cluster.
+    // This stranger must not use the cluster's record.
     let config = match config.locks.mode() {
         LockMode::Witness => config.locks(Locks::cluster_size(15)),
         _ => config,
@@ -658,12 +777,14 @@ fn with_difference(config: Config, differs: Difference) -> Config {
         LockMode::ClusterSize => config.locks.fixed_voters() as u8,
         _ => 0,
     };
+
     match differs {
         Difference::MaxTtl if size > 0 => config.max_ttl(Duration::from_secs(61)),
-        // A stranger with the name of a voter would break the assumption of `voters`, so it gets another setting.
+        // A stranger with a voter's name would break the assumption of `voters`, so it gets another setting.
         Difference::ClusterSize | Difference::MaxTtl | Difference::Record | Difference::CopiedRecord => {
             let size = if size == 15 { 14 } else { size + 1 };
-            // The stranger may be a quorum by itself, so its log has to keep each entry until the checkers have seen it.
+            // The stranger may be a quorum by itself, so its log has to keep each entry until the checkers
+            // have seen it.
             let config = config.tune(|tuning| tuning.log_entries(Tuning::default().log_entries));
             config.locks(Locks::cluster_size(size))
         }

@@ -15,7 +15,15 @@ use rand_core::Rng as _;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-/// Parameters of a new process.
+/// Whether a process is expected to join the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Membership {
+    Member,
+    /// Its settings or key differ from the cluster's.
+    Stranger,
+}
+
+/// The parameters of a new process.
 pub(super) struct StartParams {
     pub(super) host: Host,
     pub(super) addr: SocketAddr,
@@ -44,25 +52,25 @@ impl<A: App> Sim<A> {
         self.start_on(host)
     }
 
-    /// Starts a new process on the host that has or had this address. The new process gets the host's home address. A
-    /// process that still has that address moves to an unused one.
+    /// Starts a new process on the host that has or had this address. The new process gets the host's home
+    /// address. A process that still has that address moves to an unused one.
     ///
     /// # Panics
     /// If the config is invalid, or no host ever had the address.
     pub fn start_at(&mut self, addr: SocketAddr, config: Config) -> NodeIndex {
-        let home = host_of(addr).filter(|host| host.0 < self.world.hosts.len());
-        let host = home.or_else(|| {
-            let mut processes = self.world.processes.iter().rev();
-            processes
-                .find(|process| process.addr == addr)
-                .map(|process| process.host)
-        });
-        let host = host.expect("a host has or had the address");
+        let host = match host_of(addr) {
+            Some(host) if host.0 < self.world.hosts.len() => host,
+            _ => {
+                let last = self.world.processes.iter().rfind(|process| process.addr == addr);
+                last.expect("a host has or had the address").host
+            }
+        };
+
         self.configs[host.0] = config;
         self.start_on(host)
     }
 
-    /// Returns the config, with its keys, of the next process on the host of this one.
+    /// Returns the config, including keys, that the next process on the same host will get.
     #[cfg(feature = "checkers")]
     pub(crate) fn config_of(&self, index: NodeIndex) -> &Config {
         &self.configs[self.world.process(index).host.0]
@@ -78,19 +86,19 @@ impl<A: App> Sim<A> {
         host
     }
 
-    /// Starts a new process on a host, with the config of that host.
+    /// Starts a new process on a host, with that host's config.
     ///
     /// # Panics
     /// If the config is invalid.
     pub(super) fn start_on(&mut self, host: Host) -> NodeIndex {
-        self.start_on_as(host, true)
+        self.start_on_as(host, Membership::Member)
     }
 
-    /// As [`Sim::start_on`]. If `member` is false, the process is not expected to join the cluster.
-    pub(super) fn start_on_as(&mut self, host: Host, member: bool) -> NodeIndex {
+    /// Like [`Sim::start_on`], but can also start a stranger.
+    pub(super) fn start_on_as(&mut self, host: Host, membership: Membership) -> NodeIndex {
         if let Some(program) = self.program_of(host) {
             let (index, cluster) = self
-                .start_driven(host, member, None)
+                .start_driven(host, membership, None)
                 .expect("the config of a simulated node is valid");
             self.begin_program(index, cluster, &program);
             return index;
@@ -98,15 +106,17 @@ impl<A: App> Sim<A> {
 
         let _span = self.enter_host_span(Some(host));
         let params = self.prepare_start(host);
-        let StartParams { config, seed, .. } = &params;
-        let (config, seed) = (config.clone(), *seed);
+        let config = params.config.clone();
         let node = match self.crypto {
-            Crypto::Simulated => quorate_core::Node::simulated(config, seed, params.local, params.wall),
-            Crypto::Real => quorate_core::Node::new(config, seed, params.local, params.wall),
+            Crypto::Simulated => {
+                quorate_core::Node::simulated(config, params.seed, params.local, params.wall)
+            }
+            Crypto::Real => quorate_core::Node::new(config, params.seed, params.local, params.wall),
         };
         let mut node = Node::new(node.expect("the config of a simulated node is valid"));
         node.keep(Keep::Commands);
-        let index = self.add_process(params, member, Engine::Plain(Box::new(node)));
+
+        let index = self.add_process(params, membership, Engine::Plain(Box::new(node)));
         self.call_app(index, App::start);
         self.flush(index);
         index
@@ -114,19 +124,22 @@ impl<A: App> Sim<A> {
 
     /// Draws the parameters of a new process on a host.
     pub(super) fn prepare_start(&mut self, host: Host) -> StartParams {
-        // Tasks of the previous process can outlive its node. They end now.
-        self.clear(host);
+        // The previous process's tasks can outlive its node, so end them first.
+        self.end_orphaned_tasks(host);
+
         let config = self.configs[host.0].clone();
         let mut addr = home_of(host);
         if self.has_pods {
             addr.set_ip(self.unused_addr().ip());
         }
+
+        // Each process has its own streams, so a restarted node gets a new identity.
         let host_state = &mut self.world.hosts[host.0];
         host_state.starts += 1;
-        // Each process has its own stream.
         let number = PROCESS_STREAMS * (1 + host.0 as u64) + 2 * u64::from(host_state.starts);
         let mut seed = [0; 32];
         stream(self.seed, number).fill_bytes(&mut seed);
+
         let local = host_state.clock.read(self.world.now);
         let wall = host_state.clock.wall(self.world.now);
         StartParams {
@@ -143,21 +156,31 @@ impl<A: App> Sim<A> {
     }
 
     /// Adds a process to the world.
-    pub(super) fn add_process(&mut self, params: StartParams, member: bool, mut engine: Engine) -> NodeIndex {
+    pub(super) fn add_process(
+        &mut self,
+        params: StartParams,
+        membership: Membership,
+        mut engine: Engine,
+    ) -> NodeIndex {
         let host = params.host;
         let index = NodeIndex(self.world.processes.len());
         let addr = params.addr;
+
+        // After a swap, another process can still have this address. Move it back to its home address if that
+        // is free, and to an unused one otherwise.
         if let Some(other) = self.world.process_at(addr) {
-            // Another process can still have this address after a swap. It returns to its own address, if that is free.
             let home = home_of(self.world.process(other).host);
             match self.world.process_at(home) {
                 None => self.rebind(other, home),
                 Some(_) => self.assign_new_addr(other),
             }
         }
+
+        // Observers can read this config, so strip the keys.
         let mut public_config = params.config;
         public_config.security = Security::Unset;
         public_config.role = engine.node_mut().config().role;
+
         let id = engine.node_mut().id();
         tracing::info!(target: log::TARGET, node = %id, %addr, "process started");
         self.world.ids.insert(id, index);
@@ -171,7 +194,7 @@ impl<A: App> Sim<A> {
             ended: None,
             paused: None,
             config: public_config,
-            member,
+            member: membership == Membership::Member,
             engine: Some(engine),
         });
         self.slots.push(Slot {
@@ -190,12 +213,15 @@ impl<A: App> Sim<A> {
             armed_at: None,
             wakes: 0,
         });
+
         self.world.set_process_at(addr, Some(index));
         self.update_cluster_name();
+
         let config = self.world.processes[index.0].config.clone();
         if config.locks == Locks::witness(super::RELEASED_WITNESS) {
             self.witness.begin_released();
         }
+
         self.notify(&SimEvent::Started {
             node: index,
             config: &config,
@@ -204,25 +230,29 @@ impl<A: App> Sim<A> {
         index
     }
 
-    /// Updates the cluster's name to the current addresses of all processes on its hosts.
+    /// Points the cluster's DNS name at the current addresses of the members on its hosts.
     fn update_cluster_name(&mut self) {
         let count = if self.has_pods {
             self.world.hosts.len()
         } else {
             self.network.members
         };
-        let running = (0..count).filter_map(|host| self.running(Host(host)));
-        let members = running.filter(|&index| self.world.process(index).member);
-        let addrs: Vec<_> = members.map(|index| self.addr(index)).collect();
+
+        let addrs: Vec<_> = (0..count)
+            .filter_map(|host| self.running(Host(host)))
+            .filter(|&index| self.world.process(index).member)
+            .map(|index| self.addr(index))
+            .collect();
         self.dns.set(CLUSTER, &addrs);
     }
 
-    /// Ends a process at once, without a notice to other members. On a host of the schedule, a new process starts when
-    /// the next fault begins or ends.
+    /// Kills a process without notifying other members. On one of the schedule's hosts, a new process starts
+    /// when the next fault begins or ends.
     pub fn crash(&mut self, index: NodeIndex) {
         let _span = self.enter_span(index);
         self.end(index);
-        // The node ends first. So nothing that tasks do while they are dropped reaches the network.
+
+        // Drop the node first, so that nothing the tasks do while being dropped reaches the network.
         self.world.processes[index.0].engine = None;
         self.end_tasks(index);
     }
@@ -234,11 +264,13 @@ impl<A: App> Sim<A> {
             return;
         }
         process.ended = Some(self.world.now);
+
         let addr = process.addr;
         if self.world.process_at(addr) == Some(index) {
             self.world.set_process_at(addr, None);
         }
         self.update_cluster_name();
+
         self.notify(&SimEvent::Stopped { node: index });
     }
 
@@ -248,8 +280,8 @@ impl<A: App> Sim<A> {
         self.refresh_host(self.world.process(index).host);
     }
 
-    /// Continues a paused process, unless a fault pauses it too. It handles the datagrams that have waited before its
-    /// timers run.
+    /// Resumes a paused process, unless a fault is pausing it too. It handles the waiting datagrams before
+    /// its timers.
     pub fn resume(&mut self, index: NodeIndex) {
         self.slots[index.0].paused_by_test = false;
         self.refresh_host(self.world.process(index).host);
@@ -261,27 +293,30 @@ impl<A: App> Sim<A> {
         if process.ended.is_some() || process.paused.is_some() == paused {
             return;
         }
-        process.paused = paused.then_some(now);
+
         if paused {
+            process.paused = Some(now);
             self.notify(&SimEvent::Paused { node: index });
         } else {
+            process.paused = None;
             self.notify(&SimEvent::Resumed { node: index });
             self.run_due(index);
             self.flush(index);
         }
     }
 
-    /// Sets whether the application of a process takes messages.
+    /// Sets whether a process's application reads messages.
     pub fn set_reading(&mut self, index: NodeIndex, reading: bool) {
         self.slots[index.0].reading = reading;
         self.flush(index);
     }
 
-    /// Moves a process to another address, as a NAT does after a restart. The process sends from the new address, and
-    /// datagrams to the old one are lost.
+    /// Moves a process to another address, as a NAT does after a restart. The process sends from the new
+    /// address, and datagrams to the old one are lost.
     pub fn rebind(&mut self, index: NodeIndex, addr: SocketAddr) {
         let old = std::mem::replace(&mut self.world.processes[index.0].addr, addr);
         self.world.has_moved_process = true;
+
         if self.world.process_at(old) == Some(index) {
             self.world.set_process_at(old, None);
         }
@@ -299,16 +334,18 @@ impl<A: App> Sim<A> {
         self.world.process(index).id
     }
 
-    /// Returns the node of a process.
+    /// Returns a process's node.
     ///
     /// # Panics
     /// If the process has crashed, or if it ran a program and has left.
     pub fn node_of(&self, index: NodeIndex) -> &quorate_core::Node {
-        let node = self.world.process(index).node();
-        node.expect("the process has not crashed")
+        self.world
+            .process(index)
+            .node()
+            .expect("the process has not crashed")
     }
 
-    /// Returns the application of a process. After the process has ended, it keeps its last state.
+    /// Returns a process's application. It keeps its last state after the process has ended.
     pub fn app(&self, index: NodeIndex) -> &A {
         &self.slots[index.0].app
     }
@@ -326,7 +363,7 @@ impl<A: App> Sim<A> {
         self.world.process(index).ended.is_none()
     }
 
-    /// Returns how often a timer has woken the node of a process.
+    /// Returns how often a timer has woken a process's node.
     pub fn wakes(&self, index: NodeIndex) -> u64 {
         self.slots[index.0].wakes
     }
@@ -336,8 +373,8 @@ impl<A: App> Sim<A> {
         self.world.processes.len()
     }
 
-    /// Calls `act` with the [`Cx`] of a process, for example to give it commands. Then executes all outputs of its
-    /// node.
+    /// Calls `act` with a process's [`Cx`], for example to issue commands. Then processes all of its node's
+    /// output.
     ///
     /// # Panics
     /// If the process has crashed, or if it ran a program and has left.
@@ -345,7 +382,7 @@ impl<A: App> Sim<A> {
         self.with_app(index, |_, cx| act(cx))
     }
 
-    /// As [`Sim::with`], and gives `act` access to the application too.
+    /// Like [`Sim::with`], but also gives `act` access to the application.
     ///
     /// # Panics
     /// If the process has crashed, or if it ran a program and has left.

@@ -1,4 +1,4 @@
-//! A simulation together with the steps and views that tests share.
+//! A simulation with the helpers that tests share.
 
 use super::{Builder, Sim};
 use crate::app::{App, Recorder};
@@ -16,14 +16,14 @@ use rand_core::{Rng as _, SeedableRng as _};
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 
-/// Bound on everything that nothing delays: some deliveries and quorum rounds.
+/// An upper bound for anything that is not delayed: a few deliveries and quorum rounds.
 pub const SOON: Duration = Duration::from_millis(100);
 
-/// Result of a step. The error is a sentence that describes what went wrong.
+/// The result of a test step. The error is a sentence that describes what went wrong.
 pub type StepResult<T = ()> = Result<T, String>;
 
-/// Returns the bound on replacing a leader without a quorum. It has to count as failed, hearsay about it has to expire,
-/// and the next leader has to announce itself.
+/// Returns an upper bound on the time to replace a leader that has no quorum. The leader has to be declared
+/// failed, sightings of it have to expire, and the next leader has to announce itself.
 pub fn takeover_bound(config: &Config) -> Duration {
     config.tuning.heartbeat_timeout * 2
         + config.tuning.election_timeout * 4
@@ -32,7 +32,9 @@ pub fn takeover_bound(config: &Config) -> Duration {
 
 /// Stores the lock events of each process, with their true times.
 #[derive(Default)]
-struct LockLog(Vec<Vec<(Instant, LockEvent)>>);
+struct LockLog {
+    by_process: Vec<Vec<(Instant, LockEvent)>>,
+}
 
 impl Observer for LockLog {
     fn name(&self) -> &'static str {
@@ -41,11 +43,11 @@ impl Observer for LockLog {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         match sim_event {
-            SimEvent::Started { .. } => self.0.push(Vec::new()),
+            SimEvent::Started { .. } => self.by_process.push(Vec::new()),
             SimEvent::Event {
                 node,
                 event: Event::Lock(event),
-            } => self.0[node.0].push((world.now(), event.clone())),
+            } => self.by_process[node.0].push((world.now(), event.clone())),
             _ => {}
         }
         Ok(())
@@ -67,11 +69,11 @@ pub struct Grant {
     pub until: Instant,
 }
 
-/// A [`Sim`] with the steps and views that tests share. It can be used like the `Sim` itself.
+/// A [`Sim`] with the helpers that tests share. It dereferences to the `Sim`.
 #[derive(Debug)]
 pub struct Stage<A: App = Recorder> {
     sim: Sim<A>,
-    /// For the choices of a test, independent of those of the simulation.
+    /// The test's own random stream, independent of the simulation's.
     rng: ChaCha8Rng,
 }
 
@@ -112,12 +114,13 @@ impl Stage {
 
     /// Returns the members that a node has reported as gone, in order.
     pub fn departures(&self, node: NodeIndex) -> Vec<(NodeId, LeaveReason)> {
-        let events = self.events(node).iter();
-        let departures = events.filter_map(|(_, event)| match event {
-            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => Some((member.id, *reason)),
-            _ => None,
-        });
-        departures.collect()
+        let mut departures = Vec::new();
+        for (_, event) in self.events(node) {
+            if let Event::Cluster(ClusterEvent::MemberLeft { member, reason }) = event {
+                departures.push((member.id, *reason));
+            }
+        }
+        departures
     }
 }
 
@@ -134,7 +137,7 @@ impl<A: App> Stage<A> {
         self.rng.next_u64()
     }
 
-    /// Draws a time below `bound`.
+    /// Draws a duration below `bound`.
     pub fn random_time(&mut self, bound: Duration) -> Duration {
         Duration::from_micros(self.random() % bound.as_micros() as u64)
     }
@@ -145,15 +148,18 @@ impl<A: App> Stage<A> {
         self.start(config)
     }
 
-    /// As [`Stage::join`], but starts the node at the address of an earlier one.
+    /// Like [`Stage::join`], but starts the node at the address of an earlier one.
     pub fn join_at(&mut self, earlier: NodeIndex, config: Config) -> NodeIndex {
-        let (addr, config) = (self.addr(earlier), self.with_seed(config));
+        let addr = self.addr(earlier);
+        let config = self.with_seed(config);
         self.start_at(addr, config)
     }
 
     fn with_seed(&self, config: Config) -> Config {
-        let mut members = self.apps().map(|(node, _)| node);
-        let first = members.find(|&node| self.world().process(node).is_live());
+        let first = self
+            .apps()
+            .map(|(node, _)| node)
+            .find(|&node| self.world().process(node).is_live());
         let seed = first.map_or(self.next_addr(), |node| self.addr(node));
         config.seed(seed.to_string())
     }
@@ -206,7 +212,7 @@ impl<A: App> Stage<A> {
         self.await_value(description, within, |stage| condition(stage).then_some(()))
     }
 
-    /// As [`Sim::run_until`], but `done` can use all views.
+    /// Like [`Sim::run_until`], but `done` can use the `Stage`'s helpers.
     pub fn run_until(&mut self, limit: Duration, done: impl FnMut(&Self) -> bool) -> bool {
         self.wait_until("", limit, done).is_ok()
     }
@@ -217,7 +223,9 @@ impl<A: App> Stage<A> {
         self.apps().all(|(node, _)| {
             let members = self.node_of(node).members();
             let mut listed: BTreeSet<_> = members.map(|member| member.id).collect();
-            listed.insert(self.id(node)) && listed == all
+            // A node must not list itself.
+            let is_new = listed.insert(self.id(node));
+            is_new && listed == all
         })
     }
 
@@ -228,8 +236,9 @@ impl<A: App> Stage<A> {
 
     /// Returns the process that runs on a host.
     pub fn running_on(&self, host: Host) -> StepResult<NodeIndex> {
-        let running = self.sim.running(host);
-        running.ok_or_else(|| format!("no process runs on host {}", host.0))
+        self.sim
+            .running(host)
+            .ok_or_else(|| format!("no process runs on host {}", host.0))
     }
 
     /// Returns all running voters, in the order of their starts.
@@ -238,20 +247,21 @@ impl<A: App> Stage<A> {
         self.apps().map(|(node, _)| node).filter(votes).collect()
     }
 
-    /// Returns the replica of a node.
+    /// Returns a node's Raft replica.
     pub fn replica(&self, node: NodeIndex) -> &Replica {
         self.node_of(node).replica()
     }
 
-    /// Returns the lock table of a node.
+    /// Returns a node's lock table.
     pub fn table(&self, node: NodeIndex) -> &Table {
         self.node_of(node).locks().table()
     }
 
-    /// Returns the seats and the gate that the group of a node has decided.
+    /// Returns the seats and the gate that a node's group has decided.
     pub fn decisions(&self, node: NodeIndex) -> StepResult<&Decisions> {
-        let decisions = self.replica(node).decisions();
-        decisions.ok_or_else(|| format!("{node} has no group"))
+        self.replica(node)
+            .decisions()
+            .ok_or_else(|| format!("{node} has no group"))
     }
 
     /// Returns all members that lead a group, even if they do not serve.
@@ -266,8 +276,9 @@ impl<A: App> Stage<A> {
             self.node_of(node).locks().leases().is_some()
                 && self.decisions(node).is_ok_and(|decisions| decisions.is_open)
         };
-        let leader = self.leaders().find(serves);
-        leader.ok_or_else(|| "there is no leader".to_owned())
+        self.leaders()
+            .find(serves)
+            .ok_or_else(|| "there is no leader".to_owned())
     }
 
     /// Returns the two voters of a cluster of three that do not lead.
@@ -275,66 +286,73 @@ impl<A: App> Stage<A> {
         let leader = self.leader()?;
         let mut others = self.voters();
         others.retain(|&node| node != leader);
-        let error = |others| format!("these voters do not lead: {others:?}");
-        others.try_into().map_err(error)
+        others
+            .try_into()
+            .map_err(|others| format!("these voters do not lead: {others:?}"))
     }
 
     /// Returns the leader that all these nodes follow, in one group.
     pub fn leader_of(&self, nodes: &[NodeIndex]) -> Option<NodeIndex> {
-        let view = |&node: &NodeIndex| {
+        let view = |node: NodeIndex| {
             let replica = self.replica(node);
             Some((replica.group()?, replica.leader()?))
         };
-        let common = view(nodes.first()?)?;
-        let leader = self.leaders().find(|&node| self.replica(node).id() == common.1)?;
-        let agree = nodes.iter().all(|node| view(node) == Some(common));
-        agree.then_some(leader)
+        let (group, leader_id) = view(*nodes.first()?)?;
+        let leader = self
+            .leaders()
+            .find(|&node| self.replica(node).id() == leader_id)?;
+
+        let all_agree = nodes.iter().all(|&node| view(node) == Some((group, leader_id)));
+        if all_agree { Some(leader) } else { None }
     }
 
     /// Returns the leader if it serves and all running voters follow it.
     pub fn common_leader(&self) -> Option<NodeIndex> {
         let leader = self.leader().ok()?;
-        (self.leader_of(&self.voters()) == Some(leader)).then_some(leader)
+        self.leader_of(&self.voters())
+            .filter(|&followed| followed == leader)
     }
 
     /// Returns all lock events of a process, with their true times.
     pub fn lock_events(&self, node: NodeIndex) -> &[(Instant, LockEvent)] {
         let log = self.observer::<LockLog>();
-        log.map_or(&[], |log| &log.0[node.0])
+        log.map_or(&[], |log| &log.by_process[node.0])
     }
 
     /// Requests a lock.
     pub fn request_lock(&mut self, node: NodeIndex, request: LockRequest) -> StepResult<LockId> {
         let description = format!("{request:?}");
-        let result = self.with(node, |cx| cx.lock(request));
-        result.map_err(|error| format!("{description} is refused: {error}"))
+        self.with(node, |cx| cx.lock(request))
+            .map_err(|error| format!("{description} is refused: {error}"))
     }
 
     /// Releases a lock, or cancels a request.
     pub fn release(&mut self, node: NodeIndex, id: LockId) -> StepResult {
-        let done = self.with(node, |cx| cx.unlock(id));
-        done.map_err(|error| format!("{node} cannot release {id:?}: {error}"))
+        self.with(node, |cx| cx.unlock(id))
+            .map_err(|error| format!("{node} cannot release {id:?}: {error}"))
     }
 
     /// Returns the outcome of a request, if it has one.
     pub fn outcome(&self, node: NodeIndex, id: LockId) -> Option<Result<Grant, LockError>> {
-        let mut events = self.lock_events(node).iter().rev();
-        events.find_map(|&(at, ref event)| match *event {
-            LockEvent::Granted {
-                id: event_id,
-                token,
-                until,
-                ..
-            } if event_id == id => Some(Ok(Grant {
-                node,
-                id,
-                at,
-                token,
-                until,
-            })),
-            LockEvent::Failed { id: event_id, error } if event_id == id => Some(Err(error)),
-            _ => None,
-        })
+        self.lock_events(node)
+            .iter()
+            .rev()
+            .find_map(|&(at, ref event)| match *event {
+                LockEvent::Granted {
+                    id: event_id,
+                    token,
+                    until,
+                    ..
+                } if event_id == id => Some(Ok(Grant {
+                    node,
+                    id,
+                    at,
+                    token,
+                    until,
+                })),
+                LockEvent::Failed { id: event_id, error } if event_id == id => Some(Err(error)),
+                _ => None,
+            })
     }
 
     /// Returns the grant of a request, if it was granted.
@@ -364,6 +382,7 @@ impl<A: App> Stage<A> {
         let key = request.key.clone();
         let before = self.waiter_count(&key);
         let id = self.request_lock(node, request)?;
+
         let description = format!("{node} waits for {key}");
         self.wait_until(&description, SOON, |stage| stage.waiter_count(&key) > before)?;
         Ok(id)
@@ -375,14 +394,19 @@ impl<A: App> Stage<A> {
         lock.map_or(0, |lock| lock.waiting())
     }
 
-    /// Returns the true time at which a local lease ends, after its latest renewal. The holder's clock has to be right.
+    /// Returns the true time at which a local lease ends, after its latest renewal. The holder's clock must
+    /// be accurate.
     pub fn lease_end(&self, grant: Grant) -> Instant {
-        let events = self.lock_events(grant.node).iter();
-        let renewed = events.filter_map(|(_, event)| match *event {
-            LockEvent::Renewed { id, until } if id == grant.id => Some(until),
-            _ => None,
-        });
-        let until = renewed.fold(grant.until, Instant::max);
+        let mut until = grant.until;
+        for (_, event) in self.lock_events(grant.node) {
+            if let LockEvent::Renewed { id, until: renewed } = *event
+                && id == grant.id
+            {
+                until = until.max(renewed);
+            }
+        }
+
+        // Convert from the holder's clock to true time.
         self.now() + until.saturating_since(self.world().clock(self.host(grant.node)))
     }
 
@@ -396,7 +420,7 @@ impl<A: App> Stage<A> {
         ttl + ttl * u32::from(self.config().drift_permille) / 1_000 + Duration::from_millis(10)
     }
 
-    /// Returns the bound on replacing a lost leader: four of the longest election timeouts.
+    /// Returns an upper bound on the time to replace a lost leader: four of the longest election timeouts.
     pub fn election_bound(&self) -> Duration {
         self.config().tuning.election_timeout * 2 * 4
     }
@@ -404,6 +428,7 @@ impl<A: App> Stage<A> {
     /// Waits until all hosts have voters with seats in an open group, and all follow its leader.
     pub fn settle(&mut self) -> StepResult {
         self.run_for(Duration::from_millis(500));
+
         let description = "all voters are in one open group";
         self.wait_until(description, Duration::from_secs(60), |stage| {
             let seated = |&node: &NodeIndex| {

@@ -142,6 +142,7 @@ fn burst_loss_drops_its_share() {
         permille: 300,
         burst: 10,
     };
+
     let sim = run_fault(kind, secs(600));
     let sum = |name| (0..4).map(|host| fate(&sim, name, host)).sum::<u64>();
     let permille = sum("lost") * 1_000 / (sum("lost") + sum("arrives"));
@@ -151,7 +152,8 @@ fn burst_loss_drops_its_share() {
 #[test]
 fn duplicated_delayed_and_reordered_datagrams_arrive() {
     let ms = Duration::from_millis;
-    let (from, to) = (ALL, ALL);
+    let from = ALL;
+    let to = ALL;
     let sim = run_fault(
         FaultKind::Duplicate {
             from,
@@ -161,9 +163,11 @@ fn duplicated_delayed_and_reordered_datagrams_arrive() {
         secs(10),
     );
     assert!(counter(&sim).arrived["duplicate"] > 50 && counter(&sim).duplicates > 50);
+
     let delay = Delay::Constant(ms(40));
     let sim = run_fault(FaultKind::Delay { from, to, delay }, secs(10));
     assert_eq!(counter(&sim).latest, ms(40));
+
     let by = ms(300);
     let sim = run_fault(
         FaultKind::Reorder {
@@ -215,6 +219,7 @@ fn partitions_cut_only_their_links() {
         hosts.sort_unstable();
         hosts
     };
+
     let left = HostSet::of([0, 1]);
     let mut sim = run_fault(FaultKind::Split { left }, secs(20));
     assert_eq!(
@@ -222,25 +227,31 @@ fn partitions_cut_only_their_links() {
         [[1], [0], [3], [2]]
     );
     expect_recovery(&mut sim);
+
     let sim = run_fault(FaultKind::Bridge { left, over: Host(1) }, secs(20));
     assert!(fate(&sim, "cut", 1) == 0 && fate(&sim, "cut", 0) > 0 && fate(&sim, "cut", 2) > 0);
+
     let sim = run_fault(FaultKind::Ring, secs(20));
     // In a ring of four, each host has no link to the opposite one. The others still vouch for it.
     assert!((0..4).all(|host| fate(&sim, "cut", host) > 0 && fate(&sim, "arrives", host) > 0));
-    let (from, to) = (HostSet::of([2]), HostSet::of([0, 1, 3]));
+
+    let from = HostSet::of([2]);
+    let to = HostSet::of([0, 1, 3]);
     let sim = run_fault(FaultKind::OneWay { from, to }, secs(20));
     assert!(fate(&sim, "arrives", 2) == 0 && fate(&sim, "arrives", 0) > 0 && fate(&sim, "cut", 0) == 0);
 }
 
 #[test]
 fn clogged_datagrams_arrive_late_too_long_ones_never() {
-    let (from, to) = (HostSet::of([0]), ALL);
-    let mut sim = run_fault(FaultKind::Clog { from, to }, secs(2));
+    let from = HostSet::of([0]);
+    let mut sim = run_fault(FaultKind::Clog { from, to: ALL }, secs(2));
     let waited = fate(&sim, "waits", 0);
     assert!(waited > 5 && fate(&sim, "arrives", 0) == 0);
+
     let before: u64 = counter(&sim).arrived.values().sum();
     sim.run_for(Duration::from_millis(1));
     assert!(counter(&sim).arrived.values().sum::<u64>() >= before + waited);
+
     let mut sim = converged_cluster();
     sim.inject(
         FaultKind::Mtu {
@@ -288,6 +299,7 @@ fn stopped_processes_are_replaced_on_same_host() {
         sim.inject(kind, secs(8));
         sim.run_for(secs(7));
         assert!(sim.world.process_at_home(host).is_none() && !sim.is_running(old));
+
         let other = sim.world.process_at_home(Host(0)).unwrap();
         let reported = sim.events(other).iter().any(|(_, event)| {
             matches!(event, Event::Cluster(ClusterEvent::MemberLeft { member, reason: left_reason }) if member.id == sim.id(old) && *left_reason == reason)
@@ -370,6 +382,7 @@ fn paused_slow_and_unread_processes_lag() {
     sim.run_for(secs(1));
     assert!(fate(&sim, "arrives", 1) > 0 && has_converged(&sim));
     assert!(counter(&sim).latest_wake > secs(1));
+
     let each = Duration::from_millis(100);
     let sim = run_fault(FaultKind::Slow { host, each }, secs(10));
     assert!(counter(&sim).latest_wake > Duration::from_millis(10));
@@ -396,11 +409,14 @@ fn clocks_are_right_after_clock_faults() {
         -200,
         "the clock has the right rate again, and stays behind"
     );
+
     let sim = run_fault(FaultKind::Jump { host, by: secs(5) }, secs(1));
     assert_eq!(clock_error(&sim), 5_000_000_000);
+
     let mut sim = run_fault(FaultKind::Freeze { host }, secs(10));
     assert_eq!(clock_error(&sim), -10_000_000_000);
     expect_recovery(&mut sim);
+
     let mut sim = run_fault(FaultKind::Wall { host, by_ms: -7 }, secs(1));
     assert_eq!((clock_error(&sim), wall_error(&sim.world.hosts[3])), (0, -7_000));
     sim.run_for(secs(1));
@@ -466,6 +482,7 @@ fn heal_ends_current_and_future_faults() {
     let mut sim = Sim::builder().schedule(schedule).build();
     sim.run_for(secs(10));
     assert!(sim.world.healed().is_none());
+
     sim.heal();
     assert_eq!(sim.world.healed(), Some(sim.now()));
     expect_recovery(&mut sim);

@@ -1,4 +1,4 @@
-//! The witness of a simulation: its record, and the calls that travel to it and back.
+//! The simulated witness: its record, and the calls and answers in transit.
 
 use super::Sim;
 use crate::app::App;
@@ -14,20 +14,21 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// A value for the setting `witness`. A simulation has one witness, which all nodes with any such setting use.
+/// A value for the `witness` setting. A simulation has one witness, which all nodes with any such setting
+/// use.
 pub const WITNESS: &str = "sim:";
-/// Works like [`WITNESS`], but the record begins as [released](quorate_driver::witness::RELEASED), so the first locks need
-/// no wait.
+/// Works like [`WITNESS`], but the record begins as [released](quorate_driver::witness::RELEASED), so the
+/// first locks need no wait.
 pub const RELEASED_WITNESS: &str = "sim:released";
-/// Number of contents that a stale read chooses from.
+/// Number of recent values that a stale read chooses from.
 const STALE_CONTENTS: usize = 8;
 
-/// The record, and its earlier contents.
+/// The witness record and its recent history.
 #[derive(Debug)]
 pub(super) struct Witness {
-    /// The newest content first.
+    /// The record's recent values, newest first.
     contents: VecDeque<Option<String>>,
-    /// The records that faults have added, by the number of the fault.
+    /// The records that faults have added, by fault number.
     others: BTreeMap<usize, Option<String>>,
     rng: ChaCha8Rng,
 }
@@ -64,18 +65,19 @@ impl Witness {
         self.contents.truncate(STALE_CONTENTS);
     }
 
-    /// Draws the time that a call or an answer travels.
+    /// Draws the transit time of a call or an answer.
     fn delay(&mut self, fault: Option<WitnessFault>) -> Duration {
-        let max = if fault == Some(WitnessFault::Slow) {
+        let max_micros = if fault == Some(WitnessFault::Slow) {
             2_000_000
         } else {
             3_000
         };
-        Duration::from_micros(500 + below(&mut self.rng, max))
+        Duration::from_micros(500 + below(&mut self.rng, max_micros))
     }
 }
 
-/// Names a call for the process that made it: by the id of its node, or by the number in its [`Mailbox`].
+/// Identifies a call to the process that made it: by the node's call id, or by the call's number in the
+/// [`Mailbox`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
     Node(WitnessCallId),
@@ -85,41 +87,59 @@ pub(super) enum Caller {
 /// A call on its way to the witness, or its answer on the way back.
 #[derive(Debug)]
 pub(super) enum InTransit {
-    /// The duration is a further delay of the answer.
-    Call(Caller, WitnessCall, Duration),
-    Answer(Caller, WitnessAnswer),
+    Call {
+        caller: Caller,
+        call: WitnessCall,
+        /// An extra delay for the answer.
+        answer_delay: Duration,
+    },
+    Answer(Answer),
+}
+
+/// The witness's answer to a call.
+#[derive(Debug)]
+pub(super) struct Answer {
+    caller: Caller,
+    answer: WitnessAnswer,
 }
 
 #[derive(Debug, Default)]
-struct Letters {
-    /// Number of calls of the driver so far.
+struct MailboxState {
+    /// Number of calls that the driver has made so far.
     count: u64,
+    /// The driver's latest call, until the simulator collects it.
     call: Option<WitnessCall>,
-    answers: VecDeque<(Caller, WitnessAnswer)>,
+    answers: VecDeque<Answer>,
     waker: Option<Waker>,
 }
 
 /// The answers that wait for a process. For a process with a driver, it is also the driver's witness.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Mailbox(Arc<Mutex<Letters>>);
+pub(super) struct Mailbox(Arc<Mutex<MailboxState>>);
 
 impl Mailbox {
-    fn letters(&self) -> MutexGuard<'_, Letters> {
+    fn state(&self) -> MutexGuard<'_, MailboxState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn call(&self, call: WitnessCall) -> WitnessAnswer {
         let caller = {
-            let mut letters = self.letters();
-            letters.count += 1;
-            letters.call = Some(call);
-            Caller::Driver(letters.count)
+            let mut state = self.state();
+            state.count += 1;
+            state.call = Some(call);
+            Caller::Driver(state.count)
         };
+
         poll_fn(|cx| {
-            let mut letters = self.letters();
-            letters.waker = Some(cx.waker().clone());
-            let own = letters.answers.drain(..).find(|(of, _)| *of == caller);
-            own.map_or(Poll::Pending, |(_, answer)| Poll::Ready(answer))
+            let mut state = self.state();
+            state.waker = Some(cx.waker().clone());
+
+            // Any other answers belong to earlier calls, and are discarded.
+            let own = state.answers.drain(..).find(|answer| answer.caller == caller);
+            match own {
+                Some(own) => Poll::Ready(own.answer),
+                None => Poll::Pending,
+            }
         })
         .await
     }
@@ -134,7 +154,8 @@ impl quorate_driver::witness::Witness for Mailbox {
     }
 
     async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
-        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        let old = old.map(str::to_owned);
+        let new = new.to_owned();
         match self.call(WitnessCall::Swap { old, new }).await {
             WitnessAnswer::Swapped(has_swapped) => Ok(has_swapped),
             answer => Err(Error::new(format_args!("{answer:?}"))),
@@ -150,7 +171,7 @@ impl quorate_driver::witness::Witness for Mailbox {
 }
 
 impl<A: App> Sim<A> {
-    /// Returns the record of the witness.
+    /// Returns the witness record.
     pub fn record(&self) -> Option<&str> {
         self.witness.contents[0].as_deref()
     }
@@ -173,12 +194,18 @@ impl<A: App> Sim<A> {
         let Some(node) = process.node_mut() else {
             return false;
         };
+
         if let Some((id, call)) = node.poll_witness() {
             self.send_to_witness(index, Caller::Node(id), call);
             return true;
         }
-        let answer = self.slots[index.0].mailbox.letters().answers.pop_front();
-        let Some((Caller::Node(id), answer)) = answer else {
+
+        let answer = self.slots[index.0].mailbox.state().answers.pop_front();
+        let Some(Answer {
+            caller: Caller::Node(id),
+            answer,
+        }) = answer
+        else {
             return false;
         };
         node.set_local_addrs(&[addr]);
@@ -186,64 +213,84 @@ impl<A: App> Sim<A> {
         true
     }
 
-    /// Sends the call that the driver of a process has begun, if there is one.
+    /// Sends the call that a process's driver has made, if there is one.
     pub(super) fn collect_witness_call(&mut self, index: NodeIndex) {
-        let mut letters = self.slots[index.0].mailbox.letters();
-        let (caller, call) = (Caller::Driver(letters.count), letters.call.take());
-        drop(letters);
+        let mut state = self.slots[index.0].mailbox.state();
+        let caller = Caller::Driver(state.count);
+        let call = state.call.take();
+        drop(state);
+
         if let Some(call) = call {
             self.send_to_witness(index, caller, call);
         }
     }
 
+    /// Sends a call to the witness, unless a fault drops it or makes it fail.
     fn send_to_witness(&mut self, node: NodeIndex, caller: Caller, call: WitnessCall) {
         self.notify(&SimEvent::WitnessCalled { node, call: &call });
         self.aim_at_write(node, &call);
+
         let fault = self.witness_fault(node);
+        let is_write = matches!(call, WitnessCall::Swap { .. });
         let mut delay = self.witness.delay(fault);
-        let next = match fault {
+        let mut answer_delay = Duration::ZERO;
+        let mut error = None;
+        match fault {
             Some(WitnessFault::Silent) => return,
-            Some(WitnessFault::SilentWrites) if matches!(call, WitnessCall::Swap { .. }) => return,
-            Some(WitnessFault::Error) => InTransit::Answer(caller, WitnessAnswer::Failed("away".to_owned())),
-            Some(WitnessFault::ReadOnly) if call != WitnessCall::Read => {
-                InTransit::Answer(caller, WitnessAnswer::Failed("permission denied".to_owned()))
-            }
+            Some(WitnessFault::SilentWrites) if is_write => return,
+            Some(WitnessFault::Error) => error = Some("away"),
+            Some(WitnessFault::ReadOnly) if call != WitnessCall::Read => error = Some("permission denied"),
             Some(WitnessFault::Delayed) => {
+                // Half of the calls get the maximum. The total is split between the call and its answer.
                 let max = (self.world.process(node).config.max_ttl / 6).as_micros() as u64;
                 let total = below(&mut self.witness.rng, 2 * max).min(max);
                 let before = below(&mut self.witness.rng, total + 1);
                 delay += Duration::from_micros(before);
-                InTransit::Call(caller, call, Duration::from_micros(total - before))
+                answer_delay = Duration::from_micros(total - before);
             }
-            Some(WitnessFault::LateWrites) if matches!(call, WitnessCall::Swap { .. }) => {
+            Some(WitnessFault::LateWrites) if is_write => {
                 // Each order of magnitude is equally likely, from milliseconds to minutes.
                 let max = 180_000 >> below(&mut self.witness.rng, 12);
                 delay += Duration::from_millis(below(&mut self.witness.rng, max));
-                InTransit::Call(caller, call, Duration::ZERO)
             }
-            _ => InTransit::Call(caller, call, Duration::ZERO),
+            _ => {}
+        }
+
+        let next = match error {
+            Some(error) => {
+                let answer = WitnessAnswer::Failed(error.to_owned());
+                InTransit::Answer(Answer { caller, answer })
+            }
+            None => InTransit::Call {
+                caller,
+                call,
+                answer_delay,
+            },
         };
         self.agenda.witness(self.world.now + delay, node, next);
     }
 
-    /// Schedules the faults that wait for this call, if it is a write that changes the standby or promotes it.
+    /// Schedules the faults that wait for this call, if it is a write that changes the standby or promotes
+    /// it.
     fn aim_at_write(&mut self, writer: NodeIndex, call: &WitnessCall) {
         let WitnessCall::Swap { old: Some(old), new } = call else {
             return;
         };
-        let other = self
-            .world
-            .process(writer)
-            .node()
-            .and_then(|node| node.replica().other_seat());
-        let Some(other) = other.and_then(|other| self.world.find(other.node)) else {
+
+        // For an aimed fault, the recipient of the write is the process with the other seat.
+        let process = self.world.process(writer);
+        let other_seat = process.node().and_then(|node| node.replica().other_seat());
+        let Some(other) = other_seat.and_then(|seat| self.world.find(seat.node)) else {
             return;
         };
-        let name = match [old, new].map(|text| WitnessRecord::parse(text).and_then(|record| record.standby)) {
-            [_, Some(standby)] if standby.node == self.world.process(writer).id => "promotion",
-            [before, after] if before == after => return,
-            [_, Some(_)] => "naming",
-            [_, None] => "unnaming",
+
+        let before = WitnessRecord::parse(old).and_then(|record| record.standby);
+        let after = WitnessRecord::parse(new).and_then(|record| record.standby);
+        let name = match after {
+            Some(standby) if standby.node == process.id => "promotion",
+            _ if before == after => return,
+            Some(_) => "naming",
+            None => "unnaming",
         };
         self.aim_faults(writer, other, |frame| frame.name() == name);
     }
@@ -251,34 +298,48 @@ impl<A: App> Sim<A> {
     /// Handles a call that reaches the witness, or an answer that reaches its process.
     pub(super) fn on_witness_arrival(&mut self, node: NodeIndex, arrival: InTransit) {
         match arrival {
-            InTransit::Call(caller, call, later) => {
+            InTransit::Call {
+                caller,
+                call,
+                answer_delay,
+            } => {
                 let fault = self.witness_fault(node);
-                let is_lost =
-                    fault == Some(WitnessFault::LostAnswers) && matches!(call, WitnessCall::Swap { .. });
+                let is_write = matches!(call, WitnessCall::Swap { .. });
                 let answer = self.execute(node, call, fault);
-                if !is_lost {
-                    let at = self.world.now + self.witness.delay(fault) + later;
-                    self.agenda.witness(at, node, InTransit::Answer(caller, answer));
+                if is_write && fault == Some(WitnessFault::LostAnswers) {
+                    return;
                 }
+
+                let at = self.world.now + self.witness.delay(fault) + answer_delay;
+                self.agenda
+                    .witness(at, node, InTransit::Answer(Answer { caller, answer }));
             }
-            InTransit::Answer(caller, answer) if self.is_running(node) => {
-                self.notify(&SimEvent::WitnessAnswered {
-                    node,
-                    answer: &answer,
-                });
-                let mut letters = self.slots[node.0].mailbox.letters();
-                letters.answers.push_back((caller, answer));
-                let waker = letters.waker.take();
-                drop(letters);
-                match waker {
-                    Some(waker) => waker.wake(),
-                    None => self.flush(node),
-                }
-            }
-            InTransit::Answer(..) => {}
+            InTransit::Answer(answer) => self.deliver_answer(node, answer),
         }
     }
 
+    fn deliver_answer(&mut self, node: NodeIndex, answer: Answer) {
+        if !self.is_running(node) {
+            return;
+        }
+        self.notify(&SimEvent::WitnessAnswered {
+            node,
+            answer: &answer.answer,
+        });
+
+        let mut state = self.slots[node.0].mailbox.state();
+        state.answers.push_back(answer);
+        let waker = state.waker.take();
+        drop(state);
+
+        // Only a driver leaves a waker. A node without one takes its answer when it is flushed.
+        match waker {
+            Some(waker) => waker.wake(),
+            None => self.flush(node),
+        }
+    }
+
+    /// Executes a call on the record that the process uses: the cluster's, or one that a fault has added.
     fn execute(&mut self, node: NodeIndex, call: WitnessCall, fault: Option<WitnessFault>) -> WitnessAnswer {
         let other = self.other_record(node);
         let Witness {
@@ -287,14 +348,16 @@ impl<A: App> Sim<A> {
             rng,
         } = &mut self.witness;
         let other = other.and_then(|fault| others.get_mut(&fault));
-        let present = other.as_deref().unwrap_or(&contents[0]);
+        let current = other.as_deref().unwrap_or(&contents[0]);
+
         match call {
             WitnessCall::Read if fault == Some(WitnessFault::Stale) && other.is_none() => {
-                WitnessAnswer::Read(contents[below(rng, contents.len() as u64) as usize].clone())
+                let age = below(rng, contents.len() as u64) as usize;
+                WitnessAnswer::Read(contents[age].clone())
             }
-            WitnessCall::Read => WitnessAnswer::Read(present.clone()),
+            WitnessCall::Read => WitnessAnswer::Read(current.clone()),
             WitnessCall::Check => WitnessAnswer::Checked,
-            WitnessCall::Swap { old, .. } if old != *present => WitnessAnswer::Swapped(false),
+            WitnessCall::Swap { old, .. } if old != *current => WitnessAnswer::Swapped(false),
             WitnessCall::Swap { new, .. } => {
                 self.trace.bytes(new.as_bytes());
                 match other {
