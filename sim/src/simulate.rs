@@ -16,18 +16,19 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::{env, fmt, fs};
 
-/// Maximum of `calm` and `stop_timeout`.
+/// The upper limit for `calm` and `stop_timeout`.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
 
-/// Begins a test that runs the replicas of a service under faults, in virtual time, for many seeds.
+/// Sets up a test that runs a service's replicas under faults, in virtual time, for many seeds.
 ///
-/// Most runs begin with a warm-up without faults, in which the cluster starts to grant locks.
-/// During the *chaos*, faults strike, and a platform scales and replaces the replicas. Then all
-/// faults end, the cluster recovers, and a *calm* follows. The faults are only those under which quorate keeps its
-/// guarantees. `docs/guide/simulator.md` lists them.
+/// Most runs begin with a fault-free warm-up, in which the cluster starts to grant locks. During the *chaos*,
+/// faults strike, and a platform scales and replaces the replicas. Then all faults end, the cluster recovers,
+/// and a *calm* follows. The simulator injects only faults under which quorate keeps its guarantees.
+/// `docs/guide/simulator.md` lists them.
 ///
-/// All replicas use `config`, except that the simulator sets their `seeds` and `name`, and removes `advertise`. Without a
-/// key, they get one. The URL of a witness is not opened: it stands for a simulated witness.
+/// All replicas use `config`, except that the simulator sets their `seeds` and `name`, and removes
+/// `advertise`. If `config` has no key, the simulator supplies one. A witness URL is never opened: a
+/// simulated witness takes its place.
 ///
 /// ```
 /// use quorate_sim::{Config, Duration, quorate::Locks, simulate};
@@ -70,7 +71,7 @@ pub fn simulate(config: Config) -> Simulation {
     }
 }
 
-/// The settings of a test, see [`simulate`]. [`Test::finally`] checks their ranges.
+/// The settings of a test, created by [`simulate`]. [`Test::finally`] validates them.
 #[must_use = "nothing runs before `run` and `finally` are called"]
 pub struct Simulation {
     config: Config,
@@ -84,64 +85,69 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// Sets the range in which the platform scales the replicas, within 0 to 64. Each run begins and ends with the same
-    /// number, at least 1.
+    /// Sets the range in which the platform scales the replicas, within 0 to 64. Each run begins and ends
+    /// with the same number, at least 1.
     ///
-    /// With `cluster_size` or `voters`, the maximum must be at least a majority of the voters. With `cluster_size`, it
-    /// must not be above that size. Default: the number of voters with these settings, otherwise `2..=5`.
+    /// With `cluster_size` or `voters`, the maximum must be at least a majority of the voters. With
+    /// `cluster_size`, it must not exceed that size. Defaults to the number of voters with either of these
+    /// settings, and to `2..=5` otherwise.
     pub const fn replicas(mut self, replicas: RangeInclusive<usize>) -> Self {
         self.replicas = replicas;
         self
     }
 
-    /// Sets the seeds, one for each run. Default: those of the variable `SIM_SEEDS` (`500`, or `100-199`), or else
-    /// `0..100`. The variable `SIM_SEED` replaces both by one seed.
+    /// Sets the seeds, one for each run. Defaults to those in the `SIM_SEEDS` environment variable (`500`, or
+    /// `100-199`), or else to `0..100`. `SIM_SEED` overrides both with a single seed.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = u64, IntoIter: 'static>) -> Self {
         self.seeds = Some(Box::new(seeds.into_iter()));
         self
     }
 
-    /// Sets how long faults strike after the warm-up, at most 24 h. Default: twice `max_ttl` and 30 s.
+    /// Sets how long faults strike after the warm-up, at most 24 h. Defaults to twice `max_ttl` plus 30 s.
     pub const fn chaos(mut self, chaos: Duration) -> Self {
         self.chaos = chaos;
         self
     }
 
-    /// Sets the time from the recovery of the cluster until the final check, at most 24 h. Default: the time in which a
-    /// dead holder loses its lock (about `max_ttl` and 11 s), and 30 s.
+    /// Sets the time from the cluster's recovery until the final check, at most 24 h. Defaults to 30 s more
+    /// than a dead holder takes to lose its lock, which is about `max_ttl` plus 11 s.
     pub const fn calm(mut self, calm: Duration) -> Self {
         self.calm = Some(calm);
         self
     }
 
-    /// Sets the time from the [stop signal](Env::stop_requested) until the process is killed, at most 24 h. Default 30 s.
+    /// Sets the time from the [stop signal](Env::stop_requested) until the process is killed, at most 24 h.
+    /// Defaults to 30 s.
     pub const fn stop_timeout(mut self, timeout: Duration) -> Self {
         self.stop_timeout = timeout;
         self
     }
 
-    /// Runs the `hosts`, `chaos` and `faults` of this schedule with each seed, instead of random faults. Its other fields
-    /// have no effect. Its faults may be beyond quorate's guarantees.
+    /// Runs the `hosts`, `chaos` and `faults` of this schedule with each seed, instead of random faults. Its
+    /// other fields have no effect. Its faults may go beyond quorate's guarantees.
     ///
-    /// The variable `SIM_SCHEDULE` names a file with a schedule that replaces this one and the seeds. That schedule runs
-    /// with its own seed, and is not shrunk.
+    /// The `SIM_SCHEDULE` environment variable names a file with a schedule that replaces this one and the
+    /// seeds. That schedule runs with its own seed, and is not shrunk.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.schedule = Some(schedule);
         self
     }
 
-    /// Sets whether the test fails if two runs of one seed differ. Otherwise it prints a warning. Each seed that is a
-    /// multiple of 16 runs twice.
+    /// Sets whether the test fails if two runs of one seed differ. Otherwise it prints a warning. Each seed
+    /// that is a multiple of 16 runs twice.
     ///
-    /// Default: `true` only in a build with `--cfg tokio_unstable`, because tokio has no seed without that flag.
+    /// Defaults to `true` only in a build with `--cfg tokio_unstable`, because tokio cannot be seeded without
+    /// that flag.
     pub const fn require_determinism(mut self, required: bool) -> Self {
         self.requires_determinism = required;
         self
     }
 
-    /// Sets the program, which is the `main` of a replica. Each process calls it once, inside a tokio runtime of its own.
+    /// Sets the program, which is a replica's `main`. Each process calls it once, inside its own tokio
+    /// runtime.
     ///
-    /// The test fails if the program returns an error, if it calls [`Env::fail`], or if any of its tasks panics.
+    /// The test fails if the program returns an error, if it calls [`Env::fail`], or if any of its tasks
+    /// panics.
     pub fn run<F>(self, program: impl Fn(Cluster, Env) -> F + 'static) -> Test
     where
         F: Future<Output: Outcome> + 'static,
@@ -154,26 +160,30 @@ impl Simulation {
                 }
             }
         });
+
         Test {
             settings: self,
             program,
         }
     }
 
-    /// Returns a description of the first invalid setting.
+    /// Validates the settings. The error describes the first invalid one.
     fn validate(&self) -> Result<(), String> {
         if tokio::runtime::Handle::try_current().is_ok() {
             let remedy = "it creates its own runtimes, so use #[test] in place of #[tokio::test]";
             return Err(format!("it was called inside of a tokio runtime: {remedy}"));
         }
+
         let first = runs::replica_config(&self.config, 0);
         first.validate().map_err(|error| error.to_string())?;
         self.validate_ranges().map_err(|error| error.to_string())
     }
 
     fn validate_ranges(&self) -> Result<(), Invalid> {
-        let (min, max) = (*self.replicas.start(), *self.replicas.end());
-        let (size, quorum) = (self.config.locks.fixed_voters(), self.config.locks.quorum_size());
+        let min = *self.replicas.start();
+        let max = *self.replicas.end();
+        let size = self.config.locks.fixed_voters();
+        let quorum = self.config.locks.quorum_size();
         let invalid = |field, value: &dyn fmt::Debug, allowed: String| {
             Err(Invalid {
                 fault: None,
@@ -182,6 +192,7 @@ impl Simulation {
                 allowed,
             })
         };
+
         if min > max || !(1..=MAX_HOSTS).contains(&max) {
             let allowed = format!("a range that is not empty, with a maximum of 1 to {MAX_HOSTS}");
             return invalid("replicas", &self.replicas, allowed);
@@ -195,40 +206,63 @@ impl Simulation {
                 format!("at most {size}, the cluster_size. More replicas need `witness` or `voters`");
             return invalid("replicas", &self.replicas, allowed);
         }
-        for (field, wait) in [("calm", self.calm), ("stop_timeout", Some(self.stop_timeout))] {
-            if let Some(wait) = wait.filter(|&wait| wait > MAX_WAIT) {
-                return invalid(field, &wait, "at most 24h".to_owned());
-            }
+
+        if let Some(calm) = self.calm
+            && calm > MAX_WAIT
+        {
+            return invalid("calm", &calm, "at most 24h".to_owned());
         }
+        if self.stop_timeout > MAX_WAIT {
+            return invalid("stop_timeout", &self.stop_timeout, "at most 24h".to_owned());
+        }
+
         if let Some(schedule) = &self.schedule {
             schedule.clone().with_settings_of(&self.config).validate()?;
         }
-        Draw {
+        let draw = Draw {
             chaos: self.chaos,
             ..Draw::default()
-        }
-        .validate()
+        };
+        draw.validate()
     }
 
-    /// Applies the environment variables, and checks all settings. Returns the seeds, and whether failures are shrunk.
-    fn prepare(&mut self) -> Result<(Box<dyn Iterator<Item = u64>>, bool), String> {
+    /// Applies the environment variables, and validates all settings.
+    fn prepare(&mut self) -> Result<Plan, String> {
         let file = env::var("SIM_SCHEDULE").ok();
         let seeds: Box<dyn Iterator<Item = u64>> = match (&file, self.seeds.take()) {
             (Some(path), _) => {
-                let error = |error: &dyn fmt::Display| format!("SIM_SCHEDULE is '{path}': {error}");
-                let text = fs::read_to_string(path).map_err(|cause| error(&cause))?;
-                let schedule: Schedule = text.parse().map_err(|cause| error(&cause))?;
-                Box::new(std::iter::once(self.schedule.insert(schedule).seed))
+                let schedule = read_schedule(path)?;
+                let seed = schedule.seed;
+                self.schedule = Some(schedule);
+                Box::new(std::iter::once(seed))
             }
             (None, Some(seeds)) if env::var_os("SIM_SEED").is_none() => seeds,
             (None, _) => Box::new(check::seeds_from_env()?),
         };
+
         self.validate()?;
-        Ok((seeds, file.is_none()))
+        Ok(Plan {
+            seeds,
+            shrinks: file.is_none(),
+        })
     }
 }
 
-/// A test with its program, see [`Simulation::run`].
+/// What a test runs, once the environment variables have been applied.
+struct Plan {
+    seeds: Box<dyn Iterator<Item = u64>>,
+    /// Whether a failing schedule is shrunk.
+    shrinks: bool,
+}
+
+/// Reads the file that `SIM_SCHEDULE` names.
+fn read_schedule(path: &str) -> Result<Schedule, String> {
+    let error = |cause: &dyn fmt::Display| format!("SIM_SCHEDULE is '{path}': {cause}");
+    let text = fs::read_to_string(path).map_err(|cause| error(&cause))?;
+    text.parse::<Schedule>().map_err(|cause| error(&cause))
+}
+
+/// A test with its program. See [`Simulation::run`].
 #[must_use = "nothing runs before `finally` is called"]
 pub struct Test {
     settings: Simulation,
@@ -236,11 +270,12 @@ pub struct Test {
 }
 
 impl Test {
-    /// Runs all seeds. At the end of each run, calls `check` while the replicas still run. `check` reads what they have
-    /// recorded with [`Env::shared`]. It fails by a panic or by returning an error. Prints the [`Summary`].
+    /// Runs all seeds. At the end of each run, calls `check` while the replicas still run. `check` reads what
+    /// they have recorded with [`Env::shared`]. It fails by panicking or by returning an error. Prints the
+    /// [`Summary`].
     ///
     /// # Panics
-    /// With the text of the first [`Failure`], and as [`Test::try_finally`] does.
+    /// With the message of the first [`Failure`], and as [`Test::try_finally`] does.
     #[track_caller]
     pub fn finally<R: Outcome>(self, check: impl Fn(Env) -> R) -> Summary {
         match self.try_finally(check) {
@@ -252,20 +287,22 @@ impl Test {
         }
     }
 
-    /// Works like [`Test::finally`], but returns a failure. Use it to show that the test finds a planted bug.
+    /// Like [`Test::finally`], but returns a failure instead of panicking. Use it to show that the test finds
+    /// a planted bug.
     ///
     /// # Errors
-    /// The first run that fails, after its schedule was shrunk and its page was written.
+    /// The first run that fails, after its schedule has been shrunk and its HTML page written.
     ///
     /// # Panics
-    /// If the config, a setting or an environment variable is invalid, if there are no seeds, or if the caller is inside
-    /// of a tokio runtime.
+    /// If the config, a setting or an environment variable is invalid, if there are no seeds, or if called
+    /// inside a tokio runtime.
     #[track_caller]
     pub fn try_finally<R: Outcome>(mut self, check: impl Fn(Env) -> R) -> Result<Summary, Box<Failure>> {
-        let (seeds, shrinks) = match self.settings.prepare() {
-            Ok(prepared) => prepared,
+        let Plan { seeds, shrinks } = match self.settings.prepare() {
+            Ok(plan) => plan,
             Err(error) => panic!("`simulate` cannot run: {error}"),
         };
+
         let service = Service {
             settings: &self.settings,
             program: &self.program,
@@ -273,6 +310,7 @@ impl Test {
             shrinks,
         };
         let summary = service.run_seeds(seeds)?;
+
         let runs = summary.runs;
         assert!(
             runs > 0,
@@ -282,7 +320,7 @@ impl Test {
     }
 }
 
-/// Totals of a test in which all runs have passed.
+/// Totals for a test in which all runs have passed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
@@ -292,14 +330,14 @@ pub struct Summary {
     pub simulated: Duration,
     /// The part of `simulated` from each run's first scheduled fault to the end of its chaos.
     pub chaos: Duration,
-    /// The part of `chaos` in which a coordinator was ready to grant locks. If it is small, the faults have mostly hit
-    /// an idle service.
+    /// The part of `chaos` in which a coordinator was ready to grant locks. If it is small, the faults have
+    /// mostly hit an idle service.
     pub granting: Duration,
-    /// Number of faults that have begun, by the name of their kind.
+    /// Number of faults that have begun, by kind name.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Number of calls of [`Env::cover`], by name. A name without a call is missing.
+    /// Number of calls to [`Env::cover`], by name. Names that were never covered are absent.
     pub coverage: BTreeMap<&'static str, u64>,
-    /// The seeds whose two runs differed, see [`Simulation::require_determinism`].
+    /// The seeds whose two runs differed. See [`Simulation::require_determinism`].
     pub differing_seeds: Vec<u64>,
 }
 

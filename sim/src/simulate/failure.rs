@@ -9,52 +9,53 @@ use crate::schedule::Schedule;
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs, io};
 
-/// The remedy for runs that differ.
+/// Advice for when two runs of a seed differ.
 pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
     "The section \"Determinism\" of docs/guide/simulator.md lists the causes"
 } else {
     "tokio's `select!` and `watch` are random too, unless you build with RUSTFLAGS=\"--cfg tokio_unstable\""
 };
 
-/// A run of [`simulate`](crate::simulate) that has failed. Its text has all fields, and the commands that repeat the run.
+/// A failed run of [`simulate`](crate::simulate). Its `Display` output shows all fields, and the commands
+/// that reproduce the run.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Failure {
     /// The violation in the run of `schedule`. The source is `program`, `finally`, `determinism` or `panic`.
     pub violation: Violation,
-    /// The shortest schedule that was found to fail in the same way. It has the seed of the run.
+    /// The shortest schedule found that fails in the same way. It has the run's seed.
     pub schedule: Schedule,
-    /// The faults as they struck in that run. Unlike in `schedule`, [aimed](Fault::on) faults have their real times and
-    /// hosts, and the pauses of [`Env::may_pause_before`](crate::Env::may_pause_before) are included.
+    /// The faults as they struck in that run. Unlike in `schedule`, [aimed](Fault::on) faults have their real
+    /// times and hosts, and the pauses of [`Env::may_pause_before`](crate::Env::may_pause_before) are
+    /// included.
     pub faults: Vec<Fault>,
-    /// The page that draws the run, in `target/quorate-sim`. The schedule is beside it, with the extension `txt`. An error
-    /// if the run did not fail again, or if the files could not be written.
+    /// The path of an HTML page in `target/quorate-sim` that visualises the run. The schedule is next to it,
+    /// with the extension `txt`. This is an error if the run did not fail again, or if the files could not be
+    /// written.
     pub page: io::Result<PathBuf>,
     /// Whether a second run of the seed was the same as the first run.
     pub repeats: bool,
-    /// The command that runs the test, without variables.
+    /// The command that runs the test, without environment variables.
     command: String,
 }
 
 impl Failure {
-    pub(super) fn new(
-        violation: Violation,
-        schedule: Schedule,
-        faults: Vec<Fault>,
-        repeats: bool,
-    ) -> Box<Self> {
+    pub(super) fn new(violation: Violation, schedule: Schedule, faults: Vec<Fault>) -> Box<Self> {
         Box::new(Self {
             violation,
             schedule,
             faults,
             page: Err(io::Error::other("no second run failed in the same way")),
-            repeats,
+            repeats: false,
             command: check::command(),
         })
     }
 
+    /// Writes the HTML page and the schedule, and stores the result in `page`.
     pub(super) fn write_files(&mut self, recording: &Recording, trace_hash: u64) {
-        let (seed, title, schedule) = (self.schedule.seed, test_name(), self.schedule.to_string());
+        let seed = self.schedule.seed;
+        let title = test_name();
+        let schedule = self.schedule.to_string();
         let about = html::About {
             title: &title,
             seed,
@@ -62,11 +63,13 @@ impl Failure {
             schedule: &schedule,
             violations: std::slice::from_ref(&self.violation),
         };
+
         let directory = directory();
         let page = directory.join(format!("{title}-{seed:#x}.html"));
         let written = fs::create_dir_all(&directory)
             .and_then(|()| fs::write(&page, html::page(recording, &about)))
             .and_then(|()| fs::write(page.with_extension("txt"), &schedule));
+
         self.page = match written {
             Ok(()) => Ok(page),
             Err(error) => Err(io::Error::new(
@@ -77,7 +80,7 @@ impl Failure {
     }
 }
 
-/// Returns the names of the package and the test, as a part of a file name.
+/// Returns the names of the package and the test, for use in a file name.
 fn test_name() -> String {
     let package = env::var("CARGO_PKG_NAME").unwrap_or_else(|_| "run".to_owned());
     let name = match check::test_name() {
@@ -87,11 +90,13 @@ fn test_name() -> String {
     name.replace(|c: char| !c.is_alphanumeric() && c != '_', "-")
 }
 
-/// Returns a directory in cargo's target directory, or in the system's temporary directory if the program is elsewhere.
+/// Returns a directory in cargo's target directory, or in the system's temporary directory if the program is
+/// elsewhere.
 fn directory() -> PathBuf {
     let program = env::current_exe().unwrap_or_default();
-    let mut parents = program.ancestors();
-    let target = parents.find(|parent| parent.join(".rustc_info.json").exists());
+    let target = program
+        .ancestors()
+        .find(|parent| parent.join(".rustc_info.json").exists());
     target
         .map_or_else(env::temp_dir, Path::to_path_buf)
         .join("quorate-sim")
@@ -106,12 +111,14 @@ impl fmt::Display for Failure {
         for fault in &self.faults {
             writeln!(f, "    {fault}")?;
         }
+
         if !self.repeats {
             writeln!(
                 f,
                 "\nTwo runs of this seed differ, so a failure may not repeat. {SEED_TOKIO}."
             )?;
         }
+
         let command = &self.command;
         match &self.page {
             Ok(page) => {

@@ -23,9 +23,9 @@ use std::time::Instant;
 const SHRINK_RUNS: usize = 80;
 /// Real time between two progress lines of that search.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-/// Number of datagrams on the page of a failure.
+/// Number of datagrams on a failure's HTML page.
 const RECORDED: usize = 20_000;
-/// Part of the default calm that the service has for itself, after all locks of dead holders are free.
+/// The part of the default calm that is left for the service, after all locks of dead holders are free.
 const SETTLING: Duration = Duration::from_secs(30);
 
 /// Returns the config of the replica on a host.
@@ -33,10 +33,12 @@ pub(super) fn replica_config(config: &Config, host: usize) -> Config {
     let mut config = config.clone();
     config.seeds = vec![CLUSTER.to_owned()];
     config.advertise = None;
+
     config.name = match config.locks.voter_names().get(host) {
         Some(voter) => voter.clone(),
         None => format!("simulated-{host}"),
     };
+
     if matches!(config.security, Security::Unset) {
         config.security = crate::config().security;
     }
@@ -66,6 +68,7 @@ impl Service<'_> {
     pub(super) fn run_seeds(&self, seeds: Box<dyn Iterator<Item = u64>>) -> Result<Summary, Box<Failure>> {
         let mut summary = Summary::default();
         let mut has_warned_of_timers = false;
+
         for seed in with_progress(seeds) {
             let schedule = self.schedule(seed);
             let (run, difference) = twice::run(seed, || self.run(&schedule, Vec::new()));
@@ -76,9 +79,10 @@ impl Service<'_> {
 
             let report = run.report;
             if let Some(violation) = report.violation {
-                let failure = Failure::new(violation, schedule, run.faults, false);
+                let failure = Failure::new(violation, schedule, run.faults);
                 return Err(self.explain(failure, report.trace_hash));
             }
+
             if let Some(message) = difference {
                 if self.settings.requires_determinism {
                     let violation = Violation {
@@ -86,7 +90,7 @@ impl Service<'_> {
                         source: "determinism",
                         at: report.simulated,
                     };
-                    return Err(Failure::new(violation, schedule, run.faults, false));
+                    return Err(Failure::new(violation, schedule, run.faults));
                 }
                 if summary.differing_seeds.is_empty() {
                     announce(&format!("warning: seed {seed:#x}: {message}. {SEED_TOKIO}"));
@@ -108,6 +112,7 @@ impl Service<'_> {
         Ok(summary)
     }
 
+    /// Returns the test's own schedule with this seed, or else draws one.
     fn schedule(&self, seed: u64) -> Schedule {
         let Simulation { config, replicas, .. } = self.settings;
         match self.settings.schedule.clone() {
@@ -130,7 +135,8 @@ impl Service<'_> {
 
         let mut faults = Vec::new();
         let mut granting = Duration::ZERO;
-        // The checkers stay off: they test quorate itself, and their bounds are made for the configs of drawn schedules.
+        // The checkers stay off: they test quorate itself, and their bounds assume the configs of drawn
+        // schedules.
         let (report, observers) = drive(schedule, observers, build, |sim| {
             // A panic in a node must not lose the list of faults.
             let chaos = catch_unwind(AssertUnwindSafe(|| run_chaos(sim, schedule)));
@@ -153,6 +159,7 @@ impl Service<'_> {
         }
     }
 
+    /// Heals the cluster, runs the recovery and the calm, and then calls the final check.
     fn recover_and_check(&self, sim: &mut Sim<Idle>) {
         let Simulation {
             config,
@@ -163,9 +170,11 @@ impl Service<'_> {
         if !sim.violations().is_empty() {
             return;
         }
+
         sim.heal();
         run_until_recovered(sim, config, *stop_timeout);
         sim.run_for(calm.unwrap_or_else(|| lock_bound(config) + SETTLING));
+
         if sim.violations().is_empty()
             && let Some(message) = sim.check_outside(self.check)
         {
@@ -175,10 +184,15 @@ impl Service<'_> {
 
     /// Searches for a short schedule with the same violation, and writes its files.
     fn explain(&self, mut failure: Box<Failure>, trace_hash: u64) -> Box<Failure> {
-        // Each attempt is recorded, because a run that does not repeat could not be recorded afterwards.
+        // Record every attempt, because a run that is not reproducible could not be recorded afterwards.
         let attempt = |schedule: &Schedule| {
             let run = quietly(|| self.run(schedule, vec![Box::new(Recording::new(RECORDED))]));
-            is_alike(run.report.violation.as_ref()?, &failure.violation).then_some(run)
+            let violation = run.report.violation.as_ref()?;
+            if is_alike(violation, &failure.violation) {
+                Some(run)
+            } else {
+                None
+            }
         };
 
         let mut shortest = attempt(&failure.schedule);
@@ -245,15 +259,21 @@ fn run_chaos(sim: &mut Sim<Idle>, schedule: &Schedule) -> Duration {
 }
 
 fn first_fault_at(schedule: &Schedule) -> Duration {
-    let starts = schedule.faults.iter().map(|fault| fault.at);
-    starts.min().unwrap_or(schedule.chaos)
+    schedule
+        .faults
+        .iter()
+        .map(|fault| fault.at)
+        .min()
+        .unwrap_or(schedule.chaos)
 }
 
 /// Returns whether two violations differ only in words with digits, such as times, hosts and tokens.
-fn is_alike(a: &Violation, b: &Violation) -> bool {
+fn is_alike(left: &Violation, right: &Violation) -> bool {
     fn words(message: &str) -> impl Iterator<Item = &str> {
-        let words = message.split_whitespace();
-        words.filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
+        message
+            .split_whitespace()
+            .filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
     }
-    a.source == b.source && words(&a.message).eq(words(&b.message))
+
+    left.source == right.source && words(&left.message).eq(words(&right.message))
 }
