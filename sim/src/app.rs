@@ -1,4 +1,4 @@
-//! Applications without I/O, and how they use their node.
+//! Sans-IO applications, and the context through which they use their node.
 
 use bytes::Bytes;
 use chacha20::ChaCha8Rng;
@@ -11,25 +11,26 @@ use rand_core::Rng as _;
 
 /// An application on one process: a state machine that receives events and acts through its [`Cx`].
 ///
-/// A crash drops the `App`. The next process on the same host gets a new one. All methods do nothing by default.
+/// A crash drops the `App`. The next process on the same host gets a new one. All methods do nothing by
+/// default.
 pub trait App {
     /// Called once, when the process starts.
     fn start(&mut self, cx: &mut Cx<'_>) {
         let _ = cx;
     }
 
-    /// Called for each event of the node.
+    /// Called for each event that the node emits.
     fn event(&mut self, cx: &mut Cx<'_>, event: Event) {
         let _ = (cx, event);
     }
 
     /// Called for each message or request that arrives. Answer a request with [`Cx::reply`], now or later.
-    /// The simulator answers a message itself.
+    /// The simulator acknowledges plain messages itself.
     fn message(&mut self, cx: &mut Cx<'_>, message: Message) {
         let _ = (cx, message);
     }
 
-    /// Called when the timer of [`Cx::set_timer`] expires.
+    /// Called when the timer set with [`Cx::set_timer`] expires.
     fn timeout(&mut self, cx: &mut Cx<'_>) {
         let _ = cx;
     }
@@ -60,7 +61,7 @@ pub struct Idle;
 
 impl App for Idle {}
 
-/// Access of an application to its node, its timer and its random numbers. It also reports violations.
+/// An application's context: its node, its timer, its random numbers and a way to report violations.
 pub struct Cx<'a> {
     pub(crate) node: &'a mut Node,
     pub(crate) now: Instant,
@@ -71,7 +72,7 @@ pub struct Cx<'a> {
     pub(crate) reports: &'a mut Reports,
 }
 
-/// Reports of an application during one call.
+/// What an application has reported during one call.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     pub(crate) failure: Option<String>,
@@ -85,8 +86,8 @@ impl Reports {
 }
 
 impl Cx<'_> {
-    /// The topic of [`send`](Self::send) and [`request`](Self::request). [`node_mut`](Self::node_mut) allows other topics,
-    /// keys and casts.
+    /// The topic that [`send`](Self::send) and [`request`](Self::request) use. For other topics, keys and
+    /// casts, use [`node_mut`](Self::node_mut).
     pub const TOPIC: &'static str = "app";
 
     /// Returns the time on this host's steady clock, which may be wrong.
@@ -94,12 +95,12 @@ impl Cx<'_> {
         self.now
     }
 
-    /// Returns the time on the wall clock of the host.
+    /// Returns the time on this host's wall clock.
     pub const fn wall(&self) -> WallTime {
         self.wall
     }
 
-    /// Returns the true time, for the bookkeeping of tests. A real application cannot know it.
+    /// Returns the true time, for a test's bookkeeping. A real application cannot know it.
     pub const fn true_time(&self) -> Instant {
         self.true_time
     }
@@ -114,10 +115,10 @@ impl Cx<'_> {
         self.node
     }
 
-    /// Sends a message, see [`Node::send`].
+    /// Sends a message. See [`Node::send`].
     ///
     /// # Errors
-    /// As [`Node::send`].
+    /// The same as [`Node::send`].
     pub fn send(
         &mut self,
         to: Target,
@@ -128,10 +129,10 @@ impl Cx<'_> {
         self.node.send(self.now, to, NewMessage { deadline, ..message })
     }
 
-    /// Sends a request, see [`Node::send`].
+    /// Sends a request. See [`Node::send`].
     ///
     /// # Errors
-    /// As [`Node::send`].
+    /// The same as [`Node::send`].
     pub fn request(
         &mut self,
         to: Target,
@@ -142,83 +143,85 @@ impl Cx<'_> {
         self.node.send(self.now, to, NewMessage { deadline, ..request })
     }
 
-    /// Replies to a request, see [`Node::answer`].
+    /// Replies to a request. See [`Node::answer`].
     pub fn reply(&mut self, to: ReplyTo, payload: impl Into<Bytes>) {
         self.node.answer(self.now, to, Ok(payload.into()));
     }
 
-    /// Cancels a message or request, see [`Node::cancel`].
+    /// Cancels a message or request. See [`Node::cancel`].
     pub fn cancel(&mut self, id: MessageId) {
         self.node.cancel(self.now, id);
     }
 
-    /// Requests a lock, see [`Node::lock`].
+    /// Requests a lock. See [`Node::lock`].
     ///
     /// # Errors
-    /// As [`Node::lock`].
+    /// The same as [`Node::lock`].
     pub fn lock(&mut self, request: LockRequest) -> Result<LockId, LockError> {
         self.node.lock(self.now, request)
     }
 
-    /// Releases a lock or cancels a request for one, see [`Node::unlock`].
+    /// Releases a lock or cancels a request for one. See [`Node::unlock`].
     ///
     /// # Errors
-    /// As [`Node::unlock`].
+    /// The same as [`Node::unlock`].
     pub fn unlock(&mut self, id: LockId) -> Result<(), LockError> {
         self.node.unlock(self.now, id)
     }
 
-    /// Changes the lease duration of a held lock, see [`Node::set_lock_ttl`].
+    /// Changes the lease duration of a held lock. See [`Node::set_lock_ttl`].
     ///
     /// # Errors
-    /// As [`Node::set_lock_ttl`].
+    /// The same as [`Node::set_lock_ttl`].
     pub fn set_lock_ttl(&mut self, id: LockId, ttl: Duration) -> Result<(), LockError> {
-        self.node.set_lock_ttl(self.now, id, ttl).map(drop)
+        self.node.set_lock_ttl(self.now, id, ttl)?;
+        Ok(())
     }
 
-    /// Requests a list of holders and waiters, see [`Node::list_locks`].
+    /// Requests a list of holders and waiters. See [`Node::list_locks`].
     ///
     /// # Errors
-    /// As [`Node::list_locks`].
+    /// The same as [`Node::list_locks`].
     pub fn list_locks(&mut self, filter: LockFilter, after: Option<LockCursor>) -> Result<LockId, LockError> {
         self.node.list_locks(self.now, filter, after)
     }
 
-    /// Revokes the lock that was granted with this token, see [`Node::revoke_lock`].
+    /// Revokes the lock that was granted with this token. See [`Node::revoke_lock`].
     ///
     /// # Errors
-    /// As [`Node::revoke_lock`].
+    /// The same as [`Node::revoke_lock`].
     pub fn revoke_lock(&mut self, token: u64) -> Result<LockId, LockError> {
         self.node.revoke_lock(self.now, token)
     }
 
-    /// Leaves the cluster, see [`Node::leave`].
+    /// Leaves the cluster. See [`Node::leave`].
     pub fn leave(&mut self) {
         self.node.leave(self.now);
     }
 
-    /// Resolves the seed names again, see [`Node::refresh`](quorate_core::Node::refresh).
+    /// Resolves the seed names again. See [`Node::refresh`](quorate_core::Node::refresh).
     pub fn refresh(&mut self) {
         self.node.refresh(self.now);
     }
 
-    /// Calls `act` with the node and the time on this host's steady clock, for everything that has no method here.
+    /// Calls `act` with the node and the time on this host's steady clock. Use it for operations that have no
+    /// method here.
     pub fn node_mut<T>(&mut self, act: impl FnOnce(&mut Node, Instant) -> T) -> T {
         act(self.node, self.now)
     }
 
-    /// Sets the time on this host's steady clock at which [`App::timeout`] is called. It replaces the timer that was
-    /// set before. `None` removes the timer.
+    /// Schedules a call to [`App::timeout`] for the time `at` on this host's steady clock, replacing any
+    /// previous timer. `None` cancels the timer.
     pub const fn set_timer(&mut self, at: Option<Instant>) {
         *self.timer = at;
     }
 
-    /// Sets the timer to `after` from now, on this host's steady clock. It replaces the timer that was set before.
+    /// Sets the timer to expire `after` from now on this host's steady clock, replacing any previous timer.
     pub fn set_timer_in(&mut self, after: Duration) {
         *self.timer = Some(self.now + after);
     }
 
-    /// Draws 64 bits from the random stream of this process.
+    /// Draws 64 bits from this process's random stream.
     pub fn random(&mut self) -> u64 {
         self.rng.next_u64()
     }
@@ -228,7 +231,7 @@ impl Cx<'_> {
         self.reports.failure.get_or_insert_with(|| message.into());
     }
 
-    /// Counts one occurrence of a rare situation, see [`Sim::coverage`](crate::Sim::coverage).
+    /// Counts one occurrence of a rare situation. See [`Sim::coverage`](crate::Sim::coverage).
     pub fn cover(&mut self, name: &'static str) {
         self.reports.covered.push(name);
     }

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 /// Number of seeds that [`check`] runs by default.
 const SEEDS: u64 = 100;
 
-/// Result of a test or a program: `()`, if it panics on failure, or a [`Result`].
+/// The return type of a test or a program: a [`Result`], or `()` if it fails by panicking.
 pub trait Outcome {
-    /// Returns why the test failed.
+    /// Returns why the test failed, or `None` if it passed.
     fn failure(self) -> Option<String>;
 }
 
@@ -52,14 +52,14 @@ impl<E: fmt::Display> Outcome for Result<(), E> {
     }
 }
 
-/// Runs a test for many seeds. At the first failure, panics with a command that runs only that seed. Use it for tests
-/// that control a [`Sim`](crate::Sim). [`simulate`](crate::simulate) runs its seeds itself.
+/// Runs a test for many seeds, and panics at the first failure with a command that reruns only that seed. Use
+/// it for tests that control a [`Sim`](crate::Sim). [`simulate`](crate::simulate) runs its own seeds.
 ///
-/// If the test runs programs ([`Sim::node`](crate::Sim::node)), each seed that is a multiple of 16 is run twice. The
-/// test fails if the two runs differ.
+/// If the test runs programs ([`Sim::node`](crate::Sim::node)), each seed that is a multiple of 16 is run
+/// twice. The test fails if the two runs differ.
 ///
-/// By default, the seeds are 0 to 99. Environment variables change this: `SIM_SEEDS=500` runs 0 to 499,
-/// `SIM_SEEDS=500-999` runs these, and `SIM_SEED=0x2a` runs only one.
+/// By default, the seeds are 0 to 99. Environment variables override this: `SIM_SEEDS=500` runs 0 to 499,
+/// `SIM_SEEDS=500-999` runs that range, and `SIM_SEED=0x2a` runs a single seed.
 ///
 /// ```
 /// use quorate_sim::{Draw, Duration, Schedule, Sim, check};
@@ -70,10 +70,15 @@ impl<E: fmt::Display> Outcome for Result<(), E> {
 ///     let mut sim = Sim::builder().schedule(schedule).build();
 ///     sim.run_for(chaos);
 ///     sim.heal();
-///     let joined = |sim: &Sim| sim.apps().all(|(node, _)| sim.node_of(node).members().count() + 1 == sim.apps().count());
-///     match sim.run_until(Duration::from_secs(90), joined) {
-///         true => Ok(()),
-///         false => Err("they did not find each other again"),
+///
+///     let joined = |sim: &Sim| {
+///         let count = sim.apps().count();
+///         sim.apps().all(|(node, _)| sim.node_of(node).members().count() + 1 == count)
+///     };
+///     if sim.run_until(Duration::from_secs(90), joined) {
+///         Ok(())
+///     } else {
+///         Err("they did not find each other again")
 ///     }
 /// });
 /// ```
@@ -81,10 +86,11 @@ impl<E: fmt::Display> Outcome for Result<(), E> {
 /// # Panics
 /// If the test fails for a seed, or an environment variable is invalid.
 pub fn check<R: Outcome>(test: impl Fn(u64) -> R) {
-    check_seeds(seeds_from_env().unwrap_or_else(|error| panic!("{error}")), test);
+    let seeds = seeds_from_env().unwrap_or_else(|error| panic!("{error}"));
+    check_seeds(seeds, test);
 }
 
-/// Returns the seeds that the environment variables choose.
+/// Returns the seeds that the environment variables select.
 pub(crate) fn seeds_from_env() -> Result<RangeInclusive<u64>, String> {
     seeds(
         env::var("SIM_SEED").ok().as_deref(),
@@ -92,13 +98,15 @@ pub(crate) fn seeds_from_env() -> Result<RangeInclusive<u64>, String> {
     )
 }
 
-/// Prints a line about the progress of a test before the next seed, at most every ten seconds.
+/// Wraps `seeds` so that a progress line is printed between seeds, at most every ten seconds.
 pub(crate) fn with_progress(seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
-    let (began, total) = (Instant::now(), seeds.size_hint().1);
-    let mut printed = began;
+    let began = Instant::now();
+    let (_, total) = seeds.size_hint();
+    let mut printed_at = began;
+
     seeds.enumerate().map(move |(passed, seed)| {
-        if printed.elapsed() >= Duration::from_secs(10) {
-            printed = Instant::now();
+        if printed_at.elapsed() >= Duration::from_secs(10) {
+            printed_at = Instant::now();
             let of_total = total.map_or_else(String::new, |total| format!(" of {total}"));
             let seconds = began.elapsed().as_secs();
             announce(&format!("{passed}{of_total} seeds passed in {seconds} s"));
@@ -107,7 +115,8 @@ pub(crate) fn with_progress(seeds: impl Iterator<Item = u64>) -> impl Iterator<I
     })
 }
 
-/// Prints a line right away. The test harness holds back `eprintln!`, and discards it if the test passes.
+/// Prints a line immediately. Unlike `eprintln!`, this bypasses the test harness, which captures output and
+/// discards it if the test passes.
 pub(crate) fn announce(line: &str) {
     let name = test_name().unwrap_or_else(|| "simulation".into());
     let _ = writeln!(io::stderr(), "{name}: {line}");
@@ -119,8 +128,12 @@ fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) 
             Ok(failure) => failure,
             Err(payload) => Some(crate::report::panic_message(&*payload)),
         };
-        let (failure, difference) = twice::run(seed, run);
-        let failure = difference.map(|text| format!("determinism: {text}")).or(failure);
+        let (mut failure, difference) = twice::run(seed, run);
+
+        // If the two runs differ, report that instead of a failure that may not be reproducible.
+        if let Some(text) = difference {
+            failure = Some(format!("determinism: {text}"));
+        }
         if let Some(failure) = failure {
             panic!(
                 "seed {seed:#x}: {failure}\nto run only this one: SIM_SEED={seed:#x} {}",
@@ -144,6 +157,7 @@ pub(crate) fn command() -> String {
             .collect();
         return words.join(" ");
     };
+
     let flags = match option_env!("RUSTFLAGS") {
         Some(flags) if cfg!(tokio_unstable) => format!("RUSTFLAGS={} ", quote(flags)),
         _ => String::new(),
@@ -151,19 +165,21 @@ pub(crate) fn command() -> String {
     let package = env::var("CARGO_PKG_NAME").map_or(String::new(), |name| format!(" -p {name}"));
     let program = env::current_exe().unwrap_or_default();
     let profile = profile_of(&program).map_or(String::new(), |name| format!(" --profile {name}"));
+
     format!("{flags}cargo test{profile}{package} {test} -- --exact")
 }
 
-/// Returns the cargo profile of a test binary, unless it is the default. Cargo reveals it only through the path.
+/// Returns the cargo profile of a test binary, unless it is the default. Cargo reveals it only through the
+/// path.
 fn profile_of(program: &Path) -> Option<&str> {
     let artifacts = program
         .ancestors()
         .find(|path| path.ends_with("deps") || path.ends_with("build"))?;
     let name = artifacts.parent()?.file_name()?.to_str()?;
-    (name != "debug").then_some(name)
+    if name == "debug" { None } else { Some(name) }
 }
 
-/// Returns a word as a shell needs it.
+/// Quotes a word for the shell, if necessary.
 pub(crate) fn quote(word: &str) -> String {
     if word.chars().all(|c| c.is_alphanumeric() || "/._-:=".contains(c)) {
         return word.to_owned();
@@ -171,28 +187,37 @@ pub(crate) fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
+/// Parses the values of `SIM_SEED` and `SIM_SEEDS`. The former takes precedence.
 fn seeds(one: Option<&str>, many: Option<&str>) -> Result<RangeInclusive<u64>, String> {
     if let Some(one) = one {
-        let seed =
-            number(one).ok_or_else(|| format!("SIM_SEED is '{one}': not a number such as 42 or 0x2a"))?;
+        let Some(seed) = parse_number(one) else {
+            return Err(format!("SIM_SEED is '{one}': not a number such as 42 or 0x2a"));
+        };
         return Ok(seed..=seed);
     }
+
     let Some(many) = many else {
         return Ok(0..=SEEDS - 1);
     };
-    let range = match many.split_once('-') {
-        Some((first, last)) => number(first).zip(number(last)),
-        None => number(many).and_then(|count| Some((0, count.checked_sub(1)?))),
-    };
-    match range {
-        Some((first, last)) if first <= last => Ok(first..=last),
+    match parse_range(many) {
+        Some(range) if !range.is_empty() => Ok(range),
         _ => Err(format!(
             "SIM_SEEDS is '{many}': neither a count of at least 1 nor a range such as 100-199"
         )),
     }
 }
 
-fn number(text: &str) -> Option<u64> {
+/// Parses a range such as `100-199`, or a count of seeds that start at 0.
+fn parse_range(text: &str) -> Option<RangeInclusive<u64>> {
+    if let Some((first, last)) = text.split_once('-') {
+        return Some(parse_number(first)?..=parse_number(last)?);
+    }
+
+    let last = parse_number(text)?.checked_sub(1)?;
+    Some(0..=last)
+}
+
+fn parse_number(text: &str) -> Option<u64> {
     let text = text.trim();
     match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16).ok(),

@@ -1,4 +1,4 @@
-//! The steady clock and the wall clock of a host, as functions of true time.
+//! A host's steady clock and wall clock, as functions of true time.
 
 use quorate_core::{Duration, Instant, WallTime};
 
@@ -10,9 +10,11 @@ const TRUE_RATE: u64 = 1_000_000_000;
 /// A clock that is correct until its rate changes or it jumps. It never goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Clock {
-    /// At the true time `since`, the clock showed `reading`. From then on it runs at `rate` billionths of true time.
+    /// The true time at which the rate was last set.
     since: Instant,
+    /// The clock's reading at `since`, plus all later jumps.
     reading: Instant,
+    /// The rate from `since` on, in billionths of true time.
     rate: u64,
     /// Error of the wall clock, in microseconds.
     wall_error: i64,
@@ -36,32 +38,41 @@ impl Clock {
         if self.rate == TRUE_RATE {
             return self.reading + elapsed;
         }
+
         let reading = elapsed.as_nanos() * u128::from(self.rate) / u128::from(TRUE_RATE);
         self.reading + Duration::from_nanos(u64::try_from(reading).unwrap_or(u64::MAX))
     }
 
-    /// Returns the first true time at which the clock shows `at` or more, or `None` if it stops before.
+    /// Returns the earliest true time at which the clock reads `at` or later, or `None` if the clock has
+    /// stopped before `at`.
     pub(crate) fn due(&self, at: Instant) -> Option<Instant> {
         let ahead = at.saturating_since(self.reading);
         if self.rate == TRUE_RATE || ahead.is_zero() {
             return Some(self.since + ahead);
         }
-        let elapsed = (ahead.as_nanos() * u128::from(TRUE_RATE)).div_ceil(u128::from(self.rate.max(1)));
-        (self.rate > 0).then(|| self.since + Duration::from_nanos(u64::try_from(elapsed).unwrap_or(u64::MAX)))
+        if self.rate == 0 {
+            return None;
+        }
+
+        // Round up, because `read` rounds down and a timer must not fire early.
+        let elapsed = (ahead.as_nanos() * u128::from(TRUE_RATE)).div_ceil(u128::from(self.rate));
+        Some(self.since + Duration::from_nanos(u64::try_from(elapsed).unwrap_or(u64::MAX)))
     }
 
-    /// Changes the rate from now on, by `ppm` millionths of the correct one. `None` stops the clock.
+    /// Makes the clock drift by `ppm` parts per million from now on. `None` stops the clock.
     pub(crate) fn set_rate(&mut self, now: Instant, ppm: Option<i32>) {
-        let rate = ppm.map_or(0, |ppm| {
-            // The rate is at least a thousandth of the correct one: only `None` stops the clock.
-            (TRUE_RATE as i64 + i64::from(ppm) * 1_000).max(TRUE_RATE as i64 / 1_000) as u64
-        });
-        *self = Self {
-            since: now,
-            reading: self.read(now),
-            rate,
-            wall_error: self.wall_error,
+        let rate = match ppm {
+            Some(ppm) => {
+                // Clamp the rate to a thousandth of the correct one, so that only `None` stops the clock.
+                let rate = TRUE_RATE as i64 + i64::from(ppm) * 1_000;
+                rate.max(TRUE_RATE as i64 / 1_000) as u64
+            }
+            None => 0,
         };
+
+        self.reading = self.read(now);
+        self.since = now;
+        self.rate = rate;
     }
 
     /// Returns the time on the wall clock at this true time.

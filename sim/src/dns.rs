@@ -13,11 +13,20 @@ pub(crate) const CLUSTER: &str = "cluster.sim";
 /// Time until a resolver gives up.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The addresses of all names.
+/// The result of a lookup.
+#[derive(Debug)]
+pub(crate) struct Resolution {
+    /// Empty if the lookup fails.
+    pub(crate) addrs: Vec<SocketAddr>,
+    /// Time until the answer arrives.
+    pub(crate) delay: Duration,
+}
+
+/// The simulated name server.
 #[derive(Debug)]
 pub(crate) struct Dns {
     names: BTreeMap<String, Vec<SocketAddr>>,
-    /// The addresses at the time when [`DnsFault::Stale`] began.
+    /// A snapshot of `names` from when [`DnsFault::Stale`] began.
     stale: Option<BTreeMap<String, Vec<SocketAddr>>>,
     fault: Option<DnsFault>,
     rng: ChaCha8Rng,
@@ -46,28 +55,30 @@ impl Dns {
         self.fault = fault;
     }
 
-    /// Returns the addresses of a name, and the time until the answer arrives. No addresses mean a failure.
-    pub(crate) fn resolve(&mut self, name: &str) -> (Vec<SocketAddr>, Duration) {
-        let now = Duration::ZERO;
-        let addrs = self.names.get(name).cloned().unwrap_or_default();
+    /// Looks up a name, subject to the current fault.
+    pub(crate) fn resolve(&mut self, name: &str) -> Resolution {
+        let mut addrs = self.names.get(name).cloned().unwrap_or_default();
+        let mut delay = Duration::ZERO;
+
         match self.fault {
-            None => (addrs, now),
-            Some(DnsFault::Error | DnsFault::Empty) => (Vec::new(), now),
-            Some(DnsFault::Timeout) => (Vec::new(), TIMEOUT),
+            None => {}
+            Some(DnsFault::Error | DnsFault::Empty) => addrs.clear(),
+            Some(DnsFault::Timeout) => {
+                addrs.clear();
+                delay = TIMEOUT;
+            }
             Some(DnsFault::Stale) => {
                 let stale = self.stale.as_ref().and_then(|names| names.get(name));
-                (stale.cloned().unwrap_or_default(), now)
+                addrs = stale.cloned().unwrap_or_default();
             }
-            Some(DnsFault::Partial) => {
-                let mut addrs = addrs;
-                addrs.retain(|_| self.rng.next_u32().is_multiple_of(2));
-                (addrs, now)
-            }
+            Some(DnsFault::Partial) => addrs.retain(|_| self.rng.next_u32().is_multiple_of(2)),
             Some(DnsFault::Wrong) => {
-                let unused_addr = |n: u8| SocketAddr::from(([192, 0, 2, n], 5000));
-                ((1..=3).map(unused_addr).collect(), now)
+                let unused_addr = |octet: u8| SocketAddr::from(([192, 0, 2, octet], 5000));
+                addrs = (1..=3).map(unused_addr).collect();
             }
         }
+
+        Resolution { addrs, delay }
     }
 }
 
@@ -82,24 +93,31 @@ mod tests {
         let all: Vec<_> = (1..=8).map(addr).collect();
         let mut dns = Dns::new(ChaCha8Rng::seed_from_u64(1));
         dns.set("a", &all);
-        assert_eq!(dns.resolve("a"), (all.clone(), Duration::ZERO));
-        assert_eq!(dns.resolve("b").0, []);
+        let resolution = dns.resolve("a");
+        assert_eq!(resolution.addrs, all);
+        assert_eq!(resolution.delay, Duration::ZERO);
+        assert_eq!(dns.resolve("b").addrs, []);
+
         for fault in [DnsFault::Error, DnsFault::Empty, DnsFault::Timeout] {
             dns.set_fault(Some(fault));
-            assert_eq!(dns.resolve("a").0, []);
+            assert_eq!(dns.resolve("a").addrs, []);
         }
-        assert_eq!(dns.resolve("a").1, TIMEOUT);
+        assert_eq!(dns.resolve("a").delay, TIMEOUT);
+
         dns.set_fault(Some(DnsFault::Stale));
         dns.set("a", &all[..2]);
-        assert_eq!(dns.resolve("a").0, all);
+        assert_eq!(dns.resolve("a").addrs, all);
+
         dns.set_fault(Some(DnsFault::Wrong));
-        assert!(dns.resolve("a").0.iter().all(|addr| !all.contains(addr)));
+        assert!(dns.resolve("a").addrs.iter().all(|addr| !all.contains(addr)));
+
         dns.set_fault(None);
         dns.set("a", &all);
         dns.set_fault(Some(DnsFault::Partial));
-        let answers: Vec<_> = (0..8).map(|_| dns.resolve("a").0.len()).collect();
+        let answers: Vec<_> = (0..8).map(|_| dns.resolve("a").addrs.len()).collect();
         assert!(answers.iter().any(|&n| n < 8) && answers.iter().any(|n| *n != answers[0]));
+
         dns.set_fault(None);
-        assert_eq!(dns.resolve("a").0, all);
+        assert_eq!(dns.resolve("a").addrs, all);
     }
 }

@@ -1,15 +1,15 @@
-//! Faults of a run, as data.
+//! The faults that a run can inject, described as data.
 
 use crate::frame::FrameType;
 use quorate_core::Duration;
 use std::fmt;
 use std::str::FromStr;
 
-/// Maximum drift in both directions that the default settings allow, in millionths.
+/// Maximum clock drift that the default settings allow in either direction, in parts per million.
 pub(crate) const MAX_DRIFT: i32 = 10_000;
 
-/// A machine of the simulated cluster, counted from 0. It keeps its home address and its clocks when its process is
-/// replaced.
+/// A machine in the simulated cluster, numbered from 0. It keeps its home address and its clocks when its
+/// process is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Host(pub usize);
 
@@ -18,15 +18,21 @@ pub struct Host(pub usize);
 pub struct HostSet(u64);
 
 impl HostSet {
-    /// All hosts, also those beyond the first 64.
+    /// All hosts, including those beyond the first 64.
     pub const ALL: Self = Self(u64::MAX);
     /// No host.
     pub const NONE: Self = Self(0);
 
-    /// Returns the set of these hosts. Hosts beyond the first 64 are ignored. All of the first 64 give [`Self::ALL`].
+    /// Returns the set of these hosts, ignoring any beyond the first 64. A set with all of the first 64 is
+    /// [`Self::ALL`].
     pub fn of(hosts: impl IntoIterator<Item = usize>) -> Self {
-        let bits = hosts.into_iter().filter(|&host| host < 64);
-        Self(bits.fold(0, |set, host| set | 1 << host))
+        let mut bits = 0;
+        for host in hosts {
+            if host < 64 {
+                bits |= 1 << host;
+            }
+        }
+        Self(bits)
     }
 
     /// Returns whether the set contains a host.
@@ -34,18 +40,18 @@ impl HostSet {
         self.0 == u64::MAX || (host.0 < 64 && self.0 >> host.0 & 1 == 1)
     }
 
-    /// Returns the hosts of the set among the first `count`.
+    /// Returns those of the first `count` hosts that are in the set.
     pub fn hosts(self, count: usize) -> impl Iterator<Item = Host> {
         (0..count).map(Host).filter(move |&host| self.contains(host))
     }
 
-    /// Returns this set without the hosts from `count` on. If all of the first `count` hosts remain, returns
-    /// [`Self::ALL`].
+    /// Restricts this set to the first `count` hosts. Returns [`Self::ALL`] if it contains all of them.
     #[must_use]
     pub fn limited(self, count: usize) -> Self {
         if count >= 64 || self == Self::ALL {
             return self;
         }
+
         let all = (1 << count) - 1;
         if self.0 & all == all {
             Self::ALL
@@ -63,6 +69,7 @@ impl fmt::Display for HostSet {
         if *self == Self::NONE {
             return f.write_str("-");
         }
+
         for (i, host) in self.hosts(64).enumerate() {
             let comma = if i == 0 { "" } else { "," };
             write!(f, "{comma}{}", host.0)?;
@@ -86,6 +93,7 @@ impl FromStr for HostSet {
             "-" => return Ok(Self::NONE),
             _ => {}
         }
+
         let mut hosts = Vec::new();
         for part in text.split(',') {
             match part.parse() {
@@ -97,47 +105,47 @@ impl FromStr for HostSet {
     }
 }
 
-/// Distribution of the time that datagrams travel.
+/// A distribution of datagram delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delay {
     /// Always this duration.
     Constant(Duration),
-    /// Between the first and the second duration, uniformly distributed.
+    /// Uniformly distributed between the two durations.
     Uniform(Duration, Duration),
-    /// Exponentially distributed with this mean, and at most 20 times as long.
+    /// Exponentially distributed with this mean, and capped at 20 times the mean.
     Exponential(Duration),
-    /// Pareto distributed with shape 1: at least this duration, at most twice as long for half of the datagrams, and
-    /// 100 times as long for one in 100.
+    /// Pareto distributed with shape 1: at least this duration, at most twice as long for half of the
+    /// datagrams, and 100 times as long for one in 100.
     LongTail(Duration),
-    /// Short delays with bursts of long ones, as of a queue that fills and drains. A delay is between half of the first
-    /// duration and the first duration. In a burst, the same holds for the second. A burst has 32 datagrams on average,
-    /// and a quarter of all datagrams are in one.
+    /// Short delays with bursts of long ones, like a queue that fills and drains. Outside a burst, a delay is
+    /// 50 to 100 % of the first duration. In a burst, it is 50 to 100 % of the second. A burst lasts 32
+    /// datagrams on average, and a quarter of all datagrams are in a burst.
     Bursts(Duration, Duration),
 }
 
-/// Change to the bytes of a datagram.
+/// A way to corrupt a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corruption {
-    /// Inverts one bit.
+    /// Flips one bit.
     Flip,
-    /// Removes the end, at least one byte.
+    /// Cuts off at least one byte at the end.
     Truncate,
     /// Appends 1 to 64 random bytes.
     Extend,
-    /// Replaces all bytes by random ones.
+    /// Replaces all bytes with random ones.
     Garbage,
 }
 
-/// Failure of name resolution.
+/// A way in which name resolution fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DnsFault {
     /// Fails at once.
     Error,
     /// Fails after 10 s.
     Timeout,
-    /// Returns the addresses of the time at which the fault began.
+    /// Returns the addresses that the name had when the fault began.
     Stale,
-    /// Leaves out each address with probability 1/2, drawn again for each request.
+    /// Omits each address with probability 1/2, independently for each lookup.
     Partial,
     /// Finds the name, but no address.
     Empty,
@@ -145,40 +153,41 @@ pub enum DnsFault {
     Wrong,
 }
 
-/// Failure of the witness, as some hosts experience it.
+/// A way in which the witness fails, as seen from some hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WitnessFault {
     /// Each call fails at once.
     Error,
-    /// No call arrives, and no answer comes.
+    /// Calls never arrive, so they get no answer.
     Silent,
     /// Each call and each answer takes up to 2 s.
     Slow,
-    /// Each request takes up to a sixth of the `max_ttl` of its caller, which is 5 s by default. Every second request
-    /// takes that long. This costs no lock.
+    /// Each request takes up to a sixth of its caller's `max_ttl`, which is 5 s by default. Half of the
+    /// requests take the full time. No lock is lost because of this.
     Delayed,
-    /// Reads work, but writes and checks of the rights fail at once.
+    /// Reads work, but writes and permission checks fail immediately.
     ReadOnly,
     /// Reads and checks work, but no write arrives, as when commits wait for a standby.
     SilentWrites,
-    /// Each read returns one of the last eight contents.
+    /// Each read returns one of the record's last eight values.
     Stale,
     /// Writes take effect, but their answers are lost.
     LostAnswers,
     /// Writes arrive up to 3 minutes late.
     LateWrites,
-    /// The calls go to a copy of the record, which is made when the fault begins. Writes to it are lost when the fault
-    /// ends, like those to a primary database before its failover. **This breaks the promise of a witness**, so drawn
-    /// schedules do not have it.
+    /// Calls go to a copy of the record, made when the fault begins. Writes to the copy are lost when the
+    /// fault ends, like writes to a primary database just before a failover. **This breaks the guarantee that
+    /// a witness must give**, so drawn schedules do not include it.
     Copy,
 }
 
-/// Setting in which a [stranger](FaultKind::Stranger) differs from the cluster.
+/// The setting in which a [stranger](FaultKind::Stranger) differs from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
     /// Another `cluster_size`, or another setting for locks.
     ClusterSize,
-    /// A `max_ttl` of 61 s. Without fixed voters that need not agree, so the stranger has a `cluster_size` instead.
+    /// A `max_ttl` of 61 s. Without fixed voters, nodes need not agree on `max_ttl`, so the stranger gets a
+    /// `cluster_size` instead.
     MaxTtl,
     /// Another `cluster_name`.
     Name,
@@ -186,22 +195,23 @@ pub enum Difference {
     Key,
     /// No secret key, see [`Config::insecure`](quorate_core::Config::insecure).
     Insecure,
-    /// Another service with the same key and settings, no seeds, and a record of its own. It gets the address of the
-    /// process that has ended last. Without a witness, this works like `ClusterSize`.
+    /// Another service with the same key and settings, no seeds, and a record of its own. It gets the address
+    /// of the process that ended most recently. Without a witness, this works like `ClusterSize`.
     Record,
-    /// Another service with the same key and settings, no seeds, and a copy of the record that is two writes old, as
-    /// from a restored dump. Without a witness, this works like `ClusterSize`.
+    /// Another service with the same key and settings, no seeds, and a copy of the record that is two writes
+    /// old, as from a restored dump. Without a witness, this works like `ClusterSize`.
     CopiedRecord,
 }
 
-/// Kind of a fault, with its parameters. [`FaultKind::name`] is its name on the command line and in schedules.
+/// A kind of fault, with its parameters. [`FaultKind::name`] returns the name used on the command line and in
+/// schedules.
 ///
-/// If a datagram comes from an address outside of all hosts, or goes to one, `from` or `to` matches only with
+/// A source or destination address that belongs to no host matches `from` or `to` only if that set is
 /// [`HostSet::ALL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FaultKind {
-    /// Loses datagrams, each independently of the others.
+    /// Drops datagrams at random, independently of each other.
     Loss {
         /// Senders.
         from: HostSet,
@@ -210,7 +220,7 @@ pub enum FaultKind {
         /// Lost datagrams per thousand, 0 to 1,000.
         permille: u16,
     },
-    /// Loses datagrams in bursts (Gilbert's model).
+    /// Drops datagrams in bursts (the Gilbert model).
     BurstLoss {
         /// Senders.
         from: HostSet,
@@ -250,15 +260,15 @@ pub enum FaultKind {
         /// Maximum additional delay, at most 60 s. It is uniformly distributed.
         by: Duration,
     },
-    /// Changes the bytes of some datagrams.
+    /// Corrupts some datagrams.
     Corrupt {
         /// Senders.
         from: HostSet,
         /// Recipients.
         to: HostSet,
-        /// Changed datagrams per thousand, 0 to 1,000.
+        /// Corrupted datagrams per thousand, 0 to 1,000.
         permille: u16,
-        /// The change.
+        /// How they are corrupted.
         how: Corruption,
     },
     /// Drops all datagrams in one direction.
@@ -273,8 +283,8 @@ pub enum FaultKind {
         /// Hosts on one side.
         left: HostSet,
     },
-    /// Each host reaches only its two neighbours by number; the first host follows the last. With five hosts, each one
-    /// reaches a majority, and no two reach the same one.
+    /// Arranges the hosts in a ring by number, in which each reaches only its two neighbours. With five
+    /// hosts, each one reaches a majority, and no two reach the same majority.
     Ring,
     /// Splits the cluster in two, except for one host that reaches both sides.
     Bridge {
@@ -283,14 +293,15 @@ pub enum FaultKind {
         /// Host that reaches all others.
         over: Host,
     },
-    /// Holds datagrams back. When the fault ends, all of them arrive at once. Beyond 4,096, datagrams are lost.
+    /// Holds datagrams back, and delivers them all at once when the fault ends. Up to 4,096 are held, and the
+    /// rest are lost.
     Clog {
         /// Senders.
         from: HostSet,
         /// Recipients.
         to: HostSet,
     },
-    /// Drops long datagrams. The protocol uses up to 1,200 bytes.
+    /// Drops datagrams above a size limit. The protocol uses up to 1,200 bytes.
     Mtu {
         /// Senders.
         from: HostSet,
@@ -299,7 +310,7 @@ pub enum FaultKind {
         /// Maximum size of a datagram that passes, in bytes.
         bytes: u16,
     },
-    /// Limits the rate at which each sender reaches each recipient.
+    /// Limits the bandwidth from each sender to each recipient.
     Limit {
         /// Senders.
         from: HostSet,
@@ -307,41 +318,44 @@ pub enum FaultKind {
         to: HostSet,
         /// Rate in kbit/s of UDP payload, 1 to 10,000,000.
         kbit: u32,
-        /// Maximum time that a datagram waits for its turn, at most 60 s. A datagram that would wait longer is lost.
+        /// Maximum time that a datagram waits in the queue, at most 60 s. A datagram that would wait longer
+        /// is lost.
         queue: Duration,
     },
-    /// Removes all frames of one type. The other frames of a datagram arrive.
+    /// Drops all frames of one type. The other frames in a datagram still arrive.
     DropFrames {
         /// Senders.
         from: HostSet,
         /// Recipients.
         to: HostSet,
-        /// The type.
+        /// The frame type.
         frame: FrameType,
     },
-    /// Delays all datagrams that have a frame of one type.
+    /// Delays all datagrams that contain a frame of one type.
     DelayFrames {
         /// Senders.
         from: HostSet,
         /// Recipients.
         to: HostSet,
-        /// The type.
+        /// The frame type.
         frame: FrameType,
         /// Additional delay, at most 60 s.
         by: Duration,
     },
-    /// Sends recorded datagrams again, evenly over the duration of the fault. A [`Sim`](crate::Sim) whose schedule has
-    /// such a fault records the last 2,000 datagrams. Otherwise, call [`Sim::capture`](crate::Sim::capture) before.
+    /// Replays recorded datagrams, spread evenly over the fault's duration. A [`Sim`](crate::Sim) whose
+    /// schedule has such a fault records the last 2,000 datagrams. Otherwise, call
+    /// [`Sim::capture`](crate::Sim::capture) first.
     Replay {
         /// Number of datagrams to send, 0 to 10,000.
         count: u16,
-        /// Whether each goes to a random host, and not to its original destination.
+        /// Whether each goes to a random host instead of its original destination.
         elsewhere: bool,
-        /// Whether the datagrams have their original source address, and not one outside of the cluster.
+        /// Whether the datagrams keep their original source address, instead of coming from outside the
+        /// cluster.
         spoofed: bool,
     },
-    /// Changes the address of a host's process, as a NAT does after a restart. A program keeps its port. The fault has
-    /// no duration.
+    /// Changes the address of a host's process, as a NAT does after a restart. A program keeps its port. The
+    /// fault has no duration.
     Rebind {
         /// The host.
         host: Host,
@@ -353,38 +367,39 @@ pub enum FaultKind {
         /// The other host.
         with: Host,
     },
-    /// Ends the process of a host without a notice to other members. A new process starts when the fault ends.
+    /// Kills a host's process without notifying other members. A new process starts when the fault ends.
     Crash {
         /// The host.
         host: Host,
     },
-    /// Ends the processes on all hosts of the schedule at once. New ones start when the fault ends, with their wall
-    /// clocks set back.
+    /// Kills the processes on all of the schedule's hosts at once. New ones start when the fault ends, with
+    /// their wall clocks set back.
     Blackout {
         /// Time by which the wall clocks are set back, at most 366 days.
         wall_back: Duration,
     },
-    /// Stops the process of a host, as SIGSTOP does. It continues when the fault ends.
+    /// Pauses a host's process, like SIGSTOP. It resumes when the fault ends.
     Pause {
         /// The host.
         host: Host,
     },
-    /// Slows down the process of a host.
+    /// Slows down a host's process.
     Slow {
         /// The host.
         host: Host,
         /// Time that the process needs for each datagram and timer, at most 60 s.
         each: Duration,
     },
-    /// The process of a host leaves the cluster. A new process starts when the fault ends.
+    /// Makes a host's process leave the cluster. A new process starts when the fault ends.
     Leave {
         /// The host.
         host: Host,
     },
-    /// Each host in turn leaves and gets a new process, evenly over the duration of the fault.
+    /// Makes each host's process leave in turn and replaces it. The restarts are spread evenly over the
+    /// fault's duration.
     RollingUpdate,
-    /// Runs more members on new hosts. They leave when the fault ends. They are observers if the number of voters is
-    /// fixed, and otherwise voters.
+    /// Runs extra members on new hosts, which leave when the fault ends. They are observers if the number of
+    /// voters is fixed, and voters otherwise.
     Crowd {
         /// Number of members, 0 to 1,000.
         count: u16,
@@ -394,55 +409,55 @@ pub enum FaultKind {
         /// The setting that differs.
         differs: Difference,
     },
-    /// Replaces the key of all members in the three steps of a rotation, evenly over the duration of the fault.
+    /// Rotates the key on all members, in three steps spread evenly over the fault's duration.
     Rotate,
-    /// The application of a host takes no messages.
+    /// Stops a host's application from reading messages.
     Unread {
         /// The host.
         host: Host,
     },
-    /// The steady clock of a host runs too fast or too slow.
+    /// Makes a host's steady clock run fast or slow.
     Drift {
         /// The host.
         host: Host,
-        /// Deviation in millionths, -899,999 to 10,000,000. A negative one makes the clock slow.
+        /// Drift in parts per million, -899,999 to 10,000,000. A negative value makes the clock slow.
         ppm: i32,
     },
-    /// The steady clock of a host jumps ahead, once. The fault has no duration.
+    /// Makes a host's steady clock jump ahead once. The fault has no duration.
     Jump {
         /// The host.
         host: Host,
         /// Length of the jump, at most 366 days.
         by: Duration,
     },
-    /// The steady clock of a host stops, while its process still receives datagrams.
+    /// Stops a host's steady clock, while its process keeps receiving datagrams.
     Freeze {
         /// The host.
         host: Host,
     },
-    /// The wall clock of a host is wrong, and is corrected when the fault ends.
+    /// Offsets a host's wall clock until the fault ends.
     Wall {
         /// The host.
         host: Host,
-        /// Deviation in milliseconds, at most 366 days. A negative one is in the past.
+        /// Offset in milliseconds, at most 366 days. A negative value sets the clock back.
         by_ms: i64,
     },
-    /// Name resolution fails.
+    /// Makes name resolution fail.
     Dns {
         /// The failure.
         how: DnsFault,
     },
-    /// The witness fails for some hosts.
+    /// Makes the witness fail for some hosts.
     Witness {
         /// The hosts.
         hosts: HostSet,
         /// The failure.
         how: WitnessFault,
     },
-    /// Deletes the record of the witness. The fault has no duration.
+    /// Deletes the witness record. The fault has no duration.
     DeleteRecord,
-    /// Gives all processes that start from now on another `max_ttl`, as a rollout does. It has no effect if the number
-    /// of voters is fixed. The fault has no duration.
+    /// Gives all processes that start from now on a different `max_ttl`, as a rollout does. It has no effect
+    /// if the number of voters is fixed. The fault has no duration.
     MaxTtl {
         /// The new value, at most 5 min. A value below 1 s counts as 1 s.
         to: Duration,
@@ -450,7 +465,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// The names of all kinds, in the order of their declaration.
+    /// The names of all kinds, in declaration order.
     pub const NAMES: &'static [&'static str] = &[
         "loss",
         "burst-loss",
@@ -490,11 +505,12 @@ impl FaultKind {
         "max-ttl",
     ];
 
-    /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 1 %, a process with
-    /// other settings, a deleted or copied record, or a running process that changes its address. An attacker who replays datagrams
-    /// from an address of its own counts too, because that address can become the address of a process.
+    /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 1 %, a
+    /// process with different settings, a deleted or copied record, or a running process that changes its
+    /// address. An attacker who replays datagrams from its own address also counts, because peers can come to
+    /// use that address for a process.
     ///
-    /// Only one drawn schedule in eight has such faults, and the checkers then apply no rule about time.
+    /// Only one drawn schedule in eight has such faults, and the checkers then skip all timing rules.
     pub const fn is_exotic(&self) -> bool {
         match *self {
             Self::Drift { ppm, .. } => ppm < -MAX_DRIFT || MAX_DRIFT < ppm,
@@ -556,18 +572,18 @@ impl FaultKind {
     }
 }
 
-/// A fault with its time.
+/// A fault, with its start time and duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// Start of the fault, counted from the start of the run.
     pub at: Duration,
-    /// Duration of the fault. It has no effect on kinds that happen at one instant, such as [`FaultKind::Rebind`].
+    /// Duration of the fault. It has no effect on instantaneous kinds, such as [`FaultKind::Rebind`].
     pub duration: Duration,
     /// The kind of the fault, with its parameters.
     pub kind: FaultKind,
-    /// Aims the fault at a step of the protocol. From `at` on, the fault waits until a process sends a frame of this
-    /// type, and begins directly after that. In `kind`, host 0 then stands for the sender and host 1 for the
-    /// recipient. The fault ends with the chaos at the latest.
+    /// Aims the fault at a protocol step. From `at` on, the fault waits until a process sends a frame of this
+    /// type, and begins immediately afterwards. In `kind`, host 0 then stands for the sender and host 1 for
+    /// the recipient. The fault ends no later than the chaos.
     pub on: Option<FrameType>,
 }
 

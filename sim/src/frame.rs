@@ -1,4 +1,4 @@
-//! Types of frames, as faults name them.
+//! Frame types, by the names that faults use for them.
 
 use quorate_core::locks::{LockCall, LockMessage, LockReply, RunCall};
 use quorate_core::raft::{Command, Message};
@@ -6,20 +6,22 @@ use quorate_core::tap::{self, Content};
 use quorate_core::{FRAME_KINDS, NodeId};
 use std::fmt;
 
-/// A type of frame, such as `gossip` or `vote`, or a type of lock call or reply, such as `renew`. `docs/design/wire.md`
-/// describes them.
+/// A type of frame, such as `gossip` or `vote`, or a type of lock call or reply, such as `renew`.
+/// `docs/design/wire.md` describes them.
 ///
-/// Frames are readable only with [`Crypto::Simulated`](crate::Crypto::Simulated). Otherwise no frame has any type.
+/// The simulator can read frames only with [`Crypto::Simulated`](crate::Crypto::Simulated). Otherwise, no
+/// frame matches any type.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FrameType(&'static str);
 
 impl FrameType {
-    /// The names of all types. An `append` is also a `round` if it has no entries, and `entries` otherwise. It is a
-    /// `seat` if it changes a seat, and a `new-term` if it has the first entry of an elected leader. A relayed call or
-    /// reply is only a `relay` or `relayed`.
+    /// The names of all types. An `append` is also a `round` if it has no entries, and `entries` otherwise.
+    /// It is a `seat` if it changes a seat, and a `new-term` if it has the first entry of an elected leader.
+    /// A relayed call or reply is only a `relay` or `relayed`.
     ///
-    /// The last three names are no frames, but writes to the witness. Only [aimed](crate::Fault::on) faults use them. The
-    /// recipient of such a write is the other one of two seats.
+    /// The last three names stand for writes to the witness rather than frames. Only
+    /// [aimed](crate::Fault::on) faults use them. The recipient of such a write is the other of the two
+    /// seats.
     #[rustfmt::skip]
     pub const NAMES: &'static [&'static str] = &[
         // Sessions, membership and messaging.
@@ -42,7 +44,7 @@ impl FrameType {
         "naming", "unnaming", "promotion",
     ];
 
-    /// Returns the type with one of the [`NAMES`](Self::NAMES).
+    /// Returns the type with this name, or `None` if it is not one of the [`NAMES`](Self::NAMES).
     pub fn named(name: &str) -> Option<Self> {
         Self::NAMES
             .iter()
@@ -50,7 +52,7 @@ impl FrameType {
             .map(|known| Self(known))
     }
 
-    /// As [`named`](Self::named), for names in the source.
+    /// Like [`named`](Self::named), for hard-coded names. Does not check the name.
     pub(crate) const fn of(name: &'static str) -> Self {
         Self(name)
     }
@@ -60,7 +62,7 @@ impl FrameType {
         self.0
     }
 
-    /// Returns whether a datagram has a frame of this type.
+    /// Returns whether a datagram contains a frame of this type.
     pub(crate) fn is_in(self, datagram: &[u8]) -> bool {
         tap::frames(datagram).any(|(kind, body)| self.matches(kind, body))
     }
@@ -70,33 +72,37 @@ impl FrameType {
         let Some(&(_, constant)) = FRAME_KINDS.iter().find(|&&(known, _)| known == kind) else {
             return false;
         };
-        let letters = constant.bytes().map(|byte| {
-            if byte == b'_' {
-                b'-'
-            } else {
-                byte.to_ascii_lowercase()
-            }
+
+        // A frame kind such as `PRE_VOTE` has the name `pre-vote`.
+        let letters = constant.bytes().map(|byte| match byte {
+            b'_' => b'-',
+            _ => byte.to_ascii_lowercase(),
         });
-        if letters.eq(self.0.bytes()) {
+        if letters.eq(self.name().bytes()) {
             return true;
         }
+
+        // Only these kinds have subtypes, which depend on the frame's content.
         if !matches!(constant, "APPEND" | "LOCK_CALL" | "LOCK_REPLY") {
             return false;
         }
         let nobody = NodeId::from_bytes([0; 16]);
         match Content::read(nobody, nobody, kind, body) {
-            Some(Content::Lock(envelope)) => self.0 == name_of(&envelope.message),
-            Some(Content::Raft(envelope)) => match (self.0, envelope.message) {
-                ("round", Message::Append { entries, .. }) => entries.is_empty(),
-                ("entries", Message::Append { entries, .. }) => !entries.is_empty(),
-                ("seat", Message::Append { entries, .. }) => entries
-                    .iter()
-                    .any(|entry| matches!(entry.command, Command::Seat(_))),
-                ("new-term", Message::Append { entries, .. }) => {
-                    entries.iter().any(|entry| entry.command == Command::Noop)
+            Some(Content::Lock(envelope)) => self.name() == name_of(&envelope.message),
+            Some(Content::Raft(envelope)) => {
+                let Message::Append { entries, .. } = envelope.message else {
+                    return false;
+                };
+                match self.name() {
+                    "round" => entries.is_empty(),
+                    "entries" => !entries.is_empty(),
+                    "seat" => entries
+                        .iter()
+                        .any(|entry| matches!(entry.command, Command::Seat(_))),
+                    "new-term" => entries.iter().any(|entry| entry.command == Command::Noop),
+                    _ => false,
                 }
-                _ => false,
-            },
+            }
             None => false,
         }
     }

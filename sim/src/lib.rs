@@ -1,12 +1,12 @@
 //! A deterministic simulator for quorate: many unmodified nodes on a virtual network in virtual time.
 //!
-//! A run depends only on its [`Schedule`], which can be drawn from a seed. The same schedule gives the same datagrams,
-//! the same events and the same [`Sim::trace_hash`].
+//! A run depends only on its [`Schedule`], which can be drawn from a seed. The same schedule gives the same
+//! datagrams, the same events and the same [`Sim::trace_hash`].
 //!
 //! - [`simulate`] tests your service: tokio code that uses a [`Cluster`], with your config, for many seeds.
-//! - [`Sim`] gives a test control over every step, and [`check`] runs such a test for many seeds.
-//! - With the feature `checkers`, `run` tests quorate itself: it runs a whole schedule with the built-in `Users` and
-//!   all checkers.
+//! - [`Sim`] lets a test control every step, and [`check`] runs such a test for many seeds.
+//! - With the `checkers` feature, `run` tests quorate itself: it runs a whole schedule with the built-in
+//!   `Users` and all checkers.
 //!
 //! See `docs/guide/simulator.md`.
 //!
@@ -22,13 +22,13 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-/// Tests the examples of the documents.
+/// Runs the examples in the guides as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guide/simulator.md")]
 #[doc = include_str!("../schedules.md")]
 struct Page;
 
-// First, because later modules use its macros.
+// Declared first, because later modules use its macros.
 #[cfg(feature = "checkers")]
 #[macro_use]
 pub mod checkers;
@@ -79,7 +79,7 @@ pub use quorate_driver::{self as quorate, Cluster, PacketFilter, StartError};
 pub use recording::Recording;
 pub use recovery::{group_bound, recovery_bound};
 pub use report::{Report, RuleCount};
-/// Parts of a run, for `quorate-sim hostile` and the tests of quorate.
+/// The phases of a run, for `quorate-sim hostile` and quorate's own tests.
 #[doc(hidden)]
 #[cfg(feature = "checkers")]
 pub use run::{await_recovery, build_with_users, check_operations, run_program};
@@ -92,7 +92,7 @@ pub use schedule::{
     shrink,
 };
 pub use sim::{Builder, RELEASED_WITNESS, Sim, WITNESS, block_on};
-/// Steps and views for the tests of quorate.
+/// Helpers for quorate's own tests.
 #[doc(hidden)]
 #[cfg(feature = "checkers")]
 pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};

@@ -14,7 +14,8 @@ thread_local! {
     static VIRTUAL_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// Returns the virtual time since the start of the simulation that last ran on this thread, or zero if none has.
+/// Returns the virtual time since the start of the simulation that last ran on this thread, or zero if none
+/// has.
 ///
 /// Use it as your log's timestamp. Schedules and failure reports count time in the same way.
 pub fn virtual_time() -> Duration {
@@ -32,7 +33,8 @@ pub(crate) fn enter(seed: u64, host: Option<Host>, time: Duration) -> Option<Ent
         return None;
     }
 
-    // The level is `error` so that even the quietest log has the span. There is no parent because steps can nest.
+    // The level is `error` so that even the quietest log has the span. There is no parent because steps can
+    // nest.
     let span = tracing::error_span!(
         target: TARGET,
         parent: None,
@@ -46,7 +48,10 @@ pub(crate) fn enter(seed: u64, host: Option<Host>, time: Duration) -> Option<Ent
 
 /// Discards this thread's log until the guard is dropped.
 pub(crate) fn mute() -> Option<DefaultGuard> {
-    has_subscriber().then(|| subscriber::set_default(NoSubscriber::new()))
+    if !has_subscriber() {
+        return None;
+    }
+    Some(subscriber::set_default(NoSubscriber::new()))
 }
 
 #[inline]

@@ -20,7 +20,7 @@ pub trait Observer: std::any::Any {
     /// Returns a description of the violation, in one sentence.
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String>;
 
-    /// Checks the state at the end of the run, when the cluster has had time to recover from all faults.
+    /// Checks the state at the end of the run, after the cluster has had time to recover from all faults.
     ///
     /// # Errors
     /// Returns a description of the violation, in one sentence.
@@ -30,10 +30,10 @@ pub trait Observer: std::any::Any {
     }
 }
 
-/// Origin of a datagram.
+/// Where a datagram came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provenance {
-    /// Sent by its sender, and unchanged.
+    /// The datagram as its sender sent it.
     Original,
     /// A copy made by the network.
     Duplicate,
@@ -41,7 +41,7 @@ pub enum Provenance {
     Altered,
     /// Recorded earlier and sent again by an attacker.
     Replayed,
-    /// Forged: sent by no process of this run.
+    /// Forged, not sent by any process of this run.
     Foreign,
 }
 
@@ -66,14 +66,14 @@ pub struct Datagram {
     pub provenance: Provenance,
 }
 
-/// Fate of a datagram in the network.
+/// What the network does with a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// Delivers it at this time.
     Arrives(Instant),
     /// Holds it back until a fault ends.
     Waits,
-    /// Loses it by chance.
+    /// Drops it at random.
     Lost,
     /// Drops it, because the path is cut.
     Cut,
@@ -101,12 +101,12 @@ pub enum SimEvent<'a> {
         /// The process.
         node: NodeIndex,
     },
-    /// A paused process continues.
+    /// A paused process resumed.
     Resumed {
         /// The process.
         node: NodeIndex,
     },
-    /// A fault begins.
+    /// A fault began.
     FaultBegan {
         /// Number of the fault, in the order in which faults begin.
         number: usize,
@@ -127,7 +127,7 @@ pub enum SimEvent<'a> {
         /// The call.
         call: &'a WitnessCall,
     },
-    /// An answer of the witness reached a process, which may have given the call up.
+    /// An answer from the witness reached a process, which may already have given up on the call.
     WitnessAnswered {
         /// The process.
         node: NodeIndex,
@@ -136,12 +136,12 @@ pub enum SimEvent<'a> {
     },
     /// The witness stored a record.
     RecordStored {
-        /// The process that had sent it.
+        /// The process that wrote it.
         node: NodeIndex,
         /// The record.
         record: &'a str,
     },
-    /// The record of the witness was deleted.
+    /// The witness record was deleted.
     RecordDeleted,
     /// A process sent a datagram, or the network or an attacker created one.
     Sent {
@@ -166,25 +166,26 @@ pub enum SimEvent<'a> {
         /// Whether the process accepted it as authentic and new.
         opened: bool,
     },
-    /// A process sends a frame of consensus or locks. Only with [`Crypto::Simulated`](crate::Crypto::Simulated).
+    /// A process sent a consensus or lock frame. Only reported with
+    /// [`Crypto::Simulated`](crate::Crypto::Simulated).
     FrameSent {
         /// The process that wrote the frame.
         node: NodeIndex,
         /// Its content. The recipient in it is the process that has the destination address now.
         content: &'a Content,
     },
-    /// A process has handled a datagram with such a frame.
+    /// A process handled a datagram with a consensus or lock frame.
     FrameReceived {
         /// The process that the frame is for.
         node: NodeIndex,
         /// Its content.
         content: &'a Content,
     },
-    /// The timer of a process fired.
+    /// A process's timer fired.
     Woke {
         /// The process.
         node: NodeIndex,
-        /// Delay after the deadline, on the clock of the host.
+        /// How long after its deadline the timer fired, on the host's clock.
         late: Duration,
     },
     /// A process emitted an event to its application.
@@ -194,9 +195,9 @@ pub enum SimEvent<'a> {
         /// The event.
         event: &'a Event,
     },
-    /// An application took a message.
+    /// An application read a message.
     Message {
-        /// The process of the application.
+        /// The application's process.
         node: NodeIndex,
         /// The message.
         message: &'a Message,
@@ -215,7 +216,7 @@ pub enum SimEvent<'a> {
     },
 }
 
-/// A broken rule.
+/// A violation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Description of the violation, in one sentence.

@@ -4,19 +4,21 @@ use chacha20::ChaCha8Rng;
 use quorate_core::Duration;
 use rand_core::{Rng as _, SeedableRng as _};
 
-/// Random numbers for one purpose. The number of draws here has no effect on other purposes.
+/// A random stream for one purpose. Drawing from it does not affect the streams of other purposes.
 #[derive(Debug)]
 pub(crate) struct Random(ChaCha8Rng);
 
 impl Random {
-    /// Returns the random numbers for item `number` of a purpose.
+    /// Returns the stream for item `number` of a purpose.
     pub(crate) fn new(seed: u64, purpose: &str, number: u64) -> Self {
-        // FNV-1a. Purposes have names, so that a new one does not change the streams of the others.
+        // The stream number is an FNV-1a hash. Purposes are named rather than numbered, so that adding one
+        // does not change the other streams.
         let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         let stream = purpose
             .bytes()
             .chain(number.to_le_bytes())
             .fold(0xcbf2_9ce4_8422_2325, mix);
+
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream);
         Self(rng)
@@ -27,7 +29,7 @@ impl Random {
         ((u128::from(self.0.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Draws a number from `low` to `high`, both included.
+    /// Draws a number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
@@ -52,12 +54,12 @@ impl Random {
         items[self.below(items.len() as u64) as usize]
     }
 
-    /// As [`Self::between`], in milliseconds.
+    /// Like [`Self::between`], in milliseconds.
     pub(crate) fn millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.between(low, high))
     }
 
-    /// As [`Self::scale`], in milliseconds.
+    /// Like [`Self::scale`], in milliseconds.
     pub(crate) fn scaled_millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.scale(low, high))
     }

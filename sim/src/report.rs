@@ -9,7 +9,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Result of a run.
+/// The result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The seed of the schedule.
@@ -18,22 +18,22 @@ pub struct Report {
     pub violation: Option<Violation>,
     /// Hash of everything that was sent, delivered and reported. Equal runs have equal hashes.
     pub trace_hash: u64,
-    /// Number of datagrams that were delivered and of timers that fired.
+    /// Number of datagrams delivered plus timers fired.
     pub events: u64,
     /// Duration of the run, in true time.
     pub simulated: Duration,
-    /// Number of faults that have begun, by the name of their kind.
+    /// Number of faults that have begun, by kind name.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Number of occurrences of each rare situation, by name. With checkers, situations that never occurred are
-    /// included, with 0.
+    /// Number of occurrences of each rare situation, by name. With checkers, situations that never occurred
+    /// are included, with 0.
     pub coverage: BTreeMap<&'static str, u64>,
-    /// How often each rule of the checkers applied, by its name. Empty without the feature `checkers`.
+    /// How often each checker rule applied, by name. Empty without the `checkers` feature.
     pub rules: BTreeMap<&'static str, RuleCount>,
     /// Time from the end of all faults until every member listed all others. `None` if this did not happen.
     pub recovered_after: Option<Duration>,
 }
 
-/// How often a rule of the checkers was used.
+/// How often a checker rule was applied or excused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RuleCount {
     /// The number of times that it was checked, and could have failed.
@@ -42,7 +42,7 @@ pub struct RuleCount {
     pub excused: u64,
 }
 
-/// Returns the report and the additional observer.
+/// Picks the observer of type `O` out of the result of [`drive`].
 pub(crate) fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) -> (Report, O) {
     let found = observers
         .into_iter()
@@ -50,8 +50,8 @@ pub(crate) fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Ob
     (report, *found.expect("the observer is in the list"))
 }
 
-/// Builds a simulation and calls `phases`, which returns the duration of the recovery. A panic counts as a violation.
-/// The checkers are off, unless `build` turns them on.
+/// Builds a simulation and runs `phases`, which returns how long the recovery took. A panic counts as a
+/// violation. The checkers are off, unless `build` turns them on.
 pub(crate) fn drive<A: App>(
     schedule: &Schedule,
     observers: Vec<Box<dyn Observer>>,
@@ -65,12 +65,15 @@ pub(crate) fn drive<A: App>(
     for observer in observers {
         builder = builder.boxed_observer(observer);
     }
+
+    // Discard the rule counts that earlier runs have left on this thread.
     take_rules();
     let mut sim = build(builder);
     let mut recovered_after = None;
     let result = catch_unwind(AssertUnwindSafe(|| {
         recovered_after = phases(&mut sim);
     }));
+
     let panicked = result.err().map(|payload| Violation {
         message: panic_message(&*payload),
         source: "panic",
@@ -93,6 +96,7 @@ fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Repo
             .into_iter()
             .flat_map(|counter| counter.counts()),
     );
+
     Report {
         seed,
         violation,
@@ -106,7 +110,7 @@ fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Repo
     }
 }
 
-/// Returns the counts of the rules on this thread, and resets them.
+/// Returns this thread's rule counts, and resets them.
 fn take_rules() -> BTreeMap<&'static str, RuleCount> {
     #[cfg(feature = "checkers")]
     return crate::checkers::rules::take_counts();
@@ -116,7 +120,11 @@ fn take_rules() -> BTreeMap<&'static str, RuleCount> {
 
 /// Returns the message of a panic.
 pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
-    let text = payload.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-    text.unwrap_or("something panicked").to_owned()
+    if let Some(text) = payload.downcast_ref::<String>() {
+        text.clone()
+    } else if let Some(&text) = payload.downcast_ref::<&str>() {
+        text.to_owned()
+    } else {
+        "something panicked".to_owned()
+    }
 }

@@ -19,6 +19,7 @@ impl TraceHash {
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
+
         let (words, rest) = bytes.as_chunks::<8>();
         for &word in words {
             self.number(u64::from_le_bytes(word));

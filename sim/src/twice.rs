@@ -11,71 +11,88 @@ const MIN_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of recorded hashes.
 const MAX_HASHES: usize = 1 << 20;
 
-thread_local! {
-    /// Times and trace hashes of the run on this thread. `None` if it is not compared.
-    static HASHES: RefCell<Option<Vec<(Duration, u64)>>> = const { RefCell::new(None) };
+/// The trace hash of a run at some time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Checkpoint {
+    at: Duration,
+    hash: u64,
 }
 
-/// Records the trace hash at this time, if the run is compared.
+thread_local! {
+    /// The checkpoints of the run on this thread. `None` if the run is not being compared.
+    static HASHES: RefCell<Option<Vec<Checkpoint>>> = const { RefCell::new(None) };
+}
+
+/// Records the trace hash at this time, if the run is being compared.
 pub(crate) fn record_hash(at: Duration, hash: u64) {
     HASHES.with_borrow_mut(|recorded| {
-        let Some(hashes) = recorded else { return };
-        if let Some((last, newest)) = hashes.last_mut()
-            && *last <= at
-            && at < *last + MIN_INTERVAL
+        let Some(checkpoints) = recorded else { return };
+
+        // Hashes in quick succession share one checkpoint, which keeps the newest.
+        if let Some(last) = checkpoints.last_mut()
+            && last.at <= at
+            && at < last.at + MIN_INTERVAL
         {
-            *newest = hash;
-        } else if hashes.len() < MAX_HASHES {
-            hashes.push((at, hash));
+            last.hash = hash;
+        } else if checkpoints.len() < MAX_HASHES {
+            checkpoints.push(Checkpoint { at, hash });
         }
     });
 }
 
-/// Calls `run`, and for one seed in sixteen calls it twice if it runs programs. Returns the first result, and a
-/// description of the difference if the two runs differ.
+/// Calls `run`, and for one seed in sixteen calls it twice if it runs programs. Returns the first result, and
+/// a description of the difference if the two runs differ.
 pub(crate) fn run<T>(seed: u64, run: impl Fn() -> T) -> (T, Option<String>) {
-    let compared = HASHES.with_borrow(Option::is_some);
-    if compared || !seed.is_multiple_of(RUN_TWICE_ONE_IN) {
+    let is_nested = HASHES.with_borrow(Option::is_some);
+    if is_nested || !seed.is_multiple_of(RUN_TWICE_ONE_IN) {
         return (run(), None);
     }
+
+    // Only programs record hashes, so without any there is nothing to compare.
     let (result, first) = record_run(&run);
     if first.is_empty() {
         return (result, None);
     }
+
     let (_, second) = quietly(|| record_run(&run));
     let difference = describe_difference(&first, &second);
     (result, difference)
 }
 
-fn record_run<T>(run: impl Fn() -> T) -> (T, Vec<(Duration, u64)>) {
-    /// Stops the recording, also after a panic.
+fn record_run<T>(run: impl Fn() -> T) -> (T, Vec<Checkpoint>) {
+    /// Stops the recording, even after a panic.
     struct StopRecording;
     impl Drop for StopRecording {
         fn drop(&mut self) {
             HASHES.take();
         }
     }
+
     HASHES.set(Some(Vec::new()));
     let _stop = StopRecording;
     let result = run();
     (result, HASHES.take().unwrap_or_default())
 }
 
-fn describe_difference(first: &[(Duration, u64)], second: &[(Duration, u64)]) -> Option<String> {
+fn describe_difference(first: &[Checkpoint], second: &[Checkpoint]) -> Option<String> {
     if first == second {
         return None;
     }
-    let mut pairs = first.iter().zip(second);
-    let common = pairs
-        .position(|(a, b)| a != b)
-        .unwrap_or(first.len().min(second.len()));
-    let after = common.checked_sub(1).map_or(Duration::ZERO, |last| first[last].0);
-    let at = [first, second]
+
+    // The runs diverged between the last checkpoint that they share and the next one in either run.
+    let common = first
+        .iter()
+        .zip(second)
+        .take_while(|(left, right)| left == right)
+        .count();
+    let after = first[..common].last().map_or(Duration::ZERO, |last| last.at);
+    let next_at = [first, second]
         .iter()
         .filter_map(|run| run.get(common))
-        .map(|&(at, _)| at)
+        .map(|checkpoint| checkpoint.at)
         .min();
-    let at = at.unwrap_or(after).max(after);
+    let at = next_at.unwrap_or(after).max(after);
+
     Some(format!(
         "the same seed gave two different runs: they parted between {:.3} s and {:.3} s. Something outside of the simulation \
          decided what a program did: a real clock, real randomness, a thread, or the order of an unordered map",

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Number of a process, in the order of the starts. A restarted process is a new one on the same host.
+/// The index of a process, in start order. A restarted process is a new one on the same host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeIndex(pub usize);
 
@@ -32,17 +32,17 @@ pub struct Process {
     pub host: Host,
     /// Its node id.
     pub id: NodeId,
-    /// Its present address.
+    /// Its current address.
     pub addr: SocketAddr,
     /// True time of its start.
     pub started: Instant,
-    /// Steady clock of the host at the start.
+    /// The time on the host's steady clock when it started.
     pub started_local: Instant,
-    /// When it was requested to leave.
+    /// When it was asked to leave.
     pub leaving: Option<Instant>,
-    /// When it crashed or had left.
+    /// When it crashed or finished leaving.
     pub ended: Option<Instant>,
-    /// Start of the present pause.
+    /// When the current pause began, if it is paused.
     pub paused: Option<Instant>,
     /// Its settings, without its keys.
     pub config: Config,
@@ -57,7 +57,7 @@ pub struct Process {
 pub(crate) enum Engine {
     /// The simulator itself, for an [`App`](crate::App).
     Plain(Box<Node>),
-    /// The driver of real nodes, for a program.
+    /// The production driver, for a program.
     Driven(Box<Driver<SimIo>>),
 }
 
@@ -71,7 +71,7 @@ impl Engine {
 }
 
 impl Process {
-    /// Returns the node. `None` after a crash.
+    /// Returns the node, or `None` after a crash.
     pub fn node(&self) -> Option<&quorate_core::Node> {
         match &self.engine {
             Some(Engine::Plain(node)) => Some(node),
@@ -95,8 +95,8 @@ impl Process {
         }
     }
 
-    /// Returns the number of items that the driver stores for the handles of a program: operations in progress and
-    /// locks. 0 for an [`App`](crate::App).
+    /// Returns how many items the driver stores for a program's handles: pending operations and locks. Always
+    /// 0 for an [`App`](crate::App).
     pub fn pending(&self) -> usize {
         match &self.engine {
             Some(Engine::Driven(driver)) => driver.pending(),
@@ -115,7 +115,7 @@ impl Process {
     }
 }
 
-/// A host: its clocks and the number of its processes.
+/// A host's clocks, and how many processes have started on it.
 #[derive(Debug, Default)]
 pub(crate) struct HostState {
     pub(crate) clock: Clock,
@@ -143,7 +143,7 @@ pub struct World {
     pub(crate) processes: Vec<Process>,
     pub(crate) hosts: Vec<HostState>,
     pub(crate) ids: BTreeMap<NodeId, NodeIndex>,
-    /// The process at the home address of each host.
+    /// The process at each host's home address.
     pub(crate) homes: Vec<Option<NodeIndex>>,
     /// Processes at all other addresses.
     pub(crate) elsewhere: BTreeMap<SocketAddr, NodeIndex>,
@@ -175,9 +175,12 @@ impl World {
         log::set_virtual_time(self.elapsed());
     }
 
-    /// Returns the clock of a host for programs. Without a host, returns one that shows the true time.
+    /// Returns a host's clock for use by programs. Without a host, returns a clock that shows the true time.
     pub(crate) fn program_clock(&self, host: Option<Host>) -> HostClock {
-        let clock = host.map_or_else(Arc::default, |host| Arc::clone(&self.hosts[host.0].shared_clock));
+        let clock = match host {
+            Some(host) => Arc::clone(&self.hosts[host.0].shared_clock),
+            None => Arc::default(),
+        };
         HostClock::new(Arc::clone(&self.shared_now), clock)
     }
 
@@ -191,12 +194,12 @@ impl World {
         self.now.saturating_since(START)
     }
 
-    /// Returns when the last fault ended. `None` if another one has begun since.
+    /// Returns when the last fault ended, or `None` if another one has begun since.
     pub const fn healed(&self) -> Option<Instant> {
         self.healed
     }
 
-    /// Returns all processes that ever started, in the order of their start.
+    /// Returns all processes that ever started, in start order.
     pub fn processes(&self) -> impl Iterator<Item = (NodeIndex, &Process)> {
         self.processes
             .iter()
@@ -217,7 +220,7 @@ impl World {
         self.ids.get(&id).copied()
     }
 
-    /// Returns the time on the steady clock of a host.
+    /// Returns the time on a host's steady clock.
     ///
     /// # Panics
     /// If there is no such host.
@@ -225,7 +228,7 @@ impl World {
         self.hosts[host.0].clock.read(self.now)
     }
 
-    /// Returns the time on the wall clock of a host.
+    /// Returns the time on a host's wall clock.
     ///
     /// # Panics
     /// If there is no such host.
@@ -238,7 +241,7 @@ impl World {
         self.hosts.len()
     }
 
-    /// Returns the process at the home address of a host.
+    /// Returns the process at a host's home address.
     pub fn process_at_home(&self, host: Host) -> Option<NodeIndex> {
         self.homes.get(host.0).copied().flatten()
     }
@@ -252,14 +255,14 @@ impl World {
     }
 
     pub(crate) fn set_process_at(&mut self, addr: SocketAddr, index: Option<NodeIndex>) {
-        match (host_of(addr), index) {
-            (Some(host), _) if host.0 < self.homes.len() => self.homes[host.0] = index,
-            (_, Some(index)) => {
-                self.elsewhere.insert(addr, index);
-            }
-            (_, None) => {
-                self.elsewhere.remove(&addr);
-            }
+        if let Some(host) = host_of(addr)
+            && let Some(home) = self.homes.get_mut(host.0)
+        {
+            *home = index;
+        } else if let Some(index) = index {
+            self.elsewhere.insert(addr, index);
+        } else {
+            self.elsewhere.remove(&addr);
         }
     }
 }
@@ -270,13 +273,13 @@ const PORT: u16 = 5000;
 /// Maximum number of home addresses. Higher ones belong to no host.
 const MAX_HOSTS: u32 = 1 << 20;
 
-/// The address from which the fault `replay` sends, unless it forges the original one.
+/// The source address of a `replay` fault's datagrams, unless it spoofs the original one.
 pub(crate) const ATTACKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 9)), 7000);
 
-/// Returns the home address of a host.
+/// Returns a host's home address.
 pub(crate) fn home_of(host: Host) -> SocketAddr {
-    let n = u32::try_from(host.0).unwrap_or(MAX_HOSTS).min(MAX_HOSTS);
-    SocketAddr::from((Ipv4Addr::from(FIRST + n), PORT))
+    let offset = u32::try_from(host.0).unwrap_or(MAX_HOSTS).min(MAX_HOSTS);
+    SocketAddr::from((Ipv4Addr::from(FIRST + offset), PORT))
 }
 
 /// Returns the DNS name of a host.
@@ -289,6 +292,9 @@ pub(crate) fn host_of(addr: SocketAddr) -> Option<Host> {
     let IpAddr::V4(ip) = addr.ip() else {
         return None;
     };
-    let n = u32::from(ip).checked_sub(FIRST)?;
-    (addr.port() == PORT && n < MAX_HOSTS).then_some(Host(n as usize))
+    let offset = u32::from(ip).checked_sub(FIRST)?;
+    if addr.port() != PORT || offset >= MAX_HOSTS {
+        return None;
+    }
+    Some(Host(offset as usize))
 }
