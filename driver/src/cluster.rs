@@ -22,14 +22,16 @@ use std::time::SystemTime;
 
 /// A handle to a node of a cluster.
 ///
-/// Cloning it is cheap. It works on any thread and with any executor, because the node has a thread or a task of its own.
+/// The handle is cheap to clone. It works on any thread and with any executor, because the node runs on its
+/// own thread or task.
 ///
-/// The node runs until [`Cluster::shutdown`] is called, or until its last handle is dropped. These types are handles
-/// too: [`Events`], [`LockBuilder`], [`LockGuard`], [`Job`], [`Election`], [`Leadership`], [`Shards`], [`Topic`],
-/// [`Entities`], and their streams.
+/// The node runs until [`Cluster::shutdown`] is called or its last handle is dropped. These types also count
+/// as handles: [`Events`], [`LockBuilder`](crate::LockBuilder), [`LockGuard`](crate::LockGuard),
+/// [`Job`](crate::Job), [`Election`](crate::Election), [`Leadership`](crate::Leadership),
+/// [`Shards`](crate::Shards), [`Topic`](crate::Topic), [`Entities`](crate::Entities), and their streams.
 ///
-/// Call `shutdown` at the end of a program. If the last handle is only dropped, the runtime may stop before the node
-/// has sent its leave message. The other members then treat the node as failed.
+/// Call `shutdown` before your program exits. If you merely drop the last handle, the runtime may stop before
+/// the node has sent its leave message, and the other members will treat the node as failed.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(crate) handle: Arc<Handle>,
@@ -53,9 +55,11 @@ impl Cluster {
         local_addr: SocketAddr,
         mut config: Config,
     ) -> Self {
+        // Avoid keeping a second copy of the keys in memory.
         if matches!(config.security, Security::Keys(_)) {
             config.security = Security::Unset;
         }
+
         Self {
             handle: Arc::new(handle),
             mailboxes,
@@ -74,23 +78,27 @@ impl Cluster {
         self.start_info.id
     }
 
-    /// Returns the address that the socket is bound to. The IP address may be unspecified (`[::]`). The port is the
-    /// actual one, even if `bind` has port 0. [`Status::addr`] is the address where other members reach this node.
+    /// Returns the address that the socket is bound to.
+    ///
+    /// The IP address may be unspecified (`[::]`). The port is the actual one, even if `bind` has port 0. For
+    /// the address at which other members reach this node, see [`Status::addr`].
+    /// 0. For the address at which other members reach this node, see [`Status::addr`].
     pub fn local_addr(&self) -> SocketAddr {
         self.start_info.local_addr
     }
 
-    /// Returns the settings that the node was started with, without the keys. If keys were set, `security` is
-    /// `Unset`, which avoids a second copy of the keys in memory.
+    /// Returns the settings that the node was started with, without the keys.
+    ///
+    /// If keys were set, `security` is `Unset` here, to avoid a second copy of them in memory.
     pub fn config(&self) -> &Config {
         &self.start_info.config
     }
 
     /// Returns the other members, ordered by id.
     ///
-    /// A join or leave appears here before [`Cluster::events`] reports it. `state` and `incarnation` are refreshed on
-    /// demand, at most every half second, so the first call after a pause can return old values. After the node has
-    /// left, the list stays as it was.
+    /// A join or departure appears here before [`Cluster::events`] reports it. `state` and `incarnation` are
+    /// refreshed on demand, at most twice a second, so the first call in a while may return stale values. The
+    /// list no longer changes once the node has left.
     pub fn members(&self) -> Vec<Member> {
         self.handle.shared.members().members.values().cloned().collect()
     }
@@ -100,28 +108,32 @@ impl Cluster {
         self.handle.shared.members().members.get(&id).cloned()
     }
 
-    /// Returns whether a node is this node, or a member that is not suspected.
+    /// Returns whether `id` is this node, or a member that is not suspected.
     pub(crate) fn is_alive(&self, id: NodeId) -> bool {
-        let is_alive = |member: &Member| member.state == MemberState::Alive;
-        id == self.id()
-            || self
-                .handle
-                .shared
-                .members()
-                .members
-                .get(&id)
-                .is_some_and(is_alive)
+        if id == self.id() {
+            return true;
+        }
+
+        let view = self.handle.shared.members();
+        view.members
+            .get(&id)
+            .is_some_and(|member| member.state == MemberState::Alive)
     }
 
-    /// Returns whether a quorum is present: a [majority](crate::Locks::quorum_size) of the voters, including
-    /// this node if it is a voter. Always true without `cluster_size` and `voters`, except with a witness: then it is
-    /// whether this node knows a coordinator that can grant locks. False after the node has left.
+    /// Returns whether a quorum is present: a [majority](crate::Locks::quorum_size) of the voters, counting
+    /// this node if it is one.
+    ///
+    /// With a witness, this instead tells whether the node knows a coordinator that can grant locks. Without
+    /// a witness, `cluster_size` or `voters`, it is always true. In every mode, it is false once the node has
+    /// left.
     pub fn has_quorum(&self) -> bool {
         self.handle.shared.view().has_quorum
     }
 
-    /// Returns the time on the clock of this node, which also runs while the machine is suspended. Leases end on this
-    /// clock ([`LeaseState`]). It counts from an arbitrary moment.
+    /// Returns the time on the node's clock, measured from an arbitrary starting point.
+    ///
+    /// The clock keeps running while the machine is suspended. The deadlines in
+    /// [`LeaseState`](crate::LeaseState) refer to it.
     pub fn now(&self) -> Duration {
         self.instant() - Instant::ZERO
     }
@@ -130,15 +142,17 @@ impl Cluster {
         self.handle.shared.now()
     }
 
-    /// Returns the wall clock of this node. Unlike [`SystemTime::now`], it is the simulated clock in the simulator. It
-    /// follows a jump of the system's clock when the node runs next, usually within a second.
+    /// Returns the node's wall-clock time.
+    ///
+    /// Unlike [`SystemTime::now`], this is the simulated time in the simulator. If the system clock jumps,
+    /// the result follows the next time the node runs, usually within a second.
     pub fn system_time(&self) -> SystemTime {
         system_time(self.handle.shared.wall()).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     // Queries to the driver.
 
-    /// Returns the full state of the node. [`Cluster::health`] returns a summary.
+    /// Returns the node's full state. For a summary, see [`Cluster::health`].
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.
@@ -149,7 +163,7 @@ impl Cluster {
         self.call(Command::Status).await
     }
 
-    /// Returns the counters (metrics) of the node since its start.
+    /// Returns the node's counters (metrics) since it started.
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.
@@ -169,10 +183,12 @@ impl Cluster {
 
     /// Waits until `time` has passed on the node's clock.
     ///
-    /// This timer works on every runtime, and follows virtual time in the simulator, which `smol::Timer` does not.
+    /// This timer works on every runtime, and follows virtual time in the simulator, which `smol::Timer` does
+    /// not.
     ///
     /// # Errors
-    /// [`Closed`] as soon as the node has left the cluster. Stop your loop then, because later calls do not wait.
+    /// [`Closed`] as soon as the node has left the cluster. Exit your loop on this error, because later calls
+    /// return immediately.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future cancels the timer.
@@ -180,9 +196,12 @@ impl Cluster {
         self.call(|slot| Command::Sleep(time, slot)).await
     }
 
-    /// Returns the output of `future`, or `None` after this time. A future that is ready at once needs no timer.
+    /// Returns the output of `future`, or `None` once `time` has passed. No timer is started if the future is
+    /// ready immediately.
     pub(crate) async fn within<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
-        let (mut future, mut timer) = (pin!(future), pin!(self.sleep(time)));
+        let mut future = pin!(future);
+        let mut timer = pin!(self.sleep(time));
+
         poll_fn(|cx| match future.as_mut().poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending => timer.as_mut().poll(cx).map(|_| None),
@@ -190,6 +209,7 @@ impl Cluster {
         .await
     }
 
+    /// Sends a command to the driver, and waits for its only result.
     pub(crate) async fn call<T>(&self, command: impl FnOnce(Writer<T>) -> Command) -> Result<T, Closed> {
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         call.next().await.unwrap_or(Err(Closed))
@@ -199,32 +219,36 @@ impl Cluster {
 
     /// Waits until this node takes part in the cluster.
     ///
-    /// The node is ready when discovery has tried every seed and has requested the members from those that answered.
-    /// With `cluster_size` or `voters`, an eligible node must also be a voter, or be able to replace one.
+    /// The node is ready once discovery has tried every seed and has asked those that answered for their
+    /// members. With `cluster_size` or `voters`, an eligible node must also be a voter, or be able to replace
+    /// one.
     ///
-    /// Start the voters of a new cluster at the same time. Do not wait for one voter to be ready before you start the
-    /// next: no voter is ready until a quorum of them runs.
+    /// Start all voters of a new cluster at the same time. Do not wait for one to be ready before you start
+    /// the next, because no voter is ready until a quorum of them is running.
     ///
-    /// A ready node may still have to wait for locks. The cluster grants them a moment later, or `max_ttl` later at a start of
-    /// all voters with `cluster_size` or `voters`, and at the very first start with a witness. Until then, `acquire`
-    /// waits, and `try_acquire` returns [`LockError::NotOpen`](crate::LockError::NotOpen) or times out.
+    /// A ready node may still have to wait for locks. The cluster usually starts granting them a moment
+    /// later. It takes `max_ttl` when all voters start afresh with `cluster_size` or `voters`, and on the
+    /// very first start with a witness. Until then, `acquire` waits, and `try_acquire` returns
+    /// [`LockError::NotOpen`](crate::LockError::NotOpen) or times out.
     /// [`Health::can_lock`](crate::Health::can_lock) shows when locks are available.
     ///
     /// # Errors
     /// - [`ReadyError::Misconfigured`] if no member was found and only a different setting can help.
     /// - [`ReadyError::Closed`] if the node has left the cluster.
     ///
-    /// While this call waits, [`Health::not_ready`] contains the reason.
+    /// While this call is waiting, [`Health::not_ready`](crate::Health::not_ready) gives the reason, and
     /// [`ClusterEvent::NotReady`](crate::ClusterEvent::NotReady) reports it after 5 s.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// With `cluster_size` or `voters`, there is no timeout. Nor is there one with a witness: an eligible node is ready when it
-    /// has checked its right to write and has heard the coordinator of the record, if that coordinator lives, or when a
-    /// coordinator reports that the witness fails for all. Otherwise the call takes as long as the slowest seed, a few
-    /// seconds at most. If no seed answers, the node is then ready, and alone.
+    /// - With `cluster_size` or `voters`, there is no timeout.
+    /// - With a witness, there is no timeout either. An eligible node is ready once it has checked that it
+    ///   may write to the witness and has heard from the coordinator named in the record, if that coordinator
+    ///   is alive. It is also ready when a coordinator reports that the witness is failing for everyone.
+    /// - Otherwise, the call takes as long as the slowest seed, a few seconds at most. If no seed answers,
+    ///   the node becomes ready on its own.
     pub async fn ready(&self) -> Result<(), ReadyError> {
         self.handle.shared.wait(View::readiness).await
     }
@@ -247,7 +271,8 @@ impl Cluster {
         self.handle.shared.wait(check).await
     }
 
-    /// Waits until this node is ready, has a quorum and knows a cluster of this size, or until it has stopped.
+    /// Waits until this node is ready, has a quorum and knows at least `size` nodes including itself, or
+    /// until it has stopped.
     #[cfg(feature = "os")]
     pub(crate) async fn wait_until_complete(&self, size: usize) {
         let is_complete =
@@ -258,8 +283,8 @@ impl Cluster {
             .await;
     }
 
-    /// Waits until the driver has stopped, after [`Cluster::shutdown`] or a failure. The socket is then closed and
-    /// its port is free.
+    /// Waits until the driver has stopped, after [`Cluster::shutdown`] or a failure. By then, the socket is
+    /// closed and its port is free.
     ///
     /// # Errors
     /// [`DriverError`] if the driver stopped without a `shutdown`.
@@ -270,9 +295,10 @@ impl Cluster {
         self.handle.shared.wait(|view| view.stopped.clone()).await
     }
 
-    /// Waits until the node starts to leave: after [`Cluster::shutdown`], [`Cluster::shutdown_within`] or a failure.
-    /// Servers use this to end streams
-    /// that would otherwise delay the end of the process.
+    /// Waits until the node starts to leave, after [`Cluster::shutdown`], [`Cluster::shutdown_within`] or a
+    /// failure.
+    ///
+    /// A server can use this to end streams that would otherwise keep the process from exiting.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -282,15 +308,16 @@ impl Cluster {
 
     // Subscriptions.
 
-    /// Returns a stream of all events from now on: changes of membership, quorum and coordinator, lost locks, and
-    /// warnings. It starts with a `MemberJoined` for each existing member.
+    /// Returns a stream of all events from now on: membership, quorum and coordinator changes, lost locks,
+    /// and warnings. It starts with a `MemberJoined` for each existing member.
     pub fn events(&self) -> Events {
         Events::new(Arc::clone(&self.handle))
     }
 
     // Control.
 
-    /// Resolves the seed names again. Returns when the command is queued, before the names are resolved.
+    /// Resolves the seed names again. Returns as soon as the command is queued, without waiting for the
+    /// results.
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.
@@ -301,14 +328,17 @@ impl Cluster {
         self.handle.submit(Command::RefreshSeeds).await
     }
 
-    /// Replaces the keys of this node. Returns when they are in use here.
+    /// Replaces this node's keys, and returns once it is using them.
     ///
-    /// The first key encrypts all new datagrams, and every key in the ring is accepted. Sessions change to the new
-    /// key within 30 s. Sessions under a removed key are closed. On an [insecure](Config::insecure) cluster, this
-    /// only logs a warning.
+    /// The first key encrypts all new datagrams, and every key in the ring is accepted. Sessions switch to
+    /// the new key within 30 s, and those that use a removed key are closed. On an
+    /// [insecure](Config::insecure) cluster, this only logs a warning.
     ///
-    /// Rotate keys in three steps. Complete each step in the whole cluster before you start the next: add the new key
-    /// behind the old one, move it to the front, remove the old key.
+    /// Rotate keys in three steps, and complete each step on every node before you start the next:
+    ///
+    /// 1. Add the new key after the old one.
+    /// 2. Move the new key to the front.
+    /// 3. Remove the old key.
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.
@@ -328,49 +358,58 @@ impl Cluster {
 
     /// Leaves the cluster and stops the node.
     ///
-    /// The node waits until its locks are released and hands its role as the coordinator over. If its group would end without it, the
-    /// node waits for a replacement. Then it sends its leave message and waits for acknowledgements. You can call
-    /// this several times, also concurrently: all calls wait for the same end.
+    /// The node waits until its locks are released, and hands over the coordinator role if it has it. If its
+    /// group cannot continue without it, it waits for a replacement. It then sends its leave message and
+    /// waits for acknowledgements.
+    ///
+    /// You can call this more than once, even concurrently. All calls wait for the same shutdown.
     ///
     /// # Locks
-    /// Drop your lock guards first. Each [`LockGuard`](crate::LockGuard) is lost at once
-    /// ([`Leaving`](crate::LostReason::Leaving)) and is not renewed. The next holder gets the lock when the guard is
-    /// dropped. If a guard is never dropped, this call waits until its lease ends, which takes at most its `ttl`.
+    /// Drop your lock guards first. Any remaining [`LockGuard`](crate::LockGuard) immediately reports its
+    /// lock as lost ([`Leaving`](crate::LostReason::Leaving)) and is no longer renewed, but the next holder
+    /// only gets the lock when the guard is dropped. If a guard is never dropped, this call waits for its
+    /// lease to expire, which takes at most its `ttl`.
     ///
-    /// The work of [`run`](crate::LockBuilder::run) is dropped before its next
-    /// step, even if the work itself waits for this call. [`Cluster::shutdown_within`] lets the work finish.
+    /// Work under [`run`](crate::LockBuilder::run) is dropped before its next step, even if that work is
+    /// itself waiting for this call. Use [`Cluster::shutdown_within`] to let it finish.
     ///
     /// # Other calls
-    /// Pending calls end at once with `Closed`, and so do new messages and lock requests. Topics handle the messages that
-    /// they have received until the node has left. Then [`Events`] end.
+    /// Pending calls fail immediately with `Closed`, as do new messages and lock requests. Topics keep
+    /// handling the messages they have received until the node has left. [`Events`] streams end after that.
     ///
     /// # Cancel safety
-    /// Once the future was polled, the node leaves even if the future is dropped.
+    /// Once the future has been polled, the node leaves even if the future is dropped.
     ///
     /// # Limits
-    /// The wait for a replacement takes at most `leave_wait`. The wait for acknowledgements takes at most 1.5 s.
+    /// The wait for a replacement takes at most `leave_wait`. The wait for acknowledgements takes at most
+    /// 1.5 s.
     pub async fn shutdown(&self) {
         self.shutdown_within(Duration::ZERO).await;
     }
 
-    /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`] does.
+    /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`]
+    /// does.
     ///
-    /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](Job::once),
+    /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](crate::Job::once),
     /// [`lead`](crate::Election::lead), shards, entities and schedules. It learns of the shutdown from
-    /// [`Lease::finish_requested`], or from the end of its [`Inbox`]. The node waits until no work and no handler of a
-    /// topic runs. It does not wait for a guard that belongs to no work, nor for a call that still waits for its lock.
+    /// [`Lease::finish_requested`](crate::Lease::finish_requested), or when its [`Inbox`](crate::Inbox) ends.
+    /// The node waits until all work and all topic handlers have finished. It does not wait for guards held
+    /// outside such work, or for calls that are still waiting for their lock.
     ///
-    /// Then it waits up to 1 s until each member has confirmed that it has no open request for a shard, a leader or an
-    /// entity of this node, and up to `message_timeout` until its [casts](Topic::cast) have arrived.
+    /// The node then waits up to 1 s for each member to confirm that it has no request in flight to a shard,
+    /// leader or entity on this node, and up to `message_timeout` for its own [casts](crate::Topic::cast) to
+    /// arrive.
     ///
-    /// **Loops start no new work, and all single calls work as before until the node leaves.** So work that finishes can
-    /// still send messages and call `run` or `once`, from any task. The [loops](crate::WorkError#loops) return `Ok`. Work
-    /// that itself waits for this call cannot finish, so the node waits for the whole `limit`.
+    /// **Loops start no new work, but individual calls keep working until the node leaves.** Work that is
+    /// finishing can therefore still send messages and call `run` or `once`, from any task. The
+    /// [loops](crate::WorkError#loops) return `Ok`. Work that itself waits for this call cannot finish, so it
+    /// makes the node wait for the whole `limit`.
     ///
-    /// If there are several calls, the earliest limit counts. So `shutdown` ends the wait at once.
+    /// If this is called more than once, the earliest limit applies. In particular, `shutdown` ends the wait
+    /// immediately.
     ///
     /// # Cancel safety
-    /// Once the future was polled, the node leaves even if the future is dropped.
+    /// Once the future has been polled, the node leaves even if the future is dropped.
     ///
     /// # Examples
     ///
@@ -395,12 +434,13 @@ impl Cluster {
     /// ```
     pub async fn shutdown_within(&self, limit: Duration) {
         self.handle.shared.leave_by(self.instant() + limit);
+
         // Only `closed` reports why the driver stopped.
         let _ = self.closed().await;
     }
 }
 
-/// A command whose outcomes are pending. Dropping it cancels the command.
+/// A command in flight. Dropping this cancels the command.
 #[derive(Debug)]
 pub(crate) struct Call<T> {
     pub(crate) reader: Reader<T>,
@@ -414,13 +454,18 @@ impl<T> Call<T> {
         wake: Wake,
         command: impl FnOnce(Writer<T>) -> Command,
     ) -> Result<Self, Closed> {
+        // Create the call first, so that it abandons the slot if this future is dropped.
         let (writer, reader) = slot(wake);
-        let handle = Arc::clone(handle);
-        let call = Self { reader, handle };
+        let call = Self {
+            reader,
+            handle: Arc::clone(handle),
+        };
+
         call.handle.submit(command(writer)).await?;
         Ok(call)
     }
 
+    /// Waits for the command's next outcome. Returns `None` after the last one.
     pub(crate) async fn next(&mut self) -> Option<Result<T, Closed>> {
         poll_fn(|cx| self.reader.poll_next(cx)).await
     }

@@ -1,7 +1,7 @@
 //! Errors of the public API.
 //!
-//! Each message is complete: it contains the text of the error that caused it. So `source` returns no error whose text
-//! would appear twice in a log.
+//! Each message is self-contained and includes the text of its cause. `source` therefore never returns an
+//! error whose text would then appear twice in a log.
 
 use crate::jobs::schedule::system_time;
 use quorate_core::LockError as Refusal;
@@ -17,7 +17,7 @@ use std::time::SystemTime;
 
 /// This node has left the cluster, is leaving it, or its driver has stopped.
 ///
-/// Calls that can fail in no other way return this error. All other errors have a variant `Closed`.
+/// Returned by calls that cannot fail in any other way. Other error types have a `Closed` variant instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this node has left the cluster")]
 pub struct Closed;
@@ -29,7 +29,8 @@ pub enum StartError {
     /// The settings are invalid. The error lists all faults.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The address in `bind` cannot be bound: it is in use, does not belong to this machine, or is not permitted.
+    /// The address in `bind` cannot be bound: it is in use, does not belong to this machine, or is not
+    /// permitted.
     #[error("bind = {addr}: {error}")]
     Bind {
         /// The address.
@@ -60,13 +61,13 @@ pub enum ReadyError {
     /// No member was found, and none can be found with the settings of this node and its seeds.
     ///
     /// The keys differ ([`NotReady::UnknownKey`]), all seeds have IPv6 addresses and `bind` is IPv4 only
-    /// ([`NotReady::AddressFamily`]), or the cluster has `max_members` members ([`NotReady::Rejected`]). The node
-    /// continues to try. In the first case, `set_keys` with the right key ring solves the problem.
+    /// ([`NotReady::AddressFamily`]), or the cluster has `max_members` members ([`NotReady::Rejected`]). The
+    /// node continues to try. In the first case, `set_keys` with the right key ring solves the problem.
     #[error("no member found: {0}")]
     Misconfigured(NotReady),
 }
 
-/// The driver stopped without a call that requested it.
+/// The driver stopped without being asked to.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DriverError {
@@ -82,7 +83,7 @@ pub enum DriverError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// The lock is held or waited for, and the request does not wait.
+    /// The lock is held or has waiters, and the request was not allowed to wait.
     #[error("held by {owner}, length of the queue: {waiting}")]
     Held {
         /// Token of the first holder; 0 if the lock has only waiters.
@@ -105,39 +106,41 @@ pub enum LockError {
         /// Number of voters that are needed.
         needed: usize,
     },
-    /// The request timed out because the voters refuse to form a cluster, for example because there are too many.
+    /// The request timed out because the voters refuse to form a cluster, for example because there are too
+    /// many.
     #[error("{}", Refusal::CannotStart(*.0))]
     CannotStart(BootstrapRefusal),
     /// The cluster does not grant locks yet, because leases from before its start may still be valid.
     #[error("{}", Refusal::NotOpen)]
     NotOpen,
-    /// The lock already has this number of waiters, the maximum: `max_waiters` in the cluster, or 512 on this node.
+    /// The lock already has the maximum number of waiters, given here: `max_waiters` across the cluster, or
+    /// 512 on this node.
     #[error("{}", Refusal::TooManyWaiters(*.0))]
     TooManyWaiters(u32),
-    /// The table of locks has reached `max_locks` or `max_lock_bytes`.
+    /// The lock table has reached `max_locks` or `max_lock_bytes`.
     #[error("{}", Refusal::TableFull)]
     TableFull,
-    /// This node has too many open requests. The limit is 1,024 for locks, the same for watches, and the same for
-    /// lists and revocations together.
+    /// This node has too many requests in flight. The limits are 1,024 lock requests, 1,024 watches, and
+    /// 1,024 lists and revocations combined.
     #[error("{}", Refusal::TooManyRequests)]
     TooManyRequests,
-    /// The lock exists with this capacity. All users of a key have to give the same capacity.
+    /// The lock already exists with this capacity. All users of a key must specify the same capacity.
     #[error("{}", Refusal::OtherCapacity(*.0))]
     OtherCapacity(u32),
-    /// Replicas that started earlier use this name with another number of shards.
+    /// Replicas that started earlier use this name with a different number of shards.
     #[error(
         "this replica has {own} numbered shards, but earlier replicas have {others}: use their number, or stop them first"
     )]
     OtherShardCount {
-        /// The number of shards of this replica. 0 stands for shards with names.
+        /// This replica's shard count, or 0 for named shards.
         own: usize,
-        /// The number of shards of the earlier replicas. 0 stands for shards with names.
+        /// The earlier replicas' shard count, or 0 for named shards.
         others: usize,
     },
     /// An argument is out of range. The text names the argument, its value and the allowed range.
     #[error("{0}")]
     Invalid(String),
-    /// The node has no [setting for locks](crate::Locks).
+    /// [Locks](crate::Locks) are not configured on this node.
     #[error("this node has no setting for locks: set QUORATE_WITNESS, or Config::locks")]
     NotConfigured,
     /// The lock was lost. Another holder may have it now.
@@ -146,8 +149,8 @@ pub enum LockError {
     /// The lock was released: its guard was released or dropped.
     #[error("the lock was released")]
     Released,
-    /// The lock was held until its release, so the work under it is valid. But the cluster has not confirmed the
-    /// release, mostly for lack of a quorum. The node keeps sending the release.
+    /// The cluster has not confirmed the release, usually because there is no quorum. The lock was held until
+    /// its release, so the work under it is valid. The node keeps retrying the release.
     #[error(
         "the cluster has not confirmed the release: the lock stays taken until its lease ends, unless the release still arrives"
     )]
@@ -158,11 +161,13 @@ pub enum LockError {
 }
 
 impl LockError {
-    /// Returns the minimum time after which a retry makes sense; `None` if the same call would fail again. If many
-    /// processes retry, add a random time of up to the same length.
+    /// Returns the minimum time to wait before a retry, or `None` if the same call would fail again. If many
+    /// processes retry, add random jitter of up to the same length.
     ///
-    /// A lock stays held as long as its holder renews it. [`acquire`](crate::LockBuilder::acquire) waits for it in the queue.
+    /// A lock stays held for as long as its holder renews it. To wait for it in the queue, use
+    /// [`acquire`](crate::LockBuilder::acquire).
     pub fn retry_after(&self) -> Option<Duration> {
+        // The core defines the delays, so convert back to its error type.
         let refusal = match *self {
             Self::Held {
                 token,
@@ -184,6 +189,7 @@ impl LockError {
             Self::TooManyRequests => Refusal::TooManyRequests,
             _ => return None,
         };
+
         refusal.retry_after()
     }
 }
@@ -227,21 +233,23 @@ impl From<Closed> for LockError {
 /// Work under a lock did not start, or did not complete.
 ///
 /// # Loops
-/// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run),
-/// [`Entities::run`](crate::Entities::run) and [`Topic::serve`](crate::Topic::serve) all end in the same way, so
-/// they fit into one `try_join!`. They return `Ok(())` once the node has shut down and their work has ended. They
-/// return this error only if retrying cannot help, for example [`Aborted`](Self::Aborted).
+/// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead),
+/// [`Shards::run`](crate::Shards::run), [`Entities::run`](crate::Entities::run) and
+/// [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They
+/// return `Ok(())` once the node has shut down and their work has ended. They return this error only if
+/// retrying cannot help, for example [`Aborted`](Self::Aborted).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkError {
     /// The lock was not acquired. The work has not started.
     #[error(transparent)]
     NotAcquired(#[from] LockError),
-    /// A setting of the job or topic is out of range, or the topic is already served. The work has not started.
+    /// A setting of the job or topic is out of range, or the topic is already served. The work has not
+    /// started.
     #[error("{0}")]
     Invalid(String),
-    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
-    /// complete, or finished too late.
+    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped
+    /// before it was complete, or finished too late.
     #[error("the work was stopped: the lock was lost: {0}")]
     Lost(LostReason),
     /// The node stopped without a shutdown. The text is that of its [`DriverError`].
@@ -250,8 +258,8 @@ pub enum WorkError {
 }
 
 impl WorkError {
-    /// Returns how long to wait before a retry. Returns `None` if the same call would fail again, or if the work
-    /// has started: only the application knows whether it may run twice.
+    /// Returns how long to wait before a retry. Returns `None` if the same call would fail again, or if the
+    /// work has started: only the application knows whether it may run twice.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::NotAcquired(error) => error.retry_after(),
@@ -270,12 +278,12 @@ pub enum JobError<E = Infallible> {
     /// The run failed as any work under a lock can: the job's lock was not acquired, or was lost.
     #[error(transparent)]
     Work(#[from] WorkError),
-    /// The run is planned for more than 5 s after the time of the cluster. The work has not started.
+    /// The run is planned for more than 5 s after the cluster's current time. The work has not started.
     #[error("{}", Refusal::RunTooEarly { due: (*due).into(), now: (*now).into() })]
     TooEarly {
         /// When the run is planned.
         due: SystemTime,
-        /// The time of the cluster: the median of the voters' wall clocks.
+        /// The cluster's time, which is the median of the voters' wall clocks.
         now: SystemTime,
     },
     /// The run would start later than [`max_delay`](crate::Job::max_delay) allows. The work has not started.
@@ -288,8 +296,9 @@ pub enum JobError<E = Infallible> {
         /// The limit.
         max_delay: Duration,
     },
-    /// The record of the job names a run in the future. Either the voters' clocks are behind now, or they were ahead
-    /// when that run started. No run starts until that time, unless the record is [removed](crate::Job::remove_run).
+    /// The job's record names a run in the future. Either the voters' clocks are behind now, or they were
+    /// ahead when that run started. No run starts before that time, unless the record is
+    /// [removed](crate::Job::remove_run).
     #[error("{}", Refusal::RunInFuture { finished: (*finished).into(), now: (*now).into() })]
     InFuture {
         /// When the recorded run was planned.
@@ -297,7 +306,8 @@ pub enum JobError<E = Infallible> {
         /// The time of the cluster.
         now: SystemTime,
     },
-    /// The run may have finished, but records of its age were dropped for lack of room. The work has not started.
+    /// The run may have finished already, but records of its age were evicted for lack of space. The work has
+    /// not started.
     #[error("{}", Refusal::RunForgotten { due: (*due).into(), forgotten: (*forgotten).into() })]
     Forgotten {
         /// When the run is planned.
@@ -305,25 +315,25 @@ pub enum JobError<E = Infallible> {
         /// When the newest of the dropped runs was planned.
         forgotten: SystemTime,
     },
-    /// The run has failed in an earlier attempt, whose caller has declared that it is not repeated. The command and the
-    /// client for Python do that by default. The work has not started.
+    /// An earlier attempt at the run failed, and its caller declared that it must not be retried. The command
+    /// and the Python client do that by default. The work has not started.
     #[error("the run for {} has failed in an earlier attempt, and is not repeated", WallTime::from(*due))]
     FailedBefore {
         /// When the failed run was planned. It is this run, or a later one.
         due: SystemTime,
     },
-    /// The run has waited for at least 1 s, and a later run of the job is due and waits on this node. The work has not
-    /// begun.
+    /// The run had been waiting for at least 1 s when a later run of the job, due and waiting on this node,
+    /// took its place. The work has not started.
     #[error("the run still waited when a later run of the job was due, which now waits in its place")]
     Replaced,
-    /// The work of a job has exceeded its [`timeout`](crate::Job::timeout), and was dropped. Another replica can do the
-    /// run.
+    /// The job's work exceeded its [`timeout`](crate::Job::timeout) and was dropped. Another replica can
+    /// retry the run.
     #[error("the work was stopped after its timeout of {0:?}")]
     TimedOut(Duration),
-    /// The work of a job returned this error. Another replica can do the run.
+    /// The job's work returned this error. Another replica can retry the run.
     #[error("the work failed: {0}")]
     Failed(E),
-    /// The work of a job is complete, but the cluster has not recorded it in time. Another replica may do it again.
+    /// The job's work completed, but the cluster did not record it in time. Another replica may run it again.
     #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
     NotRecorded,
 }
@@ -335,8 +345,8 @@ impl<E> From<LockError> for JobError<E> {
 }
 
 impl<E> JobError<E> {
-    /// Returns how long to wait before a retry. Returns `None` if the same call would fail again, or if the work
-    /// has started: only the application knows whether it may run twice.
+    /// Returns how long to wait before a retry. Returns `None` if the same call would fail again, or if the
+    /// work has started: only the application knows whether it may run twice.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Work(error) => error.retry_after(),
@@ -345,9 +355,10 @@ impl<E> JobError<E> {
         }
     }
 
-    /// Converts the reason why a run may not start.
+    /// Converts the core's reason for refusing to start a run.
     pub(crate) fn of_run(refusal: Refusal) -> Self {
         let time = |time: WallTime| system_time(time).unwrap_or(SystemTime::UNIX_EPOCH);
+
         match refusal {
             Refusal::RunTooEarly { due, now } => Self::TooEarly {
                 due: time(due),
@@ -375,8 +386,8 @@ impl<E> JobError<E> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageError {
-    /// The name of the topic is out of range, or the message is larger than the `max_message_size` of this node or of
-    /// the receiver.
+    /// The topic name is out of range, or the message exceeds the `max_message_size` of this node or the
+    /// receiver.
     #[error("{0}")]
     Invalid(String),
     /// No member has this id.
@@ -385,32 +396,32 @@ pub enum MessageError {
     /// A message for all nodes found no quorum within its timeout. Nothing was sent, not even to this node.
     #[error("no quorum was present within the timeout")]
     NoQuorum,
-    /// The message has [waited too long](crate::Topic#overload) in a queue, because its receiver handles messages too
-    /// slowly. Or the receiver has no room in its inbox, or for another instance of an entity.
+    /// The message [waited too long](crate::Topic#overload) in a queue because its receiver is too slow, or
+    /// the receiver has no room in its inbox or for another entity instance.
     #[error("there was no room for the message: a receiver handles its messages too slowly")]
     Full,
     /// The receiver does not answer this node, or has departed. The message was not sent.
     #[error("the receiver does not answer this node, so the message was not sent")]
     Unreachable,
-    /// The receiver does not serve the topic, has no inbox for it, or shuts down.
+    /// The receiver does not serve the topic, has no inbox for it, or is shutting down.
     #[error("the receiver does not serve the topic")]
     NotServed,
     /// The election had no leader, or the shard had no owner, until the timeout.
     #[error("no replica holds the election or shard")]
     NoHolder,
-    /// The leader of the election, or the owner of the shard, could not be looked up.
+    /// The election's leader or the shard's owner could not be looked up.
     #[error("the receiver is not known: {0}")]
     Lookup(LockError),
-    /// The sender cannot write the request, or the receiver cannot read it.
+    /// The sender cannot encode the request, or the receiver cannot decode it.
     #[error("the request cannot be written or read: {0}")]
     BadRequest(String),
-    /// The instance of the entity has ended with this text before it took any request.
+    /// The entity's instance ended with this text before it took any request.
     #[error("the entity has failed to start: {0}")]
     StartFailed(String),
-    /// The message was sent, but no answer has arrived within the timeout.
+    /// The message was sent, but no answer arrived within the timeout.
     #[error("no answer within the timeout")]
     Timeout,
-    /// The receiver has left or failed before it answered, or has lost track of the message.
+    /// The receiver left or failed before it answered, or lost track of the message.
     #[error("the receiver has disconnected before it answered")]
     Disconnected,
     /// The handler returned an error with this text.
@@ -419,18 +430,20 @@ pub enum MessageError {
     /// The handler panicked with this message.
     #[error("the handler has panicked: {0}")]
     Panicked(String),
-    /// The request was taken, but its [`Reply`](crate::Reply) or its handler was dropped. For example, the work has
-    /// failed or has lost its lock. A subscription ends in this way when its instance ends or is suspended.
+    /// The request was taken, but its [`Reply`](crate::Reply) or its handler was dropped, for example because
+    /// the work failed or lost its lock. A subscription ends with this error when its instance ends or is
+    /// suspended.
     #[error("the request was taken, but its work has ended or has dropped the reply")]
     Dropped,
-    /// A [subscription](crate::Entities::subscribe) has ended because its shard is moving to another replica, as
-    /// in a rolling update. This is routine: subscribe again to reach the new owner.
+    /// A [subscription](crate::Entities::subscribe) has ended because its shard is moving to another replica,
+    /// as in a rolling update. This is routine: subscribe again to reach the new owner.
     #[error("the stream has ended because its shard is moving to another replica")]
     Moved,
-    /// The values of a [subscription](crate::Entities::subscribe) have piled up, because the subscriber or the network is too slow.
+    /// The values of a [subscription](crate::Entities::subscribe) have piled up, because the subscriber or
+    /// the network is too slow.
     #[error("the subscriber or the network is too slow for the values")]
     TooSlow,
-    /// The handler has finished, but its reply cannot be written or read, is too large, or was lost.
+    /// The handler finished, but its reply cannot be encoded or decoded, is too large, or was lost.
     #[error("the reply cannot be written or read: {0}")]
     BadReply(String),
     /// The node is leaving the cluster or has left it. A message in flight may still have arrived.
@@ -439,7 +452,8 @@ pub enum MessageError {
 }
 
 impl MessageError {
-    /// Returns whether a handler may have started to work on the message. If not, the message can safely be sent again.
+    /// Returns whether a handler may have started to work on the message. If not, the message can safely be
+    /// sent again.
     pub const fn may_have_run(&self) -> bool {
         matches!(
             self,
@@ -510,13 +524,14 @@ impl From<DeliveryError> for MessageError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RequestError {
-    /// The name of the set and the number or name of the shard, as in `tenants/acme` or `entities:rooms/7`.
+    /// The name of the shard set, followed by the shard's number or name, as in `tenants/acme` or
+    /// `entities:rooms/7`.
     pub shard: Box<str>,
     /// The topic of the request.
     pub topic: Box<str>,
-    /// The key of the entity. `None` in a request for a shard.
+    /// The entity's key, or `None` if the request was for a shard.
     pub key: Option<Box<str>>,
-    /// The `name` of the replica that got the last attempt, or its id. `None` if no owner was found.
+    /// The `name` or id of the replica that the last attempt went to. `None` if no owner was found.
     pub replica: Option<Box<str>>,
     /// The cause of the failure.
     pub cause: MessageError,
@@ -537,22 +552,23 @@ impl RequestError {
 
 impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let subject = match &self.key {
+        match &self.key {
             Some(key) => write!(
                 f,
                 "the request for the entity {key:?} of the topic {:?}",
                 self.topic
-            )
-            .map(|()| "entity"),
-            None => write!(f, "the request for the shard {:?}", self.shard).map(|()| "shard"),
-        }?;
+            )?,
+            None => write!(f, "the request for the shard {:?}", self.shard)?,
+        }
         if let Some(replica) = &self.replica {
             write!(f, " at the replica {replica:?}")?;
         }
         f.write_str(" has failed: ")?;
+
+        let subject = if self.key.is_some() { "entity" } else { "shard" };
         match &self.cause {
             MessageError::NoHolder => write!(f, "no replica ran the {subject} within the timeout"),
-            // These two also end a subscription that has had values.
+            // These two errors can also end a subscription that has already delivered values.
             MessageError::Dropped if self.key.is_some() => {
                 f.write_str("its instance took it, and has then ended, lost its lease or dropped the reply")
             }
@@ -584,7 +600,8 @@ mod tests {
 
     #[test]
     fn lock_error_keeps_text_and_retry_delay_of_the_core() {
-        let (owner, left) = (NodeId::from_bytes([1; 16]), Duration::from_millis(300));
+        let owner = NodeId::from_bytes([1; 16]);
+        let left = Duration::from_millis(300);
         let refusals = [
             Refusal::Held {
                 token: 7,
@@ -604,6 +621,7 @@ mod tests {
             Refusal::OtherCapacity(2),
             Refusal::Key { len: 0 },
         ];
+
         for refusal in refusals {
             let error = LockError::from(refusal);
             assert_eq!(
@@ -615,6 +633,7 @@ mod tests {
                 refusal.retry_after()
             );
         }
+
         assert_eq!(LockError::from(Refusal::Leaving), LockError::Closed);
         assert_eq!(WorkError::Lost(LostReason::Expired).retry_after(), None);
     }
@@ -661,6 +680,7 @@ mod tests {
         {
             assert!(error.may_have_run() && MessageError::from(error).may_have_run());
         }
+
         let at_receiver = [
             Error::NotServed,
             Error::NoHolder,

@@ -13,29 +13,31 @@ use std::net::SocketAddr;
 pub struct Health {
     /// Whether [`Cluster::ready`] would return `Ok` at once.
     pub ready: bool,
-    /// Why the node is not ready, in one sentence for a log. `None` if it is ready, or if the reason is not known
-    /// yet.
+    /// Why the node is not ready, in one sentence for a log. `None` if it is ready, or if the reason is not
+    /// known yet.
     pub not_ready: Option<NotReady>,
-    /// Why this node has found no member although its seeds name other addresses. Such a node can still be ready,
-    /// because it may be the first to start. If this lasts, the replicas may be running as separate clusters.
+    /// Why this node has found no member even though its seeds name other addresses. Such a node can still be
+    /// ready, because it may be the first to start. If this persists, the replicas may be running as separate
+    /// clusters.
     pub unreachable_seeds: Option<NotReady>,
     /// Whether the node is leaving the cluster.
     pub leaving: bool,
-    /// Whether the application's runtime or an entity task has made no progress for 10 s. The node does not renew
-    /// the affected locks while that lasts. If an entity is to blame, the log names it.
+    /// Whether the application's runtime or an entity task has made no progress for 10 s. The node does not
+    /// renew the affected locks while that lasts. If an entity is to blame, the log names it.
     pub blocked: bool,
     /// See [`Cluster::has_quorum`].
     pub has_quorum: bool,
-    /// The voter that decides about all locks, if known. It is unrelated to the leader of an [election](Cluster::elect).
-    /// `None` on a node that has no copy of the log, such as an observer.
+    /// The voter that makes all lock decisions, if known. It is unrelated to the leader of an
+    /// [election](Cluster::elect). `None` on a node that has no copy of the log, such as an observer.
     pub coordinator: Option<NodeId>,
-    /// The address of the coordinator, if the coordinator is a member. If this node is the coordinator, its own address, which it knows from
-    /// `advertise` or from other members.
+    /// The coordinator's address, if it is a member. If this node is the coordinator, this is its own
+    /// address, as known from `advertise` or from other members.
     pub coordinator_addr: Option<SocketAddr>,
-    /// Whether exactly two replicas vote, and the witness names the second one as the standby of the coordinator. If
-    /// either of them crashes, the other one then goes on and keeps its locks. Three or more voters need no standby.
+    /// Whether there are exactly two voters, and the witness names the second as the coordinator's standby.
+    /// If either one crashes, the other then carries on and keeps its locks. Three or more voters need no
+    /// standby.
     pub has_standby: bool,
-    /// The most urgent problem of the group. `None` if no problem is known.
+    /// The group's most urgent problem, or `None` if no problem is known.
     pub problem: Option<ConsensusProblem>,
     /// Time until the group grants locks, while it waits for the leases of an earlier group to end.
     #[cfg_attr(
@@ -43,18 +45,20 @@ pub struct Health {
         serde(serialize_with = "quorate_core::serialize::duration")
     )]
     pub grace_left: Option<Duration>,
-    /// The setting for locks. With [`LockMode::BestEffort`], two holders can have the same lock when members fail or
-    /// are disconnected. With [`LockMode::Alone`], the locks hold in this process only.
+    /// How locks are configured. With [`LockMode::BestEffort`], two holders can have the same lock when
+    /// members fail or are partitioned. With [`LockMode::Alone`], locks only apply within this process.
     pub lock_mode: LockMode,
     /// Number of locks that this node holds.
     pub own_held: usize,
-    /// Number of open lock requests of this node.
+    /// Number of lock requests that this node has in flight.
     pub own_waiting: usize,
 }
 
 impl Health {
-    /// Returns whether the node is ready, has a quorum, and is neither leaving nor blocked. Use it for the readiness probe of a service
-    /// that cannot work without a quorum. With a witness it does not need a quorum, because messages work without.
+    /// Returns whether the node is ready, has a quorum, and is neither leaving nor blocked.
+    ///
+    /// Use this as the readiness probe of a service that cannot work without a quorum. With a witness, no
+    /// quorum is required, because messages work without one.
     pub const fn is_serving(&self) -> bool {
         self.ready
             && (self.has_quorum || matches!(self.lock_mode, LockMode::Witness))
@@ -64,9 +68,9 @@ impl Health {
 
     /// Returns whether the group can probably grant locks to this node now.
     ///
-    /// This is only a hint: if you need a lock, request it in any case. The node detects a lost quorum late, after
-    /// 3 s with the default timing. It takes longer if the node still receives messages, but its own messages are
-    /// lost.
+    /// This is only a hint: if you need a lock, request it regardless. The node takes a while to detect a
+    /// lost quorum, 3 s with the default timing. It takes longer if the node still receives messages while
+    /// its own are being lost.
     pub const fn can_lock(&self) -> bool {
         let is_blocked = matches!(&self.problem, Some(problem) if problem.blocks_locks());
         !matches!(self.lock_mode, LockMode::Off) && !is_blocked && !self.leaving
@@ -74,19 +78,23 @@ impl Health {
 
     fn new(cluster: &Cluster, status: &Status, ready: bool) -> Self {
         let group = &status.consensus;
-        let addr = |id| match id == status.id {
-            true => status.addr,
-            false => cluster.member(id).map(|member| member.addr),
+        let addr_of = |id| {
+            if id == status.id {
+                status.addr
+            } else {
+                cluster.member(id).map(|member| member.addr)
+            }
         };
+
         Self {
             ready,
-            not_ready: status.not_ready.clone().filter(|_| !ready),
+            not_ready: if ready { None } else { status.not_ready.clone() },
             unreachable_seeds: status.unreachable_seeds.clone(),
             leaving: status.leaving,
             blocked: cluster.handle.shared.watchdog.is_blocked(),
             has_quorum: status.has_quorum,
             coordinator: group.coordinator,
-            coordinator_addr: group.coordinator.and_then(addr),
+            coordinator_addr: group.coordinator.and_then(addr_of),
             has_standby: group.has_standby,
             problem: obstacle_of(status).or_else(|| group.problem.clone()),
             grace_left: group.grace_left,
@@ -97,31 +105,35 @@ impl Health {
     }
 }
 
-/// Returns why the group cannot decide anything now.
+/// Returns what currently keeps the group from making decisions, if anything.
 pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
-    // A node that receives the coordinator's messages, but whose own messages are lost, detects the problem at the members
-    // first.
-    let too_few = ConsensusProblem::NoQuorum {
-        answering: status.eligible_present,
-        needed: status.quorum_size,
-    };
-    let problem = status
-        .consensus
-        .problem
-        .clone()
-        .filter(ConsensusProblem::blocks_locks);
-    problem.or((status.eligible_present < status.quorum_size).then_some(too_few))
+    if let Some(problem) = &status.consensus.problem
+        && problem.blocks_locks()
+    {
+        return Some(problem.clone());
+    }
+
+    // If the node still hears the coordinator while its own messages are lost, the problem shows up in the
+    // membership first.
+    if status.eligible_present < status.quorum_size {
+        return Some(ConsensusProblem::NoQuorum {
+            answering: status.eligible_present,
+            needed: status.quorum_size,
+        });
+    }
+
+    None
 }
 
 impl Cluster {
-    /// Returns a summary of the node's state. The node answers without sending anything, so this works without a
-    /// quorum.
+    /// Returns a summary of the node's state. The node answers without sending anything, so this works
+    /// without a quorum.
     ///
     /// [`Cluster::status`] returns the full state, and [`Cluster::stats`] the counters (metrics).
     ///
-    /// For a readiness probe, return [`Health::is_serving`]. For a liveness probe, check that this call returns, and
-    /// that [`Health::blocked`] is false.
-    /// Do not restart a process because it has no quorum: that takes another voter from the cluster.
+    /// For a readiness probe, return [`Health::is_serving`]. For a liveness probe, check that this call
+    /// returns and that [`Health::blocked`] is false. Do not restart a process because it has no quorum,
+    /// since that removes yet another voter from the cluster.
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.
@@ -152,12 +164,13 @@ impl Cluster {
 
     /// Checks that the coordinator answers this node and has a quorum. Takes no lock.
     ///
-    /// [`Health::can_lock`] relies on the messages that arrive. This call also notices that the messages of this node
-    /// are lost. It costs one round trip to the coordinator, and one from the coordinator to its quorum.
+    /// [`Health::can_lock`] relies on incoming messages, whereas this call also detects that the node's
+    /// outgoing messages are being lost. It costs one round trip to the coordinator, and one from the
+    /// coordinator to its quorum.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`]: [`LockError::Timeout`] if no answer has come within `limit`, or within
-    /// `message_timeout` if that is shorter.
+    /// Those of [`Cluster::lock_info`]: [`LockError::Timeout`] if no answer has come within `limit`, or
+    /// within `message_timeout` if that is shorter.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -179,9 +192,14 @@ impl View {
         if !self.ready {
             return None;
         }
-        match &self.misconfigured {
-            Some(reason) if self.members.is_empty() => Some(Err(ReadyError::Misconfigured(reason.clone()))),
-            _ => self.settled.then_some(Ok(())),
+
+        // A node that has found a member after all is not misconfigured.
+        if let Some(reason) = &self.misconfigured
+            && self.members.is_empty()
+        {
+            return Some(Err(ReadyError::Misconfigured(reason.clone())));
         }
+
+        self.settled.then_some(Ok(()))
     }
 }

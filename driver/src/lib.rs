@@ -1,13 +1,16 @@
 //! The async API of quorate: a [`Cluster`] handle, and the one task that drives the protocol.
 //!
-//! Applications use the crate `quorate`, which re-exports this API except for [`runtime`], and adds `start` for tokio and smol.
+//! Applications use the `quorate` crate, which re-exports this API (except for [`runtime`]) and adds `start`
+//! for tokio and smol.
 //!
 //! # How it works
 //!
-//! One task, the driver, owns the protocol's state machine ([`quorate_core::Node`]) and the socket (an [`Io`](runtime::Io)). All
-//! handles send commands to it over bounded queues. So a [`Cluster`] is the same type under every runtime, and can be
-//! used from any thread, also from several executors at once. An application cannot delay the driver's heartbeats:
-//! data that it does not read waits in a bounded queue of its own.
+//! A single task, the driver, owns the protocol's state machine ([`quorate_core::Node`]) and the socket (an
+//! [`Io`](runtime::Io)). Handles send it commands over bounded queues. This makes [`Cluster`] the same type
+//! under every runtime, and lets you use it from any thread, even from several executors at once.
+//!
+//! An application cannot delay the driver's heartbeats, because any data that it has not read waits in a
+//! bounded queue of its own:
 //!
 //! | queue | bound | when it is full |
 //! |---|---|---|
@@ -22,23 +25,27 @@
 //!
 //! # Cancellation
 //!
-//! Futures do nothing before they are first polled. Dropping a future early cancels its operation: a message that still
-//! waits for room is not sent, and a request leaves its queue unless a handler has taken it. Some methods document more effects.
+//! Futures do nothing until they are first polled. Dropping a future early cancels its operation: a message
+//! that is still waiting for room is not sent, and a request is removed from its queue unless a handler has
+//! already taken it. Methods with other effects describe them under "Cancel safety".
 //!
 //! # Logs
 //!
-//! The driver writes events with the crate `tracing`, from its own thread or task. So a subscriber must never block for long: it
-//! would delay the heartbeats and the renewal of locks. `docs/guide/operations.md` in the repository lists targets, levels and
-//! fields.
+//! The driver logs through the `tracing` crate, from its own thread or task. A subscriber must therefore
+//! never block for long, or it will delay heartbeats and lock renewals. `docs/guide/operations.md` in the
+//! repository lists the targets, levels and fields.
 //!
 //! # Features
 //!
-//! - `os`: code that the runtimes on an operating system share. Off by default, because a simulator does not need it.
+//! - `os`: code shared by the runtimes that run on an operating system. Off by default, because a simulator
+//!   does not need it.
 //! - `ring`: encryption with ring, which is several times faster than the portable implementation.
 //! - `cron`: schedules from cron expressions with a time zone.
-//! - `serde`: topics for serde types; `Config` can be deserialized; `Status`, `Health`, `Stats`, `Member` and `ClusterEvent` serialized.
+//! - `serde`: topics for serde types, `Deserialize` for `Config`, and `Serialize` for `Status`, `Health`,
+//!   `Stats`, `Member` and `ClusterEvent`.
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
-//! - `simulation`: for simulators only. It replaces encryption by a checksum, and runs the driver step by step.
+//! - `simulation`: for simulators only. Replaces encryption with a checksum, and lets you run the driver step
+//!   by step.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -89,12 +96,12 @@ pub mod config {
     pub use quorate_core::{ConfigFault, KeyError, KeyId, KeyText, LockMode, Security, Tuning, WitnessUrl};
 }
 
-/// For a witness in another system than those that [`WitnessUrl`](config::WitnessUrl) can name.
+/// Support for custom witnesses, in systems that a [`WitnessUrl`](config::WitnessUrl) cannot name.
 pub mod witness {
     pub use quorate_witness::{Error, RELEASED, Witness};
 }
 
-/// Lists and watches of locks, requests for several locks, the runs of jobs, and the state of shards.
+/// Types for listing and watching locks, acquiring several at once, and inspecting job runs and shards.
 pub mod locks {
     pub use crate::election::Leaders;
     pub use crate::jobs::{LastRun, RunPlan};
@@ -108,7 +115,7 @@ pub mod messages {
     pub use crate::topics::{Answer, Answers, HandlerError};
 }
 
-/// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.
+/// Types for monitoring: a node's status and statistics, and the reasons found in events and errors.
 pub mod status {
     pub use crate::entities::{EntityList, EntityRow};
     pub use crate::error::DriverError;
