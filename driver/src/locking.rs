@@ -1,4 +1,4 @@
-//! Lock requests of applications.
+//! The lock API: requests, guards, leases, lists and watches.
 
 mod all;
 mod guard;
@@ -27,27 +27,28 @@ pub(crate) use lease::Hold;
 
 /// # Locks
 ///
-/// A lock has a key of 1 to 255 bytes and needs no setup. The group of voters grants it to one holder at a time, in
-/// the order of the requests. A grant is a lease: if the holder dies, the lock is free when the lease ends. Each
-/// grant of a key has a higher token than the one before.
+/// A lock is identified by a key of 1 to 255 bytes, and needs no setup. The voters grant it to one holder at
+/// a time, in the order of the requests. A grant is a lease, so if the holder dies, the lock becomes free
+/// when the lease expires. Each grant of a key has a higher token than the one before.
 ///
-/// With [best effort](crate::Locks::best_effort), all this holds only while the network is not split and most voters stay alive.
-/// The guide `quorate::guide::locks` explains how to use locks safely.
+/// With [best effort](crate::Locks::best_effort), these guarantees only hold while the network is not
+/// partitioned and most voters stay alive. The `quorate::guide::locks` guide explains how to use locks
+/// safely.
 ///
 /// | to hold | use |
 /// |---|---|
-/// | a lock alone | [`Cluster::lock`] |
+/// | a lock exclusively | [`Cluster::lock`] |
 /// | several locks, without a deadlock | [`Cluster::lock_all`] |
 /// | a lock with other readers | [`Cluster::lock_shared`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
 /// | a lock for each run of a planned job | [`Cluster::job`] |
 /// | a role, with a value that others can read | [`Cluster::elect`] |
 impl Cluster {
-    /// Prepares a request for a lock that has one holder at a time. Nothing is sent until a method of the builder is
+    /// Prepares a request for an exclusive lock. Nothing is sent until the builder or one of its methods is
     /// awaited.
     ///
-    /// Locks are not reentrant. A guard holds the lock, not a task or process: a second request waits until the first
-    /// guard is dropped.
+    /// Locks are not reentrant. A lock belongs to its guard rather than to a task or process, so a second
+    /// request waits until the first guard is dropped.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -69,14 +70,16 @@ impl Cluster {
         self.builder(LockRequest::new(key))
     }
 
-    /// Prepares a request for a lock that is shared with other readers. [`Cluster::lock`] takes the same lock alone, for
-    /// example to write. A waiting writer goes before readers that request the lock later.
+    /// Prepares a request for a lock that is shared with other readers.
+    ///
+    /// Writers take the same lock exclusively with [`Cluster::lock`]. A waiting writer goes ahead of readers
+    /// that request the lock after it.
     pub fn lock_shared(&self, key: impl Into<String>) -> LockBuilder {
         self.builder(LockRequest::read(key))
     }
 
-    /// Prepares a request for one of `capacity` units of a lock. Use [`LockBuilder::units`] for more than one. All
-    /// requests for the key must have the same capacity.
+    /// Prepares a request for one of `capacity` units of a lock. Use [`LockBuilder::units`] for more than
+    /// one. All requests for the key must have the same capacity.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -91,7 +94,7 @@ impl Cluster {
         }
     }
 
-    /// Repeats a request for a lock until it succeeds, or fails with an error that another attempt cannot correct.
+    /// Retries a lock request until it succeeds, or fails with an error that retrying cannot fix.
     pub(crate) async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, LockError>
     where
         F: Future<Output = Result<T, LockError>>,
@@ -99,7 +102,12 @@ impl Cluster {
         loop {
             match request().await {
                 Ok(acquired) => return Ok(acquired),
-                Err(error) => self.sleep(error.retry_after().ok_or(error)?).await?,
+                Err(error) => {
+                    let Some(delay) = error.retry_after() else {
+                        return Err(error);
+                    };
+                    self.sleep(delay).await?;
+                }
             }
         }
     }
@@ -119,8 +127,8 @@ pub(crate) fn lock_key(key: &str) -> Result<LockKey, LockError> {
     LockKey::new(key).ok_or_else(|| quorate_core::LockError::Key { len: key.len() }.into())
 }
 
-/// A prepared lock request. It can be cloned and used again. It is a [handle](crate::Cluster) that keeps the node
-/// running.
+/// A prepared lock request, which can be cloned and reused. It is a [handle](crate::Cluster) that keeps the
+/// node running.
 #[derive(Clone, Debug)]
 #[must_use = "no request is sent until `acquire`, `try_acquire` or `run` is awaited"]
 pub struct LockBuilder {
@@ -128,6 +136,7 @@ pub struct LockBuilder {
     pub(crate) request: LockRequest,
     /// Whether the request can choose its number of units.
     divisible: bool,
+    /// Whether [`units`](Self::units) was called.
     has_units: bool,
 }
 
@@ -142,33 +151,34 @@ impl IntoFuture for LockBuilder {
 }
 
 impl LockBuilder {
-    /// Sets the length of the lease, from 1 s to `max_ttl`. Default: `lock_ttl` of the settings (15 s, or `max_ttl`
-    /// if that is shorter).
+    /// Sets the length of the lease, from 1 s to `max_ttl`. Defaults to the `lock_ttl` setting (15 s, or
+    /// `max_ttl` if that is shorter).
     ///
-    /// If this process dies, others wait this long for the lock. If it is paused or disconnected for this long, it
-    /// loses the lock. The lease is renewed automatically, so the work can take longer.
+    /// If this process dies, others have to wait this long for the lock. If it is paused or disconnected for
+    /// this long, it loses the lock. The lease is renewed automatically, so the work itself can take longer.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.request = self.request.ttl(ttl);
         self
     }
 
-    /// Sets the maximum time to wait in the queue for the lock. By default, `acquire` waits without a limit. Zero takes
-    /// the lock only if it is free, as [`LockBuilder::try_acquire`] does.
+    /// Sets the maximum time to wait in the lock's queue. By default, `acquire` waits indefinitely. With
+    /// zero, the lock is only taken if it is free, as with [`LockBuilder::try_acquire`].
     ///
-    /// The first answer of the voters is awaited for `message_timeout`, also if the wait is shorter.
+    /// The voters always get `message_timeout` for their first answer, even if this limit is shorter.
     pub fn wait(mut self, at_most: Duration) -> Self {
         self.request = self.request.wait(at_most);
         self
     }
 
-    /// Sets the priority. Waiters with a higher priority get the lock first, so low priorities can starve. Default 0.
+    /// Sets the priority. Waiters with a higher priority get the lock first, so low priorities can starve.
+    /// Default 0.
     pub fn priority(mut self, priority: u8) -> Self {
         self.request = self.request.priority(priority);
         self
     }
 
-    /// Adds a name and a value that all members can read with [`Cluster::lock_info`]. A name can occur more than
-    /// once.
+    /// Adds a name and a value that all members can read with [`Cluster::lock_info`]. A name can occur more
+    /// than once.
     ///
     /// # Limits
     /// At most 16 pairs, with 1 to 255 bytes per name. All names and values together have at most 511 bytes,
@@ -178,8 +188,8 @@ impl LockBuilder {
         self
     }
 
-    /// Sets the number of units of a [semaphore](Cluster::semaphore), from 1 to its capacity. Default 1. All units
-    /// are granted at once.
+    /// Sets the number of units of a [semaphore](Cluster::semaphore), from 1 to its capacity. Default 1. All
+    /// units are granted at once.
     ///
     /// Other locks have no units to choose, and fail with [`LockError::Invalid`].
     pub fn units(mut self, units: u32) -> Self {
@@ -194,9 +204,9 @@ impl LockBuilder {
     /// After an error, the lock is not held.
     ///
     /// - [`LockError::CannotStart`] if the wait ends while the voters refuse to form a cluster.
-    /// - [`LockError::Timeout`] if the time set with [`LockBuilder::wait`] has passed, or [`LockError::NoQuorum`] if
-    ///   there was no quorum to answer in that time.
-    /// - [`LockError::NotConfigured`] if the node has no setting for locks.
+    /// - [`LockError::Timeout`] if the time set with [`LockBuilder::wait`] has passed, or
+    ///   [`LockError::NoQuorum`] if there was no quorum to answer in that time.
+    /// - [`LockError::NotConfigured`] if locks are not configured on this node.
     /// - [`LockError::TooManyWaiters`], [`LockError::TableFull`], [`LockError::TooManyRequests`],
     ///   [`LockError::OtherCapacity`], or [`LockError::Invalid`]. These are returned without waiting for the
     ///   lock.
@@ -206,16 +216,18 @@ impl LockBuilder {
     /// Dropping the future cancels the request. If the lock was already granted, it is released.
     ///
     /// # Limits
-    /// Without [`LockBuilder::wait`] there is no timeout, even without a quorum. A node can have at most 1,024
-    /// open lock requests, and 512 for one lock.
+    /// Without [`LockBuilder::wait`], there is no timeout, even if there is no quorum. A node can have at
+    /// most 1,024 lock requests in flight, and at most 512 for the same lock.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         if self.has_units && !self.divisible {
             return Err(LockError::Invalid("`units` applies only to semaphores".into()));
         }
-        // If this future is dropped after the grant, the lock is still in the slot, which releases it.
+
         let span = log::lock_span(&self.request.key, self.request.wait);
         let command = |slot| Command::Lock(LockCommand::Acquire(self.request, span, slot));
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
+
+        // If this future is dropped after the grant, the lock is still in the slot, which releases it.
         match call.next().await {
             Some(Ok(Ok(hold))) => Ok(LockGuard::new(hold, self.handle)),
             Some(Ok(Err(error))) => Err(error.into()),
@@ -228,14 +240,14 @@ impl LockBuilder {
     /// # Errors
     /// Those of [`LockBuilder::acquire`], and:
     ///
-    /// - [`LockError::Held`] if the lock is held, or if others already wait for it. It contains the token of the
-    ///   holder.
+    /// - [`LockError::Held`] if the lock is held, or if others are already waiting for it. The error contains
+    ///   the holder's token.
     /// - [`LockError::NotOpen`] if the group does not grant locks yet.
-    /// - [`LockError::NoQuorum`] if too few voters are present: at once if the node knows it, otherwise within
-    ///   `message_timeout`.
+    /// - [`LockError::NoQuorum`] if too few voters are present. This is immediate if the node already knows,
+    ///   and otherwise takes at most `message_timeout`.
     /// - [`LockError::CannotStart`] if the voters still refuse to form a cluster after `message_timeout`.
-    /// - [`LockError::Timeout`] if the voters form no group and elect no coordinator within `message_timeout`.
-    ///   [`Cluster::health`] returns the reason at once.
+    /// - [`LockError::Timeout`] if the voters form no group and elect no coordinator within
+    ///   `message_timeout`. [`Cluster::health`] returns the reason at once.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request. If the lock was already granted, it is released.
@@ -261,28 +273,29 @@ impl LockBuilder {
         self.acquire().await
     }
 
-    /// Waits for the lock, runs `work` while it holds the lock, and releases it.
+    /// Waits for the lock, runs `work` while holding it, and then releases it.
     ///
-    /// The work is dropped if the lock is revoked, the node [leaves](Cluster::shutdown_within), or the lease is about to
-    /// end without a renewal. After a pause of the process, this is checked before the next step of the work. The lock is released
-    /// only after the work has ended, was dropped or has panicked.
+    /// The work is dropped if the lock is revoked, the node [leaves](Cluster::shutdown_within), or the lease
+    /// is about to expire without a renewal. If the process was paused, this is checked before the work's
+    /// next step. The lock is only released after the work has finished, been dropped or panicked.
     ///
-    /// When the work has finished, the call waits for the confirmation of the release, as [`LockGuard::release`] does.
-    /// It returns the output of the work even if the release is not confirmed.
+    /// Once the work has finished, the call waits for the release to be confirmed, like
+    /// [`LockGuard::release`]. It returns the work's output even if no confirmation arrives.
     ///
-    /// A future can only be dropped between two steps. Work that blocks its thread can continue after the lease has
-    /// ended, so its writes still need the token.
+    /// A future can only be dropped between two polls. Work that blocks its thread can outlast the lease, so
+    /// its writes still need the token.
     ///
     /// # Errors
     /// - [`WorkError::NotAcquired`] if the lock was not acquired. The work was not started.
     /// - [`WorkError::Lost`] if the lock was lost before the work was finished.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then releases the lock. If the work has finished, its output is dropped.
+    /// Dropping the future drops the work, then releases the lock. If the work has finished, its output is
+    /// dropped.
     ///
     /// # Limits
-    /// The wait for the lock is limited only by [`LockBuilder::wait`]. Without a renewal, the work is dropped a tenth
-    /// of the lease before its end, at most 1 s before.
+    /// Only [`LockBuilder::wait`] limits the wait for the lock. If no renewal arrives, the work is dropped a
+    /// tenth of the lease before it expires, or 1 s before if that is less.
     ///
     /// # Examples
     ///
@@ -305,15 +318,22 @@ impl LockBuilder {
     pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WorkError> {
         let shared = Arc::clone(&self.handle.shared);
         let guard = self.acquire().await?;
+
+        // A graceful shutdown waits until this is dropped.
         let _work = Work::new(&shared);
+
+        // The block ensures that the work is dropped before the lock is released.
         let output = {
             let work = pin!(work(guard.lease()));
             guard.run(work).await
         };
         let Some(output) = output else {
-            // The guard is dropped without a wait, because the caller has to learn of the loss at once.
+            // Drop the guard without waiting for the release, so that the caller learns of the loss
+            // immediately.
             return Err(WorkError::Lost(guard.stop_reason()));
         };
+
+        // An unconfirmed release does not invalidate the work.
         match guard.release().await {
             Err(LockError::Lost(reason)) => Err(WorkError::Lost(reason)),
             _ => Ok(output),

@@ -11,10 +11,11 @@ use std::pin::Pin;
 use std::task::Poll;
 
 impl Cluster {
-    /// Prepares a request for the exclusive locks of all `keys`. A key that occurs several times is locked once.
+    /// Prepares a request for the exclusive locks of all `keys`. A key that occurs several times is locked
+    /// once.
     ///
-    /// The locks are taken one after the other, in the order of the bytes of their keys. So two such requests cannot
-    /// deadlock, unless a caller already holds other locks while it waits.
+    /// The locks are acquired one at a time, in the byte order of their keys. Two such requests therefore
+    /// cannot deadlock, unless a caller already holds other locks while it waits.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -36,8 +37,8 @@ impl Cluster {
     }
 }
 
-/// A prepared request for several locks. It can be cloned and used again. It is a [handle](crate::Cluster) that keeps
-/// the node running.
+/// A prepared request for several locks, which can be cloned and reused. It is a [handle](crate::Cluster)
+/// that keeps the node running.
 #[derive(Clone, Debug)]
 #[must_use = "no request is sent until the builder or `acquire` is awaited"]
 pub struct LockAllBuilder {
@@ -64,41 +65,45 @@ impl LockAllBuilder {
         self
     }
 
-    /// Sets the maximum time to wait for all locks together. By default there is no limit. After this time, the
-    /// remaining locks are taken only if they are free. So zero waits for no other holder.
+    /// Sets the maximum total time to wait for the locks. By default, there is no limit. Once the time is up,
+    /// the remaining locks are only taken if they are free, so zero never waits for another holder.
     pub const fn wait(mut self, at_most: Duration) -> Self {
         self.wait = at_most;
         self
     }
 
-    /// Waits for all locks, and returns their guards in the order of the keys. Without keys, it returns no guards.
+    /// Waits for all locks, and returns their guards in the order of the keys. Without keys, it returns no
+    /// guards.
     ///
-    /// All locks are held when the call returns: if a lock is lost during the wait for a later lock, the call releases
-    /// the other locks and starts again. Afterwards each guard has its own token and lease, and can be lost alone.
+    /// All locks are held when the call returns. If one is lost while the call is waiting for a later one, it
+    /// releases the rest and starts over. From then on, each guard has its own token and lease, and can be
+    /// lost independently.
     ///
     /// # Errors
     /// After an error, the locks are released as if their guards were dropped.
     ///
     /// - [`LockError::Invalid`] if a key does not have 1 to 255 bytes. No lock was requested.
-    /// - [`LockError::Timeout`] if the time set with [`wait`](Self::wait) has passed, or [`LockError::Held`] if no time
-    ///   was left for a lock that is held.
+    /// - [`LockError::Timeout`] if the time set with [`wait`](Self::wait) has passed, or [`LockError::Held`]
+    ///   if no time was left for a lock that is held.
     /// - The other errors of [`LockBuilder::acquire`](crate::LockBuilder::acquire).
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request, and releases the locks that were granted.
     ///
     /// # Limits
-    /// Each key costs one request to the group, whose first answer is awaited for `message_timeout` even if `wait` has
-    /// passed. The earlier locks are held during the wait for a later lock.
+    /// Each key costs one request to the group, which gets `message_timeout` for its first answer even if
+    /// `wait` has passed. Earlier locks stay held while the call waits for a later one.
     pub async fn acquire(self) -> Result<Vec<LockGuard>, LockError> {
         for key in &self.keys {
             lock_key(key)?;
         }
+
         let began = self.cluster.instant();
         let time_left = || {
             self.wait
                 .saturating_sub(self.cluster.instant().saturating_since(began))
         };
+
         loop {
             let mut guards = Vec::with_capacity(self.keys.len());
             for key in &self.keys {
@@ -106,11 +111,15 @@ impl LockAllBuilder {
                 if let Some(ttl) = self.ttl {
                     lock = lock.ttl(ttl);
                 }
+
+                // Stop waiting as soon as an earlier lock is lost.
                 match unless(any_lost(&guards), lock.acquire()).await {
                     Some(guard) => guards.push(guard?),
                     None => break,
                 }
             }
+
+            // If a lock was lost, dropping the guards releases the others before the next attempt.
             if guards.iter().all(|guard| guard.is_held()) {
                 return Ok(guards);
             }
@@ -124,11 +133,14 @@ impl LockAllBuilder {
 /// Waits until one of these locks is lost.
 async fn any_lost(guards: &[LockGuard]) {
     let mut losses: Vec<_> = guards.iter().map(|guard| Box::pin(guard.lost())).collect();
-    poll_fn(
-        |cx| match losses.iter_mut().any(|loss| loss.as_mut().poll(cx).is_ready()) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        },
-    )
+
+    poll_fn(|cx| {
+        for loss in &mut losses {
+            if loss.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    })
     .await;
 }

@@ -11,20 +11,21 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// A lock that is held. It is renewed automatically, and released when the guard is dropped.
+/// A held lock. It is renewed automatically, and released when the guard is dropped.
 ///
 /// The guard dereferences to [`Lease`], which has [`token`](Lease::token), [`check`](Lease::check),
 /// [`remaining`](Lease::remaining) and more.
 ///
-/// **A guard can lose its lock**, for example if the process was paused or disconnected from the group for longer
-/// than the lease, if the lock is revoked, or if the node leaves. [`LockGuard::lost`] waits for this, and
-/// [`LostReason`] lists all reasons. The guide to locks explains how to handle the loss.
+/// **A guard can lose its lock**, for example if the process is paused or partitioned from the group for
+/// longer than the lease, if the lock is revoked, or if the node leaves. [`LockGuard::lost`] waits for that
+/// to happen, and [`LostReason`] lists all causes. The guide to locks explains how to handle a loss.
 ///
-/// **Drop the guard when its lock is lost.** If the lock was revoked or the node leaves, the next holder gets it when
-/// the guard is dropped, or else when the lease has ended ([`Lease::remaining`]).
+/// **Drop the guard when its lock is lost.** After a revocation or while the node is leaving, the next holder
+/// has to wait until the guard is dropped or the lease expires ([`Lease::remaining`]).
 ///
-/// Dropping the guard releases the lock without waiting for the group; [`LockGuard::release`] waits. Dropping works on
-/// any thread, without a runtime, and during a panic. If a guard is leaked (`mem::forget`), its lock is renewed as long as the node runs.
+/// Dropping the guard releases the lock without waiting for the group. To wait, use [`LockGuard::release`].
+/// Dropping works on any thread, without a runtime, and during a panic. If a guard is leaked (`mem::forget`),
+/// its lock is renewed for as long as the node runs.
 ///
 /// It is a [handle](crate::Cluster) that keeps the node running.
 ///
@@ -48,12 +49,14 @@ impl LockGuard {
         Self { hold, handle }
     }
 
-    /// Returns a [`Lease`], with which other tasks and threads can check the lock. It does not keep the lock.
+    /// Returns a [`Lease`] that other tasks and threads can use to check the lock. The lease does not keep
+    /// the lock held.
     pub fn lease(&self) -> Lease {
-        self.hold.0.clone()
+        self.hold.lease.clone()
     }
 
-    /// Waits until the lock is lost or has to be released, and returns the reason. It does not return before that.
+    /// Waits until the lock is lost or has to be released, and returns the reason. Never returns while the
+    /// lock is held.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -76,9 +79,12 @@ impl LockGuard {
     /// # }
     /// ```
     pub async fn lost(&self) -> LostReason {
-        // A suspension is no loss.
-        let lease = &self.hold.0;
-        lease.until(|it| !it.is_lock_held() && it.has_ended()).await;
+        // A suspension does not count as a loss.
+        let lease = &self.hold.lease;
+        lease
+            .until(|lease| !lease.is_lock_held() && lease.has_ended())
+            .await;
+
         match lease.latest().ended().await {
             Some(reason) => reason,
             // Unreachable: only this guard can release the lock, and it is borrowed here.
@@ -86,9 +92,10 @@ impl LockGuard {
         }
     }
 
-    /// Changes the length of the lease, from 1 s to `max_ttl`, and renews the lock. A shorter lease applies at once,
-    /// and replaces what [`Lease::remaining`] has promised. A longer one applies when the group answers the next
-    /// renewal.
+    /// Changes the length of the lease, from 1 s to `max_ttl`, and renews the lock.
+    ///
+    /// A shorter lease takes effect immediately, and overrides what [`Lease::remaining`] has promised. A
+    /// longer one takes effect when the group answers the next renewal.
     ///
     /// # Errors
     /// After an error, the lease is unchanged.
@@ -100,21 +107,30 @@ impl LockGuard {
     /// # Cancel safety
     /// If the future is dropped, the change may or may not be applied.
     pub async fn set_ttl(&self, ttl: Duration) -> Result<(), LockError> {
-        let set = self.call(|slot| Command::Lock(LockCommand::SetTtl(self.hold.0.id(), ttl, slot)));
-        set.await.map_err(|refusal| match (refusal, self.check()) {
-            (Refusal::UnknownId, Err(lost)) => lost,
-            (Refusal::UnknownId, Ok(_)) => LockError::Invalid("the lock is no longer renewed".into()),
-            _ => refusal.into(),
-        })
+        let id = self.hold.lease.id();
+        let command = |slot| Command::Lock(LockCommand::SetTtl(id, ttl, slot));
+        let Err(refusal) = self.call(command).await else {
+            return Ok(());
+        };
+
+        // The node refuses a lost lock and one that it no longer renews alike. The lease can tell them apart.
+        match (refusal, self.check()) {
+            (Refusal::UnknownId, Err(lost)) => Err(lost),
+            (Refusal::UnknownId, Ok(_)) => Err(LockError::Invalid("the lock is no longer renewed".into())),
+            _ => Err(refusal.into()),
+        }
     }
 
+    /// Sends a command about this lock to the driver, and waits for the result.
     async fn call<T>(
         &self,
         command: impl FnOnce(Writer<Result<T, Refusal>>) -> Command,
     ) -> Result<T, Refusal> {
         let (writer, mut reader) = slot(Wake::End);
-        let sent = self.handle.submit(command(writer)).await;
-        sent.map_err(|Closed| Refusal::Leaving)?;
+        if self.handle.submit(command(writer)).await.is_err() {
+            return Err(Refusal::Leaving);
+        }
+
         match poll_fn(|cx| reader.poll_next(cx)).await {
             Some(Ok(result)) => result,
             Some(Err(Closed)) | None => Err(Refusal::Leaving),
@@ -124,41 +140,41 @@ impl LockGuard {
     /// Stops renewing the lock. The guard holds it until the guard is dropped or the lease ends
     /// ([`Lease::remaining`]).
     ///
-    /// Use this if the process holds the lock for another process and has lost the connection to it.
-    /// [`Lease::at_risk`] and [`LockAtRisk`](crate::ClusterEvent::LockAtRisk) do not report this planned end. It works on
-    /// any thread, without a runtime. If the lock is lost already, nothing happens.
+    /// Use this if you hold the lock on behalf of another process and have lost the connection to it.
+    /// [`Lease::at_risk`] and [`LockAtRisk`](crate::ClusterEvent::LockAtRisk) do not report this planned
+    /// expiry. The call works on any thread, without a runtime, and does nothing if the lock is already lost.
     pub fn stop_renewing(&self) {
-        self.hold.0.stop_renewing();
+        self.hold.lease.stop_renewing();
     }
 
-    /// Reads what the cluster knows about the planned job of this lock. Cancel safe.
+    /// Reads what the cluster knows about this lock's job. Cancel safe.
     pub(crate) async fn read_run(&self) -> Result<RunState, Refusal> {
-        self.call(|slot| Command::Lock(LockCommand::ReadRun(self.hold.0.id(), slot)))
+        self.call(|slot| Command::Lock(LockCommand::ReadRun(self.hold.lease.id(), slot)))
             .await
     }
 
-    /// Declares that the work was stopped for lack of a renewal. When the guard is released or dropped, the log, the event
-    /// [`LockLost`](crate::ClusterEvent::LockLost) and the counter `locks_lost` report a loss, although the lease has not
-    /// ended.
+    /// Declares that the work was stopped because no renewal arrived. When the guard is released or dropped,
+    /// the log, the [`LockLost`](crate::ClusterEvent::LockLost) event and the `locks_lost` counter then
+    /// report a loss, even though the lease has not expired.
     ///
-    /// Use this if the process holds the lock for another process. If the lock is lost already, nothing happens.
+    /// Use this if you hold the lock on behalf of another process. Does nothing if the lock is already lost.
     #[doc(hidden)]
     pub fn give_up(&self) {
-        self.hold.0.give_up();
+        self.hold.lease.give_up();
     }
 
-    /// Runs `work` until shortly before the end of the lease. Returns `None` and gives the lock up if the work was not
-    /// finished by then.
+    /// Runs `work` until shortly before the end of the lease. Returns `None` and gives the lock up if the
+    /// work was not finished by then.
     pub(crate) async fn run<F: Future>(&self, work: Pin<&mut F>) -> Option<F::Output> {
-        let output = self.hold.0.run(work).await;
+        let output = self.hold.lease.run(work).await;
         if output.is_none() {
             self.give_up();
         }
         output
     }
 
-    /// Records an attempt, or removes the record with `None`. Then releases the lock. Returns whether the group has
-    /// committed the record before the lease ended.
+    /// Records an attempt (or removes the record, given `None`), and then releases the lock. Returns whether
+    /// the group committed the record before the lease ended.
     ///
     /// The lock is released even if the future is dropped.
     pub(crate) async fn write_run(self, attempt: Option<Attempt>) -> bool {
@@ -167,15 +183,16 @@ impl LockGuard {
             .await
     }
 
-    /// Records the outcome of the run from [`Job::begin_run`](crate::Job::begin_run), and then releases the lock.
+    /// Records the outcome of the run from [`Job::begin_run`](crate::Job::begin_run), and then releases the
+    /// lock.
     ///
     /// # Errors
     /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
     /// - [`WorkError::Lost`] if another holder may have had the lock already.
     /// - [`JobError::NotRecorded`] if the group has not committed the record before the lease ended.
     ///
-    /// After the last two errors, this node keeps sending the record. Another replica may repeat the run before the
-    /// record arrives.
+    /// After the last two errors, this node keeps sending the record. Another replica may repeat the run
+    /// before the record arrives.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lock is released, and the outcome may or may not be recorded.
@@ -183,51 +200,63 @@ impl LockGuard {
     /// # Limits
     /// Without a quorum, the call returns when the lease ends.
     pub async fn finish_run(self, outcome: RunOutcome) -> Result<(), JobError> {
-        let run = self.open_run().take();
-        let mut run = run.ok_or_else(|| WorkError::Invalid("this lock is not the lock of a run".into()))?;
+        let Some(mut run) = self.open_run().take() else {
+            return Err(WorkError::Invalid("this lock is not the lock of a run".into()).into());
+        };
         run.set_outcome(outcome, "the work has failed".into());
+
+        // Record the outcome even if the lock was lost, and only report the loss afterwards.
         let held = self.hold.begin_release();
         let is_recorded = self.write_run(Some(run.to_attempt())).await;
+
         held.map_err(WorkError::Lost)?;
-        is_recorded.then_some(()).ok_or(JobError::NotRecorded)
+        if !is_recorded {
+            return Err(JobError::NotRecorded);
+        }
+        Ok(())
     }
 
-    /// Passes the lock to the driver, and returns its answer; `false` if the driver has stopped. The node keeps running
-    /// until then, even if this guard is its last handle.
+    /// Passes the lock to the driver and returns its answer, or `false` if the driver has stopped. The node
+    /// keeps running until then, even if this guard is its last handle.
     async fn hand_to_driver(self, command: impl FnOnce(Hold, Writer<bool>) -> LockCommand) -> bool {
         let (writer, mut reader) = slot(Wake::End);
-        let sent = self
-            .handle
-            .submit(Command::Lock(command(self.hold, writer)))
-            .await;
-        sent.is_ok() && matches!(poll_fn(|cx| reader.poll_next(cx)).await, Some(Ok(true)))
+        let command = Command::Lock(command(self.hold, writer));
+        if self.handle.submit(command).await.is_err() {
+            return false;
+        }
+
+        let answer = poll_fn(|cx| reader.poll_next(cx)).await;
+        matches!(answer, Some(Ok(true)))
     }
 
     /// Releases the lock, and waits until the group has confirmed the release.
     ///
-    /// After `Ok`, this guard blocks no request on any node. So you can tell another replica to
-    /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that, drop the guard, which does not wait.
+    /// After `Ok`, this guard no longer blocks any request on any node, so you can tell another replica to
+    /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee, just drop
+    /// the guard, which does not wait.
     ///
     /// # Errors
-    /// - [`LockError::Lost`], at once, if another holder may have had the lock already. Log this error: the work of
-    ///   both holders may have overlapped.
-    /// - [`LockError::Unconfirmed`] if the group has not answered in time or has ended, or if this node has left.
-    ///   **The work under the lock is valid**, but the lock may stay taken until its lease ends.
+    /// - [`LockError::Lost`], immediately, if another holder may already have had the lock. Log this error,
+    ///   because the two holders' work may have overlapped.
+    /// - [`LockError::Unconfirmed`] if the group has not answered in time or has ended, or if this node has
+    ///   left. **The work under the lock is valid**, but the lock may stay taken until its lease ends.
     ///
     /// # Cancel safety
     /// The lock is released even if the future is dropped.
     ///
     /// # Limits
-    /// Takes as long as the request for a free lock, and at most `message_timeout` (5 s), even without a quorum.
+    /// Takes as long as acquiring a free lock, and at most `message_timeout` (5 s), even without a quorum.
     pub async fn release(self) -> Result<(), LockError> {
         if let Some(run) = self.open_run().take() {
             run.discard();
         }
         self.hold.begin_release().map_err(LockError::Lost)?;
-        match self.hand_to_driver(LockCommand::Release).await {
-            true => Ok(()),
-            false => Err(LockError::Unconfirmed),
+
+        let is_confirmed = self.hand_to_driver(LockCommand::Release).await;
+        if !is_confirmed {
+            return Err(LockError::Unconfirmed);
         }
+        Ok(())
     }
 }
 
@@ -235,6 +264,6 @@ impl Deref for LockGuard {
     type Target = Lease;
 
     fn deref(&self) -> &Lease {
-        &self.hold.0
+        &self.hold.lease
     }
 }

@@ -1,4 +1,4 @@
-//! Lists of locks, and revocation.
+//! Listing and revoking locks.
 
 use super::lock_key;
 use super::query::Query;
@@ -30,20 +30,20 @@ impl Cluster {
             cluster: self.clone(),
             filter,
             owner: None,
-            next: Some(None),
+            next: NextPage::First,
             query: Query::default(),
         }
     }
 
-    /// Returns the holders and waiters of a lock. A lock without both is [free](LockInfo::is_free).
+    /// Returns the holders and waiters of a lock. A lock with neither is [free](LockInfo::is_free).
     ///
-    /// The result shows one moment during the call. With more than about ten holders and waiters, it consists of
-    /// several pages, each from its own moment.
+    /// The result is a snapshot from some moment during the call. With more than about ten holders and
+    /// waiters, it is assembled from several pages, each of which is a separate snapshot.
     ///
     /// # Errors
     /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
     /// - [`LockError::Timeout`] if the group does not answer in time.
-    /// - [`LockError::TooManyRequests`] if this node already has 1,024 open lists and revocations.
+    /// - [`LockError::TooManyRequests`] if this node already has 1,024 lists and revocations in flight.
     /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
@@ -54,6 +54,7 @@ impl Cluster {
     pub async fn lock_info(&self, key: impl Into<String>) -> Result<LockInfo, LockError> {
         let key = key.into();
         lock_key(&key)?;
+
         let mut pages = self.list_locks(LockFilter::new().key(&key));
         let mut info = LockInfo::default();
         while let Some(rows) = pages.next().await {
@@ -70,18 +71,18 @@ impl Cluster {
         Ok(info)
     }
 
-    /// Revokes the lock that is held with this token. Use it for a holder that hangs, or for a leaked guard.
+    /// Revokes the lock that is held with this token. Use this on a holder that hangs, or on a leaked guard.
     ///
-    /// The guard of the holder is lost ([`LostReason::Revoked`](quorate_core::LostReason::Revoked)). The next holder
-    /// gets the lock only when that guard is dropped, or when its lease has ended. So two holders never have the
-    /// lock at the same time.
+    /// The holder's guard reports the lock as lost ([`LostReason::Revoked`](crate::LostReason::Revoked)). The
+    /// next holder only gets the lock once that guard is dropped or its lease has expired, so the two never
+    /// hold it at the same time.
     ///
     /// Returns `true` if this call or an earlier one has revoked the token. The group remembers the last 64
     /// revocations. Returns `false` if no holder has this token.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Closed`], the lock may have
-    /// been revoked anyway.
+    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Closed`], the lock may
+    /// have been revoked anyway.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lock may or may not be revoked.
@@ -89,9 +90,9 @@ impl Cluster {
     /// # Limits
     /// Takes at most `message_timeout`.
     pub async fn revoke(&self, token: u64) -> Result<bool, LockError> {
-        Ok(self
-            .call(|slot| Command::Lock(LockCommand::Revoke(token, slot)))
-            .await??)
+        let command = |slot| Command::Lock(LockCommand::Revoke(token, slot));
+        let result = self.call(command).await?;
+        result.map_err(LockError::from)
     }
 }
 
@@ -101,7 +102,7 @@ impl Cluster {
 pub struct LockRow {
     /// Key of the lock.
     pub key: String,
-    /// Total units of the lock: those of a [semaphore](Cluster::semaphore), or `u32::MAX`.
+    /// The lock's total units: the capacity of a [semaphore](Cluster::semaphore), or else `u32::MAX`.
     pub capacity: u32,
     /// Number of waiters for the lock.
     pub waiting: u32,
@@ -115,12 +116,13 @@ pub struct LockRow {
     pub ttl: Duration,
     /// Maximum remaining time of the current lease; `None` for a waiter.
     pub left: Option<Duration>,
-    /// How long the lock has been held, or the request has waited. The age continues after a change of coordinator. It
-    /// is too low if the new coordinator has joined the cluster, or was cut off, after this time started.
+    /// How long the lock has been held, or the request has been waiting. The age carries over to a new
+    /// coordinator, but is too low if that coordinator has joined the cluster or been partitioned in the
+    /// meantime.
     pub age: Duration,
     /// Whether the lock is revoked and its holder has not stopped yet.
     pub revoked: bool,
-    /// The pairs of name and value from [`LockBuilder::metadata`](crate::LockBuilder::metadata).
+    /// The name-value pairs from [`LockBuilder::metadata`](crate::LockBuilder::metadata).
     pub metadata: Vec<(String, String)>,
 }
 
@@ -147,8 +149,8 @@ impl LockRow {
 
     /// Returns the first value with this name in the metadata.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let pair = self.metadata.iter().find(|(own, _)| own == name);
-        pair.map(|(_, value)| value.as_str())
+        let (_, value) = self.metadata.iter().find(|(own, _)| own == name)?;
+        Some(value.as_str())
     }
 }
 
@@ -156,11 +158,11 @@ impl LockRow {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct LockInfo {
-    /// Total number of units: that of the [`Cluster::semaphore`], or `u32::MAX`. 0 if the lock is free, because its next
-    /// holder decides.
+    /// The lock's total units: the capacity given to [`Cluster::semaphore`], or else `u32::MAX`. 0 if the
+    /// lock is free, because its next holder decides.
     pub capacity: u32,
-    /// All holders, ordered by token. Empty if the lock only has waiters: after a change of coordinator, until the new
-    /// coordinator has received a message from one of them.
+    /// All holders, ordered by token. After a change of coordinator, a lock can have waiters but no holder,
+    /// until the new coordinator has heard from one of them.
     pub holders: Vec<LockRow>,
     /// All waiters, in the order in which they will get the lock.
     pub waiters: Vec<LockRow>,
@@ -173,32 +175,40 @@ impl LockInfo {
     }
 }
 
-/// A stream of the pages of a list of locks.
+/// A stream of pages of locks, returned by [`Cluster::list_locks`].
 ///
-/// Locks are ordered by key. Each lock has its holders first, ordered by token, then its waiters in the order of the
-/// queue. It is a [handle](crate::Cluster) that keeps the node running.
+/// Locks are ordered by key. Within a lock, the holders come first, ordered by token, followed by the waiters
+/// in queue order. The stream is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Limits
-/// A page has about ten entries and shows one moment. It costs one round trip to the coordinator, and one from the coordinator
-/// to its quorum. Locks can change between two pages. An entry that does not change during the whole list appears
-/// exactly once.
+/// A page is a snapshot of about ten entries. It costs one round trip to the coordinator, and one from the
+/// coordinator to its quorum. Locks can change between pages, but an entry that stays unchanged throughout
+/// the listing appears exactly once.
 #[derive(Debug)]
 #[must_use = "no query is sent until `next` or `all` is awaited"]
 pub struct LockPages {
     cluster: Cluster,
     filter: LockFilter,
     owner: Option<String>,
-    /// Where the next page starts: `Some(None)` before the first page, `None` after the last one.
-    next: Option<Option<LockCursor>>,
+    next: NextPage,
     query: Query<Result<LockPage, LockError>>,
+}
+
+/// Where a listing continues.
+#[derive(Debug)]
+enum NextPage {
+    First,
+    At(LockCursor),
+    /// The last page has been returned, or the listing has failed for good.
+    Done,
 }
 
 impl LockPages {
     /// Lists only holders and waiters on members whose `name` setting matches the pattern. `*` matches any
     /// characters, and `?` matches one.
     ///
-    /// Departed members have no name and are left out. This node applies the pattern to each page, so its length is
-    /// not limited.
+    /// Departed members have no name and are left out. This node applies the pattern to each page, so its
+    /// length is not limited.
     pub fn owner_name(mut self, pattern: impl Into<String>) -> Self {
         self.owner = Some(pattern.into());
         self
@@ -206,21 +216,23 @@ impl LockPages {
 
     fn matches_owner(&self, row: &LockRow) -> bool {
         let Some(pattern) = &self.owner else { return true };
-        let owner = row.owner;
-        if owner == self.cluster.id() {
+
+        // This node is not among its own members.
+        if row.owner == self.cluster.id() {
             return matches_pattern(pattern, &self.cluster.config().name);
         }
-        let member = self.cluster.member(owner);
+
+        let member = self.cluster.member(row.owner);
         member.is_some_and(|member| matches_pattern(pattern, &member.name))
     }
 
-    /// Waits for the next page. Returns `None` after the last one. A page can be empty if the filter excludes many
-    /// entries.
+    /// Waits for the next page. Returns `None` after the last one. A page can be empty if the filter excludes
+    /// many entries.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`], and [`LockError::Invalid`] if a pattern of the [`LockFilter`] is too short or
-    /// too long. If the error has a [`retry_after`](LockError::retry_after), the next call requests the same page
-    /// again. Any other error is the last item.
+    /// Those of [`Cluster::lock_info`], and [`LockError::Invalid`] if a pattern of the [`LockFilter`] is too
+    /// short or too long. If the error has a [`retry_after`](LockError::retry_after), the next call requests
+    /// the same page again. Any other error is the last item.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no page.
@@ -232,30 +244,32 @@ impl LockPages {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Vec<LockRow>, LockError>>> {
-        let Some(cursor) = &self.next else {
-            return Poll::Ready(None);
+        let cursor = match &self.next {
+            NextPage::First => None,
+            NextPage::At(cursor) => Some(cursor),
+            NextPage::Done => return Poll::Ready(None),
         };
-        let begin = || {
-            let (cluster, filter, cursor) = (self.cluster.clone(), self.filter.clone(), cursor.clone());
-            async move {
-                let page = cluster.call(|slot| Command::Lock(LockCommand::List(filter, cursor, slot)));
-                Ok(page.await??)
-            }
-        };
-        let page = ready!(self.query.poll(cx, begin));
-        Poll::Ready(Some(match page {
-            Ok(page) => {
-                self.next = page.next.map(Some);
-                let rows = page.rows.iter().map(LockRow::new);
-                Ok(rows.filter(|row| self.matches_owner(row)).collect())
-            }
+
+        let begin = || fetch_page(self.cluster.clone(), self.filter.clone(), cursor.cloned());
+        let page = match ready!(self.query.poll(cx, begin)) {
+            Ok(page) => page,
             Err(error) => {
+                // After a temporary error, the next poll requests the same page again.
                 if error.retry_after().is_none() {
-                    self.next = None;
+                    self.next = NextPage::Done;
                 }
-                Err(error)
+                return Poll::Ready(Some(Err(error)));
             }
-        }))
+        };
+
+        self.next = page.next.map_or(NextPage::Done, NextPage::At);
+        let rows = page
+            .rows
+            .iter()
+            .map(LockRow::new)
+            .filter(|row| self.matches_owner(row))
+            .collect();
+        Poll::Ready(Some(Ok(rows)))
     }
 
     /// Collects all remaining pages.
@@ -283,4 +297,14 @@ impl Stream for LockPages {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll(cx)
     }
+}
+
+async fn fetch_page(
+    cluster: Cluster,
+    filter: LockFilter,
+    cursor: Option<LockCursor>,
+) -> Result<LockPage, LockError> {
+    let command = |slot| Command::Lock(LockCommand::List(filter, cursor, slot));
+    let result = cluster.call(command).await?;
+    result.map_err(LockError::from)
 }

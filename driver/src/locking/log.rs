@@ -1,4 +1,4 @@
-//! The log of locks.
+//! Log events about locks.
 
 use super::Lease;
 use crate::log::{LOCKS, ms, warn_limited};
@@ -6,7 +6,7 @@ use crate::shared::Shared;
 use quorate_core::{Duration, LockError, LostReason, NodeId};
 use tracing::{Span, debug, info};
 
-/// Creates the span from a lock request to its grant or refusal. It belongs to the span of the caller.
+/// Creates the span that lasts from a lock request to its grant or refusal, as a child of the caller's span.
 pub(crate) fn lock_span(key: &str, wait: Option<Duration>) -> Span {
     let wait_ms = match wait {
         Some(Duration::MAX) => None,
@@ -16,7 +16,9 @@ pub(crate) fn lock_span(key: &str, wait: Option<Duration>) -> Span {
 }
 
 pub(crate) fn lock_granted(node: NodeId, span: &Span, lease: &Lease, waited: Duration) {
-    let (key, token, waited_ms) = (lease.key(), lease.token(), ms(waited));
+    let key = lease.key();
+    let token = lease.token();
+    let waited_ms = ms(waited);
     debug!(target: LOCKS, parent: span, %node, key, token, waited_ms, "a lock was granted");
 }
 
@@ -25,17 +27,23 @@ pub(crate) fn lock_refused(node: NodeId, span: &Span, error: &LockError, waited:
 }
 
 pub(crate) fn lock_at_risk(shared: &Shared, node: NodeId, lease: &Lease, left: Duration) {
-    let (key, token, left_ms) = (lease.key(), lease.token(), ms(left));
+    let key = lease.key();
+    let token = lease.token();
+    let left_ms = ms(left);
     warn_limited!(shared, LOCKS, "", "a lock is at risk: its renewal is late", %node, key, token, left_ms);
 }
 
 pub(crate) fn lock_suspended(shared: &Shared, node: NodeId, lease: &Lease) {
-    let (key, token) = (lease.key(), lease.token());
+    let key = lease.key();
+    let token = lease.token();
     warn_limited!(shared, LOCKS, "", "a lease is suspended: its work sleeps until it is renewed or lost", %node, key, token);
 }
 
 pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: LostReason, held: Duration) {
-    let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
+    let key = lease.key();
+    let token = lease.token();
+    let held_ms = ms(held);
+
     match reason {
         LostReason::Revoked | LostReason::Leaving => {
             info!(target: LOCKS, %node, key, token, %reason, held_ms, "a lock was taken from its holder");
@@ -45,6 +53,8 @@ pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: Lo
 }
 
 pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
-    let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
+    let key = lease.key();
+    let token = lease.token();
+    let held_ms = ms(held);
     debug!(target: LOCKS, %node, key, token, held_ms, "a lock was released");
 }

@@ -1,23 +1,24 @@
-//! Queries that the streams of locks send.
+//! The queries behind lock lists and watches.
 
 use crate::sync::{Mutex, PoisonError};
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// The open query of a stream. The next poll continues it, so a dropped `next` future loses no answer.
+/// A stream's query in flight. The next poll resumes it, so dropping a `next` future loses no answer.
 ///
-/// The mutex is never locked. It lets threads share the stream, although they cannot share its future.
+/// The mutex is never locked. It only makes the stream `Sync`, which the future is not.
 pub(super) struct Query<T>(Mutex<Option<Pin<Box<dyn Future<Output = T> + Send>>>>);
 
 impl<T> Query<T> {
-    /// Polls the open query. If there is none, `begin` returns one.
+    /// Polls the query in flight. If there is none, calls `begin` to start one.
     pub(super) fn poll<F>(&mut self, cx: &mut Context<'_>, begin: impl FnOnce() -> F) -> Poll<T>
     where
         F: Future<Output = T> + Send + 'static,
     {
         let open = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         let query = open.get_or_insert_with(|| Box::pin(begin()));
+
         let output = ready!(query.as_mut().poll(cx));
         *open = None;
         Poll::Ready(output)

@@ -1,4 +1,5 @@
-//! The runs that wait or work on this node. Each run that has started reports its end, however that end comes.
+//! The job runs that are waiting or working on this node. Every run that has started reports its end, no
+//! matter how it ends.
 
 use crate::cluster::Cluster;
 use crate::jobs::schedule::system_time;
@@ -17,16 +18,23 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Interval at which a waiting run looks for a later run. So the runs of a batch do not replace each other while the
-/// lock passes quickly from one to the next.
+/// How often a waiting run checks for a later one. The delay keeps a batch of runs from replacing each other
+/// while the lock passes quickly from one to the next.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The key of a job, and a number for one of its open runs.
-type RunId = (LockKey, u64);
+/// Identifies an open run. Runs of the same job sort next to each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RunId {
+    /// The job's key.
+    key: LockKey,
+    number: u64,
+}
 
-/// The open runs of a node, and the counts of their outcomes.
+/// A node's open runs, and counters for their outcomes.
 #[derive(Debug, Default)]
-struct Runs(Mutex<State>);
+struct Runs {
+    state: Mutex<State>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -45,25 +53,28 @@ struct Entry {
     /// A run for any of these times counts as the same run. The run is planned for the last of them.
     times: RangeInclusive<WallTime>,
     has_begun: bool,
-    /// Whether the run is overdue, or waits instead of an overdue run.
+    /// Whether the run is overdue, or is waiting in place of an overdue run.
     is_late: bool,
 }
 
 impl State {
     fn of_job(&mut self, key: &LockKey) -> impl Iterator<Item = &mut Entry> {
-        let entries = self.open.range_mut((key.clone(), 0)..=(key.clone(), u64::MAX));
-        entries.map(|(_, entry)| entry)
+        let id = |number| RunId {
+            key: key.clone(),
+            number,
+        };
+        self.open.range_mut(id(0)..=id(u64::MAX)).map(|(_, entry)| entry)
     }
 }
 
 impl Extension for Runs {
     #[cfg(feature = "simulation")]
     fn pending(&self) -> usize {
-        lock(&self.0).open.len()
+        lock(&self.state).open.len()
     }
 
     fn add_to(&self, stats: &mut Stats) {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         stats.runs_finished = state.finished;
         stats.runs_failed = state.failed;
         stats.runs_interrupted = state.interrupted;
@@ -73,7 +84,7 @@ impl Extension for Runs {
     }
 }
 
-/// Writes the events of one node's jobs to its counters, its log and its subscribers.
+/// Reports job events to the node's counters, log and subscribers.
 #[derive(Clone, Debug)]
 pub(crate) struct Reporter {
     shared: Arc<Shared>,
@@ -91,7 +102,7 @@ impl Reporter {
     }
 
     pub(crate) fn report(&self, event: &ClusterEvent) {
-        let mut state = lock(&self.runs.0);
+        let mut state = lock(&self.runs.state);
         match *event {
             ClusterEvent::RunFinished { .. } => state.finished += 1,
             ClusterEvent::RunFailed { .. } => state.failed += 1,
@@ -101,26 +112,31 @@ impl Reporter {
             _ => {}
         }
         drop(state);
+
         log::cluster_event(self.node, event);
         self.shared.publish(event);
     }
 
-    /// Reports the run of this job that works here as overdue, if it was planned before the run for `next`.
+    /// Reports the job's run on this node as overdue, if it is working and was planned before `next`.
     pub(crate) fn next_is_due(&self, key: &LockKey, next: WallTime) {
-        let mut state = lock(&self.runs.0);
+        let mut state = lock(&self.runs.state);
         let is_overdue = |entry: &&mut Entry| entry.has_begun && !entry.is_late && *entry.times.end() < next;
         let Some(entry) = state.of_job(key).find(is_overdue) else {
             return;
         };
+
         entry.is_late = true;
         let due = *entry.times.end();
         drop(state);
+
         self.report_overdue(key, due);
     }
 
     fn report_overdue(&self, key: &LockKey, due: WallTime) {
-        let (key, due) = (String::from(&**key), time(due));
-        self.report(&ClusterEvent::RunOverdue { key, due });
+        self.report(&ClusterEvent::RunOverdue {
+            key: String::from(&**key),
+            due: time(due),
+        });
     }
 
     fn is_due(&self, time: WallTime) -> bool {
@@ -132,33 +148,41 @@ pub(crate) fn time(time: WallTime) -> SystemTime {
     system_time(time).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-/// A run that waits for the lock of its job, or works under that lock.
+/// A run that is waiting for its job's lock, or working under it.
 #[derive(Debug)]
 pub(crate) struct OpenRun {
     reporter: Reporter,
     id: RunId,
     host: Option<LockKey>,
     due: WallTime,
-    /// When the work started. `None` while the run waits, and if the work was done under an earlier lock.
+    /// When the work started. `None` while the run is waiting, or if the work was done under an earlier lock.
     began: Option<Instant>,
-    /// Number of this node's attempt at the run, from 1.
+    /// Which of this node's attempts at the run this is, counting from 1.
     attempt: u32,
     outcome: RunOutcome,
     /// Why the run has failed.
     error: String,
+    /// Whether the outcome has yet to be reported.
     must_report: bool,
 }
 
 impl OpenRun {
     /// Registers a run for the last of these `times`. A run for any of them counts as the same run.
     pub(crate) fn new(cluster: &Cluster, key: LockKey, times: RangeInclusive<WallTime>) -> Self {
-        let (reporter, due) = (Reporter::of(cluster), *times.end());
+        let reporter = Reporter::of(cluster);
+        let due = *times.end();
+
+        // An earlier run that is still working becomes overdue once this one is due.
         if reporter.is_due(*times.start()) {
             reporter.next_is_due(&key, *times.start());
         }
-        let mut state = lock(&reporter.runs.0);
+
+        let mut state = lock(&reporter.runs.state);
         state.last_number += 1;
-        let id = (key, state.last_number);
+        let id = RunId {
+            key,
+            number: state.last_number,
+        };
         let entry = Entry {
             times,
             has_begun: false,
@@ -166,6 +190,7 @@ impl OpenRun {
         };
         state.open.insert(id.clone(), entry);
         drop(state);
+
         Self {
             reporter,
             id,
@@ -179,38 +204,53 @@ impl OpenRun {
         }
     }
 
-    /// Waits until a later run of the job is due and waits on this node. Cancel safe.
+    /// Waits until a later run of the job is due and waiting on this node. Cancel safe.
     pub(crate) async fn replaced(&self, cluster: &Cluster) {
-        while cluster.sleep(PATIENCE).await.is_ok() {
-            let mut state = lock(&self.reporter.runs.0);
-            let is_later = |entry: &&mut Entry| {
-                let first = *entry.times.start();
-                !entry.has_begun && first > self.due && self.reporter.is_due(first)
-            };
-            let later = state.of_job(&self.id.0).filter(is_later);
-            if let Some(latest) = later.max_by_key(|entry| *entry.times.end()) {
-                latest.is_late = true;
-                drop(state);
-                return self.reporter.report_overdue(&self.id.0, self.due);
+        loop {
+            if cluster.sleep(PATIENCE).await.is_err() {
+                // The node has stopped. Leave it to the lock request to report that.
+                return pending().await;
+            }
+
+            if self.mark_replacement() {
+                self.reporter.report_overdue(&self.id.key, self.due);
+                return;
             }
         }
-        // The request for the lock reports that the node has stopped.
-        pending().await
     }
 
-    /// Records that the work starts under this lease. The run counts as interrupted unless it gets another outcome.
+    /// Marks the latest run that can take this one's place as late. Returns whether there is such a run.
+    fn mark_replacement(&self) -> bool {
+        let is_later = |entry: &&mut Entry| {
+            let first = *entry.times.start();
+            !entry.has_begun && first > self.due && self.reporter.is_due(first)
+        };
+
+        let mut state = lock(&self.reporter.runs.state);
+        let later_runs = state.of_job(&self.id.key).filter(is_later);
+        let Some(latest) = later_runs.max_by_key(|entry| *entry.times.end()) else {
+            return false;
+        };
+        latest.is_late = true;
+        true
+    }
+
+    /// Records that the work starts under this lease. The run counts as interrupted unless it gets another
+    /// outcome.
     pub(crate) fn begin(mut self, lease: &Lease, due: WallTime, began: Option<Instant>, attempt: u32) {
         self.due = due;
         self.began = began;
         self.attempt = attempt;
         self.must_report = true;
-        if let Some(entry) = lock(&self.reporter.runs.0).open.get_mut(&self.id) {
+
+        if let Some(entry) = lock(&self.reporter.runs.state).open.get_mut(&self.id) {
             *entry = Entry {
                 times: due..=due,
                 has_begun: true,
                 is_late: false,
             };
         }
+
         *lease.open_run() = Some(self);
     }
 
@@ -230,7 +270,7 @@ impl OpenRun {
         self.began.map(|began| self.reporter.shared.now() - began)
     }
 
-    /// Returns the attempt for the record of the job.
+    /// Describes this attempt for the job's record.
     pub(crate) fn to_attempt(&self) -> Attempt {
         Attempt {
             due: self.due,
@@ -241,14 +281,16 @@ impl OpenRun {
         }
     }
 
-    /// Reports the outcome, unless it is reported already.
+    /// Unregisters the run, and reports its outcome unless that has already been done.
     pub(crate) fn close(&mut self) {
-        lock(&self.reporter.runs.0).open.remove(&self.id);
+        lock(&self.reporter.runs.state).open.remove(&self.id);
         if !mem::take(&mut self.must_report) {
             return;
         }
-        let (key, due) = (String::from(&*self.id.0), time(self.due));
-        self.reporter.report(&match self.outcome {
+
+        let key = String::from(&*self.id.key);
+        let due = time(self.due);
+        let event = match self.outcome {
             RunOutcome::Succeeded => ClusterEvent::RunFinished {
                 key,
                 due,
@@ -261,7 +303,8 @@ impl OpenRun {
                 error: mem::take(&mut self.error),
             },
             RunOutcome::Interrupted => ClusterEvent::RunInterrupted { key, due },
-        });
+        };
+        self.reporter.report(&event);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Notifications about changes of a lock.
+//! Watching a lock for changes.
 
 use super::query::Query;
 use super::{LockInfo, lock_key};
@@ -13,7 +13,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 impl Cluster {
-    /// Watches a lock. The returned stream yields the holders and waiters of the lock now and after each change.
+    /// Watches a lock. The returned stream yields the lock's current holders and waiters, and then yields
+    /// them again after each change.
     ///
     /// # Errors
     /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
@@ -42,10 +43,13 @@ impl Cluster {
         let key = lock_key(&key.into())?;
         let command = |slot| Command::Lock(LockCommand::Watch(key.clone(), slot));
         let mut call = Call::begin(&self.handle, Wake::Each, command).await?;
+
+        // The first item only tells whether the node has accepted the watch.
         match call.next().await {
             Some(Ok(result)) => result?,
             Some(Err(Closed)) | None => return Err(Closed.into()),
         }
+
         Ok(LockWatch {
             call: Some(call),
             cluster: self.clone(),
@@ -56,14 +60,16 @@ impl Cluster {
     }
 }
 
-/// A stream of the holders and waiters of a lock: those at the call of [`Cluster::watch_lock`], and those after each change.
+/// A stream of a lock's holders and waiters: first those at the time of [`Cluster::watch_lock`], then those
+/// after each change.
 ///
-/// It ends when the node leaves the cluster.
-/// Dropping it ends the watch. It is a [handle](crate::Cluster) that keeps the node running.
+/// The stream ends when the node leaves the cluster, and dropping it cancels the watch. It is a
+/// [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Limits
-/// Without a quorum, no change is reported. Changes in quick succession are reported as one. A report can be equal to
-/// the one before. The coordinator keeps 4,096 watches of all nodes together. More watches read their lock once a second.
+/// No changes are reported without a quorum. Changes in quick succession are reported as one, and a report
+/// can equal the previous one. The coordinator keeps up to 4,096 watches across all nodes. Any further
+/// watches poll their lock once a second.
 #[derive(Debug)]
 pub struct LockWatch {
     /// `None` after the end of the stream.
@@ -76,8 +82,8 @@ pub struct LockWatch {
 }
 
 impl LockWatch {
-    /// Waits until the lock has changed since the last item, and returns its state as [`Cluster::lock_info`] does. The
-    /// first call returns as soon as the group answers. Returns `None` at the end.
+    /// Waits until the lock has changed since the last item, and returns its state as [`Cluster::lock_info`]
+    /// does. The first call returns as soon as the group answers. Returns `None` at the end.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no change.
@@ -89,16 +95,20 @@ impl LockWatch {
         let Some(call) = &mut self.call else {
             return Poll::Ready(None);
         };
+
+        // Remember the notification, because reading the lock's state can take several polls.
         if !self.changed {
-            self.changed = matches!(ready!(call.reader.poll_next(cx)), Some(Ok(Ok(()))));
+            let notification = ready!(call.reader.poll_next(cx));
+            if !matches!(notification, Some(Ok(Ok(())))) {
+                self.call = None;
+                return Poll::Ready(None);
+            }
+            self.changed = true;
         }
-        let info = match self.changed {
-            true => ready!(
-                self.query
-                    .poll(cx, || lock_state(self.cluster.clone(), self.key.clone()))
-            ),
-            false => None,
-        };
+
+        let begin = || lock_state(self.cluster.clone(), self.key.clone());
+        let info = ready!(self.query.poll(cx, begin));
+
         self.changed = false;
         if info.is_none() {
             self.call = None;
@@ -118,7 +128,8 @@ impl Stream for LockWatch {
 /// Returns the state of a lock as soon as the group answers, or `None` if it never will.
 async fn lock_state(cluster: Cluster, key: LockKey) -> Option<LockInfo> {
     loop {
-        // Listen before the query, so that the end of another one is not missed.
+        // If the node has too many queries, wait for one to end. Listen first, so that its end cannot be
+        // missed.
         let query_ended = cluster.handle.shared.query_ended.listen();
         match cluster.lock_info(&*key).await {
             Ok(info) => return Some(info),
