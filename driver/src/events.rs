@@ -1,8 +1,8 @@
-//! The stream of the events of the cluster.
+//! The stream of cluster events.
 
 use crate::shared::command::Handle;
 use crate::shared::coop::StreamBudget;
-use crate::shared::event_queue::Subscriber;
+use crate::shared::event_queue::EventQueue;
 use futures_core::Stream;
 use quorate_core::{ClusterEvent, Duration};
 use std::future::poll_fn;
@@ -10,32 +10,33 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// A stream of the events since the call of [`Cluster::events`](crate::Cluster::events).
+/// A stream of the events that have occurred since [`Cluster::events`](crate::Cluster::events) was called.
 ///
-/// It starts with a [`ClusterEvent::MemberJoined`] for each existing member, so no join is missed or reported twice.
-/// The join of a member that is known only through gossip waits up to 1 s for its name. The member can appear in
-/// [`Cluster::members`](crate::Cluster::members) and in other events before that.
+/// It starts with a [`ClusterEvent::MemberJoined`] for each existing member, so no join is missed or reported
+/// twice. If a member is only known through gossip, its join is delayed by up to 1 s until its name arrives.
+/// The member can appear in [`Cluster::members`](crate::Cluster::members) and in other events before that.
 ///
-/// The stream ends when the node has left the cluster. It is a [handle](crate::Cluster) that keeps the node running.
+/// The stream ends when the node has left the cluster. It is a [handle](crate::Cluster) that keeps the node
+/// running.
 ///
 /// # Limits
-/// Stores up to 1,024 unread events. Beyond that, the oldest events are lost, and [`ClusterEvent::Lagged`] reports
-/// their number. The initial joins do not count towards this limit, and are never lost.
+/// Buffers up to 1,024 unread events. Beyond that, the oldest are dropped, and [`ClusterEvent::Lagged`]
+/// reports how many. The initial joins do not count towards this limit, and are never dropped.
 #[derive(Debug)]
 pub struct Events {
-    subscriber: Arc<Subscriber>,
+    queue: Arc<EventQueue>,
     handle: Arc<Handle>,
     budget: StreamBudget,
 }
 
 impl Events {
     pub(crate) fn new(handle: Arc<Handle>) -> Self {
-        let subscriber = Arc::new(Subscriber::default());
-        handle.shared.subscribe(&subscriber);
+        let queue = Arc::new(EventQueue::default());
+        handle.shared.subscribe(&queue);
 
         Self {
             budget: StreamBudget::new(&handle.shared),
-            subscriber,
+            queue,
             handle,
         }
     }
@@ -44,18 +45,20 @@ impl Events {
     #[must_use]
     #[doc(hidden)]
     pub fn without_initial_joins(self) -> Self {
-        self.subscriber.skip_initial_joins();
+        self.queue.skip_initial_joins();
         self
     }
 
-    /// Returns the last 100 events of the node, also those from before this stream, the oldest first. Each has its time on
-    /// the [clock of the node](crate::Cluster::now). Use it for a page that shows what has happened before it was opened.
+    /// Returns the node's last 100 events, oldest first, including those from before this stream was created.
+    ///
+    /// Each event comes with its time on the [node's clock](crate::Cluster::now). This suits a status page
+    /// that shows what happened before it was opened.
     #[doc(hidden)]
     pub fn recent(&self) -> Vec<(Duration, ClusterEvent)> {
         self.handle.shared.history.to_vec()
     }
 
-    /// Waits for the next event. Returns `None` when the node has left and all events were read.
+    /// Waits for the next event. Returns `None` once the node has left and all events have been read.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no event.
@@ -70,6 +73,6 @@ impl Stream for Events {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
         let this = self.get_mut();
         let now = this.handle.shared.now();
-        this.budget.poll(cx, now, |cx| this.subscriber.poll_next(cx))
+        this.budget.poll(cx, now, |cx| this.queue.poll_next(cx))
     }
 }

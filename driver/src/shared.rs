@@ -1,4 +1,13 @@
-//! State that the driver shares with all handles.
+//! The state that the driver shares with its handles, and the building blocks that every feature uses.
+//!
+//! [`Shared`] is what handles can reach without sending a command. The submodules cover:
+//!
+//! - talking to the driver: [`command`] carries calls to it, and [`slot`] carries their results
+//!   back;
+//! - buffering for the application: [`event_queue`] for cluster events, and [`unread`] for subscription
+//!   values;
+//! - running application code: [`concurrent`] combines futures, [`coop`] makes busy tasks yield, [`watchdog`]
+//!   detects blocked ones, and [`work`] counts what a shutdown has to wait for.
 
 pub(crate) mod command;
 pub(crate) mod concurrent;
@@ -14,7 +23,7 @@ use crate::io::SteadyClock;
 use crate::log::Limiter;
 use crate::sync::{AtomicBool, AtomicU64, Event, Mutex, Ordering, PoisonError, RwLock, RwLockReadGuard};
 use coop::YieldFn;
-use event_queue::{Audience, History, Subscriber};
+use event_queue::{Audience, EventQueue, History};
 use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, Stats, WallTime};
 use slot::{OpKey, Reader, lock};
 use std::any::Any;
@@ -33,15 +42,15 @@ pub(crate) struct View {
     pub(crate) ready: bool,
     /// Whether the node takes part in consensus, or does not have to.
     pub(crate) settled: bool,
-    /// The configuration error because of which this node will never find a member.
+    /// The configuration error that will keep this node from ever finding a member.
     pub(crate) misconfigured: Option<NotReady>,
-    /// The result of the driver, after it has stopped.
+    /// The driver's result, once it has stopped.
     pub(crate) stopped: Option<Result<(), DriverError>>,
 }
 
-/// State that a higher layer keeps once for each node, such as the counters of all shards.
+/// Per-node state that belongs to a higher layer, such as the counters of all shards.
 pub(crate) trait Extension: Any + fmt::Debug + Send + Sync {
-    /// Adds the counters of the layer to the statistics of the node.
+    /// Adds the layer's counters to the node's statistics.
     fn add_to(&self, stats: &mut Stats);
 
     /// Returns the number of operations in progress.
@@ -51,6 +60,7 @@ pub(crate) trait Extension: Any + fmt::Debug + Send + Sync {
     }
 }
 
+/// Everything that a node's driver and its handles can both access.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
@@ -67,7 +77,7 @@ pub(crate) struct Shared {
     changed: Event,
     /// Notified when a shutdown starts, and when the driver stops.
     began_leaving: Event,
-    /// Notified when a list or revocation ends, because the node then accepts another one.
+    /// Notified when a list or revocation completes, which makes room in the node for another.
     pub(crate) query_ended: Event,
     /// Whether the members were read since they were last copied from the node.
     view_read: AtomicBool,
@@ -75,8 +85,8 @@ pub(crate) struct Shared {
     clock: Arc<dyn SteadyClock>,
     /// The wall clock minus the driver's clock at the last pass, in microseconds. The arithmetic wraps.
     wall_offset: AtomicU64,
-    /// Operations of dropped futures and guards, which the driver has to cancel. Each started as a command, so the
-    /// limits for commands also bound this list.
+    /// The operations of dropped futures and guards, which the driver has to cancel. Each one started as a
+    /// command, so the limits on commands also bound this list.
     abandoned: Mutex<VecDeque<OpKey>>,
     audience: Mutex<Audience>,
 }
@@ -103,17 +113,19 @@ impl Shared {
         }
     }
 
-    /// Returns the state of a higher layer, which the first call creates.
+    /// Returns a higher layer's state, and creates it on the first call.
     pub(crate) fn extension<T: Extension + Default>(&self) -> Arc<T> {
         let mut all = lock(&self.extensions);
-        let downcast = |any: Arc<dyn Any + Send + Sync>| any.downcast().ok();
-        all.iter()
-            .find_map(|known| downcast(Arc::<dyn Extension>::clone(known)))
-            .unwrap_or_else(|| {
-                let new = Arc::new(T::default());
-                all.push(Arc::<T>::clone(&new));
-                new
-            })
+        for known in all.iter() {
+            let known: Arc<dyn Any + Send + Sync> = Arc::<dyn Extension>::clone(known);
+            if let Ok(found) = known.downcast::<T>() {
+                return found;
+            }
+        }
+
+        let new = Arc::new(T::default());
+        all.push(Arc::<T>::clone(&new));
+        new
     }
 
     pub(crate) fn extensions(&self) -> Vec<Arc<dyn Extension>> {
@@ -125,8 +137,8 @@ impl Shared {
         self.view.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the view for reading the members. The driver then copies the members again soon, because their states
-    /// change without an event.
+    /// Returns the view for reading its members, and asks the driver to refresh them soon, because their
+    /// states change without an event.
     pub(crate) fn members(&self) -> RwLockReadGuard<'_, View> {
         self.view_read.store(true, Ordering::Relaxed);
         self.view()
@@ -134,9 +146,11 @@ impl Shared {
 
     /// Returns whether the members were read since the last call.
     pub(crate) fn take_view_read(&self) -> bool {
+        // Load first, to avoid a write when the flag is not set.
         self.view_read.load(Ordering::Relaxed) && self.view_read.swap(false, Ordering::Relaxed)
     }
 
+    /// Changes the view, and wakes the tasks that are waiting on it.
     pub(crate) fn update(&self, change: impl FnOnce(&mut View)) {
         change(&mut self.view.write().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify(usize::MAX);
@@ -148,8 +162,9 @@ impl Shared {
             if let Some(found) = check(&self.view()) {
                 return found;
             }
+
+            // Check again after listening, because the view may have changed in between.
             let listener = self.changed.listen();
-            // The view may have changed before the listener existed.
             if let Some(found) = check(&self.view()) {
                 return found;
             }
@@ -161,12 +176,12 @@ impl Shared {
         self.view().stopped.is_some()
     }
 
-    /// Requests that the node leaves the cluster and the driver stops.
+    /// Asks the node to leave the cluster, and the driver to stop.
     pub(crate) fn leave(&self) {
         self.leave_by(Instant::ZERO);
     }
 
-    /// Requests that the node leaves when its work has finished, and at the latest at this instant.
+    /// Asks the node to leave once its work has finished, or at `limit` at the latest.
     pub(crate) fn leave_by(&self, limit: Instant) {
         self.works.finish_by(limit);
         self.began_leaving.notify(usize::MAX);
@@ -175,19 +190,22 @@ impl Shared {
 
     /// Waits until a shutdown has started, or the driver has stopped. Cancel safe.
     pub(crate) async fn leaving(&self) {
+        // Listen before checking, so that a shutdown in between is not missed.
         let listener = self.began_leaving.listen();
         if !self.works.is_finishing() {
             listener.await;
         }
     }
 
+    /// Stops waiting on a slot, and cancels its operation if the driver has started one.
     pub(crate) fn abandon<T>(&self, reader: &mut Reader<T>) {
         if let Some(key) = reader.abandon() {
             self.cancel(key);
         }
     }
 
-    /// Queues an operation for cancellation by the driver. It needs no room in a bounded queue and no runtime.
+    /// Queues an operation for the driver to cancel. This never waits and needs no runtime, so destructors
+    /// can call it.
     pub(crate) fn cancel(&self, key: OpKey) {
         lock(&self.abandoned).push_back(key);
         self.doorbell.ring();
@@ -197,6 +215,7 @@ impl Shared {
         self.clock.now()
     }
 
+    /// Records the wall-clock time at `now`, from which [`wall`](Self::wall) extrapolates.
     pub(crate) fn set_wall(&self, now: Instant, wall: WallTime) {
         let offset = wall.as_unix_micros().wrapping_sub(now.as_nanos() / 1000);
         self.wall_offset.store(offset, Ordering::Relaxed);
@@ -207,18 +226,20 @@ impl Shared {
         WallTime::from_unix_micros(offset.wrapping_add(self.now().as_nanos() / 1000))
     }
 
-    /// Removes the oldest abandoned operations, at most `limit`.
+    /// Removes and returns up to `limit` abandoned operations, oldest first.
     pub(crate) fn take_abandoned(&self, limit: usize) -> Vec<OpKey> {
         let mut abandoned = lock(&self.abandoned);
         let count = limit.min(abandoned.len());
         abandoned.drain(..count).collect()
     }
 
-    pub(crate) fn subscribe(&self, subscriber: &Arc<Subscriber>) {
-        lock(&self.audience).add(subscriber);
+    pub(crate) fn subscribe(&self, queue: &Arc<EventQueue>) {
+        lock(&self.audience).add(queue);
+
+        // A driver that has already stopped will not close this queue.
         if self.is_stopped() {
-            subscriber.skip_initial_joins();
-            subscriber.close();
+            queue.skip_initial_joins();
+            queue.close();
         }
     }
 
@@ -227,9 +248,9 @@ impl Shared {
         self.history.push(self.now(), event.clone());
 
         // Release the lock before waking any task, because that task may subscribe at once.
-        let subscribers = lock(&self.audience).record(event);
-        for subscriber in subscribers {
-            subscriber.push(event.clone());
+        let queues = lock(&self.audience).record(event);
+        for queue in queues {
+            queue.push(event.clone());
         }
     }
 
@@ -242,14 +263,14 @@ impl Shared {
         self.leave_by(Instant::ZERO);
         self.query_ended.notify(usize::MAX);
 
-        let subscribers = lock(&self.audience).subscribers();
-        for subscriber in subscribers {
-            subscriber.close();
+        let queues = lock(&self.audience).queues();
+        for queue in queues {
+            queue.close();
         }
     }
 }
 
-/// Wakes the driver after there is something new for it.
+/// Wakes the driver when there is new work for it.
 #[derive(Debug, Default)]
 pub(crate) struct Doorbell {
     rung: AtomicBool,
@@ -259,16 +280,19 @@ pub(crate) struct Doorbell {
 impl Doorbell {
     /// Wakes the driver, unless it is already awake or being woken.
     pub(crate) fn ring(&self) {
-        if !self.rung.swap(true, Ordering::AcqRel) {
-            let waker = lock(&self.waker).clone();
-            if let Some(waker) = waker {
-                waker.wake();
-            }
+        let was_rung = self.rung.swap(true, Ordering::AcqRel);
+        if was_rung {
+            return;
+        }
+
+        let waker = lock(&self.waker).clone();
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
-    /// Resets the doorbell. The driver calls this before it checks its queues, so that every later addition wakes it
-    /// again.
+    /// Resets the doorbell. The driver calls this before it checks its queues, so that every later addition
+    /// wakes it again.
     pub(crate) fn reset(&self, waker: &Waker) {
         let mut current = lock(&self.waker);
         match &mut *current {
@@ -276,7 +300,8 @@ impl Doorbell {
             none => *none = Some(waker.clone()),
         }
         drop(current);
-        // A swap, not a store: the driver then sees everything that was queued before the ring that it resets.
+
+        // Unlike a store, a swap makes everything that was queued before the last ring visible to the driver.
         self.rung.swap(false, Ordering::AcqRel);
     }
 }

@@ -26,14 +26,14 @@ pub(crate) enum Command {
     RefreshSeeds,
     SetKeys(KeyRing, Writer<()>),
     Lock(LockCommand),
-    /// Answered after this time.
+    /// Completes once this much time has passed.
     Sleep(Duration, Writer<()>),
 }
 
-/// Keys of jobs, each with its record.
+/// A page of job keys, each with its record.
 pub(crate) type RunPage = Vec<(LockKey, RunRecord)>;
 
-/// A lock operation of a handle, with the slot for its result.
+/// A handle's lock operation, with the slot for its result.
 #[derive(Debug)]
 pub(crate) enum LockCommand {
     Acquire(LockRequest, Span, Writer<Result<Hold, LockError>>),
@@ -41,7 +41,8 @@ pub(crate) enum LockCommand {
     Release(Hold, Writer<bool>),
     ReadRun(LockId, Writer<Result<RunState, LockError>>),
     ListRuns(Option<LockKey>, Writer<Result<RunPage, LockError>>),
-    /// Records a run and releases its lock. The answer is whether the run was recorded before the lease ended.
+    /// Records a run and releases its lock. The answer is whether the run was recorded before the lease
+    /// ended.
     FinishRun(Hold, FinishedRun, Writer<bool>),
     SetTtl(LockId, Duration, Writer<Result<(), LockError>>),
     List(
@@ -58,6 +59,7 @@ pub(crate) enum LockCommand {
 pub(crate) enum Outcome {
     /// The message was not sent to any node. No further outcome follows.
     Refused(MessageError),
+    /// A cast or broadcast is on its way, and can no longer be cancelled.
     Departed,
     Answer(NodeId, Result<Bytes, MessageError>),
     /// The first value of a subscription, and its later values. No further outcome follows.
@@ -65,7 +67,8 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    /// Returns the result of a message for one node: its answer, or its first value and the later values.
+    /// Converts the outcome of a message to a single node into its answer, or into its first value and the
+    /// later ones.
     pub(crate) fn into_answer(self) -> Result<(Bytes, Option<Values>), MessageError> {
         match self {
             Self::Answer(_, result) => Ok((result?, None)),
@@ -82,7 +85,7 @@ pub(crate) struct Handle {
     commands: async_channel::Sender<Command>,
 }
 
-/// Each guard has a handle, and the state of the whole node would hide the lock.
+/// Omits the node's state, which would drown out the lock in a guard's debug output.
 impl fmt::Debug for Handle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handle").finish_non_exhaustive()
@@ -104,6 +107,7 @@ impl Handle {
             }
             Err(async_channel::TrySendError::Closed(_)) => return Err(Closed),
         }
+
         self.shared.doorbell.ring();
         Ok(())
     }

@@ -25,7 +25,8 @@ pub(crate) const fn first_of<T>(
 }
 
 pin_project! {
-    /// An async function would store each argument twice. With a few nested calls, a future then overflows the stack.
+    /// The future of [`first_of`]. An async function would store each argument twice, so that a few nested
+    /// calls would overflow the stack.
     struct FirstOf<A, B> {
         #[pin]
         other: B,
@@ -46,23 +47,29 @@ impl<A: Future, B: Future<Output = A::Output>> Future for FirstOf<A, B> {
     }
 }
 
-/// Calls code of the application. Returns the message of its panic as the error.
+/// Calls application code. If it panics, returns the panic message as the error.
 pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     std::panic::catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        text.unwrap_or("no message").into()
+        if let Some(text) = panic.downcast_ref::<String>() {
+            text.clone()
+        } else if let Some(text) = panic.downcast_ref::<&str>() {
+            String::from(*text)
+        } else {
+            String::from("no message")
+        }
     })
 }
 
-/// A set of futures with code of the application. They are polled in the order in which they were added or woken.
+/// A set of futures that run application code. They are polled in the order in which they were added or
+/// woken.
 pub(crate) struct Tasks<F>(pub(crate) FuturesUnordered<Pin<Box<F>>>);
 
 impl<F> Drop for Tasks<F> {
     fn drop(&mut self) {
-        // If the destructor of one future panics, `FuturesUnordered` leaks the other futures, whose locks would then be
+        // If one future's destructor panics, `FuturesUnordered` leaks the others, whose locks would then be
         // renewed forever. A `Vec` drops them all.
-        drop(Vec::from_iter(mem::take(&mut self.0)));
+        let futures: Vec<_> = mem::take(&mut self.0).into_iter().collect();
+        drop(futures);
     }
 }
 

@@ -16,11 +16,11 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// A stream also yields after this many items in a row, because they take no time in the simulator.
 const MAX_ITEMS: u16 = 256;
-/// How many early polls a yield ignores. The limit keeps a future that constantly wakes the task from starving
-/// its siblings.
+/// How many early polls a yield ignores. The limit keeps a future that constantly wakes the task from
+/// starving its siblings.
 const MAX_EARLY_POLLS: u8 = 4;
-/// How many times in a row a stream yields for the watchdog. Without a limit, a stream that is polled less often
-/// than the watchdog asks would never deliver anything.
+/// How many times in a row a stream yields for the watchdog. Without a limit, a stream that is polled less
+/// often than the watchdog asks would never deliver anything.
 const MAX_REQUESTED_YIELDS: u8 = 8;
 
 /// Schedules the current task to be polled again.
@@ -76,7 +76,8 @@ impl Yielder {
             return Poll::Ready(());
         }
 
-        // Yield afresh, because the waker may have changed, or the thread that has the old one may be blocked.
+        // Yield afresh, because the waker may have changed, or the thread that has the old one may be
+        // blocked.
         self.early_polls += 1;
         self.request_turn(cx);
         Poll::Pending

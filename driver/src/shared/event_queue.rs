@@ -1,4 +1,4 @@
-//! The queues that deliver the events of the cluster to subscribers.
+//! The queues that deliver cluster events to subscribers.
 
 use super::slot::lock;
 use crate::sync::Mutex;
@@ -8,11 +8,11 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 /// Maximum number of unread events per subscriber.
-const EVENT_QUEUE: usize = 1024;
+const MAX_UNREAD: usize = 1024;
 /// Number of events that a node remembers.
 const HISTORY: usize = 100;
 
-/// The last events of a node with their times, the oldest first.
+/// A node's most recent events with their times, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<VecDeque<(Duration, ClusterEvent)>>);
 
@@ -30,24 +30,27 @@ impl History {
     }
 }
 
-/// All subscribers, and the members that they were told of. One lock guards both, so a new subscriber learns of each
-/// member exactly once: from its initial joins, or from a later event.
+/// The queues of all subscribers, and the members that they have been told about.
+///
+/// One mutex guards both, so a new subscriber learns of each member exactly once: either from its initial
+/// joins, or from a later event.
 #[derive(Debug, Default)]
 pub(crate) struct Audience {
-    subscribers: Vec<Weak<Subscriber>>,
+    queues: Vec<Weak<EventQueue>>,
     members: BTreeMap<NodeId, Member>,
 }
 
 impl Audience {
-    pub(crate) fn add(&mut self, subscriber: &Arc<Subscriber>) {
-        lock(&subscriber.0).initial_joins = self.members.values().cloned().collect();
+    /// Registers a queue, and fills it with a join for each current member.
+    pub(crate) fn add(&mut self, queue: &Arc<EventQueue>) {
+        lock(&queue.0).initial_joins = self.members.values().cloned().collect();
 
-        self.subscribers.retain(|weak| weak.strong_count() > 0);
-        self.subscribers.push(Arc::downgrade(subscriber));
+        self.queues.retain(|weak| weak.strong_count() > 0);
+        self.queues.push(Arc::downgrade(queue));
     }
 
-    /// Records an event, and returns the subscribers that must receive it.
-    pub(crate) fn record(&mut self, event: &ClusterEvent) -> Vec<Arc<Subscriber>> {
+    /// Records an event, and returns the queues that must receive it.
+    pub(crate) fn record(&mut self, event: &ClusterEvent) -> Vec<Arc<EventQueue>> {
         match event {
             ClusterEvent::MemberJoined(member) | ClusterEvent::MemberUpdated(member) => {
                 self.members.insert(member.id, member.clone());
@@ -57,39 +60,43 @@ impl Audience {
             }
             _ => {}
         }
-        self.subscribers()
+
+        self.queues()
     }
 
-    pub(crate) fn subscribers(&mut self) -> Vec<Arc<Subscriber>> {
-        self.subscribers.retain(|weak| weak.strong_count() > 0);
-        self.subscribers.iter().filter_map(Weak::upgrade).collect()
+    /// Returns the queues whose streams still exist.
+    pub(crate) fn queues(&mut self) -> Vec<Arc<EventQueue>> {
+        self.queues.retain(|weak| weak.strong_count() > 0);
+        self.queues.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-/// The event queue of one subscriber.
+/// The unread events of one [`Events`](crate::Events) stream.
 #[derive(Debug, Default)]
-pub(crate) struct Subscriber(Mutex<Queue>);
+pub(crate) struct EventQueue(Mutex<State>);
 
 #[derive(Debug, Default)]
-struct Queue {
-    /// The members at the time of subscribing. They do not count towards [`EVENT_QUEUE`].
+struct State {
+    /// The members at the time of subscribing. They do not count towards [`MAX_UNREAD`].
     initial_joins: VecDeque<Member>,
     events: VecDeque<ClusterEvent>,
+    /// The number of events that were dropped since the last `Lagged`.
     lost: u64,
     closed: bool,
     waker: Option<Waker>,
 }
 
-impl Subscriber {
+impl EventQueue {
     pub(crate) fn push(&self, event: ClusterEvent) {
-        let mut queue = lock(&self.0);
-        if queue.events.len() == EVENT_QUEUE {
-            queue.events.pop_front();
-            queue.lost += 1;
+        let mut state = lock(&self.0);
+        if state.events.len() == MAX_UNREAD {
+            state.events.pop_front();
+            state.lost += 1;
         }
-        queue.events.push_back(event);
-        let waker = queue.waker.take();
-        drop(queue);
+        state.events.push_back(event);
+
+        let waker = state.waker.take();
+        drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -100,30 +107,35 @@ impl Subscriber {
     }
 
     pub(crate) fn close(&self) {
-        let mut queue = lock(&self.0);
-        queue.closed = true;
-        let waker = queue.waker.take();
-        drop(queue);
+        let mut state = lock(&self.0);
+        state.closed = true;
+
+        let waker = state.waker.take();
+        drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<ClusterEvent>> {
-        let mut queue = lock(&self.0);
-        if let Some(member) = queue.initial_joins.pop_front() {
+        let mut state = lock(&self.0);
+        if let Some(member) = state.initial_joins.pop_front() {
             return Poll::Ready(Some(ClusterEvent::MemberJoined(member)));
         }
-        if queue.lost > 0 {
-            return Poll::Ready(Some(ClusterEvent::Lagged(std::mem::take(&mut queue.lost))));
+
+        // The lost events were older than those still queued, so report the gap first.
+        if state.lost > 0 {
+            let lost = std::mem::take(&mut state.lost);
+            return Poll::Ready(Some(ClusterEvent::Lagged(lost)));
         }
-        if let Some(event) = queue.events.pop_front() {
+        if let Some(event) = state.events.pop_front() {
             return Poll::Ready(Some(event));
         }
-        if queue.closed {
+
+        if state.closed {
             return Poll::Ready(None);
         }
-        queue.waker = Some(cx.waker().clone());
+        state.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 }
@@ -144,21 +156,21 @@ mod tests {
 
     #[test]
     fn lagged_reports_lost_events_when_queue_overflows() {
-        let subscriber = Subscriber::default();
+        let queue = EventQueue::default();
         let id = |i: u128| NodeId::from_bytes(i.to_be_bytes());
-        for i in 0..EVENT_QUEUE as u128 + 3 {
-            subscriber.push(ClusterEvent::QuarantineEnded { id: id(i) });
+        for i in 0..MAX_UNREAD as u128 + 3 {
+            queue.push(ClusterEvent::QuarantineEnded { id: id(i) });
         }
-        subscriber.close();
+        queue.close();
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(
-            subscriber.poll_next(&mut cx),
+            queue.poll_next(&mut cx),
             Poll::Ready(Some(ClusterEvent::Lagged(3)))
         );
-        for i in 3..EVENT_QUEUE as u128 + 3 {
+        for i in 3..MAX_UNREAD as u128 + 3 {
             let event = ClusterEvent::QuarantineEnded { id: id(i) };
-            assert_eq!(subscriber.poll_next(&mut cx), Poll::Ready(Some(event)));
+            assert_eq!(queue.poll_next(&mut cx), Poll::Ready(Some(event)));
         }
-        assert_eq!(subscriber.poll_next(&mut cx), Poll::Ready(None));
+        assert_eq!(queue.poll_next(&mut cx), Poll::Ready(None));
     }
 }

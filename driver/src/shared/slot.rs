@@ -1,4 +1,5 @@
-//! A slot carries the outcome of one command from the driver to the waiting future. It costs one small allocation.
+//! A slot carries the outcome of one command from the driver to the waiting future. It costs one small
+//! allocation.
 
 use crate::error::Closed;
 use crate::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,35 +9,47 @@ use std::mem;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// Locks a mutex and ignores poisoning: no code panics while it holds the lock, and the data would still be valid.
+/// Locks a mutex, ignoring poisoning. No code panics while holding one, and the data would still be valid if
+/// it did.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// An operation that the node has to cancel, mostly because its future or guard was dropped.
+/// Identifies an operation that the node has to cancel, usually because its future or guard was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OpKey {
     Message(MessageId),
-    /// A timer, by its end and a number.
-    Sleep(Instant, u64),
+    Sleep(SleepKey),
     Lock(LockId),
     /// Only the renewals of a held lock.
     Renewals(LockId),
 }
 
+/// Identifies a sleeping call. Keys are ordered by deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SleepKey {
+    pub(crate) until: Instant,
+    /// Tells calls with the same deadline apart.
+    pub(crate) number: u64,
+}
+
 /// When the reader is woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wake {
+    /// After each item.
     Each,
-    /// When the last item was added.
+    /// Only after the last item.
     End,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Phase {
     Open,
+    /// The writer has added its last item.
     Finished,
+    /// The writer was dropped without finishing.
     Broken,
+    /// The reader has stopped waiting.
     Dropped,
 }
 
@@ -59,6 +72,7 @@ pub(crate) struct Writer<T>(Arc<Mutex<State<T>>>);
 #[derive(Debug)]
 pub(crate) struct Reader<T>(Arc<Mutex<State<T>>>);
 
+/// Creates a slot, and returns its two ends.
 pub(crate) fn slot<T>(wake: Wake) -> (Writer<T>, Reader<T>) {
     let state = Arc::new(Mutex::new(State {
         first: None,
@@ -79,12 +93,14 @@ impl<T> Writer<T> {
         } else {
             state.rest.push_back(item);
         }
+
         if state.wake == Wake::Each {
             wake(state);
         }
     }
 
-    /// Adds an item, but never more than two unread ones. For readers that only need to know that there was an item.
+    /// Adds an item unless two are already unread. This suits readers that only need to know that something
+    /// has happened.
     pub(crate) fn signal(&self, item: T) {
         if lock(&self.0).rest.is_empty() {
             self.push(item);
@@ -99,7 +115,8 @@ impl<T> Writer<T> {
         self.end(Phase::Finished);
     }
 
-    /// Sets the operation to cancel if the reader is dropped. Returns `false` if the reader was already dropped.
+    /// Sets the operation to cancel if the reader is dropped. Returns `false` if the reader was already
+    /// dropped.
     pub(crate) fn set_operation(&self, key: OpKey) -> bool {
         let mut state = lock(&self.0);
         state.key = Some(key);
@@ -120,7 +137,7 @@ impl<T> Writer<T> {
     }
 }
 
-/// Releases the lock before it wakes the reader, which would otherwise have to wait for that lock.
+/// Wakes the reader. The mutex is released first, because the reader would otherwise block on it.
 fn wake<T>(mut state: MutexGuard<'_, State<T>>) {
     let waker = state.waker.take();
     drop(state);
@@ -136,19 +153,20 @@ impl<T> Drop for Writer<T> {
 }
 
 impl<T> Reader<T> {
-    /// Returns the items one by one, then `None`. Returns [`Closed`] once if the driver stopped before the end.
+    /// Returns the items one by one, then `None`. Returns [`Closed`] once if the driver stopped before the
+    /// end.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T, Closed>>> {
         let mut state = lock(&self.0);
-        let wait = state.phase == Phase::Open && state.wake == Wake::End;
-        if !wait {
-            let item = match state.first.take() {
-                Some(item) => Some(item),
-                None => state.rest.pop_front(),
-            };
+
+        // With `Wake::End`, items are held back until the writer is done.
+        let is_collecting = state.phase == Phase::Open && state.wake == Wake::End;
+        if !is_collecting {
+            let item = state.first.take().or_else(|| state.rest.pop_front());
             if let Some(item) = item {
                 return Poll::Ready(Some(Ok(item)));
             }
         }
+
         match state.phase {
             Phase::Open | Phase::Dropped => {
                 match &mut state.waker {
@@ -159,14 +177,14 @@ impl<T> Reader<T> {
             }
             Phase::Finished => Poll::Ready(None),
             Phase::Broken => {
-                // Reported only once. After that, the slot is at its end.
+                // Report the error only once, and then end the stream.
                 state.phase = Phase::Finished;
                 Poll::Ready(Some(Err(Closed)))
             }
         }
     }
 
-    /// Returns the operation of the node, once the driver has started it.
+    /// Returns the node's operation, once the driver has started it.
     pub(crate) fn operation(&self) -> Option<OpKey> {
         lock(&self.0).key
     }
@@ -177,14 +195,19 @@ impl<T> Reader<T> {
         if state.phase != Phase::Open {
             return None;
         }
+
         state.phase = Phase::Dropped;
         state.waker = None;
         let key = state.key;
-        // An unread item can be a held lock. Dropping it wakes the driver, which must not happen while the slot is
-        // locked.
-        let unread = (state.first.take(), mem::take(&mut state.rest));
+
+        // An unread item can be a held lock. Dropping it wakes the driver, which must not happen while the
+        // slot is locked.
+        let first = state.first.take();
+        let rest = mem::take(&mut state.rest);
         drop(state);
-        drop(unread);
+        drop(first);
+        drop(rest);
+
         key
     }
 }

@@ -1,4 +1,4 @@
-//! The values that this node has received for its subscriptions, until the application reads them.
+//! Buffers the values that this node receives for its subscriptions, until the application reads them.
 
 use super::Shared;
 use super::slot::{OpKey, lock};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// All streams together have room for this many full streams.
+/// The limit for all streams combined, as a multiple of the limit for one stream.
 const STREAMS: usize = 8;
 
 #[derive(Debug, Default)]
@@ -28,32 +28,41 @@ struct Buffers {
     bytes: usize,
 }
 
+/// Returns how many bytes a value counts against the limits.
 const fn cost(value: &Bytes) -> usize {
     value.len() + NewMessage::VALUE_OVERHEAD
 }
 
 impl Buffers {
-    /// Drops the values of the largest streams, until at most `limit` bytes remain. That includes streams that have ended,
-    /// because a subscriber may never read again. Returns the streams that were open.
+    /// Drops the values of the largest streams until at most `limit` bytes remain, and returns those of them
+    /// that were still open.
+    ///
+    /// Streams that have already ended are not spared, because their subscriber may never read again.
     fn drop_largest(&mut self, limit: usize, wakers: &mut Vec<Waker>) -> Vec<MessageId> {
-        let mut largest = Vec::from_iter(&mut self.by_id);
-        largest.sort_unstable_by_key(|(id, buffer)| (buffer.bytes, **id));
+        let mut by_size: Vec<_> = self.by_id.iter_mut().collect();
+        by_size.sort_unstable_by_key(|(id, buffer)| (buffer.bytes, **id));
+
         let mut ended = Vec::new();
-        while self.bytes > limit
-            && let Some((&id, buffer)) = largest.pop()
-        {
-            self.bytes -= std::mem::take(&mut buffer.bytes);
+        for (&id, buffer) in by_size.into_iter().rev() {
+            if self.bytes <= limit {
+                break;
+            }
+
+            self.bytes -= buffer.bytes;
+            buffer.bytes = 0;
             buffer.values = VecDeque::new();
             wakers.extend(buffer.waker.take());
-            if buffer.end.replace(MessageError::TooSlow).is_none() {
+
+            if buffer.end.is_none() {
                 ended.push(id);
             }
+            buffer.end = Some(MessageError::TooSlow);
         }
         ended
     }
 }
 
-/// The driver's end of the buffers of all subscriptions. If it is dropped, they end with [`MessageError::Closed`].
+/// The driver's end of all subscription buffers. Dropping it ends them with [`MessageError::Closed`].
 #[derive(Debug)]
 pub(crate) struct Unread {
     shared: Arc<Shared>,
@@ -73,6 +82,7 @@ impl Unread {
         }
     }
 
+    /// Creates the buffer for a subscription, and returns its reading end.
     pub(crate) fn open(&self, id: MessageId) -> Values {
         lock(&self.buffers).by_id.insert(id, Buffer::default());
         Values {
@@ -82,14 +92,17 @@ impl Unread {
         }
     }
 
-    /// Adds a value to its stream. Returns the streams that have ended for lack of room, which the node has to cancel.
+    /// Adds a value to its stream. Returns the streams that have ended for lack of room, which the node has
+    /// to cancel.
     pub(crate) fn push(&mut self, id: MessageId, value: Bytes) -> Vec<MessageId> {
         let mut buffers = lock(&self.buffers);
         let Buffers { by_id, bytes } = &mut *buffers;
         let Some(buffer) = by_id.get_mut(&id).filter(|buffer| buffer.end.is_none()) else {
             return Vec::new();
         };
-        let (waker, mut other_wakers, mut ended) = (buffer.waker.take(), Vec::new(), Vec::new());
+        let waker = buffer.waker.take();
+
+        let mut ended = Vec::new();
         if buffer.bytes >= self.stream_bytes {
             buffer.end = Some(MessageError::TooSlow);
             ended.push(id);
@@ -98,24 +111,37 @@ impl Unread {
             *bytes += cost(&value);
             buffer.values.push_back(value);
         }
+
+        let mut other_wakers = Vec::new();
         let limit = self.stream_bytes.saturating_mul(STREAMS);
         if *bytes > limit {
-            // Room for many values is freed at once, so that the search is rare.
+            // Free a whole stream's worth at once, so that the search for the largest streams is rare.
             ended.extend(buffers.drop_largest(limit - self.stream_bytes, &mut other_wakers));
         }
+
+        // Release the mutex before waking the readers, which need it.
         drop(buffers);
-        waker.into_iter().chain(other_wakers).for_each(Waker::wake);
+        for waker in waker.into_iter().chain(other_wakers) {
+            waker.wake();
+        }
+
         self.too_slow += ended.len() as u64;
         ended
     }
 
-    /// Ends a stream after its values, unless it has ended.
+    /// Ends a stream with `error` after its buffered values, unless it has already ended.
     pub(crate) fn end(&self, id: MessageId, error: MessageError) {
-        let waker = lock(&self.buffers).by_id.get_mut(&id).and_then(|buffer| {
-            buffer.end.get_or_insert(error);
-            buffer.waker.take()
-        });
-        waker.into_iter().for_each(Waker::wake);
+        let mut buffers = lock(&self.buffers);
+        let Some(buffer) = buffers.by_id.get_mut(&id) else {
+            return;
+        };
+        buffer.end.get_or_insert(error);
+
+        let waker = buffer.waker.take();
+        drop(buffers);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Returns the number of streams that have ended for lack of room.
@@ -131,7 +157,7 @@ impl Unread {
 
 impl Drop for Unread {
     fn drop(&mut self) {
-        let ids = Vec::from_iter(lock(&self.buffers).by_id.keys().copied());
+        let ids: Vec<_> = lock(&self.buffers).by_id.keys().copied().collect();
         for id in ids {
             self.end(id, MessageError::Closed);
         }
@@ -154,18 +180,21 @@ impl Values {
         let Some(buffer) = by_id.get_mut(&self.id) else {
             return Poll::Ready(Err(MessageError::Closed));
         };
+
         if let Some(value) = buffer.values.pop_front() {
             buffer.bytes -= cost(&value);
             *bytes -= cost(&value);
             return Poll::Ready(Ok(value));
         }
-        // A quiet stream keeps no buffer from an earlier burst.
+
+        // Do not let a quiet stream hold on to the memory from an earlier burst.
         buffer.values.shrink_to(4);
         buffer.waker = Some(waker.clone());
-        buffer
-            .end
-            .clone()
-            .map_or(Poll::Pending, |error| Poll::Ready(Err(error)))
+
+        match &buffer.end {
+            Some(error) => Poll::Ready(Err(error.clone())),
+            None => Poll::Pending,
+        }
     }
 }
 
@@ -177,6 +206,7 @@ impl Drop for Values {
         };
         buffers.bytes -= buffer.bytes;
         drop(buffers);
+
         if buffer.end.is_none() {
             self.shared.cancel(OpKey::Message(self.id));
         }

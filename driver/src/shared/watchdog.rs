@@ -139,6 +139,7 @@ impl Monitor {
         lock(&self.progress).missed >= WARN_AFTER
     }
 
+    /// Counts one more check without a response, wakes the task, and logs it if it is late or blocked.
     fn check(&self) {
         let mut progress = lock(&self.progress);
         if progress.grace > 0 {
@@ -274,8 +275,10 @@ impl Watchdog {
         self.monitors().iter().any(|monitor| monitor.is_blocked())
     }
 
+    /// Returns which locks currently depend on a blocked task.
     pub(crate) fn blocked_locks(&self) -> BlockedLocks {
         let mut locks = BlockedLocks::default();
+
         for monitor in self.monitors() {
             if let Subject::Shard { token, .. } = monitor.subject {
                 locks.is_shard_blocked.insert(token, monitor.is_blocked());
