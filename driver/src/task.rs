@@ -22,10 +22,10 @@ use crate::io::{Io, SendBatch};
 use crate::log;
 use crate::mailbox::Mailboxes;
 use crate::shared::command::{COMMAND_QUEUE, Command, Handle};
-use crate::shared::slot::{OpKey, Writer as SlotWriter};
+use crate::shared::slot::{OpKey, SleepKey, Writer as SlotWriter};
 use crate::shared::{Shared, View};
 use entropy::Entropy;
-use locks::Locks;
+use locks::LockCalls;
 use messages::Messages;
 use problem::ProblemLog;
 use quorate_core::{ConfigError, Duration, Event, Instant, MAX_DATAGRAM, NodeId, TransmitError};
@@ -41,7 +41,8 @@ use witness::WitnessCaller;
 
 /// Maximum number of datagrams received in a pass.
 const RECEIVE_BOUND: usize = 256;
-/// The same after a gap. Datagrams that arrived during the gap must be processed before the timers run.
+/// Maximum number of datagrams received in the pass after a gap. Those that arrived during the gap must be
+/// processed before the timers run.
 const CATCH_UP_BOUND: usize = 16_384;
 /// Maximum number of commands in a pass.
 const COMMAND_BOUND: usize = 128;
@@ -50,23 +51,26 @@ const COMMAND_BOUND: usize = 128;
 const FLUSH_BOUND: usize = 2048;
 /// Maximum number of batches sent in a pass.
 const SEND_BOUND: usize = 4;
-/// Delay that counts as a gap: the process was paused, or the machine is overloaded. The core uses the same limit.
+/// A delay longer than this counts as a gap: the process was paused, or the machine is overloaded. The core
+/// uses the same limit.
 const LATE: Duration = Duration::from_millis(100);
-/// Maximum time that due timers wait for an empty socket. This is well below `LATE`: otherwise a busy node would
-/// acknowledge too late, and never suspect a member.
+/// Maximum time that due timers wait for the socket to drain. It is well below `LATE`, because a busy node
+/// would otherwise acknowledge too late and never suspect a member.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(10);
-/// Pause after a socket error, and maximum number of errors in a row.
+/// How long receiving pauses after a socket error.
 const RECEIVE_RETRY: Duration = Duration::from_millis(20);
-const RECEIVE_FAILURES: u32 = 500;
-/// Number of calls in a row that may bring no datagram, for example because of ICMP errors. Then the driver pauses
-/// too, because this could continue without end.
+/// Number of consecutive socket errors after which the driver stops.
+const MAX_RECEIVE_FAILURES: u32 = 500;
+/// Number of consecutive receive calls that may yield no datagram, for example because of ICMP errors. After
+/// that, receiving pauses as it does after an error, because this could go on forever.
 const MAX_EMPTY_RECEIVES: u32 = 64;
-/// Time added to the config's limit for leaving. Then the driver stops, even if the node has not finished.
+/// Extra time on top of the configured limit for leaving, after which the driver stops even if the node has
+/// not finished.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
 /// How long a shutdown may overrun its limit to pass queued replies and values to the node.
 const FLUSH_GRACE: Duration = Duration::from_secs(1);
 
-/// The node that a driver runs. In simulators it has a journal.
+/// The node that a driver runs. In simulators, it keeps a journal.
 #[cfg(feature = "simulation")]
 type Node = crate::journal::Node;
 #[cfg(not(feature = "simulation"))]
@@ -76,19 +80,27 @@ type Node = quorate_core::Node;
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Begin,
-    /// Number of datagrams received, its limit, and the number of calls in a row without a datagram.
-    Receive {
-        received: usize,
-        bound: usize,
-        empty_receives: u32,
+    Receive(Receiving),
+    Commands {
+        /// Number of commands that this pass may still take.
+        left: usize,
     },
-    /// Number of commands that may still be taken.
-    Commands(usize),
     Timers,
     Deliver,
 }
 
-/// A node with its [`Io`], to be [run](Driver::run) in a task of its own.
+/// Progress of a pass's receive stage.
+#[derive(Clone, Copy, Debug)]
+struct Receiving {
+    /// Number of datagrams and receive calls so far.
+    received: usize,
+    /// The limit for `received`.
+    bound: usize,
+    /// Number of consecutive calls that yielded no datagram.
+    empty_receives: u32,
+}
+
+/// A node together with its [`Io`]. [Run](Driver::run) it on its own task.
 ///
 /// The driver works in passes. In each pass, it
 ///
@@ -98,9 +110,11 @@ enum Stage {
 /// 4. delivers a limited number of messages, and takes a limited number of stream values;
 /// 5. sends a limited number of datagrams.
 ///
-/// It delivers events after each input. If a limit was reached, the task yields and then continues. After a gap of
-/// more than 100 ms (a paused process or a suspended machine), the driver empties the socket before it runs the
-/// timers. Otherwise it would suspect members whose answers have already arrived.
+/// Events are delivered after each input. If a pass reaches one of its limits, the task yields and then
+/// continues.
+///
+/// After a gap of more than 100 ms (a paused process or a suspended machine), the driver drains the socket
+/// before it runs the timers. Otherwise, it would suspect members whose answers have already arrived.
 pub struct Driver<I: Io> {
     node: Node,
     io: I,
@@ -122,9 +136,10 @@ pub struct Driver<I: Io> {
     flush_budget: usize,
     /// When the next pass should run at the latest.
     expected: Option<Instant>,
+    /// When to receive again, while receiving is paused.
     retry_receive_at: Option<Instant>,
     receive_failures: u32,
-    /// When the node starts to leave at the latest. Set when a shutdown starts.
+    /// The latest time at which the node starts to leave. Set when a shutdown starts.
     leave_at: Option<Instant>,
     /// When a shutdown that has reached its limit stops waiting for queued outputs.
     flush_deadline: Option<Instant>,
@@ -135,14 +150,15 @@ pub struct Driver<I: Io> {
     unread: bool,
     #[cfg(feature = "testing")]
     filter: Option<crate::PacketFilter>,
-    // Fields are dropped in this order: when `stop_guard` ends the waiting calls, the socket's port is free.
+    // Fields are dropped in order, so the socket's port is free by the time `stop_guard` fails the waiting
+    // calls.
     stop_guard: StopGuard,
     /// A command that is waiting for the cancellations and replies that preceded it.
     next_command: Option<Command>,
     messages: Messages,
-    locks: Locks,
-    /// Calls that wait for an instant, each with a number of its own.
-    sleepers: BTreeMap<(Instant, u64), SlotWriter<()>>,
+    locks: LockCalls,
+    /// The calls to [`Cluster::sleep`] that are still waiting.
+    sleepers: BTreeMap<SleepKey, SlotWriter<()>>,
     last_sleeper: u64,
     /// When the watchdog checks the application next.
     check_at: Instant,
@@ -160,18 +176,23 @@ impl<I: Io> Driver<I> {
     /// Creates a node and the first handle to it. Nothing happens before [`Driver::run`] is polled.
     ///
     /// # Errors
-    /// All invalid settings.
-    pub fn new(setup: Setup, io: I) -> Result<(Cluster, Self), ConfigError> {
-        let mut setup = setup;
-        let witness = setup.take_witness()?;
-        let witness = witness.map(|witness| WitnessCaller::new(witness, io.local_addr()));
-        // `Cluster` removes the keys from this copy.
-        let mut copy = setup.config().clone();
-        let (now, wall) = (io.now(), io.wall());
+    /// A [`ConfigError`] that lists all invalid settings.
+    pub fn new(mut setup: Setup, io: I) -> Result<(Cluster, Self), ConfigError> {
+        let witness = setup
+            .take_witness()?
+            .map(|witness| WitnessCaller::new(witness, io.local_addr()));
+
+        // The node consumes the settings, so copy them for the handle first. `Cluster` removes the keys from
+        // the copy.
+        let mut config = setup.config().clone();
+        let now = io.now();
+        let wall = io.wall();
         let node = setup.node(now, wall)?;
-        copy.role = node.config().role;
+        config.role = node.config().role;
         #[cfg(feature = "simulation")]
         let node = Node::new(node);
+
+        // Handles can read the shared state before the first pass, so it has to be valid from the start.
         let view = View {
             has_quorum: node.has_quorum(),
             settled: node.is_settled(),
@@ -180,11 +201,13 @@ impl<I: Io> Driver<I> {
         let updater = ViewUpdater::new(&view, now);
         let shared = Arc::new(Shared::new(view, io.clock(), I::yield_now));
         shared.set_wall(now, wall);
+
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
-        log::started(node.id(), io.local_addr(), &copy);
+        log::started(node.id(), io.local_addr(), &config);
         let mailboxes = Arc::new(Mailboxes::new(Arc::clone(&shared), node.id(), node.config()));
-        let cluster = Cluster::new(handle, Arc::clone(&mailboxes), node.id(), io.local_addr(), copy);
+        let cluster = Cluster::new(handle, Arc::clone(&mailboxes), node.id(), io.local_addr(), config);
+
         let driver = Self {
             stop_guard: StopGuard {
                 id: node.id(),
@@ -193,7 +216,7 @@ impl<I: Io> Driver<I> {
                 result: None,
             },
             messages: Messages::new(Arc::clone(&shared), mailboxes, node.config()),
-            locks: Locks::new(node.id(), Arc::clone(&shared)),
+            locks: LockCalls::new(node.id(), Arc::clone(&shared)),
             sleepers: BTreeMap::new(),
             last_sleeper: 0,
             check_at: now,
@@ -228,10 +251,10 @@ impl<I: Io> Driver<I> {
         Ok((cluster, driver))
     }
 
-    /// Runs the node until it has left the cluster. Spawn it as a task of its own.
+    /// Runs the node until it has left the cluster. Spawn this as its own task.
     ///
-    /// Cancelling it stops the node at once, without notifying the other members. All calls that wait for the node
-    /// end with an error, and its locks count as lost.
+    /// Dropping the future stops the node immediately, without notifying the other members. All calls that
+    /// are waiting for the node fail, and its locks count as lost.
     pub async fn run(mut self) {
         poll_fn(|cx| self.pass(cx)).await;
     }
@@ -250,35 +273,10 @@ impl<I: Io> Driver<I> {
     /// Runs the next step of a pass. Returns `None` if the pass is not complete.
     fn step(&mut self, cx: &mut Context<'_>) -> Option<Poll<()>> {
         match self.stage {
-            Stage::Begin => {
-                // This comes first: everything that is queued from here on wakes the driver again.
-                self.shared.doorbell.reset(cx.waker());
-                let now = self.io.now();
-                self.entropy.supply(&mut self.node, now);
-                let gap = self
-                    .expected
-                    .is_some_and(|expected| now.saturating_since(expected) > LATE);
-                let bound = if gap { CATCH_UP_BOUND } else { RECEIVE_BOUND };
-                self.more = false;
-                self.flush_budget = FLUSH_BOUND;
-                self.drained = self.retry_receive_at.is_some_and(|at| now < at);
-                self.stage = if self.drained {
-                    Stage::Commands(COMMAND_BOUND)
-                } else {
-                    self.retry_receive_at = None;
-                    Stage::Receive {
-                        received: 0,
-                        bound,
-                        empty_receives: 0,
-                    }
-                };
-            }
-            Stage::Receive {
-                received,
-                bound,
-                empty_receives,
-            } => self.receive(cx, received, bound, empty_receives),
-            Stage::Commands(left) => {
+            Stage::Begin => self.begin_pass(cx),
+            Stage::Receive(progress) => self.receive(cx, progress),
+            Stage::Commands { left } => {
+                // Cancellations and replies must be handled even if no command follows them.
                 if left == COMMAND_BOUND {
                     self.flush();
                 }
@@ -301,73 +299,119 @@ impl<I: Io> Driver<I> {
                 self.stage = Stage::Begin;
             }
         }
+
         self.deliver_events();
-        matches!(self.stage, Stage::Begin).then(|| self.end_pass(cx))
+
+        match self.stage {
+            Stage::Begin => Some(self.end_pass(cx)),
+            _ => None,
+        }
     }
 
+    fn begin_pass(&mut self, cx: &Context<'_>) {
+        // Reset the doorbell first, so that anything queued from here on wakes the driver again.
+        self.shared.doorbell.reset(cx.waker());
+
+        let now = self.io.now();
+        self.entropy.supply(&mut self.node, now);
+        self.more = false;
+        self.flush_budget = FLUSH_BOUND;
+
+        // While receiving is paused, treat the socket as empty so that the timers do not wait for it.
+        self.drained = self.retry_receive_at.is_some_and(|at| now < at);
+        if self.drained {
+            self.stage = Stage::Commands { left: COMMAND_BOUND };
+            return;
+        }
+        self.retry_receive_at = None;
+
+        let is_after_gap = self
+            .expected
+            .is_some_and(|expected| now.saturating_since(expected) > LATE);
+        self.stage = Stage::Receive(Receiving {
+            received: 0,
+            bound: if is_after_gap {
+                CATCH_UP_BOUND
+            } else {
+                RECEIVE_BOUND
+            },
+            empty_receives: 0,
+        });
+    }
+
+    /// Publishes the node's state and schedules the next pass. Returns `Ready` if the driver is done.
     fn end_pass(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let now = self.io.now();
         self.view.publish(&self.node, &self.shared, now);
         self.problem_log.check(&self.node, now);
-        let late = self
+
+        let is_overdue = self
             .leave_deadline
             .is_some_and(|deadline| self.io.now() >= deadline);
-        if late || (self.has_left && !self.more) {
+        if is_overdue || (self.has_left && !self.more) {
+            // Keep an earlier socket error as the result.
             self.stop_guard.result.get_or_insert(Ok(()));
         }
         if self.stop_guard.result.is_some() {
             return Poll::Ready(());
         }
+
         self.sleep(cx);
         Poll::Pending
     }
 
-    /// Receives one batch.
-    fn receive(&mut self, cx: &mut Context<'_>, before: usize, bound: usize, empty_receives: u32) {
+    /// Receives one batch of datagrams.
+    fn receive(&mut self, cx: &mut Context<'_>, mut progress: Receiving) {
         let now = self.io.now();
-        let mut received = before;
-        let (node, shared) = (&mut self.node, &self.shared);
+        let mut datagrams: usize = 0;
         let result = self.io.poll_recv(cx, &mut |from, datagram| {
-            received += 1;
-            // SAFETY (renewal): a leader counts leases from the time at which it receives their renewals. The time
-            // before `poll_recv` could be too early if the process was stopped in between. Then the leader would end
-            // a lease before its holder does.
-            node.handle_datagram(shared.now(), from, datagram);
+            datagrams += 1;
+            // SAFETY (renewal): a leader counts leases from the time at which it receives their renewals. A
+            // time from before `poll_recv` could be too early if the process was stopped in between, and the
+            // leader would then end a lease before its holder does.
+            self.node.handle_datagram(self.shared.now(), from, datagram);
         });
-        self.drained = match result {
+
+        // The call itself counts too. Otherwise, calls without a datagram could go on forever.
+        progress.received += datagrams + 1;
+
+        match result {
             Poll::Pending => {
                 self.receive_failures = 0;
-                true
+                self.drained = true;
             }
             Poll::Ready(Ok(())) => {
                 self.receive_failures = 0;
-                let empty_receives = if received == before { empty_receives + 1 } else { 0 };
-                if empty_receives >= MAX_EMPTY_RECEIVES {
+                if datagrams == 0 {
+                    progress.empty_receives += 1;
+                } else {
+                    progress.empty_receives = 0;
+                }
+
+                self.drained = progress.empty_receives >= MAX_EMPTY_RECEIVES;
+                if self.drained {
                     self.retry_receive_at = Some(now + RECEIVE_RETRY);
                 }
-                self.stage = Stage::Receive {
-                    // Calls without a datagram count too. Otherwise this could continue without end.
-                    received: received + 1,
-                    bound,
-                    empty_receives,
-                };
-                empty_receives >= MAX_EMPTY_RECEIVES
             }
             Poll::Ready(Err(error)) => {
                 self.receive_failures += 1;
+                self.drained = true;
                 self.retry_receive_at = Some(now + RECEIVE_RETRY);
-                if self.receive_failures >= RECEIVE_FAILURES {
+                if self.receive_failures >= MAX_RECEIVE_FAILURES {
                     self.stop_guard.result = Some(Err(DriverError::Socket(Arc::new(error))));
                 }
-                true
             }
-        };
-        if self.drained || received + 1 >= bound {
+        }
+
+        if self.drained || progress.received >= progress.bound {
             self.more |= !self.drained;
-            self.stage = Stage::Commands(COMMAND_BOUND);
+            self.stage = Stage::Commands { left: COMMAND_BOUND };
+        } else {
+            self.stage = Stage::Receive(progress);
         }
     }
 
+    /// Handles the next command, if any. Moves on to the timers unless the pass can take another one.
     fn take_command(&mut self, left: usize) {
         self.stage = Stage::Timers;
         let Some(command) = self.next_command.take().or_else(|| self.commands.try_recv().ok()) else {
@@ -383,7 +427,7 @@ impl<I: Io> Driver<I> {
 
         self.handle_command(self.io.now(), command);
         if left > 1 {
-            self.stage = Stage::Commands(left - 1);
+            self.stage = Stage::Commands { left: left - 1 };
         } else {
             self.more = true;
         }
@@ -406,8 +450,14 @@ impl<I: Io> Driver<I> {
             Command::Lock(command) => self.locks.handle_command(&mut self.node, now, command),
             Command::Sleep(time, slot) => {
                 self.last_sleeper += 1;
-                if slot.set_operation(OpKey::Sleep(now + time, self.last_sleeper)) {
-                    self.sleepers.insert((now + time, self.last_sleeper), slot);
+                let key = SleepKey {
+                    until: now + time,
+                    number: self.last_sleeper,
+                };
+
+                let is_awaited = slot.set_operation(OpKey::Sleep(key));
+                if is_awaited {
+                    self.sleepers.insert(key, slot);
                 }
             }
         }
@@ -416,7 +466,9 @@ impl<I: Io> Driver<I> {
     fn cancel(&mut self, key: OpKey) {
         match key {
             OpKey::Message(id) => self.messages.cancel(&mut self.node, self.io.now(), id),
-            OpKey::Sleep(until, number) => drop(self.sleepers.remove(&(until, number))),
+            OpKey::Sleep(key) => {
+                self.sleepers.remove(&key);
+            }
             OpKey::Lock(id) => self.locks.cancel(&mut self.node, self.io.now(), id),
             OpKey::Renewals(id) => {
                 // If the lock is lost already, there is nothing to stop.
@@ -448,16 +500,19 @@ impl<I: Io> Driver<I> {
         if self.unread {
             return false;
         }
+
         let members = || self.shared.view().members.len();
         self.messages.deliver(&mut self.node, self.io.now(), members)
     }
 
-    /// Lets the node leave when a shutdown has reached its limit, or when its work has ended and no request is open.
+    /// Makes the node leave once a shutdown has reached its limit, or once all work has ended and no request
+    /// is in flight.
     fn start_leaving(&mut self) {
         if self.leave_deadline.is_some() || !self.shared.works.is_finishing() {
             return;
         }
-        // The mailboxes come first, because a handler can start work just before it ends.
+
+        // Check the mailboxes before the work, because a handler can start work just before it ends.
         let has_no_messages = self.messages.mailboxes().is_empty();
         let Some((limit, has_no_work)) = self.shared.works.progress() else {
             return;
@@ -475,52 +530,68 @@ impl<I: Io> Driver<I> {
             return;
         }
 
-        let mut at = limit;
-        if now < limit && has_no_messages && has_no_work {
-            at = self.node.prepare_leave(now);
+        // An idle node can leave before the limit, as soon as it has given notice to the other members.
+        let leave_at = if now < limit && has_no_messages && has_no_work {
+            let prepared_at = self.node.prepare_leave(now);
+            prepared_at.min(limit)
+        } else {
+            limit
+        };
+        self.leave_at = Some(leave_at);
+        if now < leave_at {
+            return;
         }
-        self.leave_at = Some(at.min(limit));
-        if at.min(limit) <= now {
-            if !is_flushed {
-                tracing::warn!(
-                    target: log::MESSAGES, node = %self.node.id(),
-                    "the shutdown has passed its limit, so queued replies and values may not be sent"
-                );
-            }
 
-            self.node.leave(now);
-            // The next pass makes the calls to the witness that may be due now.
-            self.more = true;
-            // The node first waits until its locks are released or their leases end.
-            let max_ttl = self.node.config().max_ttl;
-            self.leave_deadline = Some(now + max_ttl + self.node.config().max_leave_duration() + LEAVE_GRACE);
+        if !is_flushed {
+            tracing::warn!(
+                target: log::MESSAGES, node = %self.node.id(),
+                "the shutdown has passed its limit, so queued replies and values may not be sent"
+            );
         }
+        self.leave_now(now);
     }
 
-    /// Runs due timers if the socket is empty. Otherwise they wait for up to `MAX_TIMER_DELAY`, because the socket may
-    /// contain an answer that a timer depends on.
+    fn leave_now(&mut self, now: Instant) {
+        self.node.leave(now);
+
+        // Leaving may make calls to the witness due, which the next pass starts.
+        self.more = true;
+
+        // The node first waits until its locks are released or their leases expire, which can take `max_ttl`.
+        let config = self.node.config();
+        self.leave_deadline = Some(now + config.max_ttl + config.max_leave_duration() + LEAVE_GRACE);
+    }
+
+    /// Runs the timers that are due.
     fn run_timers(&mut self) {
-        // In this order, a pause between the two readings makes the wall clock seem slow, so no run begins early.
+        // Read the wall clock first. A pause between the two readings then makes it seem slow, so no run
+        // starts early.
         let wall = self.io.wall();
         let now = self.io.now();
         self.node.set_wall(now, wall);
         self.shared.set_wall(now, wall);
+
+        // The socket may contain an answer that a timer depends on, so the node's timers wait up to
+        // `MAX_TIMER_DELAY` for it to drain.
         if let Some(due) = self.node.poll_timeout()
             && due <= now
             && (self.drained || now.saturating_since(due) > MAX_TIMER_DELAY)
         {
             self.node.handle_timeout(now);
         }
+
         self.locks.handle_timeout(now);
         self.messages.handle_timeout(now);
-        while let Some(sleeper) = self
-            .sleepers
-            .first_entry()
-            .filter(|sleeper| sleeper.key().0 <= now)
+        self.wake_sleepers(now);
+        self.check_application(now);
+    }
+
+    fn wake_sleepers(&mut self, now: Instant) {
+        while let Some(sleeper) = self.sleepers.first_entry()
+            && sleeper.key().until <= now
         {
             sleeper.remove().finish(Some(()));
         }
-        self.check_application(now);
     }
 
     /// Runs the watchdog and sums up repeated warnings, if that is due.
@@ -540,7 +611,7 @@ impl<I: Io> Driver<I> {
         }
     }
 
-    /// Returns whether a resolution has finished, so that others can start.
+    /// Drives name resolution. Returns whether a lookup has finished, so that another can start.
     fn resolve(&mut self, cx: &mut Context<'_>) -> bool {
         let io = &self.io;
         self.resolver
@@ -571,8 +642,8 @@ impl<I: Io> Driver<I> {
 
     /// Sends a limited number of batches. Returns whether there may be more to send.
     ///
-    /// Datagrams that the socket does not accept stay in the batch, and all later ones in the node's bounded queues.
-    /// Meanwhile the driver receives and runs timers as usual.
+    /// Datagrams that the socket does not accept stay in the batch, and all later ones stay in the node's
+    /// bounded queues. Meanwhile, the driver keeps receiving and running timers.
     fn send(&mut self, cx: &mut Context<'_>) -> bool {
         for _ in 0..SEND_BOUND {
             let mut is_last = false;
@@ -582,14 +653,17 @@ impl<I: Io> Driver<I> {
                     return false;
                 }
             }
+
             let sent = self.io.poll_send(cx, &mut self.batch);
-            let mut failed = false;
+            let mut has_failed = false;
             while let Some((to, failure)) = self.batch.take_failure() {
                 self.node.handle_transmit_error(self.io.now(), to, failure);
-                failed = true;
+                has_failed = true;
             }
+
+            // The node may react to a failure with new datagrams, so a failure calls for another pass.
             if sent.is_pending() || is_last {
-                return failed;
+                return has_failed;
             }
         }
         true
@@ -599,40 +673,46 @@ impl<I: Io> Driver<I> {
     fn fill_batch(&mut self) -> bool {
         self.batch.clear();
         let now = self.io.now();
+
         while !self.batch.is_full() {
             self.datagram.clear();
             let Some(path) = self.node.poll_transmit(now, &mut self.datagram) else {
                 return true;
             };
+
             #[cfg(feature = "testing")]
             if let Some(filter) = &mut self.filter
                 && !filter.passes(path.remote, &self.datagram)
             {
                 continue;
             }
+
             self.batch.push(path, &self.datagram);
         }
         false
     }
 
+    /// Arranges for the next pass: right away if work remains, or else at the earliest deadline.
     fn sleep(&mut self, cx: &mut Context<'_>) {
         if self.more {
             self.expected = Some(self.io.now());
             cx.waker().wake_by_ref();
             return;
         }
+
         let deadlines = [
             self.node.poll_timeout(),
             self.resolver.poll_timeout(),
             self.view.poll_timeout(),
             self.locks.poll_timeout(),
             self.messages.poll_timeout(),
-            self.sleepers.keys().next().map(|&(until, _)| until),
+            self.sleepers.keys().next().map(|key| key.until),
             Some(self.check_at),
             self.retry_receive_at,
             self.leave_deadline.or(self.leave_at),
         ];
         self.expected = deadlines.into_iter().flatten().min();
+
         if let Some(until) = self.expected
             && self.io.poll_sleep(cx, until).is_ready()
         {
@@ -641,12 +721,12 @@ impl<I: Io> Driver<I> {
     }
 }
 
-/// Ends all waiting calls when it is dropped together with the driver.
+/// Fails all waiting calls when it is dropped along with the driver.
 struct StopGuard {
     id: NodeId,
     shared: Arc<Shared>,
     commands: async_channel::Receiver<Command>,
-    /// Set if the driver ends by itself, and not because it is dropped.
+    /// Set if the driver has stopped on its own, as opposed to being dropped.
     result: Option<Result<(), DriverError>>,
 }
 
@@ -655,8 +735,13 @@ impl Drop for StopGuard {
         self.commands.close();
         let result = self.result.take().unwrap_or(Err(DriverError::Aborted));
         self.shared.stop(result.clone());
-        // Callers keep the queue alive, so its commands are dropped here. This ends the calls that wait for them.
-        while self.commands.try_recv().is_ok() {}
+
+        // Callers keep the queue alive, so drop its commands here. That fails the calls that are waiting for
+        // them.
+        while let Ok(command) = self.commands.try_recv() {
+            drop(command);
+        }
+
         self.shared.warnings.sum_up(Instant::FAR_FUTURE, self.id);
         log::stopped(self.id, &result);
     }

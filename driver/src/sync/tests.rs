@@ -1,10 +1,11 @@
 //! Looks for races by running the whole driver under shuttle. Use `.ci/interleavings` to run these tests.
 //!
-//! Each task is a thread that can be preempted at every mutex, atomic, event and clock reading. The clock advances only
-//! while all threads wait, so a lost wake-up shows as a call that takes time, even if a timer rescues it later.
+//! Each task is a thread that can be preempted at every mutex, atomic, event and clock reading. The clock
+//! advances only while all threads wait, so a lost wake-up shows as a call that takes time, even if a timer
+//! rescues it later.
 //!
-//! The first scenarios each aim at one handover between threads, and are short enough to hit a window of a single step.
-//! The others disturb a whole application. All use only the public API.
+//! The first scenarios each aim at one handover between threads, and are short enough to hit a window of a
+//! single step. The others disturb a whole application. All use only the public API.
 
 mod oracle;
 mod runtime;

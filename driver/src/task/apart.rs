@@ -1,4 +1,4 @@
-//! Runs the node apart from the application, and still ties it to the runtime of that application.
+//! Runs the node on its own thread, while still tying its lifetime to the application's runtime.
 
 use super::Driver;
 use crate::io::Io;
@@ -9,13 +9,14 @@ use quorate_core::Duration;
 use std::pin::pin;
 use std::sync::mpsc;
 
-/// Maximum time for which the shutdown of a runtime waits for the thread of its node.
+/// How long a runtime's shutdown waits for the node's thread at most.
 const STOP_WITHIN: Duration = Duration::from_secs(1);
 
-/// Stops the node when it is dropped, and waits for that. So no guard counts as held after its runtime has shut down.
+/// Stops the node when dropped, and waits until it has stopped. This ensures that no guard counts as held
+/// after its runtime has shut down.
 struct Tie {
     alive: Sender<()>,
-    /// It disconnects when the driver has been dropped.
+    /// Disconnects when the driver has been dropped.
     stopped: mpsc::Receiver<()>,
 }
 
@@ -27,12 +28,12 @@ impl Drop for Tie {
 }
 
 impl<I: Io> Driver<I> {
-    /// Returns two futures: [`run`](Self::run) for a thread of the node's own, and a small task for the runtime of the
-    /// application. Both end when the node has left the cluster.
+    /// Returns two futures: [`run`](Self::run) for the node's own thread, and a small task for the
+    /// application's runtime. Both complete when the node has left the cluster.
     ///
-    /// The watchdog uses the small task to tell whether the application is alive. Once that task has waited 10 s
-    /// for a poll, the node renews no locks until it is polled again. Dropping either future stops the node at
-    /// once.
+    /// The watchdog uses the small task to tell whether the application is alive. Once that task has waited
+    /// 10 s for a poll, the node renews no locks until it is polled again. Dropping either future stops the
+    /// node at once.
     pub fn run_apart(self) -> (impl Future<Output = ()> + Send, impl Future<Output = ()> + Send) {
         let (alive, ended) = async_channel::bounded::<()>(1);
         let (running, stopped) = mpsc::sync_channel(0);

@@ -30,8 +30,9 @@ impl Entropy {
 
     /// Gives the node fresh randomness if that is due.
     ///
-    /// The driver calls this at the start of each pass, so it precedes the handshakes of that pass and needs no timer.
-    /// The first call must not come earlier: until the driver is polled, each move leaves a copy of the node behind.
+    /// The driver calls this at the start of each pass, so it precedes the handshakes of that pass and needs
+    /// no timer. The first call must not come earlier: until the driver is polled, each move leaves a copy of
+    /// the node behind.
     pub(super) fn supply(&mut self, node: &mut Node, now: Instant) {
         let Some(source) = self.source else {
             return;

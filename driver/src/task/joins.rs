@@ -54,13 +54,12 @@ impl PendingJoins {
 
     /// Emits the joins that have waited long enough.
     pub(super) fn handle_timeout(&mut self, now: Instant, mut emit: impl FnMut(ClusterEvent)) {
-        self.by_id.retain(|_, join| {
-            if now < join.deadline {
-                return true;
+        for join in self.by_id.values() {
+            if join.deadline <= now {
+                emit(ClusterEvent::MemberJoined(join.member.clone()));
             }
-            emit(ClusterEvent::MemberJoined(join.member.clone()));
-            false
-        });
+        }
+        self.by_id.retain(|_, join| now < join.deadline);
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {

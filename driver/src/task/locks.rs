@@ -1,4 +1,5 @@
-//! Connects the node's lock events with the handles that wait for them, and maintains the local lease of each holder.
+//! Routes the node's lock events to the handles that are waiting for them, and maintains each holder's local
+//! lease.
 
 use super::Node;
 use crate::locking::{Hold, Lease, log};
@@ -15,21 +16,8 @@ use tracing::Span;
 
 /// The recipient of the node's events for one id.
 enum Entry {
-    Acquire {
-        slot: SlotWriter<Result<Hold, LockError>>,
-        since: Instant,
-        /// Ends with the request, not with the lock.
-        span: Span,
-        is_resumable: bool,
-    },
-    Held {
-        lease: Lease,
-        since: Instant,
-        /// When work under the lock has to stop.
-        stop_at: Instant,
-        /// Whether subscribers were notified that the lock is lost.
-        loss_reported: bool,
-    },
+    Acquire(PendingAcquire),
+    Held(HeldLock),
     List(SlotWriter<Result<LockPage, LockError>>),
     Revoke(SlotWriter<Result<bool, LockError>>),
     Watch(SlotWriter<Result<(), LockError>>),
@@ -39,16 +27,56 @@ enum Entry {
     FinishRun(SlotWriter<bool>),
 }
 
+/// A lock request that has not been granted yet.
+struct PendingAcquire {
+    slot: SlotWriter<Result<Hold, LockError>>,
+    since: Instant,
+    /// Ends with the request, not with the lock.
+    span: Span,
+    is_resumable: bool,
+}
+
+/// A lock that was granted to a handle.
+struct HeldLock {
+    lease: Lease,
+    since: Instant,
+    /// When work under the lock has to stop.
+    stop_at: Instant,
+    /// Whether subscribers have been told that the lock is lost.
+    loss_reported: bool,
+}
+
+impl HeldLock {
+    fn stop_timer(&self) -> StopTimer {
+        StopTimer {
+            at: self.stop_at,
+            id: self.lease.id(),
+        }
+    }
+
+    fn move_stop_timer(&mut self, timers: &mut RisingSet<StopTimer>, to: Instant) {
+        timers.remove(&self.stop_timer());
+        self.stop_at = to;
+        timers.insert(self.stop_timer());
+    }
+}
+
+/// When to wake the tasks that work under a lock, so that they stop before its lease expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct StopTimer {
+    at: Instant,
+    id: LockId,
+}
+
 /// The locks and lock operations of all handles. Dropping it ends all local leases.
-pub(super) struct Locks {
+pub(super) struct LockCalls {
     node_id: NodeId,
     shared: Arc<Shared>,
     /// Operations that the node runs for handles. The node's own limits bound their number.
     entries: RisingMap<LockId, Entry>,
-    /// Callers that wait for the confirmation of a release, each for at most `message_timeout`.
+    /// Callers that are waiting for a release to be confirmed, each for at most `message_timeout`.
     releases: RisingMap<LockId, SlotWriter<bool>>,
-    /// When to wake the tasks that work under each lock.
-    alarms: RisingSet<(Instant, LockId)>,
+    stop_timers: RisingSet<StopTimer>,
     /// The locks that are not renewed because their holders are blocked.
     withheld: BTreeSet<LockId>,
     waits: Histogram,
@@ -57,14 +85,14 @@ pub(super) struct Locks {
     lost: u64,
 }
 
-impl Locks {
+impl LockCalls {
     pub(super) fn new(node_id: NodeId, shared: Arc<Shared>) -> Self {
         Self {
             node_id,
             shared,
             entries: RisingMap::default(),
             releases: RisingMap::default(),
-            alarms: RisingSet::default(),
+            stop_timers: RisingSet::default(),
             withheld: BTreeSet::new(),
             waits: Histogram::default(),
             holds: Histogram::default(),
@@ -72,7 +100,7 @@ impl Locks {
         }
     }
 
-    /// Adds the times of all locks to the counters of the node, and the losses as the holders see them.
+    /// Adds the wait and hold times to the node's statistics, along with the losses as the holders see them.
     pub(super) fn add_to(&self, stats: &mut Stats) {
         stats.lock_waits.clone_from(&self.waits);
         stats.lock_holds.clone_from(&self.holds);
@@ -112,32 +140,39 @@ impl Locks {
         if slot.is_abandoned() {
             return;
         }
+
         let is_resumable = request.is_resumable;
-        match node.lock(now, request) {
-            Ok(id) if slot.set_operation(OpKey::Lock(id)) => {
-                let since = now;
-                self.entries.insert(
-                    id,
-                    Entry::Acquire {
-                        slot,
-                        since,
-                        span,
-                        is_resumable,
-                    },
-                );
-            }
-            Ok(id) => cancel(node, now, id),
+        let id = match node.lock(now, request) {
+            Ok(id) => id,
             Err(error) => {
                 log::lock_refused(self.node_id, &span, &error, Duration::ZERO);
                 slot.finish(Some(Err(error)));
+                return;
             }
+        };
+
+        // The caller may have given up since the check above.
+        let is_awaited = slot.set_operation(OpKey::Lock(id));
+        if !is_awaited {
+            cancel(node, now, id);
+            return;
         }
+
+        let pending = PendingAcquire {
+            slot,
+            since: now,
+            span,
+            is_resumable,
+        };
+        self.entries.insert(id, Entry::Acquire(pending));
     }
 
     fn release(&mut self, node: &mut Node, now: Instant, hold: &Hold, slot: SlotWriter<bool>) {
         let id = self.end_hold(now, hold);
         match node.unlock_and_confirm(now, id) {
-            Ok(()) => drop(self.releases.insert(id, slot)),
+            Ok(()) => {
+                self.releases.insert(id, slot);
+            }
             Err(_) => slot.finish(Some(false)),
         }
     }
@@ -148,7 +183,7 @@ impl Locks {
         }
     }
 
-    /// Ends the local lease of a lock that the node is about to release. Returns the id of the lock.
+    /// Ends the local lease of a lock that the node is about to release. Returns the lock's id.
     fn end_hold(&mut self, now: Instant, hold: &Hold) -> LockId {
         let id = hold.end();
         if let Some(entry) = self.remove(id) {
@@ -157,7 +192,8 @@ impl Locks {
         id
     }
 
-    /// Records a finished run. The holder's lease ends first, because the node releases the lock without asking again.
+    /// Records a finished run. The holder's lease ends first, because the node releases the lock without
+    /// asking again.
     fn finish_run(
         &mut self,
         node: &mut Node,
@@ -168,15 +204,17 @@ impl Locks {
     ) {
         let id = self.end_hold(now, hold);
         match node.finish_run(now, id, run) {
-            Ok(()) => drop(self.entries.insert(id, Entry::FinishRun(slot))),
+            Ok(()) => {
+                self.entries.insert(id, Entry::FinishRun(slot));
+            }
             Err(_) => slot.finish(Some(false)),
         }
     }
 
     /// Changes the ttl of a lock, and shortens its local lease if necessary.
     ///
-    /// The driver has already processed all earlier events of the node. Otherwise an earlier renewal could extend the
-    /// lease again.
+    /// The driver must have processed all of the node's earlier events. Otherwise, an earlier renewal could
+    /// extend the lease again.
     pub(super) fn set_ttl(
         &mut self,
         node: &mut Node,
@@ -185,15 +223,15 @@ impl Locks {
         ttl: Duration,
     ) -> Result<(), LockError> {
         let until = node.set_lock_ttl(now, id, ttl)?;
-        if let Some(Entry::Held { lease, stop_at, .. }) = self.entries.get_mut(&id)
-            && let Some(stop) = lease.set_ttl(now, ttl, until)
+        if let Some(Entry::Held(held)) = self.entries.get_mut(&id)
+            && let Some(stop_at) = held.lease.set_ttl(now, ttl, until)
         {
-            Self::move_alarm(&mut self.alarms, id, stop_at, stop);
+            held.move_stop_timer(&mut self.stop_timers, stop_at);
         }
         Ok(())
     }
 
-    /// Starts a query, unless its caller no longer waits.
+    /// Starts a query, unless its caller has stopped waiting.
     fn query<T>(
         &mut self,
         node: &mut Node,
@@ -205,12 +243,20 @@ impl Locks {
         if slot.is_abandoned() {
             return;
         }
-        match start(node) {
-            Ok(id) if slot.set_operation(OpKey::Lock(id)) => {
-                self.entries.insert(id, entry(slot));
+
+        let id = match start(node) {
+            Ok(id) => id,
+            Err(error) => {
+                slot.finish(Some(Err(error)));
+                return;
             }
-            Ok(id) => cancel(node, now, id),
-            Err(error) => slot.finish(Some(Err(error))),
+        };
+
+        let is_awaited = slot.set_operation(OpKey::Lock(id));
+        if is_awaited {
+            self.entries.insert(id, entry(slot));
+        } else {
+            cancel(node, now, id);
         }
     }
 
@@ -221,17 +267,26 @@ impl Locks {
         key: &LockKey,
         slot: SlotWriter<Result<(), LockError>>,
     ) {
-        match node.watch_lock(now, key) {
-            Ok(id) if slot.set_operation(OpKey::Lock(id)) => {
-                slot.push(Ok(()));
-                self.entries.insert(id, Entry::Watch(slot));
+        let id = match node.watch_lock(now, key) {
+            Ok(id) => id,
+            Err(error) => {
+                slot.finish(Some(Err(error)));
+                return;
             }
-            Ok(id) => cancel(node, now, id),
-            Err(error) => slot.finish(Some(Err(error))),
+        };
+
+        let is_awaited = slot.set_operation(OpKey::Lock(id));
+        if !is_awaited {
+            cancel(node, now, id);
+            return;
         }
+
+        // The first item tells the caller that the watch has started.
+        slot.push(Ok(()));
+        self.entries.insert(id, Entry::Watch(slot));
     }
 
-    /// Removes an entry. If it was a query, the node has room for another one, so waiting calls are woken.
+    /// Removes an entry. If it was a query, wakes the calls that are waiting for room in the node.
     fn remove(&mut self, id: LockId) -> Option<Entry> {
         let entry = self.entries.remove(&id);
         if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::ReadRun(_) | Entry::ListRuns(_)) = entry {
@@ -242,52 +297,47 @@ impl Locks {
 
     /// Releases a lock or cancels an operation that no handle needs any longer.
     pub(super) fn cancel(&mut self, node: &mut Node, now: Instant, id: LockId) {
-        if let Some(entry) = self.remove(id) {
-            if !record_run(node, now, &entry) {
-                cancel(node, now, id);
-            }
-            self.end_lease(now, &entry, LostReason::Expired);
-        }
-    }
-
-    /// Ends the local lease of a lock that the node has lost or released. Notifies the holder, then the subscribers.
-    fn end_lease(&mut self, now: Instant, entry: &Entry, reason: LostReason) {
-        let Entry::Held {
-            lease,
-            since,
-            stop_at,
-            loss_reported,
-        } = entry
-        else {
+        let Some(entry) = self.remove(id) else {
             return;
         };
-        self.alarms.remove(&(*stop_at, lease.id()));
-        let held = now.saturating_since(*since);
-        self.holds.record(held);
-        match lease.end(reason) {
-            Some(reason) if !loss_reported => self.emit_lost(lease, reason, held),
+
+        // Recording a run releases its lock too.
+        let is_released = record_run(node, now, &entry);
+        if !is_released {
+            cancel(node, now, id);
+        }
+        self.end_lease(now, &entry, LostReason::Expired);
+    }
+
+    /// Ends the local lease of a lock that the node has lost or released. Notifies the holder, then the
+    /// subscribers.
+    fn end_lease(&mut self, now: Instant, entry: &Entry, reason: LostReason) {
+        let Entry::Held(held) = entry else {
+            return;
+        };
+        self.stop_timers.remove(&held.stop_timer());
+
+        let held_for = now.saturating_since(held.since);
+        self.holds.record(held_for);
+
+        match held.lease.end(reason) {
+            Some(reason) if !held.loss_reported => self.emit_lost(&held.lease, reason, held_for),
             Some(_) => {}
-            None => log::lock_released(self.node_id, lease, held),
+            None => log::lock_released(self.node_id, &held.lease, held_for),
         }
     }
 
-    fn emit_lost(&mut self, lease: &Lease, reason: LostReason, held: Duration) {
+    fn emit_lost(&mut self, lease: &Lease, reason: LostReason, held_for: Duration) {
         self.lost += 1;
-        log::lock_lost(&self.shared, self.node_id, lease, reason, held);
-        let (key, token) = (lease.key().into(), lease.token());
-        self.emit(ClusterEvent::LockLost { key, token, reason });
+        log::lock_lost(&self.shared, self.node_id, lease, reason, held_for);
+        self.shared.publish(&ClusterEvent::LockLost {
+            key: lease.key().into(),
+            token: lease.token(),
+            reason,
+        });
     }
 
-    fn emit(&self, event: ClusterEvent) {
-        self.shared.publish(&event);
-    }
-
-    fn move_alarm(alarms: &mut RisingSet<(Instant, LockId)>, id: LockId, stop_at: &mut Instant, to: Instant) {
-        alarms.remove(&(*stop_at, id));
-        alarms.insert((to, id));
-        *stop_at = to;
-    }
-
+    /// Passes one of the node's lock events to the call or holder that it concerns.
     pub(super) fn handle(&mut self, node: &mut Node, now: Instant, event: LockEvent) {
         match event {
             LockEvent::Granted {
@@ -296,71 +346,32 @@ impl Locks {
                 token,
                 until,
                 ttl,
-            } => match self.entries.remove(&id) {
-                Some(Entry::Acquire {
-                    slot,
-                    since,
-                    span,
-                    is_resumable,
-                }) => {
-                    let lease = Lease::new(id, key, token, ttl, is_resumable, Arc::clone(&self.shared));
-                    let waited = now.saturating_since(since);
-                    self.waits.record(waited);
-                    log::lock_granted(self.node_id, &span, &lease, waited);
-                    let stop_at = lease.extend(now, until, false);
-                    debug_assert!(stop_at <= until, "work must stop before its lease ends");
-                    self.alarms.insert((stop_at, id));
-                    let hold = Hold::new(lease.clone());
-                    let loss_reported = false;
-                    self.entries.insert(
-                        id,
-                        Entry::Held {
-                            lease,
-                            since: now,
-                            stop_at,
-                            loss_reported,
-                        },
-                    );
-                    // If the caller has dropped its future, dropping the slot releases the lock.
-                    slot.finish(Some(Ok(hold)));
-                }
-                _ => cancel(node, now, id),
-            },
+            } => {
+                let entry = self.entries.remove(&id);
+                let Some(Entry::Acquire(pending)) = entry else {
+                    // Nobody is waiting for this lock any longer.
+                    cancel(node, now, id);
+                    return;
+                };
+
+                let shared = Arc::clone(&self.shared);
+                let lease = Lease::new(id, key, token, ttl, pending.is_resumable, shared);
+                self.on_granted(now, pending, lease, until);
+            }
             LockEvent::Renewed { id, until } => {
-                if let Some(Entry::Held { lease, stop_at, .. }) = self.entries.get_mut(&id) {
-                    let stop = lease.extend(now, until, node.is_lock_at_risk(id));
-                    Self::move_alarm(&mut self.alarms, id, stop_at, stop);
+                if let Some(Entry::Held(held)) = self.entries.get_mut(&id) {
+                    let stop_at = held.lease.extend(now, until, node.is_lock_at_risk(id));
+                    held.move_stop_timer(&mut self.stop_timers, stop_at);
                 }
             }
-            LockEvent::AtRisk { id, until } => {
-                if let Some(Entry::Held { lease, .. }) = self.entries.get(&id) {
-                    lease.set_at_risk();
-                    let (key, token) = (lease.key().into(), lease.token());
-                    let left = until.saturating_since(now);
-                    log::lock_at_risk(&self.shared, self.node_id, lease, left);
-                    self.emit(ClusterEvent::LockAtRisk { key, token, left });
-                }
-            }
+            LockEvent::AtRisk { id, until } => self.on_at_risk(now, id, until),
             LockEvent::Suspended { id } => {
-                if let Some(Entry::Held { lease, .. }) = self.entries.get(&id) {
-                    lease.set_at_risk();
-                    log::lock_suspended(&self.shared, self.node_id, lease);
+                if let Some(Entry::Held(held)) = self.entries.get(&id) {
+                    held.lease.set_at_risk();
+                    log::lock_suspended(&self.shared, self.node_id, &held.lease);
                 }
             }
-            LockEvent::Stop { id, reason, .. } => {
-                if let Some(Entry::Held {
-                    lease,
-                    since,
-                    loss_reported,
-                    ..
-                }) = self.entries.get_mut(&id)
-                    && lease.stop(reason)
-                {
-                    *loss_reported = true;
-                    let (lease, held) = (lease.clone(), now.saturating_since(*since));
-                    self.emit_lost(&lease, reason, held);
-                }
-            }
+            LockEvent::Stop { id, reason, .. } => self.on_stop(now, id, reason),
             LockEvent::Lost { id, reason, .. } => match self.entries.remove(&id) {
                 Some(Entry::FinishRun(slot)) => slot.finish(Some(false)),
                 Some(entry) => {
@@ -369,19 +380,7 @@ impl Locks {
                 }
                 None => {}
             },
-            LockEvent::Failed { id, error } => match self.remove(id) {
-                Some(Entry::Acquire {
-                    slot, since, span, ..
-                }) => {
-                    log::lock_refused(self.node_id, &span, &error, now.saturating_since(since));
-                    slot.finish(Some(Err(error)));
-                }
-                Some(Entry::List(slot)) => slot.finish(Some(Err(error))),
-                Some(Entry::Revoke(slot)) => slot.finish(Some(Err(error))),
-                Some(Entry::ReadRun(slot)) => slot.finish(Some(Err(error))),
-                Some(Entry::ListRuns(slot)) => slot.finish(Some(Err(error))),
-                Some(Entry::Held { .. } | Entry::Watch(_) | Entry::FinishRun(_)) | None => {}
-            },
+            LockEvent::Failed { id, error } => self.on_failed(now, id, error),
             LockEvent::Listed { id, page } => {
                 if let Some(Entry::List(slot)) = self.remove(id) {
                     slot.finish(Some(Ok(page)));
@@ -409,13 +408,85 @@ impl Locks {
             }
             LockEvent::ReleaseConfirmed { id, .. } => self.finish_release(id, true),
             LockEvent::ReleaseUnconfirmed { id } => self.finish_release(id, false),
-            // All other releases were requested by `cancel` or `release`, which have already removed their entries.
+            // All other releases were requested by `cancel` or `release`, which have already removed their
+            // entries.
             LockEvent::Released { id } => {
                 if let Some(Entry::FinishRun(slot)) = self.remove(id) {
                     slot.finish(Some(true));
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Starts the local lease, and hands the lock to the caller that requested it.
+    fn on_granted(&mut self, now: Instant, pending: PendingAcquire, lease: Lease, until: Instant) {
+        let waited = now.saturating_since(pending.since);
+        self.waits.record(waited);
+        log::lock_granted(self.node_id, &pending.span, &lease, waited);
+
+        let stop_at = lease.extend(now, until, false);
+        debug_assert!(stop_at <= until, "work must stop before its lease ends");
+
+        let id = lease.id();
+        let hold = Hold::new(lease.clone());
+        let held = HeldLock {
+            lease,
+            since: now,
+            stop_at,
+            loss_reported: false,
+        };
+        self.stop_timers.insert(held.stop_timer());
+        self.entries.insert(id, Entry::Held(held));
+
+        // If the caller has dropped its future, dropping the slot releases the lock.
+        pending.slot.finish(Some(Ok(hold)));
+    }
+
+    fn on_at_risk(&self, now: Instant, id: LockId, until: Instant) {
+        let Some(Entry::Held(HeldLock { lease, .. })) = self.entries.get(&id) else {
+            return;
+        };
+        lease.set_at_risk();
+
+        let left = until.saturating_since(now);
+        log::lock_at_risk(&self.shared, self.node_id, lease, left);
+        self.shared.publish(&ClusterEvent::LockAtRisk {
+            key: lease.key().into(),
+            token: lease.token(),
+            left,
+        });
+    }
+
+    /// Tells a holder to stop. The entry stays, because the node keeps the lock until it is released or
+    /// expires.
+    fn on_stop(&mut self, now: Instant, id: LockId, reason: LostReason) {
+        let Some(Entry::Held(held)) = self.entries.get_mut(&id) else {
+            return;
+        };
+        let was_held = held.lease.stop(reason);
+        if !was_held {
+            return;
+        }
+
+        held.loss_reported = true;
+        let lease = held.lease.clone();
+        let held_for = now.saturating_since(held.since);
+        self.emit_lost(&lease, reason, held_for);
+    }
+
+    fn on_failed(&mut self, now: Instant, id: LockId, error: LockError) {
+        match self.remove(id) {
+            Some(Entry::Acquire(pending)) => {
+                let waited = now.saturating_since(pending.since);
+                log::lock_refused(self.node_id, &pending.span, &error, waited);
+                pending.slot.finish(Some(Err(error)));
+            }
+            Some(Entry::List(slot)) => slot.finish(Some(Err(error))),
+            Some(Entry::Revoke(slot)) => slot.finish(Some(Err(error))),
+            Some(Entry::ReadRun(slot)) => slot.finish(Some(Err(error))),
+            Some(Entry::ListRuns(slot)) => slot.finish(Some(Err(error))),
+            Some(Entry::Held(_) | Entry::Watch(_) | Entry::FinishRun(_)) | None => {}
         }
     }
 
@@ -441,7 +512,7 @@ impl Locks {
 
         let blocked = self.shared.watchdog.blocked_locks();
         for entry in self.entries.values() {
-            if let Entry::Held { lease, .. } = entry
+            if let Entry::Held(HeldLock { lease, .. }) = entry
                 && blocked.contains(lease.key(), lease.token())
             {
                 ids.insert(lease.id());
@@ -452,26 +523,27 @@ impl Locks {
 
     /// Wakes the tasks whose work has to stop now.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        while let Some((_, id)) = self.alarms.first().filter(|&(at, _)| at <= now) {
-            self.alarms.pop_first();
-            debug_assert!(
-                matches!(self.entries.get(&id), Some(Entry::Held { .. })),
-                "an alarm has no lock"
-            );
-            if let Some(Entry::Held { lease, .. }) = self.entries.get(&id) {
-                lease.wake();
+        while let Some(timer) = self.stop_timers.first()
+            && timer.at <= now
+        {
+            self.stop_timers.pop_first();
+
+            let entry = self.entries.get(&timer.id);
+            debug_assert!(matches!(entry, Some(Entry::Held(_))), "an alarm has no lock");
+            if let Some(Entry::Held(held)) = entry {
+                held.lease.wake();
             }
         }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.alarms.first().map(|(at, _)| at)
+        self.stop_timers.first().map(|timer| timer.at)
     }
 
-    /// Returns the number of entries, awaited releases and alarms.
+    /// Returns the number of entries, awaited releases and stop timers.
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
-        self.entries.len() + self.releases.len() + self.alarms.len()
+        self.entries.len() + self.releases.len() + self.stop_timers.len()
     }
 
     /// Returns the id of the latest operation.
@@ -481,18 +553,21 @@ impl Locks {
     }
 
     #[cfg(test)]
-    pub(super) fn first_alarm(&self) -> Option<Instant> {
-        self.alarms.first().map(|(at, _)| at)
+    pub(super) fn first_stop_timer(&self) -> Option<Instant> {
+        self.stop_timers.first().map(|timer| timer.at)
     }
 }
 
 /// Records the run under a lock that was dropped or lost. Returns whether the node then releases the lock.
 fn record_run(node: &mut Node, now: Instant, entry: &Entry) -> bool {
-    let Entry::Held { lease, .. } = entry else {
+    let Entry::Held(HeldLock { lease, .. }) = entry else {
         return false;
     };
-    let run = lease.close_run();
-    run.is_some_and(|run| node.finish_run(now, lease.id(), &run).is_ok())
+    let Some(run) = lease.close_run() else {
+        return false;
+    };
+
+    node.finish_run(now, lease.id(), &run).is_ok()
 }
 
 /// Releases a lock or cancels an operation. If the node has already removed it, nothing happens.
@@ -500,10 +575,10 @@ fn cancel(node: &mut Node, now: Instant, id: LockId) {
     let _ = node.unlock(now, id);
 }
 
-impl Drop for Locks {
+impl Drop for LockCalls {
     fn drop(&mut self) {
         for entry in self.entries.values() {
-            if let Entry::Held { lease, .. } = entry {
+            if let Entry::Held(HeldLock { lease, .. }) = entry {
                 // Subscribers need no event for this loss, because their streams end with the driver.
                 lease.end(LostReason::Leaving);
             }

@@ -1,4 +1,4 @@
-//! Connects the messages of the node with their callers, and with the mailboxes.
+//! Connects the node's messages to their callers and to the mailboxes.
 
 use super::Node;
 use crate::mailbox::{Addressed, Mailboxes, Output};
@@ -13,16 +13,23 @@ use quorate_core::{
 };
 use std::sync::Arc;
 
-/// Maximum number of messages that are delivered under one lock of the mailboxes, and of such batches in a pass.
+/// Maximum number of messages that are delivered each time the mailboxes are locked.
 const BATCH: usize = 128;
+/// Maximum number of batches in a pass.
 const BATCHES: usize = 8;
 /// Maximum number of outputs that are passed to the node at the end of a pass.
 const OUTPUT_BOUND: usize = BATCH * BATCHES;
 
+/// A caller that is waiting for the outcomes of its message.
+struct PendingSend {
+    kind: MessageKind,
+    slot: SlotWriter<Outcome>,
+}
+
+/// The messages that handles have sent, and those on their way to and from handlers.
 pub(super) struct Messages {
     mailboxes: Arc<Mailboxes>,
-    /// The callers that wait, each with the kind of its message.
-    callers: RisingMap<MessageId, (MessageKind, SlotWriter<Outcome>)>,
+    callers: RisingMap<MessageId, PendingSend>,
     unread: Unread,
     /// When the mailboxes have to be checked. It is read again at the end of each pass.
     timer: Option<Instant>,
@@ -58,11 +65,22 @@ impl Messages {
         if slot.is_abandoned() {
             return;
         }
+
         let kind = message.kind;
-        match node.send(now, to, message) {
-            Ok(id) if slot.set_operation(OpKey::Message(id)) => drop(self.callers.insert(id, (kind, slot))),
-            Ok(id) => node.cancel(now, id),
-            Err(refusal) => slot.finish(Some(Outcome::Refused(refusal.into()))),
+        let id = match node.send(now, to, message) {
+            Ok(id) => id,
+            Err(refusal) => {
+                slot.finish(Some(Outcome::Refused(refusal.into())));
+                return;
+            }
+        };
+
+        // The caller may have given up since the check above.
+        let is_awaited = slot.set_operation(OpKey::Message(id));
+        if is_awaited {
+            self.callers.insert(id, PendingSend { kind, slot });
+        } else {
+            node.cancel(now, id);
         }
     }
 
@@ -75,23 +93,35 @@ impl Messages {
     pub(super) fn handle(&mut self, node: &mut Node, now: Instant, event: Event) {
         match event {
             Event::Departed(id) => match self.callers.get(&id) {
-                Some((MessageKind::Cast, _)) => self.finish(id, Some(Outcome::Departed)),
-                Some((_, slot)) => slot.push(Outcome::Departed),
+                // A cast waits for no answer, so this is its last outcome.
+                Some(PendingSend {
+                    kind: MessageKind::Cast,
+                    ..
+                }) => self.finish(id, Some(Outcome::Departed)),
+                Some(caller) => caller.slot.push(Outcome::Departed),
                 None => {}
             },
             Event::Value { id, value } => match self.callers.remove(&id) {
-                Some((_, slot)) => slot.finish(Some(Outcome::Stream(value, self.unread.open(id)))),
+                // The first value completes the call. Later ones go to the subscription's buffer.
+                Some(caller) => {
+                    let later_values = self.unread.open(id);
+                    caller.slot.finish(Some(Outcome::Stream(value, later_values)));
+                }
                 None => self.add_value(node, now, id, value),
             },
             Event::Outcome { id, from, result } => match self.callers.get(&id) {
-                Some((_, slot)) => slot.push(Outcome::Answer(from, result.map_err(Into::into))),
-                // A mailbox ends each stream with an error.
-                None => self
-                    .unread
-                    .end(id, result.err().unwrap_or(DeliveryError::Dropped).into()),
+                Some(caller) => caller
+                    .slot
+                    .push(Outcome::Answer(from, result.map_err(Into::into))),
+                None => {
+                    // A mailbox ends each stream with an error.
+                    let error = result.err().unwrap_or(DeliveryError::Dropped);
+                    self.unread.end(id, error.into());
+                }
             },
             Event::Finished { id, result } => {
-                self.finish(id, result.err().map(|error| Outcome::Refused(error.into())))
+                let last = result.err().map(|error| Outcome::Refused(error.into()));
+                self.finish(id, last);
             }
             Event::Cancelled(request) => self.mailboxes.cancel(request),
             event => debug_assert!(false, "the driver does not know {event:?}"),
@@ -110,8 +140,8 @@ impl Messages {
     }
 
     fn finish(&mut self, id: MessageId, last: Option<Outcome>) {
-        if let Some((_, slot)) = self.callers.remove(&id) {
-            slot.finish(last);
+        if let Some(caller) = self.callers.remove(&id) {
+            caller.slot.finish(last);
         }
     }
 
@@ -134,7 +164,8 @@ impl Messages {
             match output {
                 Output::Answer(answer) => node.answer(now, to, answer),
                 Output::Value(value) => {
-                    if !node.send_value(now, to, value) {
+                    let is_accepted = node.send_value(now, to, value);
+                    if !is_accepted {
                         self.mailboxes.cancel(to);
                     }
                 }
@@ -146,11 +177,12 @@ impl Messages {
     /// Delivers a limited number of received messages. Returns whether there may be more.
     pub(super) fn deliver(&mut self, node: &mut Node, now: Instant, members: impl Fn() -> usize) -> bool {
         for _ in 0..BATCHES {
-            self.received
-                .extend(std::iter::from_fn(|| node.poll_message(now)).take(BATCH));
+            let batch = std::iter::from_fn(|| node.poll_message(now)).take(BATCH);
+            self.received.extend(batch);
             if self.received.is_empty() {
                 return false;
             }
+
             self.mailboxes.deliver(now, members(), self.received.drain(..));
             self.send_replies(node, now, BATCH);
         }
@@ -167,7 +199,7 @@ impl Messages {
         }
     }
 
-    /// Returns the number of callers that wait, and of subscriptions.
+    /// Returns the number of waiting callers and subscriptions.
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
         self.callers.len() + self.unread.len()

@@ -1,55 +1,62 @@
-//! Counters and present values, for monitoring.
+//! Counters and gauges, for monitoring.
 
 use super::Driver;
 use crate::health::obstacle_of;
 use crate::io::Io;
-use quorate_core::{ConsensusProblem, Instant, LockMode, Stats};
+use quorate_core::{ConsensusProblem, Instant, LockMode, Stats, Status};
 
 /// Maximum number of jobs in the statistics. Each is a time series in a monitoring system.
 const MAX_JOBS: usize = 256;
 
 impl<I: Io> Driver<I> {
-    /// Returns the counters of the node, with the present values that it does not count.
+    /// Returns the node's counters, together with the gauges and the counters that the driver keeps.
     pub(super) fn stats(&self, now: Instant) -> Stats {
         let mut stats = self.node.stats().clone();
-        let status = self.node.status(now);
-        stats.members = (status.members_alive + status.members_suspect) as u64;
-        stats.eligible_present = status.eligible_present as u64;
-        stats.has_quorum = status.has_quorum.into();
-        let wants_locks = status.settings.locks != LockMode::Off && !status.leaving;
-        stats.can_lock = (wants_locks && obstacle_of(&status).is_none()).into();
-        stats.has_standby = status.consensus.has_standby.into();
-        stats.lacks_standby = status.consensus.lacks_standby.into();
-        stats.witness_full = status.consensus.is_witness_full.into();
-        stats.witness_copied = matches!(
-            status.consensus.problem,
-            Some(ConsensusProblem::WitnessCopied { .. })
-        )
-        .into();
-        stats.surplus_voters = status.consensus.surplus_voters as u64;
-        if let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = status.consensus.problem {
-            stats.witness_fails = 1;
-            stats.locks_lost_in = locks_lost_in.map_or(0, |left| left.as_secs());
-        }
-        stats.locks_held = status.consensus.locks.own_held as u64;
-        stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
-        stats.members_unreachable = status.unreachable.len() as u64;
+        set_gauges(&mut stats, &self.node.status(now));
+
         stats.application_blocked = self.shared.watchdog.is_blocked().into();
         self.locks.add_to(&mut stats);
         self.messages.add_to(&mut stats);
         for extension in self.shared.extensions() {
             extension.add_to(&mut stats);
         }
-        let records = self.node.local_runs(MAX_JOBS).into_iter();
+
+        // Report each job's last success in Unix seconds, or 0 if it has none.
+        let records = self.node.local_runs(MAX_JOBS);
         stats.job_successes = records
+            .into_iter()
             .map(|(key, record)| {
                 let time = record.success.map(|success| success.ended.unwrap_or(success.due));
-                (
-                    String::from(&*key),
-                    time.map_or(0, |time| time.as_unix_micros() / 1_000_000),
-                )
+                let seconds = time.map_or(0, |time| time.as_unix_micros() / 1_000_000);
+                (String::from(&*key), seconds)
             })
             .collect();
+
         stats
+    }
+}
+
+/// Fills in the gauges that are derived from the node's status.
+fn set_gauges(stats: &mut Stats, status: &Status) {
+    let group = &status.consensus;
+
+    stats.members = (status.members_alive + status.members_suspect) as u64;
+    stats.members_unreachable = status.unreachable.len() as u64;
+    stats.eligible_present = status.eligible_present as u64;
+    stats.has_quorum = status.has_quorum.into();
+    stats.surplus_voters = group.surplus_voters as u64;
+
+    let wants_locks = status.settings.locks != LockMode::Off && !status.leaving;
+    stats.can_lock = (wants_locks && obstacle_of(status).is_none()).into();
+    stats.locks_held = group.locks.own_held as u64;
+    stats.lock_requests_open = group.locks.own_waiting as u64;
+
+    stats.has_standby = group.has_standby.into();
+    stats.lacks_standby = group.lacks_standby.into();
+    stats.witness_full = group.is_witness_full.into();
+    stats.witness_copied = matches!(group.problem, Some(ConsensusProblem::WitnessCopied { .. })).into();
+    if let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = group.problem {
+        stats.witness_fails = 1;
+        stats.locks_lost_in = locks_lost_in.map_or(0, |left| left.as_secs());
     }
 }

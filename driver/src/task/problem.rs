@@ -1,24 +1,27 @@
-//! Logs why the group cannot decide, and that lock calls wait because of it. Also warns of unreachable seeds.
+//! Logs why the group cannot make decisions, and that lock calls are waiting because of it. Also warns about
+//! unreachable seeds.
 
 use super::Node;
 use crate::health::obstacle_of;
 use crate::log;
 use quorate_core::{ConsensusProblem, Duration, Instant, Status};
 
-/// Time between two checks. Most elections are shorter, and then the log has nothing about them.
+/// Time between two checks. Most elections are shorter than this, and so never appear in the log.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time that a problem lasts before the first warning, and between two warnings.
+/// How long a problem has to last before the first warning.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// Time between two warnings about the same problem.
 const REPEAT: Duration = Duration::from_secs(60);
 
-/// Checks the state of the node once a second. It needs no timer of its own: a node wakes at least this often while a
-/// lock request is open, or while it is alone and has seeds.
+/// Checks the node's state once a second. It needs no timer of its own, because a node wakes at least that
+/// often while a lock request is in flight, or while it is alone and has seeds.
 pub(super) struct ProblemLog {
     check_at: Instant,
     problem: Option<ConsensusProblem>,
-    /// Whether the log has said how long the present grace lasts.
+    /// Whether the length of the current grace period has been logged.
     is_in_grace: bool,
-    /// Whether the group could decide before. Until then, a problem is part of a normal start.
+    /// Whether the group has ever been able to make decisions. Until then, a problem is part of a normal
+    /// start.
     was_able: bool,
     /// When to warn about waiting calls. `None` while the group answers.
     warn_at: Option<Instant>,
@@ -61,11 +64,18 @@ impl ProblemLog {
             return;
         }
         self.check_at = now + INTERVAL;
-        let status = node.status(now);
-        self.check_seeds(&status, now);
 
+        let status = node.status(now);
         let problem = obstacle_of(&status);
-        if problem != self.problem {
+        self.check_seeds(&status, now);
+        self.check_problem(&status, problem.as_ref());
+        self.check_grace(&status);
+        self.check_waiting_calls(&status, problem.as_ref(), now);
+    }
+
+    /// Logs the group's problem if it has changed.
+    fn check_problem(&mut self, status: &Status, problem: Option<&ConsensusProblem>) {
+        if problem != self.problem.as_ref() {
             let is_urgent = match problem {
                 Some(ConsensusProblem::InProgress | ConsensusProblem::Grace) => false,
                 Some(ConsensusProblem::TooFewVoters { .. } | ConsensusProblem::NoQuorum { .. }) => {
@@ -73,9 +83,15 @@ impl ProblemLog {
                 }
                 _ => true,
             };
-            log::problem_changed(status.id, problem.as_ref(), is_urgent);
-            self.problem.clone_from(&problem);
+            log::problem_changed(status.id, problem, is_urgent);
+            self.problem = problem.cloned();
         }
+
+        self.was_able |= status.ready && problem.is_none();
+    }
+
+    /// Logs the start of a grace period.
+    fn check_grace(&mut self, status: &Status) {
         let grace_left = status.consensus.grace_left.filter(|left| !left.is_zero());
         if let Some(left) = grace_left
             && !self.is_in_grace
@@ -83,22 +99,34 @@ impl ProblemLog {
             log::grace_began(status.id, left);
         }
         self.is_in_grace = grace_left.is_some();
-        self.was_able |= status.ready && problem.is_none();
+    }
 
+    /// Warns if lock calls have been waiting for the group for a while.
+    fn check_waiting_calls(&mut self, status: &Status, problem: Option<&ConsensusProblem>, now: Instant) {
         let locks = &status.consensus.locks;
-        // An observer does not know each problem of the group. It only notices that no answer comes.
         let calls = match problem {
-            // The grace is a normal wait, and has its own line.
+            // The grace period is a normal wait, and has its own log line.
             Some(ConsensusProblem::Grace) => 0,
             Some(_) => locks.own_waiting,
+            // An observer does not know about every problem of the group. It only notices that no answer
+            // arrives.
             None => locks.own_unanswered,
         };
         if calls == 0 {
             self.warn_at = None;
-        } else if *self.warn_at.get_or_insert(now + PATIENCE) <= now {
-            self.warn_at = Some(now + REPEAT);
-            let (present, quorum) = (status.eligible_present, status.quorum_size);
-            log::calls_wait(status.id, calls, problem.as_ref(), present, quorum);
+            return;
+        }
+
+        let due = self.warn_at.get_or_insert(now + PATIENCE);
+        if now >= *due {
+            *due = now + REPEAT;
+            log::calls_wait(
+                status.id,
+                calls,
+                problem,
+                status.eligible_present,
+                status.quorum_size,
+            );
         }
     }
 }

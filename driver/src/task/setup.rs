@@ -32,8 +32,8 @@ impl fmt::Debug for Setup {
 impl Setup {
     /// Creates a setup from the settings and a random seed.
     ///
-    /// The node's id, its keys and all other random values come from the seed, so it must be new at every start.
-    /// Outside a simulator, also set [`entropy`](Self::entropy).
+    /// The node's id, its keys and all other random values come from the seed, so it must be new at every
+    /// start. Outside a simulator, also set [`entropy`](Self::entropy).
     pub fn new(config: Config, seed: [u8; 32]) -> Self {
         Self {
             config,
@@ -48,10 +48,12 @@ impl Setup {
         }
     }
 
-    /// Sets a function that fills a buffer with secret random bytes. `prepare` sets the operating system's generator.
+    /// Sets a function that fills a buffer with secret random bytes. `prepare` sets the operating system's
+    /// generator.
     ///
-    /// The driver calls it before the first handshake and then every second, so it must not block. If it fails, the
-    /// node logs a warning and keeps running. Without it, a memory dump opens all traffic recorded since the start.
+    /// The driver calls it before the first handshake and then every second, so it must not block. If it
+    /// fails, the node logs a warning and keeps running. Without it, a memory dump opens all traffic recorded
+    /// since the start.
     #[must_use]
     pub fn entropy(mut self, source: fn(&mut [u8]) -> std::io::Result<()>) -> Self {
         self.entropy = Some(source);
@@ -65,8 +67,10 @@ impl Setup {
         self
     }
 
-    /// Uses this witness. A URL in the setting `locks` then only names the witness, so that nodes with different
-    /// witnesses quarantine each other. Any other value of `locks` is replaced by the URL `custom:`.
+    /// Uses this witness.
+    ///
+    /// A URL in the `locks` setting then merely names the witness, so that nodes with different witnesses
+    /// quarantine each other. Any other value of `locks` is replaced with the URL `custom:`.
     #[must_use]
     pub fn witness(mut self, witness: impl Witness) -> Self {
         if self.config.locks.witness_url().is_none() {
@@ -76,22 +80,29 @@ impl Setup {
         self
     }
 
-    /// Returns the witness that was set, or else opens the witness of the settings. Its URL is then replaced by the
-    /// normal form, which nodes compare, and which has no password.
+    /// Returns the witness that was set, or else opens the one named in the settings. In that case, the URL
+    /// is replaced with its normal form, which nodes compare and which contains no password.
     pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
-        let url = self.config.locks.witness_url();
-        let (None, Some(url), Some(kind)) = (&self.witness, url, url.and_then(WitnessUrl::kind)) else {
+        if self.witness.is_some() {
             return Ok(self.witness.take());
+        }
+        let Some(url) = self.config.locks.witness_url() else {
+            return Ok(None);
         };
-        // In a URL that cannot be read, any part can be a piece of a password.
+        let Some(kind) = url.kind() else {
+            return Ok(None);
+        };
+
+        // Name only the kind in the error, because any part of a malformed URL could belong to a password.
         let refused = |error| ConfigError::one("witness", format_args!("{kind}:.."), error);
         let witness = AnyWitness::open(url.expose()).map_err(refused)?;
+
         self.config.locks = Locks::witness(WitnessUrl::from_name(witness.name()));
         Ok(Some(witness))
     }
 
-    /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists
-    /// only with the feature `simulation`.
+    /// Replaces encryption with a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does.
+    /// Requires the `simulation` feature.
     #[cfg(feature = "simulation")]
     #[must_use]
     pub const fn simulated(mut self) -> Self {
@@ -104,20 +115,22 @@ impl Setup {
         &self.config
     }
 
-    /// Creates the node. Afterwards, this setup has neither the settings nor the cipher.
+    /// Creates the node, which takes the settings and the cipher out of this setup.
     pub(super) fn node(&mut self, now: Instant, wall: WallTime) -> Result<quorate_core::Node, ConfigError> {
         let config = mem::take(&mut self.config);
+
         #[cfg(feature = "simulation")]
         if self.simulated {
             return quorate_core::Node::simulated(config, *self.seed, now, wall);
         }
+
         match self.aead.take() {
             Some(aead) => quorate_core::Node::with_aead(config, *self.seed, now, wall, aead),
             None => quorate_core::Node::new(config, *self.seed, now, wall),
         }
     }
 
-    /// Passes every outgoing datagram through a filter. Exists only with the feature `testing`.
+    /// Passes every outgoing datagram through a filter. Requires the `testing` feature.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn filter(mut self, filter: crate::PacketFilter) -> Self {

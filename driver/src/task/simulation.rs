@@ -5,7 +5,7 @@ use crate::io::Io;
 use crate::journal::Node;
 use std::task::{Context, Poll};
 
-/// Methods for simulators. They exist only with the feature `simulation`.
+/// Methods for simulators. They require the `simulation` feature.
 impl<I: Io> Driver<I> {
     /// Runs the next step of a pass: gives the node one input or one batch of datagrams, or lets it send.
     ///
@@ -31,13 +31,13 @@ impl<I: Io> Driver<I> {
         &mut self.io
     }
 
-    /// Requests that the node leaves, as [`Cluster::shutdown`](crate::Cluster::shutdown) does.
+    /// Asks the node to leave, as [`Cluster::shutdown`](crate::Cluster::shutdown) does.
     pub fn leave(&self) {
         self.shared.leave();
     }
 
-    /// Returns the number of items stored for handles: operations in progress, locks and their alarms, work, messages
-    /// for handlers, replies, runs, endpoints and timers.
+    /// Returns the number of items stored on behalf of handles: operations in progress, locks and their stop
+    /// timers, work, messages for handlers, replies, runs, endpoints and timers.
     pub fn pending(&self) -> usize {
         let of_layers: usize = self.shared.extensions().iter().map(|layer| layer.pending()).sum();
         let of_tasks = self.shared.works.len() + self.messages.mailboxes().len() + self.sleepers.len();

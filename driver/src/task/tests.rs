@@ -101,6 +101,7 @@ impl Io for FakeIo {
     ) -> Poll<io::Result<()>> {
         let mut world = self.world();
         world.receive_calls += 1;
+
         if let Some(kind) = world.receive_error {
             return Poll::Ready(Err(kind.into()));
         }
@@ -108,6 +109,7 @@ impl Io for FakeIo {
             world.now += cost;
             world.inbound.push_back([0xff; 40].to_vec());
         }
+
         let Some(mut datagram) = world.inbound.pop_front() else {
             if world.spurious {
                 return Poll::Ready(Ok(()));
@@ -115,6 +117,7 @@ impl Io for FakeIo {
             world.due_hook = world.hook.take();
             return Poll::Pending;
         };
+
         let stopped = world.stopped;
         world.now += stopped;
         world.read_at = None;
@@ -195,6 +198,7 @@ fn flood_delays_neither_timers_nor_commands() {
     let config = Config::new(PEER).insecure().local();
     let (cluster, mut driver) = Driver::new(Setup::new(config, [7; 32]), io.clone()).unwrap();
     assert!(pass(&mut driver).0.is_pending());
+
     io.world().flood = Some(Duration::from_micros(20));
     let mut latest = Duration::ZERO;
     for _ in 0..2000 {
@@ -203,6 +207,7 @@ fn flood_delays_neither_timers_nor_commands() {
         latest = latest.max(io.now().saturating_since(due));
     }
     assert!(latest < LATE / 2, "timers ran {latest:?} late");
+
     let mut call = pin!(cluster.stats());
     assert!(block_on(poll_once(&mut call)).is_none());
     assert!(pass(&mut driver).0.is_pending());
@@ -236,7 +241,8 @@ fn socket_is_emptied_before_timers_after_gap() {
     assert!(io.world().inbound.is_empty());
 }
 
-/// A leader counts a lease from the time of receipt. An earlier time would be wrong if the process was stopped.
+/// A leader counts a lease from the time of receipt. An earlier time would be wrong if the process was
+/// stopped.
 #[test]
 fn datagrams_are_handled_with_time_of_receipt() {
     let (_cluster, mut driver, io) = node();
@@ -268,7 +274,7 @@ fn driver_stops_when_socket_keeps_failing() {
     io.world().receive_calls = 0;
     let (_, result) = block_on(zip(driver.run(), cluster.closed()));
     assert!(matches!(result, Err(DriverError::Socket(_))));
-    assert_eq!(io.world().receive_calls, RECEIVE_FAILURES as usize);
+    assert_eq!(io.world().receive_calls, MAX_RECEIVE_FAILURES as usize);
     assert!(io.now() >= Instant::from_millis(20 * 498));
 }
 
@@ -279,16 +285,19 @@ fn waiting_calls_end_when_driver_is_dropped() {
     let topic = cluster.byte_topic("t");
     let serving = topic.serve(|bytes, _| async { Ok(bytes) });
     assert!(pass(&mut driver).0.is_pending());
+
     block_on(async {
         let mut status = pin!(cluster.status());
         let mut send = pin!(topic.send(NodeId::from_bytes([1; 16]), &"x".into()));
         assert!(poll_once(&mut status).await.is_none());
         assert!(poll_once(&mut send).await.is_none());
+
         drop(driver);
         assert_eq!(status.await, Err(Closed));
         assert_eq!(send.await, Err(MessageError::Closed));
         assert!(events.next().await.is_none());
         assert!(matches!(serving.await, Err(crate::WorkError::Aborted(_))));
+
         assert!(cluster.events().next().await.is_none());
         assert!(matches!(cluster.closed().await, Err(DriverError::Aborted)));
         assert_eq!(cluster.wait_for_quorum().await, Err(Closed));
@@ -314,7 +323,9 @@ fn shutdown_ends_driver_in_bounded_time() {
 fn node_leaves_when_last_handle_is_dropped() {
     let (cluster, driver, io) = node();
     io.world().jump = true;
-    let (events, topic) = (cluster.events(), cluster.byte_topic("t"));
+    let events = cluster.events();
+    let topic = cluster.byte_topic("t");
+
     drop(cluster);
     drop(events);
     assert!(!driver.shared.works.is_finishing());
@@ -376,11 +387,14 @@ fn call_never_reaches_node_when_cancelled_in_queue() {
 fn handles_and_futures_can_cross_threads() {
     fn sync<T: Send + Sync + 'static>() {}
     fn send<T: Send>(_: T) {}
+
     sync::<Cluster>();
     sync::<crate::Events>();
     sync::<crate::Topic<Bytes, Bytes>>();
+
     let (cluster, driver, _io) = node();
-    let (topic, message) = (cluster.byte_topic("t"), Bytes::new());
+    let topic = cluster.byte_topic("t");
+    let message = Bytes::new();
     send(topic.broadcast(&message));
     send(topic.request_all(&message));
     send(topic.request_each(&message));
@@ -409,8 +423,12 @@ fn debug_output_of_setup_hides_secrets() {
 fn only_slow_subscriber_loses_oldest_events() {
     let (cluster, mut driver, _io) = node();
     assert!(pass(&mut driver).0.is_pending());
-    let (mut slow, mut quick, unused) = (cluster.events(), cluster.events(), cluster.events());
+
+    let mut slow = cluster.events();
+    let mut quick = cluster.events();
+    let unused = cluster.events();
     drop(unused);
+
     let id = |i: u128| NodeId::from_bytes(i.to_be_bytes());
     let event = |i| ClusterEvent::QuarantineEnded { id: id(i) };
     block_on(async {
@@ -421,6 +439,7 @@ fn only_slow_subscriber_loses_oldest_events() {
             assert_eq!(quick.next().await, Some(event(i)));
         }
         assert!(poll_once(quick.next()).await.is_none());
+
         let mut late = cluster.events();
         assert_eq!(slow.next().await, Some(ClusterEvent::Lagged(5000 - 1024)));
         for i in 5000 - 1024..5000 {
@@ -428,6 +447,7 @@ fn only_slow_subscriber_loses_oldest_events() {
         }
         assert!(poll_once(slow.next()).await.is_none());
         assert!(poll_once(late.next()).await.is_none());
+
         drop(driver);
         for events in [&mut slow, &mut quick, &mut late] {
             assert_eq!(events.next().await, None);
@@ -455,7 +475,7 @@ fn driver_pauses_when_socket_brings_no_datagrams() {
     assert!(pass(&mut driver).0.is_pending());
     assert!(io.world().inbound.is_empty());
     io.world().jump = true;
-    for _ in 0..2 * RECEIVE_FAILURES {
+    for _ in 0..2 * MAX_RECEIVE_FAILURES {
         assert!(pass(&mut driver).0.is_pending());
     }
     drop(cluster);
@@ -476,15 +496,18 @@ fn socket_is_closed_before_waiting_calls_end() {
         let (cluster, mut driver, io) = node();
         io.world().jump = true;
         assert!(pass(&mut driver).0.is_pending());
+
         let mut closed = pin!(cluster.closed());
         let refs = Arc::new(RefCounter(io.clone(), AtomicUsize::new(0)));
         let waker = Waker::from(Arc::clone(&refs));
         let mut cx = Context::from_waker(&waker);
+
         // Other events, such as joins, wake it too. Then it waits again, as a task would.
         while closed.as_mut().poll(&mut cx).is_pending() && graceful && !driver.has_left {
             driver.shared.leave();
             assert!(pass(&mut driver).0.is_pending() || driver.has_left);
         }
+
         drop(driver);
         assert_eq!(
             refs.1.load(Ordering::SeqCst),

@@ -5,10 +5,11 @@ use crate::log;
 use crate::shared::{Shared, View};
 use quorate_core::{ClusterEvent, Duration, Instant, Node, NotReady};
 
-/// Minimum time between two copies of the members for readers. Their states change without an event.
+/// Minimum time between two refreshes of the view's members, whose states change without an event.
 const COPY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps the [`View`] of the handles up to date.
+/// Keeps the handles' [`View`] up to date. It caches the values that it has published, and only writes those
+/// that change.
 #[derive(Debug)]
 pub(crate) struct ViewUpdater {
     has_quorum: bool,
@@ -31,7 +32,8 @@ impl ViewUpdater {
         }
     }
 
-    /// Applies an event to the view and then sends it to the subscribers, so that they find the new state there.
+    /// Applies an event to the view, and only then sends it to the subscribers, so that they find the new
+    /// state there.
     pub(crate) fn apply(&mut self, node: &Node, shared: &Shared, now: Instant, event: ClusterEvent) {
         match &event {
             ClusterEvent::MemberJoined(member) | ClusterEvent::MemberUpdated(member) => {
@@ -46,6 +48,7 @@ impl ViewUpdater {
             ClusterEvent::Ready => self.set_readiness(node, shared, now, true),
             _ => {}
         }
+
         self.joins
             .handle_event(now, event, |event| announce(node, shared, &event));
     }
@@ -61,7 +64,13 @@ impl ViewUpdater {
             .handle_timeout(now, |event| announce(node, shared, &event));
         self.set_quorum(shared, node.has_quorum());
         self.set_readiness(node, shared, now, self.ready);
-        if now.saturating_since(self.copied_at) >= COPY_INTERVAL && shared.take_view_read() {
+
+        // Copy the members only if someone has read them since the last copy.
+        if now.saturating_since(self.copied_at) < COPY_INTERVAL {
+            return;
+        }
+        let was_read = shared.take_view_read();
+        if was_read {
             self.copied_at = now;
             shared.update(|view| view.members = node.members().map(|member| (member.id, member)).collect());
         }
@@ -74,22 +83,31 @@ impl ViewUpdater {
         }
     }
 
-    /// Updates all values that readiness depends on at once, so that a waiting call never sees only some of them.
+    /// Updates all values that readiness depends on at once, so that a waiting call never sees only some of
+    /// them.
     fn set_readiness(&mut self, node: &Node, shared: &Shared, now: Instant, ready: bool) {
         let settled = node.is_settled();
-        let alone = ready && shared.view().members.is_empty();
-        let reason = alone.then(|| node.not_ready(now)).flatten();
-        let misconfigured = reason.filter(NotReady::is_lasting);
-        if (self.ready, self.settled, &self.misconfigured) != (ready, settled, &misconfigured) {
-            self.ready = ready;
-            self.settled = settled;
-            self.misconfigured.clone_from(&misconfigured);
-            shared.update(|view| {
-                view.ready = ready;
-                view.settled = settled;
-                view.misconfigured = misconfigured;
-            });
+
+        // Only a node that has finished discovery without finding a member can be misconfigured.
+        let is_alone = ready && shared.view().members.is_empty();
+        let misconfigured = if is_alone {
+            node.not_ready(now).filter(NotReady::is_lasting)
+        } else {
+            None
+        };
+
+        if self.ready == ready && self.settled == settled && self.misconfigured == misconfigured {
+            return;
         }
+
+        self.ready = ready;
+        self.settled = settled;
+        self.misconfigured.clone_from(&misconfigured);
+        shared.update(|view| {
+            view.ready = ready;
+            view.settled = settled;
+            view.misconfigured = misconfigured;
+        });
     }
 }
 

@@ -1,4 +1,4 @@
-//! The open call to the witness.
+//! Makes the node's calls to its witness, one at a time.
 
 use super::Node;
 use quorate_core::{Instant, WitnessAnswer, WitnessCall, WitnessCallId};
@@ -7,14 +7,21 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-type Answer = Pin<Box<dyn Future<Output = WitnessAnswer> + Send>>;
+type WitnessFuture = Pin<Box<dyn Future<Output = WitnessAnswer> + Send>>;
 
-/// Passes the calls of a node to its witness. The node gives up a call that takes too long.
+/// A call to the witness that has not been answered yet.
+struct InFlight {
+    id: WitnessCallId,
+    future: WitnessFuture,
+}
+
+/// Passes a node's calls to its witness. There is no timeout here, because the node itself gives up on a slow
+/// call.
 pub(super) struct WitnessCaller {
     witness: AnyWitness,
-    /// The address that the socket of the node is bound to.
+    /// The address that the node's socket is bound to.
     bound: SocketAddr,
-    open: Option<(WitnessCallId, Answer)>,
+    in_flight: Option<InFlight>,
 }
 
 impl WitnessCaller {
@@ -22,27 +29,33 @@ impl WitnessCaller {
         Self {
             witness,
             bound,
-            open: None,
+            in_flight: None,
         }
     }
 
-    /// Starts the call that the node requests, and passes an answer to the node. Returns whether there was an answer.
+    /// Starts the call that the node requests, and passes an answer to the node. Returns whether there was an
+    /// answer.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Instant, node: &mut Node) -> bool {
+        // A new call replaces the one in flight.
         if let Some((id, call)) = node.poll_witness() {
-            self.open = Some((id, Box::pin(answer(self.witness.clone(), call))));
+            let future = Box::pin(call_witness(self.witness.clone(), call));
+            self.in_flight = Some(InFlight { id, future });
         }
-        let Some((id, future)) = &mut self.open else {
+
+        let Some(InFlight { id, future }) = &mut self.in_flight else {
             return false;
         };
         let Poll::Ready(answer) = future.as_mut().poll(cx) else {
             return false;
         };
-        // Each write follows an answer, so it has the present addresses of this machine.
+
+        // Every write follows an answer, so refreshing the addresses here keeps them current in each write.
         node.set_local_addrs(&reachable_addrs(self.bound, &self.witness));
-        // SAFETY (takeover): the wait for the leases of another group counts from this time. A time from before the
-        // poll could be earlier than the record, if the process was stopped in between.
+
+        // SAFETY (takeover): the wait for another group's leases counts from this time. A time from before
+        // the poll could be earlier than the record, if the process was stopped in between.
         node.handle_witness(now(), *id, answer);
-        self.open = None;
+        self.in_flight = None;
         true
     }
 }
@@ -53,6 +66,7 @@ fn reachable_addrs(bound: SocketAddr, witness: &AnyWitness) -> Vec<SocketAddr> {
     if !bound.ip().is_unspecified() {
         return [bound].into();
     }
+
     #[cfg(feature = "os")]
     let ips = crate::os::local_ips(bound.ip(), witness.server());
     #[cfg(not(feature = "os"))]
@@ -62,7 +76,7 @@ fn reachable_addrs(bound: SocketAddr, witness: &AnyWitness) -> Vec<SocketAddr> {
         .collect()
 }
 
-async fn answer(witness: AnyWitness, call: WitnessCall) -> WitnessAnswer {
+async fn call_witness(witness: AnyWitness, call: WitnessCall) -> WitnessAnswer {
     let result = match call {
         WitnessCall::Read => witness.read().await.map(WitnessAnswer::Read),
         WitnessCall::Check => witness.check().await.map(|()| WitnessAnswer::Checked),

@@ -67,7 +67,8 @@ impl Oracle {
         *state = RequestState::Refused;
     }
 
-    /// Records a pause of the process. A holder can then outlive its lease, and only its token tells it from its successor.
+    /// Records a pause of the process. A holder can then outlive its lease, and only its token tells it from
+    /// its successor.
     pub(super) fn on_pause(&self) {
         self.history().was_paused = true;
     }

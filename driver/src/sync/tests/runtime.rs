@@ -125,8 +125,8 @@ pub(super) fn spawn(future: impl Future + Send + 'static) -> TaskHandle {
     TaskHandle { abort, finished }
 }
 
-/// Gives a future a waker of its own. Shuttle's mutexes use the thread's waker too, so a contended mutex could otherwise
-/// swallow a wake-up, or make up for a lost one.
+/// Gives a future a waker of its own. Shuttle's mutexes use the thread's waker too, so a contended mutex
+/// could otherwise swallow a wake-up, or make up for a lost one.
 async fn poll_only_when_woken<F: Future>(future: F) -> F::Output {
     let signal = Arc::new(Signal {
         is_woken: AtomicBool::new(true),

@@ -45,12 +45,14 @@ fn seeds_from_env() -> Option<RangeInclusive<u64>> {
     }
 }
 
-/// Ends the process at the first panic. The driver catches the panics of handlers, which would hide a failed check.
+/// Ends the process at the first panic. The driver catches the panics of handlers, which would hide a failed
+/// check.
 fn exit_on_panic() {
     panic::set_hook(Box::new(|panic| fail(&thread::current(), SEED.get(), panic)));
 }
 
-/// Ends the process if a run blocks the test's thread. Each run sends its seed to the returned channel when it starts.
+/// Ends the process if a run blocks the test's thread. Each run sends its seed to the returned channel when
+/// it starts.
 fn exit_on_hang() -> Sender<u64> {
     let test = thread::current();
     let (started, seeds) = mpsc::channel();
@@ -77,10 +79,12 @@ fn fail(test: &Thread, seed: u64, reason: impl Display) -> ! {
     process::exit(1);
 }
 
-/// Always runs the thread with the highest priority, and now and then demotes the running thread to the lowest.
+/// Always runs the thread with the highest priority, and now and then demotes the running thread to the
+/// lowest.
 ///
-/// A demoted thread stands still while the others get far, which is what most races need. Shuttle's `PctScheduler` has
-/// the same idea, but its runs depend on the runs before them, and it has no idle thread to advance the clock.
+/// A demoted thread stands still while the others get far, which is what most races need. Shuttle's
+/// `PctScheduler` has the same idea, but its runs depend on the runs before them, and it has no idle thread
+/// to advance the clock.
 struct PriorityScheduler {
     seeds: RangeInclusive<u64>,
     started: Sender<u64>,

@@ -37,7 +37,8 @@ impl TestNode {
         node
     }
 
-    /// Creates one member of a cluster of this size. The other members never start, so its lock queries get no answer.
+    /// Creates one member of a cluster of this size. The other members never start, so its lock queries get
+    /// no answer.
     fn member_of(cluster_size: u8) -> Self {
         Self::start(Self::config(cluster_size))
     }
@@ -156,6 +157,7 @@ fn waiter_acquires_lock_when_holder_releases_it() {
     let mut node = TestNode::new();
     let first = node.acquire("k");
     let cluster = node.cluster.clone();
+
     let mut second = pin!(cluster.lock("k").acquire());
     assert!(poll_now(second.as_mut()).is_none());
     node.advance(Duration::from_secs(40));
@@ -163,12 +165,14 @@ fn waiter_acquires_lock_when_holder_releases_it() {
         poll_now(second.as_mut()).is_none(),
         "the first lock is renewed meanwhile"
     );
+
     let Err(LockError::Held { token, waiting, .. }) = node.run(cluster.lock("k").try_acquire()) else {
         panic!("the lock should be held");
     };
     assert_eq!((token, waiting), (first.token(), 1));
     let waited = node.run(cluster.lock("k").wait(Duration::from_millis(200)).acquire());
     assert_eq!(waited.unwrap_err(), LockError::Timeout);
+
     let lease = first.lease();
     drop(first);
     assert_eq!(
@@ -178,6 +182,7 @@ fn waiter_acquires_lock_when_holder_releases_it() {
     );
     let second = node.run(second).unwrap();
     assert!(second.token() > token);
+
     // The first lease of a waiter is short until its renewal.
     assert_eq!(second.ttl(), TTL);
     assert!(second.remaining() <= Duration::from_secs(3));
@@ -190,19 +195,23 @@ fn first_check_reports_loss_after_pause() {
     let mut node = TestNode::new();
     let mut events = node.cluster.events();
     let guard = node.acquire("k");
+
     let left = guard.remaining();
     node.pause(left - Duration::from_nanos(1));
     assert!(guard.is_held());
+
     node.pause(Duration::from_nanos(1));
     assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     assert_eq!(guard.remaining(), Duration::ZERO);
     assert_eq!(poll_now(pin!(guard.lost())), Some(LostReason::Expired));
+
     node.advance(Duration::from_secs(1));
     assert_eq!(
         guard.check(),
         Err(LockError::Lost(LostReason::Expired)),
         "a lost lock stays lost"
     );
+
     let received = std::iter::from_fn(|| block_on(poll_once(events.next())).flatten());
     let matching = received.filter(|event| matches!(event, ClusterEvent::LockLost { .. }));
     assert_eq!(matching.count(), 1);
@@ -217,13 +226,17 @@ fn first_check_reports_loss_after_pause() {
 fn holder_is_woken_when_lock_is_revoked() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
-    let (token, cluster) = (guard.token(), node.cluster.clone());
+    let token = guard.token();
+    let cluster = node.cluster.clone();
+
     let mut lost = pin!(guard.lost());
     let mut at_risk = pin!(guard.at_risk());
     assert!(poll_now(lost.as_mut()).is_none() && poll_now(at_risk.as_mut()).is_none());
+
     assert_eq!(node.run(cluster.revoke(token)), Ok(true));
     assert_eq!(node.run(lost), LostReason::Revoked);
     assert!(node.run(at_risk) > Duration::ZERO, "until its lease ends");
+
     assert_eq!(node.run(cluster.revoke(token)), Ok(true), "as before");
     let never = node.run(cluster.revoke(token + 1));
     assert_eq!(never, Ok(false), "no lock has this token");
@@ -297,7 +310,7 @@ fn cancelled_acquire_leaves_nothing_at_any_step() {
                 node.io.world().now += Duration::from_millis(1);
                 node.pass();
             }
-            granted |= node.driver.as_ref().unwrap().locks.first_alarm().is_some();
+            granted |= node.driver.as_ref().unwrap().locks.first_stop_timer().is_some();
         }
         node.advance(Duration::from_secs(1));
         assert_eq!(node.rows(), 0, "dropped after {steps} steps");
@@ -348,7 +361,9 @@ fn work_is_dropped_before_lease_ends_without_driver() {
     let dropped = Arc::new(AtomicBool::new(false));
     let mut steps = 0;
     let seen: Arc<Mutex<Option<Lease>>> = Arc::default();
-    let (on_drop, lease_out) = (Dropped(Arc::clone(&dropped)), Arc::clone(&seen));
+    let on_drop = Dropped(Arc::clone(&dropped));
+    let lease_out = Arc::clone(&seen);
+
     let mut work = pin!(cluster.lock("k").run(|lease| async move {
         let _on_drop = on_drop;
         *lease_out.lock().unwrap() = Some(lease);
@@ -362,9 +377,11 @@ fn work_is_dropped_before_lease_ends_without_driver() {
         assert!(poll_now(work.as_mut()).is_none());
         node.advance(Duration::from_millis(5));
     }
+
     // The work continues while the lock is renewed.
     node.advance(TTL * 2);
     assert!(poll_now(work.as_mut()).is_none());
+
     let lease = seen.lock().unwrap().clone().unwrap();
     let left = lease.remaining();
     node.pause(left - left / 20);
@@ -372,6 +389,7 @@ fn work_is_dropped_before_lease_ends_without_driver() {
     assert_eq!(poll_now(work), Some(Err(WorkError::Lost(LostReason::Expired))));
     assert!(dropped.load(Ordering::SeqCst), "the work is dropped");
     assert_eq!(lease.check(), Err(LockError::Lost(LostReason::Expired)));
+
     assert_eq!(node.rows(), 0);
     let cluster = node.cluster.clone();
     assert_eq!(node.run(cluster.stats()).unwrap().locks_lost, 1);
@@ -387,17 +405,19 @@ fn driver_wakes_work_before_lease_ends() {
     }));
     assert!(poll_now(work.as_mut()).is_none());
     node.advance(Duration::from_millis(50));
+
     let wakes = Arc::new(WakeCounter::default());
     let waker = Waker::from(Arc::clone(&wakes));
     assert!(work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     let before = wakes.count();
-    // Only the alarm can wake the task: nothing else has changed.
-    let alarm = node.driver.as_ref().unwrap().locks.first_alarm().unwrap();
+
+    // Only the stop timer can wake the task: nothing else has changed.
+    let stop_at = node.driver.as_ref().unwrap().locks.first_stop_timer().unwrap();
     let now = node.io.now();
-    assert!(alarm > now + TTL / 2 && alarm < now + TTL, "{alarm:?}");
-    node.io.world().now = alarm;
+    assert!(stop_at > now + TTL / 2 && stop_at < now + TTL, "{stop_at:?}");
+    node.io.world().now = stop_at;
     let driver = node.driver.as_mut().unwrap();
-    driver.locks.handle_timeout(alarm);
+    driver.locks.handle_timeout(stop_at);
     assert!(wakes.count() > before);
 }
 
@@ -433,6 +453,7 @@ fn lock_is_released_when_work_ends_or_panics() {
 fn shorter_ttl_applies_before_renewal() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
+
     let mut set = pin!(guard.set_ttl(Duration::from_secs(2)));
     assert!(poll_now(set.as_mut()).is_none());
     node.pass();
@@ -440,10 +461,12 @@ fn shorter_ttl_applies_before_renewal() {
     assert!(guard.remaining() <= Duration::from_secs(2));
     node.advance(Duration::from_secs(10));
     assert!(guard.remaining() > Duration::from_millis(900) && guard.remaining() < Duration::from_secs(2));
+
     assert_eq!(node.run(guard.set_ttl(Duration::from_secs(25))), Ok(()));
     node.advance(Duration::from_secs(3));
     assert!(guard.remaining() > Duration::from_secs(15));
     assert_eq!(guard.ttl(), Duration::from_secs(25));
+
     let too_long = node.run(guard.set_ttl(Duration::from_secs(31)));
     assert_eq!(
         too_long,
@@ -454,6 +477,7 @@ fn shorter_ttl_applies_before_renewal() {
         .into())
     );
     assert!(guard.is_held());
+
     let token = guard.token();
     let cluster = node.cluster.clone();
     assert_eq!(node.run(cluster.revoke(token)), Ok(true));
@@ -468,7 +492,10 @@ fn shorter_ttl_applies_before_renewal() {
 fn equal_or_longer_ttl_does_not_shorten_lease() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
-    let (id, left, now) = (guard.lease().id(), guard.remaining(), node.io.now());
+    let id = guard.lease().id();
+    let left = guard.remaining();
+    let now = node.io.now();
+
     let driver = node.driver.as_mut().unwrap();
     for ttl in [TTL, TTL + Duration::from_secs(1)] {
         driver.locks.set_ttl(&mut driver.node, now, id, ttl).unwrap();
@@ -482,6 +509,7 @@ fn local_lease_never_outlasts_leader_lease() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
     let guard = node.acquire("k");
+
     for secs in [9, 2, 30, 1, 5, 29, 3].into_iter().cycle().take(28) {
         node.run(guard.set_ttl(Duration::from_secs(secs))).unwrap();
         for step in 0..50 {
@@ -489,6 +517,7 @@ fn local_lease_never_outlasts_leader_lease() {
             let mut info = pin!(cluster.lock_info("k"));
             assert!(poll_now(info.as_mut()).is_none());
             node.process_due();
+
             // The time has not advanced since the call.
             let info = poll_now(info).expect("this node is the leader").unwrap();
             let leader = info.holders[0].left.unwrap();
@@ -507,6 +536,7 @@ fn guards_and_calls_fail_when_driver_ends() {
         let mut node = TestNode::new();
         let cluster = node.cluster.clone();
         let guard = node.acquire("k");
+
         let mut waiter = pin!(cluster.lock("k").acquire());
         let mut watch = pin!(async {
             let mut leaders = cluster.elect("e").observe().await.unwrap();
@@ -515,15 +545,18 @@ fn guards_and_calls_fail_when_driver_ends() {
         assert!(poll_now(waiter.as_mut()).is_none() && poll_now(watch.as_mut()).is_none());
         node.process_due();
         assert!(poll_now(watch.as_mut()).is_none());
+
         if graceful {
             let other = node.cluster.clone();
             node.run(other.shutdown());
         } else {
             node.driver = None;
         }
+
         assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
         assert!(matches!(poll_now(waiter), Some(Err(LockError::Closed))));
         assert_eq!(poll_now(watch), Some(()));
+
         assert_eq!(poll_now(pin!(guard.set_ttl(TTL))), Some(Err(LockError::Closed)));
         assert_eq!(
             poll_now(pin!(guard.release())),
@@ -605,14 +638,18 @@ fn local_lease_ends_before_driver_processes_release() {
 fn expired_lease_stays_lost_when_renewal_arrives() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
-    let (before, until) = (node.io.now(), node.io.now() + guard.remaining());
+    let before = node.io.now();
+    let until = before + guard.remaining();
     node.io.world().now = until;
     assert!(!guard.is_held());
+
     // The driver had read its clock just before the lease ended.
-    let (id, later) = (guard.lease().id(), until + TTL);
+    let id = guard.lease().id();
+    let later = until + TTL;
     let driver = node.driver.as_mut().unwrap();
     let renewed = LockEvent::Renewed { id, until: later };
     driver.locks.handle(&mut driver.node, before, renewed);
+
     assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     node.process_due();
     assert_eq!(node.rows(), 0);
@@ -625,20 +662,25 @@ fn subscriber_is_notified_when_lock_is_at_risk() {
     let guard = node.acquire("k");
     let mut at_risk = pin!(guard.at_risk());
     assert!(poll_now(at_risk.as_mut()).is_none());
-    let (id, at) = (guard.lease().id(), node.io.now());
+
+    let id = guard.lease().id();
+    let at = node.io.now();
     let driver = node.driver.as_mut().unwrap();
     let until = at + guard.remaining();
     driver
         .locks
         .handle(&mut driver.node, at, LockEvent::AtRisk { id, until });
     assert_eq!(poll_now(at_risk.as_mut()), Some(guard.remaining()));
+
     let received = std::iter::from_fn(|| block_on(poll_once(events.next())).flatten());
     let matching: Vec<ClusterEvent> = received
         .filter(|event| matches!(event, ClusterEvent::LockAtRisk { .. }))
         .collect();
     let key = "k".into();
-    let (token, left) = (guard.token(), guard.remaining());
+    let token = guard.token();
+    let left = guard.remaining();
     assert_eq!(matching, [ClusterEvent::LockAtRisk { key, token, left }]);
+
     // A later renewal is answered.
     node.advance(TTL / 2);
     assert!(poll_now(pin!(guard.at_risk())).is_none());

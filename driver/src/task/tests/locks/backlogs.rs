@@ -163,7 +163,10 @@ fn cancellations_are_spread_over_several_passes() {
     let mut node = TestNode::new();
     let shared = Arc::clone(&node.driver.as_ref().unwrap().shared);
     for _ in 0..BACKLOG {
-        shared.cancel(OpKey::Sleep(Instant::ZERO, 0));
+        shared.cancel(OpKey::Sleep(SleepKey {
+            until: Instant::ZERO,
+            number: 0,
+        }));
     }
 
     let (_, wakes) = pass(node.driver.as_mut().unwrap());

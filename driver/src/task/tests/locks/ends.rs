@@ -19,13 +19,16 @@ fn work_is_dropped_when_lock_is_lost() {
         let cluster = node.cluster.clone();
         let dropped = Arc::new(AtomicBool::new(false));
         let seen: Arc<Mutex<Option<Lease>>> = Arc::default();
-        let (on_drop, lease_out) = (Dropped(Arc::clone(&dropped)), Arc::clone(&seen));
+        let on_drop = Dropped(Arc::clone(&dropped));
+        let lease_out = Arc::clone(&seen);
+
         let mut work = pin!(cluster.lock("k").run(|lease| async move {
             let _on_drop = on_drop;
             *lease_out.lock().unwrap() = Some(lease);
             std::future::pending::<()>().await;
         }));
         poll_until_locked(&mut node, work.as_mut());
+
         let token = seen.lock().unwrap().clone().unwrap().token();
         let reason = if revoked {
             assert_eq!(node.run(cluster.revoke(token)), Ok(true));
@@ -35,6 +38,7 @@ fn work_is_dropped_when_lock_is_lost() {
             node.driver = None;
             LostReason::Leaving
         };
+
         assert_eq!(poll_now(work), Some(Err(WorkError::Lost(reason))));
         assert!(dropped.load(Ordering::SeqCst));
     }
@@ -72,8 +76,8 @@ fn work_is_dropped_before_lock_is_released() {
         std::future::pending::<()>().await;
     }));
     poll_until_locked(&mut node, work.as_mut());
-    let alarm = node.driver.as_ref().unwrap().locks.first_alarm().unwrap();
-    node.io.world().now = alarm;
+    let stop_at = node.driver.as_ref().unwrap().locks.first_stop_timer().unwrap();
+    node.io.world().now = stop_at;
     assert_eq!(poll_now(work), Some(Err(WorkError::Lost(LostReason::Expired))));
     assert_eq!(*held_on_drop.lock().unwrap(), Some(true));
 }
@@ -125,9 +129,14 @@ fn lock_is_kept_while_work_blocks_its_thread() {
         let node = RefCell::new(TestNode::new());
         let cluster = node.borrow().cluster.clone();
         let mut next = Box::pin(cluster.lock("k").acquire());
-        let (steps, reasons) = (Cell::new(0), Cell::new(None));
+        let steps = Cell::new(0);
+        let reasons = Cell::new(None);
+
         let mut work = Box::pin(cluster.lock("k").run(|lease| {
-            let (node, steps, reasons, next) = (&node, &steps, &reasons, &mut next);
+            let node = &node;
+            let steps = &steps;
+            let reasons = &reasons;
+            let next = &mut next;
             poll_fn(move |_| {
                 steps.set(steps.get() + 1);
                 let mut node = node.borrow_mut();
@@ -135,6 +144,7 @@ fn lock_is_kept_while_work_blocks_its_thread() {
                     // The request already waits when the node begins to leave.
                     assert!(poll_now(next.as_mut()).is_none());
                 }
+
                 let reason = stop_holder(&mut node, revoked.then(|| lease.token()));
                 node.advance(Duration::from_secs(5));
                 assert!(node.driver.is_some(), "the node has not left");
@@ -143,10 +153,12 @@ fn lock_is_kept_while_work_blocks_its_thread() {
                 if revoked {
                     assert!(poll_now(next.as_mut()).is_none());
                 }
+
                 reasons.set(Some(reason));
                 Poll::<()>::Pending
             })
         }));
+
         let done = loop {
             if let Some(done) = poll_now(work.as_mut()) {
                 break done;
@@ -155,6 +167,7 @@ fn lock_is_kept_while_work_blocks_its_thread() {
         };
         assert_eq!(done, Err(WorkError::Lost(reasons.get().unwrap())));
         assert_eq!(steps.get(), 1, "the next step has not started");
+
         drop(work);
         let mut node = node.into_inner();
         node.advance(Duration::from_secs(1));
@@ -209,11 +222,13 @@ fn stats_have_times_of_locks_and_present_values() {
     let cluster = node.cluster.clone();
     let guard = node.acquire("k");
     node.advance(Duration::from_secs(2));
+
     let stats = node.run(cluster.stats()).unwrap();
     // `TestNode::new` has requested and released a lock before.
     assert_eq!((stats.lock_waits.count(), stats.lock_holds.count()), (2, 1));
     assert_eq!((stats.locks_held, stats.lock_requests_open), (1, 0));
     assert_eq!((stats.has_quorum, stats.can_lock), (1, 1));
+
     let before = stats.lock_holds.sum();
     drop(guard);
     node.process_due();
@@ -225,20 +240,25 @@ fn stats_have_times_of_locks_and_present_values() {
 #[test]
 fn lead_begins_again_when_work_finishes_after_lease() {
     let mut node = TestNode::new();
-    let (cluster, io) = (node.cluster.clone(), node.io.clone());
+    let cluster = node.cluster.clone();
+    let io = node.io.clone();
     let tokens = RefCell::new(Vec::new());
+
     let mut lead = pin!(cluster.elect("boss").lead(|lease| {
-        let (io, tokens) = (io.clone(), &tokens);
+        let io = io.clone();
+        let tokens = &tokens;
         async move {
             tokens.borrow_mut().push(lease.token());
             if tokens.borrow().len() > 1 {
                 std::future::pending::<()>().await;
             }
+
             // The first run blocks its thread until the lease has ended.
             let left = lease.remaining();
             io.world().now += left;
         }
     }));
+
     for _ in 0..10 {
         assert!(poll_now(lead.as_mut()).is_none());
         node.advance(Duration::from_millis(500));

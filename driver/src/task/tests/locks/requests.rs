@@ -10,6 +10,7 @@ fn invalid_lock_request_fails_at_once() {
         Err(error) => error,
         other => panic!("{other:?}"),
     };
+
     for (lock, part) in [
         (cluster.lock(""), "0 bytes"),
         (cluster.lock("x".repeat(256)), "256 bytes"),
@@ -68,13 +69,16 @@ fn list_returns_each_lock_once_in_order() {
             node.run(lock.acquire()).unwrap()
         })
         .collect();
+
     let mut pages = cluster.list_locks(LockFilter::new().key("job/*"));
-    let (mut rows, mut count) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut count = 0;
     while let Some(page) = node.run(pages.next()) {
         rows.extend(page.unwrap());
         count += 1;
     }
     assert!(count > 1);
+
     let listed: Vec<_> = rows.iter().map(|row| row.token).collect();
     let held: Vec<_> = guards.iter().map(|guard| Some(guard.token())).collect();
     assert_eq!(listed, held);
@@ -98,19 +102,24 @@ fn watch_returns_lock_state_after_changes() {
     assert!(node.run(cluster.watch_lock("")).is_err());
     let mut watch = node.run(cluster.watch_lock("k")).unwrap();
     assert_eq!(node.run(watch.next()), Some(LockInfo::default()));
+
     let first = node.acquire("k");
     let info = node.run(watch.next()).expect("the node runs");
     assert_eq!(info.holders[0].token, Some(first.token()));
+
     let mut second = pin!(cluster.lock("k").acquire());
     assert!(poll_now(second.as_mut()).is_none());
     let info = node.run(watch.next()).expect("the node runs");
     assert_eq!((info.holders.len(), info.waiters.len()), (1, 1));
+
     let other = node.acquire("other");
     assert!(poll_now(pin!(watch.next())).is_none());
+
     drop(first);
     let second = node.run(second).unwrap();
     let token = |info: LockInfo| info.holders.first()?.token;
     while node.run(watch.next()).and_then(token) != Some(second.token()) {}
+
     drop((second, other, watch));
     node.advance(Duration::from_secs(7));
     assert_eq!(node.driver.as_ref().unwrap().locks.len(), 0);
@@ -135,6 +144,7 @@ fn observers_see_each_leader_with_its_value() {
     let election = cluster.elect("boss");
     let mut leaders = node.run(election.observe()).unwrap();
     assert_eq!(node.run(leaders.next()), Some(None));
+
     let first = node.run(election.clone().value("a:1").campaign()).unwrap();
     let seen = node.run(leaders.next()).flatten().expect("there is a leader");
     assert_eq!(
@@ -143,14 +153,17 @@ fn observers_see_each_leader_with_its_value() {
     );
     assert_eq!(node.run(election.leader()), Ok(Some(seen)));
     assert_eq!(first.value(), "a:1");
+
     let mut second = pin!(election.clone().value("b:2").campaign());
     assert!(poll_now(second.as_mut()).is_none());
     assert_eq!(node.run(first.step_down()), Ok(()));
     let second = node.run(second).unwrap();
     let seen = node.run(leaders.next()).flatten().expect("there is a leader");
     assert_eq!((&*seen.value, seen.token), ("b:2", second.token()));
+
     drop(second);
     assert_eq!(node.run(leaders.next()), Some(None));
+
     // The driver removes the watch of a dropped stream.
     drop(leaders);
     node.advance(Duration::from_secs(7));
@@ -162,6 +175,7 @@ fn observers_see_each_leader_with_its_value() {
 fn cancelled_query_frees_its_slot() {
     let mut node = TestNode::member_of(3);
     let cluster = node.cluster.clone();
+
     for early in [true, false] {
         let mut list = Box::pin(cluster.lock_info("k"));
         let mut revocation = Box::pin(cluster.revoke(7));
@@ -170,10 +184,12 @@ fn cancelled_query_frees_its_slot() {
             node.process_due();
             assert_eq!(node.item_count(), 2);
         }
+
         drop((list, revocation));
         node.process_due();
         assert_eq!(node.item_count(), 0);
     }
+
     // The node has room for as many queries as before.
     let mut open = Vec::new();
     for i in 0..2_000 {
@@ -195,6 +211,7 @@ fn leader_stream_waits_when_node_has_no_room() {
     let election = cluster.elect("boss");
     let mut leaders = node.run(election.observe()).unwrap();
     let watch = node.driver.as_ref().unwrap().locks.newest().unwrap();
+
     let mut lists = Vec::new();
     for _ in 0..1_024 {
         let mut list = Box::pin(cluster.lock_info("k"));
@@ -211,6 +228,7 @@ fn leader_stream_waits_when_node_has_no_room() {
     let mut next = Box::pin(leaders.next());
     let mut polls = 0;
     woken.0.store(true, Ordering::SeqCst);
+
     for turn in 0..200 {
         if woken.0.swap(false, Ordering::SeqCst) {
             polls += 1;
@@ -252,6 +270,7 @@ fn guards_and_futures_can_cross_threads() {
     fn sync<T: Send + Sync + 'static>() {}
     fn sync_stream<T: futures_core::Stream + Send + Sync + Unpin + 'static>() {}
     fn send<T: Send>(_: T) {}
+
     sync::<LockGuard>();
     sync::<Lease>();
     sync::<crate::LockBuilder>();
@@ -259,6 +278,7 @@ fn guards_and_futures_can_cross_threads() {
     sync_stream::<crate::locks::Leaders>();
     sync_stream::<crate::locks::LockPages>();
     sync_stream::<crate::locks::LockWatch>();
+
     let (cluster, _driver, _io) = node();
     send(cluster.lock("k").acquire());
     send(cluster.lock("k").try_acquire());
@@ -357,6 +377,7 @@ fn candidate_campaigns_again_after_temporary_refusal() {
     let mut node = TestNode::alone(TestNode::config(1).max_waiters(100));
     let cluster = node.cluster.clone();
     let guard = node.acquire("boss");
+
     let mut waiters: Vec<_> = (0..100)
         .map(|_| Box::pin(cluster.lock("boss").acquire()))
         .collect();
@@ -366,6 +387,7 @@ fn candidate_campaigns_again_after_temporary_refusal() {
     node.advance(Duration::from_millis(100));
     let refused = node.run(cluster.lock("boss").acquire()).unwrap_err();
     assert_eq!(refused, LockError::TooManyWaiters(100));
+
     let led = &std::cell::Cell::new(0);
     let lead = || {
         cluster
@@ -378,6 +400,7 @@ fn candidate_campaigns_again_after_temporary_refusal() {
             assert!(poll_now(lead.as_mut()).is_none());
             node.advance(Duration::from_millis(700));
         }
+
         let token = guard.token();
         drop((guard, waiters));
         for _ in 0..5 {
@@ -386,6 +409,7 @@ fn candidate_campaigns_again_after_temporary_refusal() {
         }
         assert!(led.get() > token);
     }
+
     let _other = node.run(cluster.semaphore("boss", 3).acquire()).unwrap();
     let refused = node.run(lead());
     assert_eq!(refused, Err(LockError::OtherCapacity(3).into()));
