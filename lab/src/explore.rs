@@ -66,18 +66,23 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
     let mut space = Space::new(config);
     let mut report = Report::default();
     let mut states = Pool::default();
+
     let mut script = Vec::new();
     let initial = match or_panic(|| space.run_script(&mut script)) {
         Ok(initial) => initial,
         Err(violation) => {
-            (report.violation, report.trace) = (Some(violation), script);
+            report.violation = Some(violation);
+            report.trace = script;
             return report;
         }
     };
+
+    // The pool numbers states in the order of their discovery, so it doubles as the breadth-first queue.
     states.intern(initial);
     let mut parents = vec![0_u32];
     let mut steps: Vec<Step> = Vec::new();
-    let (mut index, mut end_of_level) = (0, 1);
+    let mut index = 0;
+    let mut end_of_level = 1;
     while index < states.len() {
         if index == end_of_level {
             end_of_level = states.len();
@@ -94,13 +99,15 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
             report.states = states.len();
             return report;
         }
+
         let state: State = *states.get(index as u32);
         space.steps(&state, &mut steps);
         for &step in &steps {
             match or_panic(|| space.take(&state, step)) {
                 Ok(None) => {}
                 Ok(Some(next)) => {
-                    if states.intern(next) as usize == parents.len() {
+                    let is_new = states.intern(next) as usize == parents.len();
+                    if is_new {
                         parents.push(index as u32);
                     }
                 }
@@ -119,6 +126,7 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
         }
         index += 1;
     }
+
     report.states = states.len();
     report.exhausted = true;
     report
@@ -136,7 +144,9 @@ fn trace(space: &mut Space, states: &Pool<State>, parents: &[u32], mut index: u3
     let mut steps = Vec::new();
     while index != 0 {
         let parent = parents[index as usize];
-        let (before, after) = (*states.get(parent), *states.get(index));
+        let before = *states.get(parent);
+        let after = *states.get(index);
+
         space.steps(&before, &mut steps);
         let step = steps
             .iter()
@@ -144,6 +154,7 @@ fn trace(space: &mut Space, states: &Pool<State>, parents: &[u32], mut index: u3
         trace.extend(step.map(|&step| space.describe(&before, step)));
         index = parent;
     }
+
     trace.reverse();
     trace
 }

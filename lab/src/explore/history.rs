@@ -111,13 +111,16 @@ impl History {
         let Some(group) = replica.group() else {
             return Ok(());
         };
+
         if effects.created {
-            let older_leaderships = self
-                .groups
-                .iter()
-                .filter(|_| replica.rules().has_fixed_seats())
-                .map(|history| history.leaderships.clone())
-                .collect();
+            let older_leaderships = if replica.rules().has_fixed_seats() {
+                self.groups
+                    .iter()
+                    .map(|history| history.leaderships.clone())
+                    .collect()
+            } else {
+                Vec::new()
+            };
             self.groups.push(GroupHistory {
                 group,
                 leaderships: Vec::new(),
@@ -127,6 +130,7 @@ impl History {
                 late_round: None,
             });
         }
+
         let Some(index) = self.groups.iter().position(|history| history.group == group) else {
             return Err(format!(
                 "{} belongs to {}, which was never created",
@@ -134,6 +138,7 @@ impl History {
                 group_name(group)
             ));
         };
+
         let seats = replica.seats().map_or(0, |seats| seats.len());
         let max = replica.rules().seats();
         if seats > max {
@@ -142,11 +147,13 @@ impl History {
                 group_name(group)
             ));
         }
+
         let history = &mut self.groups[index];
         history.record_leadership(replica)?;
         history.record_commit(replica)?;
         history.check_leader_completeness(replica)?;
         self.record_grants(index, &effects.grants)?;
+
         // With a witness, an older group may go on committing entries. It only gives no leases.
         if !replica.rules().has_fixed_seats() {
             return Ok(());
@@ -176,10 +183,10 @@ impl History {
         let created = self.groups.iter().filter(|history| !history.committed.is_empty());
         for younger in created {
             for (older, leaderships) in self.groups.iter().zip(&younger.older_leaderships) {
-                let known = (1..)
+                let mut known = (1..)
                     .zip(&older.committed)
                     .filter_map(|(index, (entry, _))| Some((index, entry.as_ref()?)));
-                let late_entry = known.into_iter().find(|(index, entry)| {
+                let late_entry = known.find(|(index, entry)| {
                     let leadership = leaderships
                         .iter()
                         .find(|leadership| leadership.term == entry.term);
@@ -194,6 +201,7 @@ impl History {
                     ));
                 }
             }
+
             if let Some(older) = younger.late_round {
                 return Err(format!(
                     "{} completed a round that began after the committed Bootstrap of {} was created",
@@ -211,6 +219,7 @@ impl History {
             let token = grant.token;
             let (older, rest) = self.groups.split_at(index);
             let history = &rest[0];
+
             let mut below = older.iter().flat_map(|history| &history.grants);
             let mut above = rest[1..].iter().flat_map(|history| &history.grants);
             if let Some(other) = below
@@ -223,6 +232,7 @@ impl History {
                     other.token
                 ));
             }
+
             let same_token = history.grants.iter().find(|other| other.token == token);
             if let Some(other) =
                 same_token.filter(|other| (other.owner, other.request) != (grant.owner, grant.request))
@@ -234,6 +244,7 @@ impl History {
                     name(grant.owner)
                 ));
             }
+
             let same_request = |other: &&Grant| (other.owner, other.request) == (grant.owner, grant.request);
             if same_token.is_none()
                 && let Some(other) = history.grants.iter().find(same_request)
@@ -245,6 +256,7 @@ impl History {
                     name(grant.owner)
                 ));
             }
+
             if same_token.is_none() {
                 self.groups[index].grants.push(*grant);
             }
@@ -259,13 +271,17 @@ impl GroupHistory {
         let Some(leadership) = replica.leadership() else {
             return Ok(());
         };
-        let (term, leader) = (replica.term(), replica.id());
-        let (last, round) = (replica.last().index, leadership.round());
-        match self
+
+        let term = replica.term();
+        let leader = replica.id();
+        let last = replica.last().index;
+        let round = leadership.round();
+
+        let known = self
             .leaderships
             .iter_mut()
-            .find(|leadership| leadership.term == term)
-        {
+            .find(|leadership| leadership.term == term);
+        match known {
             Some(leadership) if leadership.leader != leader => {
                 return Err(format!(
                     "{} and {} both lead {} in term {term}",
@@ -275,7 +291,8 @@ impl GroupHistory {
                 ));
             }
             Some(leadership) => {
-                (leadership.last, leadership.round) = (leadership.last.max(last), leadership.round.max(round))
+                leadership.last = leadership.last.max(last);
+                leadership.round = leadership.round.max(round);
             }
             None => self.leaderships.push(Leadership {
                 term,
@@ -290,11 +307,13 @@ impl GroupHistory {
     /// Checks that committed entries never change, and are the same in all logs.
     fn record_commit(&mut self, replica: &Replica) -> Result<(), String> {
         let Some(log) = replica.log() else { return Ok(()) };
+
         let commit = replica.commit() as usize;
         while self.committed.len() < commit {
             let entry = log.get(self.committed.len() as Index + 1);
             self.committed.push((entry.cloned(), replica.term()));
         }
+
         for (index, entry) in log.iter().take_while(|&(index, _)| index as usize <= commit) {
             if let (Some(committed), _) = &self.committed[index as usize - 1]
                 && committed != entry
@@ -313,9 +332,13 @@ impl GroupHistory {
 
     /// Checks that a leader has all entries that leaders of earlier terms committed.
     fn check_leader_completeness(&self, replica: &Replica) -> Result<(), String> {
-        let (Some(log), Some(_)) = (replica.log(), replica.leadership()) else {
+        let Some(log) = replica.log() else {
             return Ok(());
         };
+        if replica.leadership().is_none() {
+            return Ok(());
+        }
+
         for (index, (entry, term)) in (1..).zip(&self.committed) {
             let Some(entry) = entry else { continue };
             if *term < replica.term() && index > log.base().index && log.get(index) != Some(entry) {
@@ -354,40 +377,45 @@ pub(super) fn check_pair(a: &Process, b: &Process) -> Result<(), String> {
 
 /// Checks that logs match: if two entries have the same index and term, they and all earlier entries are equal.
 /// Replicas that have applied the same number of entries must have equal state machines.
-fn check_logs(a: &Process, b: &Process) -> Result<(), String> {
-    let same_table = a.locks.table() == b.locks.table();
-    let (a, b) = (a.raft(), b.raft());
-    let (Some(left), Some(right)) = (a.log(), b.log()) else {
+fn check_logs(one: &Process, other: &Process) -> Result<(), String> {
+    let same_table = one.locks.table() == other.locks.table();
+    let left = one.raft();
+    let right = other.raft();
+    let Some(left_log) = left.log() else { return Ok(()) };
+    let Some(right_log) = right.log() else {
         return Ok(());
     };
-    if a.group() != b.group() {
+    if left.group() != right.group() {
         return Ok(());
     }
-    let group = a.group().map_or_else(String::new, group_name);
-    let (raft_ids, last_common) = (
-        (name(a.id()), name(b.id())),
-        left.last().index.min(right.last().index),
-    );
-    let first = left.first_index().max(right.first_index());
+
+    let group = left.group().map_or_else(String::new, group_name);
+    let left_name = name(left.id());
+    let right_name = name(right.id());
+
+    // Walk backwards: once the terms agree at an index, all entries up to it must be equal.
+    let first = left_log.first_index().max(right_log.first_index());
+    let last_common = left_log.last().index.min(right_log.last().index);
     let mut matched = false;
     for index in (first..=last_common).rev() {
-        matched |= left.term(index) == right.term(index);
-        if matched && left.get(index) != right.get(index) {
+        matched |= left_log.term(index) == right_log.term(index);
+        if matched && left_log.get(index) != right_log.get(index) {
             return Err(format!(
                 "entry {index} of {group} is {} in the log of {} and {} in that of {}, though later terms agree",
-                left.get(index).map_or_else(String::new, entry_name),
-                raft_ids.0,
-                right.get(index).map_or_else(String::new, entry_name),
-                raft_ids.1
+                left_log.get(index).map_or_else(String::new, entry_name),
+                left_name,
+                right_log.get(index).map_or_else(String::new, entry_name),
+                right_name
             ));
         }
     }
-    if a.commit() == b.commit() && (a.decisions() != b.decisions() || !same_table) {
+
+    if left.commit() == right.commit() && (left.decisions() != right.decisions() || !same_table) {
         return Err(format!(
             "{} and {} have applied {} entries of {group} each, but their state machines differ",
-            raft_ids.0,
-            raft_ids.1,
-            a.commit()
+            left_name,
+            right_name,
+            left.commit()
         ));
     }
     Ok(())

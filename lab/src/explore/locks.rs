@@ -69,11 +69,14 @@ impl Process {
         let clock = self.holder_clock(now);
         let mut actions = Actions::default();
         self.client.set_leader(clock, Some(leader));
+
         match (action, self.lock) {
             (LockAction::Lock, None) => {
                 let spec = spec(self.locks.limits().max_ttl);
                 self.lock = self.client.acquire(clock, spec, None).ok();
-                if let (Some(lock), true) = (self.lock, self.is_resumable) {
+                if self.is_resumable
+                    && let Some(lock) = self.lock
+                {
                     self.client.make_resumable(lock);
                 }
             }
@@ -84,6 +87,7 @@ impl Process {
             }
             _ => {}
         }
+
         self.client.handle_timeout(clock, &mut actions);
         self.handle_events(&actions.events);
         self.update_leases(now, leader.0, effects);
@@ -131,6 +135,7 @@ impl Process {
             !events.iter().any(refused),
             "a limit blocks the request: {events:?}"
         );
+
         let ended_id = |event: &LockEvent| match *event {
             LockEvent::Failed { id, .. } | LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
                 Some(id)
@@ -153,6 +158,7 @@ impl Process {
             .filter_map(|(_, _, token, until)| Some((token.0, expiry_tick(until)?)))
             .filter(|&(_, until)| until > now)
             .collect();
+
         // A lease stays until its release or its end, whatever the client does with it.
         self.leases.retain(|lease| lease.until > now);
         for (token, until) in held {
@@ -196,6 +202,7 @@ impl Process {
         let Some(leases) = self.locks.leases() else {
             return Ok(());
         };
+
         let group = self.raft().group();
         for lease in holder.leases.iter().filter(|lease| Some(lease.group) == group) {
             // A follower has applied its grant first. This leader can end the lease only after it has applied it too.
@@ -204,6 +211,7 @@ impl Process {
             {
                 continue;
             }
+
             let deadline = leases.deadline(Token(lease.token));
             let last = self.leader_clock(lease.until - 1);
             if deadline.is_none_or(|deadline| deadline <= last) {

@@ -194,7 +194,8 @@ impl Process {
     /// Whether the client may send calls to this leader. It never returns to a leader of an earlier term. Otherwise
     /// it would send the same calls again and again, and the search would not end.
     pub(super) fn may_send_to(&self, leader: &Self) -> bool {
-        let (group, term) = (leader.raft().group(), leader.raft().term());
+        let group = leader.raft().group();
+        let term = leader.raft().term();
         let same_group = self.last_leader.filter(|&(before, _)| group == Some(before));
         leader.leads() && same_group.is_none_or(|(_, before)| before <= term)
     }
@@ -203,6 +204,7 @@ impl Process {
         let clock = self.leader_clock(now);
         let mut actions = Actions::default();
         let mut effects = Effects::default();
+
         match (action, target) {
             (Action::Read(_), Target::Message(Frame::Raft(envelope))) => {
                 // The most permissive observations: each replica with an empty log votes for every bootstrap candidate,
@@ -288,21 +290,25 @@ impl Process {
                     _ => unreachable!("{action:?} has another kind of target"),
                 }),
         }
+
         for envelope in self.catch_up.take_due(&self.locks) {
             self.deliver(now, &envelope, &mut actions, &mut effects);
         }
         self.locks.drive(clock, &mut actions, Replica::flush);
+
         for (to, reply) in std::mem::take(&mut actions.replies) {
-            let grant = granted(&reply).map(|(token, request)| Grant {
-                token,
-                owner: to,
-                request,
-            });
-            effects.grants.extend(grant);
+            if let Some((token, request)) = granted(&reply) {
+                effects.grants.push(Grant {
+                    token,
+                    owner: to,
+                    request,
+                });
+            }
             let group = self.raft().group().expect("only a group replies");
             let envelope = self.envelope(group, to, LockMessage::Reply(reply));
             self.route(now, envelope, &mut actions, &mut effects);
         }
+
         effects.sends.extend(actions.sends.into_iter().map(Frame::Raft));
         effects
     }
@@ -358,6 +364,7 @@ impl Process {
         let Envelope { group, from, .. } = frame.header();
         // A replica joins at most one group, and never leaves it.
         let in_other_group = replica.group().is_some_and(|own_group| own_group != group);
+
         let envelope = match frame {
             Frame::Raft(envelope) => envelope,
             Frame::Lock(envelope) => {
@@ -369,6 +376,7 @@ impl Process {
                 };
             }
         };
+
         match envelope.message {
             Message::BootstrapRequest => return replica.group().is_some() || !replica.is_eligible(),
             Message::BootstrapVote { .. } => {
@@ -380,12 +388,17 @@ impl Process {
             }
             _ => {}
         }
+
         if in_other_group || !replica.is_eligible() {
             return true;
         }
-        let (Some(role), Some(term)) = (replica.role(), envelope.message.term()) else {
+        let Some(role) = replica.role() else {
             return false;
         };
+        let Some(term) = envelope.message.term() else {
+            return false;
+        };
+
         // Terms never fall, and a replica is a candidate or leader at most once in each term.
         let is_old_term = term < replica.term();
         let is_current_term = term == replica.term();
@@ -419,9 +432,11 @@ impl Process {
             // The client does not know the lock of a reply, or already has a local lease of at least this length.
             return !frame.is_call();
         };
+
         if replica.group() != Some(envelope.group) {
             return false;
         }
+
         match &envelope.message {
             Message::RequestVote { .. } | Message::Mandate { .. } => true,
             Message::Append {
@@ -484,6 +499,7 @@ pub(super) fn message_name(frame: &Frame) -> String {
         Frame::Raft(envelope) => envelope,
         Frame::Lock(envelope) => return format!("{:?} ({})", envelope.message, group_name(envelope.group)),
     };
+
     let text = match &envelope.message {
         Message::Append {
             term,

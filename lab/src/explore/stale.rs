@@ -12,15 +12,17 @@ use quorate_core::{GroupId, Instant, RaftId};
 /// Checks a process, and the same process after its election timer has fired.
 pub(super) fn check(process: &Process, now: Tick) -> Result<(), String> {
     check_unchanged(process, now)?;
+
     let mut timed_out = process.clone();
     let pre_campaign = Replica::pre_campaign;
     timed_out
         .locks
         .drive(Instant::ZERO, &mut Actions::default(), pre_campaign);
-    match timed_out.raft().term() == process.raft().term() && timed_out != *process {
-        true => check_unchanged(&timed_out, now),
-        false => Ok(()),
+
+    if timed_out.raft().term() == process.raft().term() && timed_out != *process {
+        check_unchanged(&timed_out, now)?;
     }
+    Ok(())
 }
 
 fn check_unchanged(process: &Process, now: Tick) -> Result<(), String> {
@@ -60,25 +62,17 @@ const fn is_refusal(frame: &Frame) -> bool {
 
 fn stale_messages(replica: &Replica) -> Vec<Envelope> {
     let me = replica.id();
-    let other_replica = RaftId {
-        generation: me.generation + 1,
-        ..me
-    };
-    let (Some(group), Some(seats)) = (replica.group(), replica.seats()) else {
+    let Some((group, seats)) = replica.group().zip(replica.seats()) else {
         // A vote for an earlier attempt.
         let Some((attempt, _)) = replica.candidacy().current() else {
             return Vec::new();
         };
-        let (group, from) = (
-            GroupId {
+        return vec![Envelope {
+            group: GroupId {
                 creator: me,
                 attempt: attempt - 1,
             },
-            RaftId::first(super::process::node(99, 0)),
-        );
-        return vec![Envelope {
-            group,
-            from,
+            from: RaftId::first(super::process::node(99, 0)),
             to: me,
             message: Message::BootstrapVote { floor: 0 },
         }];
@@ -86,16 +80,25 @@ fn stale_messages(replica: &Replica) -> Vec<Envelope> {
     let Some(from) = seats.iter().find(|&seat| seat.node != me.node) else {
         return Vec::new();
     };
+
     let other_group = GroupId {
         attempt: group.attempt + 1,
         ..group
     };
-    let (term, last) = (replica.term(), replica.last());
+    let other_replica = RaftId {
+        generation: me.generation + 1,
+        ..me
+    };
+    let term = replica.term();
+    let last = replica.last();
+
+    // Each header is wrong in one way: its term, its group or its addressee.
     let headers = [
         (group, me, term - 1),
         (other_group, me, term),
         (group, other_replica, term),
     ];
+
     let envelopes = headers.map(|(group, to, term)| {
         harmful_messages(term, last).map(|message| Envelope {
             group,
@@ -109,17 +112,16 @@ fn stale_messages(replica: &Replica) -> Vec<Envelope> {
 
 /// Returns a message of each type that would change a replica with this log, if it were of its term.
 fn harmful_messages(term: Term, own: Position) -> [Message; 10] {
-    let (last, round) = (
-        Position {
-            term: own.term,
-            index: own.index + 1,
-        },
-        Round::MAX,
-    );
+    let last = Position {
+        term: own.term,
+        index: own.index + 1,
+    };
+    let round = Round::MAX;
     let entries = vec![Entry {
         term,
         command: Command::Noop,
     }];
+
     [
         Message::PreVote { term, last },
         // A pre-vote names the term after that of its candidate.

@@ -56,6 +56,19 @@ struct Outcome {
     effects: Effects,
 }
 
+/// The bounded steps that a state may still take.
+struct Allowance {
+    may_bootstrap: bool,
+    may_crash: bool,
+    may_abandon: bool,
+    may_change: bool,
+    may_lock: bool,
+    may_release: bool,
+    may_copy: bool,
+    /// Whether the next seat change must fill a seat or must empty one. `None` if it may do either.
+    is_growing: Option<bool>,
+}
+
 fn sorted(mut messages: Vec<u32>) -> Vec<u32> {
     messages.sort_unstable();
     messages.dedup();
@@ -110,6 +123,7 @@ pub(super) fn rules(config: &Config, host: usize) -> (Rules, LockLimits) {
     } else {
         config.ttl
     });
+
     let rules = Rules {
         cluster_size: config.seats,
         has_names: config.mode == LockMode::Voters,
@@ -117,6 +131,7 @@ pub(super) fn rules(config: &Config, host: usize) -> (Rules, LockLimits) {
         log_limit: config.compact,
         snapshot_piece: 1024,
     };
+
     let limits = LockLimits {
         needs_mandate: config.mode == LockMode::Witness,
         max_ttl,
@@ -172,6 +187,7 @@ impl Space {
         }
         let history = self.histories.intern(history);
         let nothing = self.lists.intern(Vec::new());
+
         let mut hosts = [Host {
             process: UNCHANGED,
             inbox: UNCHANGED,
@@ -183,6 +199,7 @@ impl Space {
                 inbox: nothing,
             };
         }
+
         State { history, hosts }
     }
 
@@ -200,146 +217,191 @@ impl Space {
     /// Lists the steps that are possible next. Some of them may change nothing.
     pub(super) fn steps(&mut self, state: &State, steps: &mut Vec<Step>) {
         steps.clear();
-        let history = self.histories.get(state.history);
-        let (now, counts, script_counts) = (history.now, history.counts, self.script_counts);
-        let Config {
-            ticks,
-            terms,
-            rounds,
-            bootstrap_hosts,
-            candidates,
-            crashers,
-            ..
-        } = self.config;
-        let may_bootstrap = counts.bootstraps - script_counts.bootstraps < self.config.bootstraps;
-        let may_crash = counts.crashes - script_counts.crashes < self.config.crashes;
-        let may_abandon = counts.abandons - script_counts.abandons < self.config.abandons;
-        let may_change = counts.changes - script_counts.changes < self.config.changes;
-        let is_growing = self
-            .config
-            .fills
-            .map(|fills| counts.changes - script_counts.changes < fills);
-        let may_lock = counts.locks - script_counts.locks < self.config.locks;
-        let may_release = counts.releases - script_counts.releases < self.config.releases;
-        let may_copy = counts.copies - script_counts.copies < self.config.copies;
-        let owners = self.config.owners;
-        let wall = self.wall(state);
+        let now = self.histories.get(state.history).now;
+        let allowance = self.allowance(state);
+
         for host in 0..self.hosts() {
-            let effective_messages = match self.config.plain {
-                true => state.hosts[host].inbox,
-                false => self.effective_messages(state.hosts[host], now),
-            };
-            let mut push = |action| steps.push(Step::Action(host, action));
-            for &message in self.lists.get(effective_messages) {
-                push(Action::Read(message));
-            }
-            if may_copy {
-                let calls = self.lists.get(effective_messages).iter().copied();
-                let calls = calls.filter(|&message| self.messages.get(message).is_call());
-                steps.extend(calls.map(|message| Step::Copy(host, message)));
-            }
-            let mut push = |action| steps.push(Step::Action(host, action));
-            let process = self.process(state, host);
-            let replica = process.raft();
-            if self.is_eligible(host) {
-                if replica.group().is_none() {
-                    if may_bootstrap && bootstrap_hosts.contains(&host) {
-                        push(Action::StartBootstrap);
-                    }
-                    if replica.candidacy().current().is_some() {
-                        push(Action::CreateGroup(wall));
-                    }
-                } else {
-                    if replica.term() < terms && candidates.contains(&host) {
-                        push(Action::Campaign);
-                    }
-                    if may_abandon {
-                        push(Action::Abandon);
-                    }
-                }
-            }
-            // In searches about the number of seats, a second group only grants locks.
-            let is_first = |group: GroupId| number_of(group.creator.node) == 0;
-            let is_active = is_growing.is_none() || replica.group().is_some_and(is_first);
-            if let Some(leadership) = replica.leadership().filter(|_| is_active) {
-                if leadership.round() < rounds {
-                    push(Action::Heartbeat);
-                }
-                push(Action::Open);
-                if self.config.upkeep && process.has_due_locks(now) {
-                    push(Action::Due);
-                }
-            }
-            let leads = process.leads();
-            if leads && is_active && may_change {
-                let seats: Vec<RaftId> = replica
-                    .seats()
-                    .into_iter()
-                    .flat_map(|seats| seats.iter())
-                    .collect();
-                let own_id = replica.id();
-                let known = |raft_id| {
-                    replica
-                        .leadership()
-                        .is_some_and(|leadership| leadership.peer(raft_id).is_some())
-                };
-                let new_peers: Vec<RaftId> = (0..self.hosts())
-                    .filter(|&other| self.is_eligible(other))
-                    .map(|other| self.process(state, other).id())
-                    .filter(|&raft_id| raft_id != own_id && !known(raft_id))
-                    .collect();
-                let learners: Vec<RaftId> = self
-                    .process(state, host)
-                    .raft()
-                    .leadership()
-                    .into_iter()
-                    .flat_map(|leadership| leadership.peers())
-                    .map(|(raft_id, _)| raft_id)
-                    .filter(|raft_id| !seats.contains(raft_id))
-                    .collect();
-                let may_fill = |_: &RaftId| is_growing != Some(false);
-                steps.extend(
-                    new_peers
-                        .into_iter()
-                        .filter(may_fill)
-                        .map(|raft_id| Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id)))),
-                );
-                steps.extend(
-                    learners
-                        .into_iter()
-                        .filter(may_fill)
-                        .map(|raft_id| Step::Action(host, Action::Fill(self.raft_ids.intern(raft_id)))),
-                );
-                let others = seats
-                    .into_iter()
-                    .filter(|&raft_id| raft_id != own_id && is_growing != Some(true));
-                steps.extend(
-                    others.map(|raft_id| Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id)))),
-                );
-            }
-            let process = self.process(state, host);
-            let (uses, idle) = (process.uses_locks(), process.lock.is_none());
-            let acts = [
-                (LockAction::Lock, may_lock && idle && owners.contains(&host)),
-                (LockAction::Continue, self.config.upkeep && uses),
-                (LockAction::Release, may_release && !idle),
-            ];
-            let leads = |&other: &usize| process.may_send_to(self.process(state, other));
-            for leader in (0..self.hosts()).filter(leads) {
-                // Without upkeep, a request that arrives too early is never repeated. Such a search would show
-                // nothing.
-                let open = self.config.upkeep || self.process(state, leader).grants();
-                let leader = state.hosts[leader].process;
-                let acts = acts.iter().filter(|&&(_, may)| may && open);
-                steps.extend(acts.map(|&(action, _)| Step::Action(host, Action::Client { leader, action })));
-            }
-            if may_crash && crashers.contains(&host) && self.is_eligible(host) {
+            self.message_steps(state, host, &allowance, steps);
+            self.group_steps(state, host, &allowance, steps);
+            self.leader_steps(state, host, &allowance, steps);
+            self.client_steps(state, host, &allowance, steps);
+            if allowance.may_crash && self.config.crashers.contains(&host) && self.is_eligible(host) {
                 steps.push(Step::Crash(host));
             }
         }
+
         self.witness_steps(state, steps);
-        if now < ticks + self.grace_ticks {
+        if now < self.config.ticks + self.grace_ticks {
             steps.push(Step::Tick);
+        }
+    }
+
+    /// Compares the steps taken so far with the config's bounds. The script's steps do not count.
+    fn allowance(&self, state: &State) -> Allowance {
+        let counts = self.histories.get(state.history).counts;
+        let script = self.script_counts;
+        let config = &self.config;
+        let changes = counts.changes - script.changes;
+
+        Allowance {
+            may_bootstrap: counts.bootstraps - script.bootstraps < config.bootstraps,
+            may_crash: counts.crashes - script.crashes < config.crashes,
+            may_abandon: counts.abandons - script.abandons < config.abandons,
+            may_change: changes < config.changes,
+            may_lock: counts.locks - script.locks < config.locks,
+            may_release: counts.releases - script.releases < config.releases,
+            may_copy: counts.copies - script.copies < config.copies,
+            is_growing: config.fills.map(|fills| changes < fills),
+        }
+    }
+
+    /// Adds the steps in which a host reads a message.
+    fn message_steps(&mut self, state: &State, host: usize, allowance: &Allowance, steps: &mut Vec<Step>) {
+        let now = self.histories.get(state.history).now;
+        let readable = if self.config.plain {
+            state.hosts[host].inbox
+        } else {
+            self.effective_messages(state.hosts[host], now)
+        };
+        let readable = self.lists.get(readable);
+
+        for &message in readable {
+            steps.push(Step::Action(host, Action::Read(message)));
+        }
+
+        if allowance.may_copy {
+            for &message in readable {
+                if self.messages.get(message).is_call() {
+                    steps.push(Step::Copy(host, message));
+                }
+            }
+        }
+    }
+
+    /// Adds the steps in which a host bootstraps a group, campaigns in it or abandons it.
+    fn group_steps(&self, state: &State, host: usize, allowance: &Allowance, steps: &mut Vec<Step>) {
+        if !self.is_eligible(host) {
+            return;
+        }
+
+        let replica = self.process(state, host).raft();
+        if replica.group().is_none() {
+            if allowance.may_bootstrap && self.config.bootstrap_hosts.contains(&host) {
+                steps.push(Step::Action(host, Action::StartBootstrap));
+            }
+            if replica.candidacy().current().is_some() {
+                steps.push(Step::Action(host, Action::CreateGroup(self.wall(state))));
+            }
+        } else {
+            if replica.term() < self.config.terms && self.config.candidates.contains(&host) {
+                steps.push(Step::Action(host, Action::Campaign));
+            }
+            if allowance.may_abandon {
+                steps.push(Step::Action(host, Action::Abandon));
+            }
+        }
+    }
+
+    /// Adds the steps that only a leader can take.
+    fn leader_steps(&mut self, state: &State, host: usize, allowance: &Allowance, steps: &mut Vec<Step>) {
+        let now = self.histories.get(state.history).now;
+        let process = self.process(state, host);
+        let replica = process.raft();
+
+        // In searches about the number of seats, a second group only grants locks.
+        let is_first = |group: GroupId| number_of(group.creator.node) == 0;
+        if allowance.is_growing.is_some() && !replica.group().is_some_and(is_first) {
+            return;
+        }
+
+        if let Some(leadership) = replica.leadership() {
+            if leadership.round() < self.config.rounds {
+                steps.push(Step::Action(host, Action::Heartbeat));
+            }
+            steps.push(Step::Action(host, Action::Open));
+            if self.config.upkeep && process.has_due_locks(now) {
+                steps.push(Step::Action(host, Action::Due));
+            }
+        }
+
+        if process.leads() && allowance.may_change {
+            self.seat_steps(state, host, allowance, steps);
+        }
+    }
+
+    /// Adds the steps in which a leader adds a learner, fills a seat or empties one.
+    fn seat_steps(&mut self, state: &State, host: usize, allowance: &Allowance, steps: &mut Vec<Step>) {
+        let replica = self.process(state, host).raft();
+        let own_id = replica.id();
+        let seats: Vec<RaftId> = replica
+            .seats()
+            .into_iter()
+            .flat_map(|seats| seats.iter())
+            .collect();
+
+        let known = |raft_id| {
+            replica
+                .leadership()
+                .is_some_and(|leadership| leadership.peer(raft_id).is_some())
+        };
+        let new_peers: Vec<RaftId> = (0..self.hosts())
+            .filter(|&other| self.is_eligible(other))
+            .map(|other| self.process(state, other).id())
+            .filter(|&raft_id| raft_id != own_id && !known(raft_id))
+            .collect();
+        let learners: Vec<RaftId> = replica
+            .leadership()
+            .into_iter()
+            .flat_map(|leadership| leadership.peers())
+            .map(|(raft_id, _)| raft_id)
+            .filter(|raft_id| !seats.contains(raft_id))
+            .collect();
+
+        if allowance.is_growing != Some(false) {
+            for raft_id in new_peers {
+                steps.push(Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id))));
+            }
+            for raft_id in learners {
+                steps.push(Step::Action(host, Action::Fill(self.raft_ids.intern(raft_id))));
+            }
+        }
+
+        if allowance.is_growing != Some(true) {
+            for raft_id in seats {
+                if raft_id != own_id {
+                    steps.push(Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id))));
+                }
+            }
+        }
+    }
+
+    /// Adds the steps in which a host's lock client calls a leader.
+    fn client_steps(&self, state: &State, host: usize, allowance: &Allowance, steps: &mut Vec<Step>) {
+        let process = self.process(state, host);
+        let is_idle = process.lock.is_none();
+        let is_owner = self.config.owners.contains(&host);
+        let actions = [
+            (LockAction::Lock, allowance.may_lock && is_idle && is_owner),
+            (LockAction::Continue, self.config.upkeep && process.uses_locks()),
+            (LockAction::Release, allowance.may_release && !is_idle),
+        ];
+
+        for other in 0..self.hosts() {
+            if !process.may_send_to(self.process(state, other)) {
+                continue;
+            }
+            // Without upkeep, a request that arrives too early is never retried, so the search would show
+            // nothing.
+            if !self.config.upkeep && !self.process(state, other).grants() {
+                continue;
+            }
+
+            let leader = state.hosts[other].process;
+            for (action, is_possible) in actions {
+                if is_possible {
+                    steps.push(Step::Action(host, Action::Client { leader, action }));
+                }
+            }
         }
     }
 
@@ -348,86 +410,118 @@ impl Space {
     /// # Errors
     /// A description of the violated rule.
     pub(super) fn take(&mut self, state: &State, step: Step) -> Result<Option<State>, String> {
-        let mut next = *state;
-        match step {
-            Step::Action(..) | Step::Copy(..) => {
-                let (host, action) = match step {
-                    Step::Copy(host, message) => (host, Action::Read(message)),
-                    Step::Action(host, action) => (host, action),
-                    Step::Crash(_) | Step::Land(_) | Step::Delete | Step::Tick => return Ok(None),
-                };
-                let now = self.histories.get(state.history).now;
-                let number = self.perform(state.hosts[host].process, action, now);
-                if number == UNCHANGED {
-                    return Ok(None);
-                }
-                let outcome = &self.outcomes[number as usize];
-                let replica = &self.processes.get(outcome.process).raft();
-                if replica.term() > self.config.terms || replica.last().index > self.config.log {
-                    return Ok(None);
-                }
-                next.hosts[host].process = outcome.process;
-                next.history = self.record(state.history, number, action)?;
-                match step {
-                    Step::Action(_, Action::Read(message)) => {
-                        self.consume(&mut next.hosts[host].inbox, message);
-                    }
-                    Step::Copy(..) => {
-                        let mut history = self.histories.get(next.history).clone();
-                        history.counts.copies += 1;
-                        next.history = self.histories.intern(history);
-                    }
-                    _ => {}
-                }
-                let sends = self.outcomes[number as usize].sends;
-                if sends == NO_MESSAGES {
-                    // Only the changed process can drop more messages. Visiting the other inboxes would cost time.
-                    next.hosts[host].inbox = self.receive(next.hosts[host], NO_MESSAGES);
-                } else {
-                    self.send(&mut next, sends);
-                }
-                if matches!(action, Action::StartBootstrap | Action::Abandon) {
-                    self.repeat_bootstrap_requests(&mut next);
-                }
-            }
-            Step::Crash(host) => {
-                let mut history = self.histories.get(state.history).clone();
-                let mut number = history.started;
-                history.started += 1;
-                history.counts.crashes += 1;
-                if self.config.same_identity {
-                    number = number_of(self.process(state, host).id().node);
-                } else {
-                    next.hosts[host].inbox = self.lists.intern(Vec::new());
-                }
-                let process = Process::new(&self.config, number, host);
-                next.hosts[host].process = self.processes.intern(process);
-                next.history = self.histories.intern(history);
-                self.repeat_bootstrap_requests(&mut next);
-            }
-            Step::Land(_) | Step::Delete => next.history = self.change_witness(state.history, step),
-            Step::Tick => {
-                let mut history = self.histories.get(state.history).clone();
-                history.now += 1;
-                let tick = history.now;
-                next.history = self.histories.intern(history);
-                for host in 0..self.hosts() {
-                    let number = self.perform(state.hosts[host].process, Action::Wake(tick), tick);
-                    if number != UNCHANGED {
-                        next.hosts[host].process = self.outcomes[number as usize].process;
-                    }
-                }
-                self.send(&mut next, NO_MESSAGES);
-            }
-        }
+        let next = match step {
+            Step::Action(host, action) => self.after_action(state, step, host, action)?,
+            Step::Copy(host, message) => self.after_action(state, step, host, Action::Read(message))?,
+            Step::Crash(host) => Some(self.after_crash(state, host)),
+            Step::Land(_) | Step::Delete => Some(State {
+                history: self.change_witness(state.history, step),
+                hosts: state.hosts,
+            }),
+            Step::Tick => Some(self.after_tick(state)),
+        };
+        let Some(mut next) = next else {
+            return Ok(None);
+        };
+
         if !self.config.plain {
             self.echo(state, &mut next);
         }
         if next == *state {
             return Ok(None);
         }
+
         self.check(state, &next)?;
         Ok(Some(next))
+    }
+
+    /// Returns the state after a host has performed the action of `step`, or `None` if the action changes
+    /// nothing or exceeds the bounds.
+    fn after_action(
+        &mut self,
+        state: &State,
+        step: Step,
+        host: usize,
+        action: Action,
+    ) -> Result<Option<State>, String> {
+        let now = self.histories.get(state.history).now;
+        let number = self.perform(state.hosts[host].process, action, now);
+        if number == UNCHANGED {
+            return Ok(None);
+        }
+
+        let Outcome { process, sends, .. } = self.outcomes[number as usize];
+        let replica = self.processes.get(process).raft();
+        if replica.term() > self.config.terms || replica.last().index > self.config.log {
+            return Ok(None);
+        }
+
+        let mut next = *state;
+        next.hosts[host].process = process;
+        next.history = self.record(state.history, number, action)?;
+        match step {
+            Step::Action(_, Action::Read(message)) => {
+                self.consume(&mut next.hosts[host].inbox, message);
+            }
+            Step::Copy(..) => {
+                let mut history = self.histories.get(next.history).clone();
+                history.counts.copies += 1;
+                next.history = self.histories.intern(history);
+            }
+            _ => {}
+        }
+
+        if sends == NO_MESSAGES {
+            // Only the changed process can drop more messages. Visiting the other inboxes would cost time.
+            next.hosts[host].inbox = self.receive(next.hosts[host], NO_MESSAGES);
+        } else {
+            self.send(&mut next, sends);
+        }
+        if matches!(action, Action::StartBootstrap | Action::Abandon) {
+            self.repeat_bootstrap_requests(&mut next);
+        }
+        Ok(Some(next))
+    }
+
+    /// Returns the state after a host's process has crashed and a new one has started.
+    fn after_crash(&mut self, state: &State, host: usize) -> State {
+        let mut history = self.histories.get(state.history).clone();
+        let mut number = history.started;
+        history.started += 1;
+        history.counts.crashes += 1;
+
+        // Messages to the old process only reach the new one if it has the same identity.
+        let mut next = *state;
+        if self.config.same_identity {
+            number = number_of(self.process(state, host).id().node);
+        } else {
+            next.hosts[host].inbox = self.lists.intern(Vec::new());
+        }
+
+        let process = Process::new(&self.config, number, host);
+        next.hosts[host].process = self.processes.intern(process);
+        next.history = self.histories.intern(history);
+        self.repeat_bootstrap_requests(&mut next);
+        next
+    }
+
+    /// Returns the state after the clock has advanced by one tick.
+    fn after_tick(&mut self, state: &State) -> State {
+        let mut history = self.histories.get(state.history).clone();
+        history.now += 1;
+        let tick = history.now;
+
+        let mut next = *state;
+        next.history = self.histories.intern(history);
+        for host in 0..self.hosts() {
+            let number = self.perform(state.hosts[host].process, Action::Wake(tick), tick);
+            if number != UNCHANGED {
+                next.hosts[host].process = self.outcomes[number as usize].process;
+            }
+        }
+
+        self.send(&mut next, NO_MESSAGES);
+        next
     }
 
     /// Returns the number of the outcome of an act, or [`UNCHANGED`].
@@ -436,6 +530,7 @@ impl Space {
         if let Some(number) = self.acted.get(&key) {
             return number;
         }
+
         let before = self.processes.get(process);
         let target = match action {
             Action::Read(message) => Target::Message(self.messages.get(message)),
@@ -451,6 +546,7 @@ impl Space {
             Action::ReadWitness(content) => Target::Content(self.contents.get(content).as_deref()),
             _ => Target::None,
         };
+
         let mut after = before.clone();
         let effects = after.perform(now, action, &target);
         let number = if after == *before && effects.sends.is_empty() && effects.grants.is_empty() {
@@ -469,6 +565,7 @@ impl Space {
             self.outcomes.push(outcome);
             self.outcomes.len() as u32 - 1
         };
+
         self.acted.insert(key, number);
         number
     }
@@ -478,6 +575,7 @@ impl Space {
         if let Some(number) = self.recorded.get(&(history, outcome)) {
             return Ok(number);
         }
+
         let Outcome { process, effects, .. } = &self.outcomes[outcome as usize];
         let mut after = self.histories.get(history).clone();
         match action {
@@ -492,6 +590,7 @@ impl Space {
             _ => {}
         }
         after.record(self.processes.get(*process), effects)?;
+
         let number = self.histories.intern(after);
         self.recorded.insert((history, outcome), number);
         Ok(number)
@@ -512,6 +611,7 @@ impl Space {
         if let Some(number) = self.received.get(&key) {
             return number;
         }
+
         let receiver = self.processes.get(process);
         let may_matter = |&message: &u32| {
             let frame = self.messages.get(message);
@@ -522,7 +622,9 @@ impl Space {
                 receiver.can_drop(frame) && !(has_entries && self.config.second_groups) && !self.config.plain;
             self.is_addressed_to(frame.header().to, receiver.id()) && !is_done
         };
-        let (old, new) = (self.lists.get(inbox), self.lists.get(sends));
+
+        let old = self.lists.get(inbox);
+        let new = self.lists.get(sends);
         let messages = old.iter().chain(new).copied().filter(may_matter).collect();
         let number = self.lists.intern(sorted(messages));
         self.received.insert(key, number);
@@ -549,16 +651,19 @@ impl Space {
         // An unchanged host has already sent its replies.
         let mut answered = *before;
         let now = self.histories.get(state.history).now;
+
         while let Some(host) = (0..self.hosts()).find(|&host| state.hosts[host] != answered.hosts[host]) {
             let mut sends = self.replies(state.hosts[host], now);
             if sends != NO_MESSAGES && answered.hosts[host].process == state.hosts[host].process {
                 // Send only new replies. Otherwise two processes would answer each other without end with messages
                 // that both drop.
                 let old = self.replies(answered.hosts[host], now);
-                let (old, mut new) = (self.lists.get(old), self.lists.get(sends).clone());
+                let old = self.lists.get(old);
+                let mut new = self.lists.get(sends).clone();
                 new.retain(|message| !old.contains(message));
                 sends = self.lists.intern(new);
             }
+
             state.hosts[host].inbox = self.drop_answered(state.hosts[host], now);
             answered.hosts[host] = state.hosts[host];
             if sends != NO_MESSAGES {
@@ -574,17 +679,18 @@ impl Space {
         if let Some(number) = self.remaining.get(&key) {
             return number;
         }
+
         let effective_messages = self.effective_messages(host, now);
         let receiver = self.processes.get(process);
         let effective_messages = self.lists.get(effective_messages);
-        let remaining = self.lists.get(inbox).iter().copied();
-        let remaining = remaining.filter(|message| {
+        let may_matter = |message: &u32| {
             let frame = self.messages.get(*message);
             effective_messages.contains(message)
                 || !receiver.can_drop_answered(frame)
                 || (self.config.late_grants && frame.is_grant())
-        });
-        let remaining = remaining.collect();
+        };
+        let remaining = self.lists.get(inbox).iter().copied().filter(may_matter).collect();
+
         let number = self.lists.intern(remaining);
         self.remaining.insert(key, number);
         number
@@ -615,6 +721,7 @@ impl Space {
         if let Some(number) = self.echoed.get(&key) {
             return number;
         }
+
         let mut replies = Vec::new();
         for message in self.lists.get(inbox).clone() {
             let number = self.perform(process, Action::Read(message), now);
@@ -625,6 +732,7 @@ impl Space {
                 replies.extend_from_slice(self.lists.get(outcome.sends));
             }
         }
+
         let number = self.lists.intern(sorted(replies));
         self.echoed.insert(key, number);
         number
@@ -659,6 +767,7 @@ impl Space {
                 super::stale::check(self.processes.get(process), self.histories.get(state.history).now)?;
                 self.checked_processes.insert(process, 0);
             }
+
             for b in (a + 1..self.hosts()).filter(|&b| !(same(a) && same(b))) {
                 let pair = (state.hosts[a].process, state.hosts[b].process);
                 if self.checked_pairs.get(&pair).is_none() {
@@ -667,8 +776,11 @@ impl Space {
                 }
             }
         }
+
         let witness = &self.histories.get(state.history).witness;
-        (0..self.hosts()).try_for_each(|host| witness.check_leases(self.process(state, host)))?;
+        for host in 0..self.hosts() {
+            witness.check_leases(self.process(state, host))?;
+        }
         self.check_newest_leaders(state)
     }
 
@@ -679,6 +791,7 @@ impl Space {
             let Some(group) = self.process(state, host).lease_group() else {
                 continue;
             };
+
             let newest = history.newest_term(group);
             let leads = |&other: &usize| {
                 let process = self.process(state, other);
@@ -687,6 +800,7 @@ impl Space {
             let Some(leader) = (0..self.hosts()).find(leads) else {
                 continue;
             };
+
             let pair = (state.hosts[leader].process, state.hosts[host].process);
             if self.checked_leases.get(&pair).is_none() {
                 self.processes

@@ -56,7 +56,10 @@ fn reductions_lose_nothing() {
         let first = space.run_script(&mut Vec::new()).unwrap();
         let mut states = Pool::default();
         states.intern(first);
-        let (mut index, mut steps, mut reachable) = (0, Vec::new(), BTreeSet::new());
+
+        let mut index = 0;
+        let mut steps = Vec::new();
+        let mut reachable = BTreeSet::new();
         while index < states.len() {
             let state: State = *states.get(index as u32);
             reachable.insert(space.describe_processes(&state));
@@ -68,6 +71,7 @@ fn reductions_lose_nothing() {
         }
         (states.len(), reachable)
     };
+
     let quiet = Config {
         crashes: 0,
         terms: 1,
@@ -86,6 +90,7 @@ fn reductions_lose_nothing() {
         candidates: &[1],
         ..config("election")
     };
+
     for config in [quiet, crash, election] {
         let (few, reduced) = reachable(&config);
         let plain = Config {

@@ -100,12 +100,17 @@ impl Witness {
     /// # Errors
     /// A description of the violated rule.
     pub(super) fn check_leases(&self, process: &Process) -> Result<(), String> {
-        let (Some(lease), Some(text)) = (process.leases.first(), &self.content) else {
+        let Some(lease) = process.leases.first() else {
             return Ok(());
         };
+        let Some(text) = &self.content else {
+            return Ok(());
+        };
+
         let record =
             WitnessRecord::parse(text).ok_or_else(|| format!("the witness has no valid record: {text}"))?;
         let hold = record.hold.as_millis().div_ceil(millis(1).into()) as Tick;
+
         let is_other_group = record.group.is_some_and(|group| group != lease.group);
         if is_other_group || lease.until > self.stored_at + hold {
             return Err(format!(

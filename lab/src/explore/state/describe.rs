@@ -10,6 +10,7 @@ impl Space {
     pub(in super::super) fn describe(&self, state: &State, step: Step) -> String {
         let actor = |host| name(self.process(state, host).id());
         let peer = |raft_id| name(*self.raft_ids.get(raft_id));
+
         match step {
             Step::Tick => format!("the clock reaches {}", self.histories.get(state.history).now + 1),
             Step::Land(index) => {

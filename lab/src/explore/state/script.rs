@@ -34,6 +34,7 @@ impl Space {
                 }
             }
         }
+
         self.script_counts = self.histories.get(state.history).counts;
         Ok(state)
     }
@@ -51,11 +52,13 @@ impl Space {
             ScriptStep::Abandon(host) => Step::Action(host, Action::Abandon),
             ScriptStep::Tick => Step::Tick,
             ScriptStep::Lock(host, leader) => {
-                let (leader, action) = (state.hosts[leader].process, LockAction::Lock);
+                let leader = state.hosts[leader].process;
+                let action = LockAction::Lock;
                 Step::Action(host, Action::Client { leader, action })
             }
             ScriptStep::Release(host, leader) => {
-                let (leader, action) = (state.hosts[leader].process, LockAction::Release);
+                let leader = state.hosts[leader].process;
+                let action = LockAction::Release;
                 Step::Action(host, Action::Client { leader, action })
             }
             ScriptStep::Campaign(host) => Step::Action(host, Action::Campaign),
@@ -106,6 +109,7 @@ impl Space {
             .flatten();
         let read = Action::ReadWitness(self.contents.intern(present));
         self.take_step(state, Step::Action(host, read), trace)?;
+
         for step in [
             self.write_step(state, host, purpose),
             Step::Land(0),
@@ -150,10 +154,12 @@ impl Space {
                 first.map(|&message| (host, message))
             });
             let Some((host, message)) = unread else { break };
+
             read.insert(message);
             let step = Step::Action(host, Action::Read(message));
             self.take_step(state, step, trace)?;
         }
+
         for host in 0..self.hosts() {
             state.hosts[host].inbox = NO_MESSAGES;
         }

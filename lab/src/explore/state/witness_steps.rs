@@ -11,12 +11,15 @@ impl Space {
         if self.config.mode != LockMode::Witness {
             return;
         }
+
         let history = self.histories.get(state.history);
-        let (witness, counts) = (&history.witness, history.counts);
+        let witness = &history.witness;
+        let counts = history.counts;
         steps.extend(witness.landable().map(Step::Land));
         if counts.deletions < self.config.deletions {
             steps.push(Step::Delete);
         }
+
         let may_write = counts.writes - self.script_counts.writes < self.config.writes;
         for host in (0..self.hosts()).filter(|host| self.config.writers.contains(host)) {
             let process = self.processes.get(state.hosts[host].process);
@@ -35,7 +38,8 @@ impl Space {
     }
 
     pub(super) fn write_step(&self, state: &State, host: usize, purpose: Purpose) -> Step {
-        let (number, wall) = (self.histories.get(state.history).counts.writes, self.wall(state));
+        let number = self.histories.get(state.history).counts.writes;
+        let wall = self.wall(state);
         Step::Action(
             host,
             Action::Write {
