@@ -72,10 +72,12 @@ fn run(command: &Command) -> anyhow::Result<ExitCode> {
     {
         return Ok(code);
     }
+
     if !cfg!(debug_assertions) {
         eprintln!("quorate-sim: this build runs without assertions, so it finds fewer bugs: use `cargo sim`");
     }
     crate::panics::install_hook();
+
     let mut out = io::BufWriter::new(io::stdout().lock());
     let verdict = match command {
         Command::Run(args) => run::run(args, &mut out),
@@ -89,6 +91,7 @@ fn run(command: &Command) -> anyhow::Result<ExitCode> {
         Command::Hostile(args) => hostile::run(args, &mut out),
     }?;
     out.flush()?;
+
     Ok(match verdict {
         Verdict::Clean => ExitCode::SUCCESS,
         Verdict::Bad => ExitCode::from(1),

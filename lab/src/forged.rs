@@ -114,15 +114,17 @@ fn replace_and_record<const N: usize>(mut read: [u8; N]) -> [u8; N] {
         None => {}
         Some((0, value)) => {
             REPLACE.set(None);
+
+            // Align the low-order bytes, and repeat the value if the number is wider.
             let value = value.to_be_bytes();
-            let new = value.iter().rev().cycle();
-            read.iter_mut()
-                .rev()
-                .zip(new)
-                .for_each(|(byte, &new)| *byte = new);
+            let new_bytes = value.iter().rev().cycle();
+            for (byte, &new) in read.iter_mut().rev().zip(new_bytes) {
+                *byte = new;
+            }
         }
         Some((before, value)) => REPLACE.set(Some((before - 1, value))),
     }
+
     if RECORDS.get() {
         RECORD.with_borrow_mut(|record| {
             if let Some(frame) = record.as_mut().and_then(|frames| frames.last_mut()) {

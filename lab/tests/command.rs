@@ -67,11 +67,13 @@ fn summary_has_documented_fields() {
             "{number}: {summary}"
         );
     }
+
     let hash = summary["trace_hash"].as_str().expect("the hash is a string");
     assert!(
         hash.len() == 16 && u64::from_str_radix(hash, 16).is_ok(),
         "{hash}"
     );
+
     let faults = summary["faults"].as_object().expect("counts");
     assert!(
         faults.contains_key("loss") && faults.contains_key("crash"),
@@ -83,6 +85,7 @@ fn summary_has_documented_fields() {
             "{name}: {count}"
         );
     }
+
     assert!(summary["coverage"].is_object());
     assert_eq!(summary["interrupted"], false);
 }
@@ -232,6 +235,7 @@ fn violation_is_reported_and_reproduced() {
         (&summary["event"], &summary["failed"]),
         (&"summary".into(), &1.into())
     );
+
     let finding = &summary["violations"][0];
     assert_eq!(finding["seed"], "0");
     assert!(finding["at_s"].as_f64().is_some_and(|at| at > 0.0), "{finding}");
@@ -239,6 +243,7 @@ fn violation_is_reported_and_reproduced() {
         finding["faults"].as_u64().is_some_and(|faults| faults <= 12),
         "{finding}"
     );
+
     let repro = finding["repro"].as_str().expect("the command is a string");
     let line = repro
         .strip_prefix("cargo sim ")
@@ -255,6 +260,7 @@ fn violation_is_reported_and_reproduced() {
         ),
         (&finding["what"], &finding["at_s"])
     );
+
     // The output for people has the same command, and a schedule to copy.
     let output = quorate_sim(&format!("run --seeds 1 {BUGGY_RUN}"));
     assert_eq!(output.status.code(), Some(1));

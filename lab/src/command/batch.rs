@@ -42,20 +42,21 @@ pub(crate) fn in_order<T: Send>(
     thread::scope(|scope| {
         // Each worker runs every `jobs`-th seed. So the queue that has the next result is known, and no result has
         // to be stored.
-        let queues: Vec<_> = (0..jobs)
-            .map(|worker| {
-                let (results, queue) = sync_channel(QUEUE);
-                let work = &work;
-                scope.spawn(move || {
-                    for seed in seeds.iter().skip(worker).step_by(jobs) {
-                        if interrupted() || results.send(work(seed)).is_err() {
-                            return;
-                        }
+        let mut queues = Vec::new();
+        for worker in 0..jobs {
+            let (results, queue) = sync_channel(QUEUE);
+            queues.push(queue);
+
+            let work = &work;
+            scope.spawn(move || {
+                for seed in seeds.iter().skip(worker).step_by(jobs) {
+                    if interrupted() || results.send(work(seed)).is_err() {
+                        return;
                     }
-                });
-                queue
-            })
-            .collect();
+                }
+            });
+        }
+
         for (seed, queue) in seeds.iter().zip(queues.iter().cycle()) {
             let Ok(result) = queue.recv() else {
                 return Ok(());

@@ -40,6 +40,7 @@ struct Trace<'a> {
 
 pub(crate) fn run(args: &args::Explore, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     stop_on_interrupt()?;
+
     let Some(rules) = &args.rules else {
         let name = args.config.as_deref().unwrap_or("ci");
         return search(args, name, &select_configs(name)?, None, out);
@@ -47,10 +48,12 @@ pub(crate) fn run(args: &args::Explore, out: &mut dyn Write) -> anyhow::Result<V
     if let [rule] = rules.0[..] {
         return search_without(args, rule, out);
     }
+
     anyhow::ensure!(
         args.config.is_none(),
         "--config: with --break all each rule has its own"
     );
+
     let mut verdict = Verdict::Clean;
     for rule in rules.0.iter().filter(|rule| config_for(&rule.name).is_some()) {
         if search_without(args, rule, out)? != Verdict::Clean {
@@ -95,8 +98,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
             .collect()),
         _ => {
             let names: Vec<_> = configs().map(|config| config.name).collect();
-            let found = configs().find(|config| config.name == name);
-            let config = found.with_context(|| {
+            let config = configs().find(|config| config.name == name).with_context(|| {
                 format!(
                     "--config: there is no {name:?}; expected ci, large, locks, witness, pair, resume, or one of {}",
                     names.join(" ")
@@ -126,6 +128,7 @@ fn search(
     };
     let mut table = Table::with_text_from(4, &["config", "states", "depth", "seconds", ""]);
     let mut progress = Progress::new("searches", configs.len() as u64);
+
     let violated = AtomicBool::new(false);
     let work = |index: u64| {
         let _planted = plant(rule.map(|rule| &*rule.name));
@@ -135,12 +138,14 @@ fn search(
         config.limit = args.max_states.unwrap_or(config.limit);
         (explore(&config, stop), started.elapsed())
     };
+
     let all = Seeds::from(0, configs.len() as u64);
     in_order(all, args.jobs.count(), work, |index, (report, elapsed)| {
         let config = &configs[index as usize];
         summary.states += report.states as u64;
         summary.depth = summary.depth.max(report.depth as u64);
         summary.exhausted &= report.exhausted;
+
         table.row(vec![
             config.name.to_owned(),
             grouped(report.states as f64),
@@ -148,6 +153,7 @@ fn search(
             format!("{:.1}", elapsed.as_secs_f64()),
             outcome(&report),
         ]);
+
         if report.violation.is_some() {
             violated.store(true, Ordering::Relaxed);
             progress.clear();
@@ -155,20 +161,22 @@ fn search(
             summary.violation = report.violation;
             return Ok(ControlFlow::Break(()));
         }
+
         progress.step(config.name);
         Ok(ControlFlow::Continue(()))
     })?;
     progress.clear();
-    match args.json {
-        true => json_line(out, &summary)?,
-        false => {
-            if let Some(rule) = rule {
-                writeln!(out, "without the rule: {} {}", rule.name, rule.about)?;
-            }
-            table.print(out)?;
-            writeln!(out, "{} states in all", grouped(summary.states as f64))?;
+
+    if args.json {
+        json_line(out, &summary)?;
+    } else {
+        if let Some(rule) = rule {
+            writeln!(out, "without the rule: {} {}", rule.name, rule.about)?;
         }
+        table.print(out)?;
+        writeln!(out, "{} states in all", grouped(summary.states as f64))?;
     }
+
     let is_expected = match rule {
         Some(_) => summary.violation.is_some(),
         // `large` may end at its limit of states.
@@ -192,15 +200,14 @@ fn print_trace(
     out: &mut dyn Write,
 ) -> anyhow::Result<()> {
     if args.json {
-        return json_line(
-            out,
-            &Trace {
-                event: "trace",
-                config: config.name,
-                steps: &report.trace,
-            },
-        );
+        let trace = Trace {
+            event: "trace",
+            config: config.name,
+            steps: &report.trace,
+        };
+        return json_line(out, &trace);
     }
+
     for (number, step) in (1..).zip(&report.trace) {
         writeln!(out, "{number:>4}  {step}")?;
     }

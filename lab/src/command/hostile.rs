@@ -14,7 +14,7 @@ use crate::mutant::plant;
 use crate::panics;
 use quorate_core::FRAME_KINDS;
 use quorate_sim::{Duration, NodeId, Schedule};
-use recovery::{Recovery, frames_of, run_forged};
+use recovery::{frames_of, run_forged};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::ops::ControlFlow;
@@ -88,7 +88,9 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         Some(file) => std::fs::read_to_string(file)?.parse()?,
         None => STORY.parse::<Schedule>()?,
     };
-    let (mut cases, mut sent) = (Vec::new(), BTreeSet::new());
+
+    let mut cases = Vec::new();
+    let mut sent = BTreeSet::new();
     for setting in [Setting::ClusterSize, Setting::BestEffort, Setting::Witness] {
         let frames = record(&story, setting)?;
         let mut of_setting = cases_of(setting, &frames);
@@ -97,34 +99,39 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         sent.extend(frames.iter().map(|frame| frame.kind));
         cases.extend(of_setting);
     }
+
+    // A frame type that the story never sends cannot be forged, so it fails the run.
     let never_sent: Vec<_> = FRAME_KINDS
         .iter()
         .filter(|&(kind, _)| *kind < FIRST_SESSION_KIND && !sent.contains(kind))
         .map(|&(_, name)| name)
         .collect();
+
     cases.retain(|case| case.kind.contains(&args.frame));
     let cases: Vec<_> = cases.into_iter().step_by(args.every.into()).collect();
     anyhow::ensure!(
         !cases.is_empty(),
         "--frame: no recorded frame type has this text in its name"
     );
+
     let mut progress = Progress::new("frames", cases.len() as u64);
-    let (mut failed, mut frames) = (Vec::new(), 0);
-    in_order(
-        Seeds::from(0, cases.len() as u64),
-        args.jobs.count(),
-        |number| {
-            let _planted = plant(args.plant);
-            run_case(&story, &cases[number as usize])
-        },
-        |number, result| {
-            frames += 1;
-            failed.extend(result.map(|what| format!("{}: {what}", cases[number as usize])));
-            progress.step("");
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
+    let mut failed = Vec::new();
+    let mut frames = 0;
+    let numbers = Seeds::from(0, cases.len() as u64);
+    let work = |number: u64| {
+        let _planted = plant(args.plant);
+        run_case(&story, &cases[number as usize])
+    };
+    in_order(numbers, args.jobs.count(), work, |number, result| {
+        frames += 1;
+        if let Some(what) = result {
+            failed.push(format!("{}: {what}", cases[number as usize]));
+        }
+        progress.step("");
+        Ok(ControlFlow::Continue(()))
+    })?;
     progress.clear();
+
     for damage in &failed {
         writeln!(out, "{damage}")?;
     }
@@ -171,6 +178,7 @@ fn with_setting(story: &Schedule, setting: Setting) -> Schedule {
 
 /// Returns the cases: the first frame of each shape, with each of its numbers replaced by absurd values.
 fn cases_of(setting: Setting, frames: &[ReceivedFrame]) -> Vec<Case> {
+    // A frame's shape is the width of each leading number, plus the value of those that are a single byte.
     let mut shapes = BTreeMap::new();
     for (place, frame) in frames.iter().enumerate() {
         let shape: Vec<_> = frame
@@ -184,6 +192,7 @@ fn cases_of(setting: Setting, frames: &[ReceivedFrame]) -> Vec<Case> {
             .collect();
         shapes.entry((frame.kind, shape)).or_insert((place, frame));
     }
+
     let mut cases = Vec::new();
     for &(place, frame) in shapes.values() {
         let Some(&(_, kind)) = FRAME_KINDS.iter().find(|&&(kind, _)| kind == frame.kind) else {
@@ -193,8 +202,12 @@ fn cases_of(setting: Setting, frames: &[ReceivedFrame]) -> Vec<Case> {
             "APPEND" | "SNAPSHOT" => LAST_CHECKED + 1,
             _ => MAX_NUMBERS,
         };
-        let changes = frame.numbers.iter().take(checked).enumerate();
-        let changes = changes
+
+        let changes = frame
+            .numbers
+            .iter()
+            .take(checked)
+            .enumerate()
             .flat_map(|(number, old)| absurd_values(old).into_iter().map(move |value| (number, value)));
         for change in changes {
             let leaves = cases.len().is_multiple_of(2);
@@ -236,6 +249,7 @@ fn run_case(story: &Schedule, case: &Case) -> Option<String> {
         let result = panics::catch(|| run_forged(&schedule, frame, case.receiver, case.leaves))?;
         result.map_err(|violation| violation.to_string())
     };
+
     let baseline = ForgedFrame {
         change: None,
         ..case.frame
@@ -248,13 +262,17 @@ fn run_case(story: &Schedule, case: &Case) -> Option<String> {
         Ok(recovery) => recovery,
         Err(violation) => return Some(violation),
     };
-    let too_slow = |recovery: Recovery| {
-        recovery
-            .iter()
-            .zip(baseline)
-            .any(|(&elapsed, baseline)| elapsed > baseline + MARGIN)
-    };
-    too_slow(forged).then(|| format!("recovered after {forged:?}, and without it after {baseline:?}"))
+
+    let is_too_slow = forged
+        .iter()
+        .zip(baseline)
+        .any(|(&elapsed, baseline)| elapsed > baseline + MARGIN);
+    if is_too_slow {
+        return Some(format!(
+            "recovered after {forged:?}, and without it after {baseline:?}"
+        ));
+    }
+    None
 }
 
 impl std::fmt::Display for Case {

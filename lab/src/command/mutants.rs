@@ -131,6 +131,7 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
     if IS_COPY {
         return Ok(None);
     }
+
     let copy = write_copy()?;
     eprintln!(
         "quorate-sim: building the copy with deliberate bugs in {}",
@@ -141,6 +142,7 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
         .status()
         .context("cannot start cargo")?;
     anyhow::ensure!(built.success(), "the copy with deliberate bugs does not compile");
+
     let status = Command::new(copy.join("target/sim/quorate-sim"))
         .args(env::args_os().skip(1))
         .status()?;
@@ -177,6 +179,7 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
         };
         cargo.output().context("cannot start cargo")
     };
+
     let plain = run("")?;
     anyhow::ensure!(
         plain.status.success(),
@@ -184,10 +187,12 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
         String::from_utf8_lossy(&plain.stdout),
         String::from_utf8_lossy(&plain.stderr)
     );
+
     let planted = run(bug)?;
     if planted.status.success() {
         return Ok(None);
     }
+
     let output = String::from_utf8_lossy(&planted.stdout);
     let location = output.lines().find_map(|line| line.split_once(" panicked at "));
     let location = location.map_or("an unknown place", |(_, at)| at.trim_end_matches(':'));
@@ -209,17 +214,22 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
         .find(|dir| dir.join("lab/mutants").is_dir())
         .context("deliberate bugs need the source of quorate: run this command in a checkout")?;
     let copy = root.join(COPY);
+
     let mut files = BTreeMap::new();
     read_dir(root, Path::new(""), &mut files)?;
     edit(&mut files)?;
+
+    // Move each of these modules into the core, and leave a re-export in its place.
     for module in MOVED {
-        let (from, to) = (format!("lab/src/{module}.rs"), format!("core/src/{module}.rs"));
+        let from = format!("lab/src/{module}.rs");
+        let to = format!("core/src/{module}.rs");
         let export = format!("pub(crate) use quorate_core::{module}::*;\n");
         let code = files
             .insert(from.as_str().into(), export.into_bytes())
             .context(from)?;
         files.insert(to.into(), code);
     }
+
     let mut old = BTreeMap::new();
     if copy.is_dir() {
         read_dir(&copy, Path::new(""), &mut old)?;
@@ -227,6 +237,7 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     for path in old.keys().filter(|path| !files.contains_key(*path)) {
         fs::remove_file(copy.join(path))?;
     }
+
     for (path, content) in &files {
         if old.get(path) != Some(content) {
             let path = copy.join(path);
@@ -240,16 +251,17 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
 /// Reads all files below `root`, except hidden ones and the results of builds.
 fn read_dir(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(dir))? {
-        let (name, path) = {
-            let entry = entry?;
-            (entry.file_name(), dir.join(entry.file_name()))
-        };
+        let name = entry?.file_name();
         if name == "target" || name.to_string_lossy().starts_with('.') {
             continue;
         }
-        match root.join(&path).is_dir() {
-            true => read_dir(root, &path, files)?,
-            false => drop(files.insert(path.clone(), fs::read(root.join(&path))?)),
+
+        let path = dir.join(name);
+        if root.join(&path).is_dir() {
+            read_dir(root, &path, files)?;
+        } else {
+            let content = fs::read(root.join(&path))?;
+            files.insert(path, content);
         }
     }
     Ok(())
@@ -257,28 +269,34 @@ fn read_dir(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> 
 
 /// Puts the deliberate bugs into the source.
 fn edit(files: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
-    let sources = files.iter().filter(|(path, _)| is_edited(path));
-    let sources: Vec<_> = sources
+    let sources: Vec<_> = files
+        .iter()
+        .filter(|(path, _)| is_edited(path))
         .map(|(path, content)| (path.clone(), Source::new(&String::from_utf8_lossy(content))))
         .collect();
+
     let mut changes: BTreeMap<&Path, Vec<(Range<usize>, &str)>> = BTreeMap::new();
     let mut errors = Vec::new();
     let edits = all().iter().flat_map(|mutant| &mutant.edits);
     for Edit { item, find, put } in edits.chain(&CATALOG.edits) {
         let mut found = Vec::new();
         for (path, source) in &sources {
-            let ranges = match item.ends_with(".rs") {
-                true if path.ends_with(item) => source.find(find),
-                true => Vec::new(),
-                false => source.find_in(item, find),
+            let ranges = if !item.ends_with(".rs") {
+                source.find_in(item, find)
+            } else if path.ends_with(item) {
+                source.find(find)
+            } else {
+                Vec::new()
             };
             found.extend(ranges.into_iter().map(|range| (&**path, range)));
         }
+
         match &found[..] {
             [(path, range)] => changes.entry(path).or_default().push((range.clone(), put)),
             _ => errors.push(format!("`{item}` has this code {} times: {find}", found.len())),
         }
     }
+
     for (path, mut changes) in changes {
         changes.sort_by_key(|(range, _)| range.start);
         if let Some(pair) = changes.windows(2).find(|pair| pair[0].0.end > pair[1].0.start) {
@@ -289,15 +307,20 @@ fn edit(files: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
             ));
             continue;
         }
-        let switch = match path.starts_with("core") {
-            true => "crate::mutant::mutant(\"",
-            false => "quorate_core::mutant::mutant(\"",
+
+        let switch = if path.starts_with("core") {
+            "crate::mutant::mutant(\""
+        } else {
+            "quorate_core::mutant::mutant(\""
         };
+
+        // Splice from back to front, so that the remaining ranges stay valid.
         let content = files.get_mut(path).context("a changed file exists")?;
         for (range, put) in changes.into_iter().rev() {
             content.splice(range, put.replace("mutant(\"", switch).into_bytes());
         }
     }
+
     anyhow::ensure!(
         errors.is_empty(),
         "edits in lab/mutants do not match the source:\n{}",

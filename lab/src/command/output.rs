@@ -28,11 +28,13 @@ pub(crate) fn significant(value: f64, digits: i32) -> f64 {
     if value == 0.0 || !value.is_finite() {
         return 0.0;
     }
+
     let shift = digits - 1 - value.abs().log10().floor() as i32;
     let factor = 10_f64.powi(shift.abs());
-    match shift >= 0 {
-        true => (value * factor).round() / factor,
-        false => (value / factor).round() * factor,
+    if shift >= 0 {
+        (value * factor).round() / factor
+    } else {
+        (value / factor).round() * factor
     }
 }
 
@@ -41,6 +43,7 @@ pub(crate) fn grouped(value: f64) -> String {
     if value.abs() < 100.0 && value.fract() != 0.0 {
         return format!("{}", significant(value, 3));
     }
+
     let digits = format!("{:.0}", value.abs());
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -49,10 +52,8 @@ pub(crate) fn grouped(value: f64) -> String {
         }
         text.push(digit);
     }
-    match value < 0.0 {
-        true => format!("-{text}"),
-        false => text,
-    }
+
+    if value < 0.0 { format!("-{text}") } else { text }
 }
 
 /// Formats a time in seconds, minutes or hours.

@@ -49,8 +49,19 @@ struct Catch {
     violation: Violation,
 }
 
+/// A violation found by the search that is aimed at a rare bug.
+struct AimedCatch {
+    /// The kind of search.
+    by: &'static str,
+    /// The arguments that repeat the search.
+    repro: String,
+    /// The violation.
+    what: String,
+}
+
 pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     stop_on_interrupt()?;
+
     let mut progress = Progress::new("bugs", args.bugs.0.len() as u64);
     let mut rows: Vec<Row> = Vec::new();
     for &bug in &args.bugs.0 {
@@ -58,6 +69,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
             beyond: bug.beyond || args.draw.beyond,
             ..args.draw.clone()
         };
+
         let mut catches = Vec::new();
         let is_aimed = [&bug.scenario, &bug.hostile, &bug.test, &bug.story, &bug.api_test]
             .iter()
@@ -68,6 +80,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         } else {
             args.repetitions
         };
+
         for repetition in 0..repetitions {
             let note = format!(
                 "{}, repetition {} of {}",
@@ -82,9 +95,10 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         if interrupted() {
             break;
         }
+
         let mut row = row(args, &draw, bug, &catches);
         if !row.caught
-            && let Some((by, repro, what)) = aimed_search(bug)?
+            && let Some(AimedCatch { by, repro, what }) = aimed_search(bug)?
         {
             row.caught = true;
             row.by = Some(by);
@@ -92,6 +106,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
             row.repro = Some(format!("quorate-sim {repro}"));
         }
         row.assertion = row.what.as_deref().is_some_and(is_assertion);
+
         if !args.json {
             progress.clear();
             print(&row, out)?;
@@ -100,6 +115,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         progress.step("");
     }
     progress.clear();
+
     let caught = rows.iter().filter(|row| row.caught).count();
     let verdict = Verdict::bad_if(caught < rows.len());
     if args.json {
@@ -107,8 +123,10 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         json_line(out, &Summary { event, planted: rows })?;
         return Ok(verdict);
     }
+
     let by_assertion = rows.iter().filter(|row| row.caught && row.assertion).count();
-    let (budget, times) = (args.budget, args.repetitions);
+    let budget = args.budget;
+    let times = args.repetitions;
     writeln!(
         out,
         "{caught} of {} caught (at most {budget} seeds, {times} times each), {by_assertion} by an assertion",
@@ -125,8 +143,8 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
     Ok(verdict)
 }
 
-/// Runs the search that is made for a rare bug. Returns its kind, the arguments that repeat it, and the violation.
-fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, String, String)>> {
+/// Runs the search that is aimed at a rare bug.
+fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<AimedCatch>> {
     let name = &*bug.name;
     let (by, repro, what) = if let Some(scenario) = &bug.scenario {
         (
@@ -158,7 +176,8 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, St
             report.and_then(|report| report.violation),
         )
     };
-    Ok(what.map(|what| (by, repro, what)))
+
+    Ok(what.map(|what| AimedCatch { by, repro, what }))
 }
 
 /// Searches for a seed that has a violation with the bug, and none without it.
@@ -177,6 +196,7 @@ fn find_seed(
         let is_clean = simulate(&schedule, None).violation.is_none();
         is_clean.then_some(violation)
     };
+
     let mut caught = None;
     in_order(seeds, args.jobs.count(), work, |seed, found| {
         let tried = seed - first + 1;
@@ -203,6 +223,7 @@ fn row(args: &args::Plant, draw: &DrawArgs, bug: &'static Mutant, catches: &[Opt
         })
         .collect();
     seeds.sort_unstable();
+
     let found = || catches.iter().flatten();
     let first = found().next();
     Row {

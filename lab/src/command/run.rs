@@ -93,6 +93,7 @@ impl Total {
         self.events += report.events;
         self.simulated += report.simulated.as_secs_f64();
         self.trace_hash = fold(self.trace_hash, report.trace_hash);
+
         for (&name, count) in &report.rules {
             let sum = self.rules.entry(name).or_default();
             sum.applied += count.applied;
@@ -101,6 +102,7 @@ impl Total {
         for (&name, &count) in &report.coverage {
             *self.runs.entry(name).or_default() += u64::from(count > 0);
         }
+
         for (sum, counts) in [
             (&mut self.faults, &report.faults),
             (&mut self.coverage, &report.coverage),
@@ -165,6 +167,7 @@ fn total(
     stop_on_interrupt()?;
     let draw = args.draw.draw();
     let mut total = Total::new();
+
     let work = |seed| simulate(&Schedule::draw(seed, &draw), args.plant);
     in_order(args.seeds, args.jobs.count(), work, |seed, report| {
         total.add(&report);
@@ -176,6 +179,7 @@ fn total(
             let finding = report_violation(args, json, schedule, &violation, shrinks, progress, out)?;
             total.findings.push(finding);
         }
+
         let note = match total.failed {
             0 => String::new(),
             count => format!(", {count} with violations"),
@@ -191,6 +195,7 @@ pub(crate) fn run(run: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdic
     let mut progress = Progress::new("seeds", args.seeds.count());
     let total = total(args, run.json, MAX_SHRUNK, &mut progress, out)?;
     progress.clear();
+
     let wall = progress.elapsed().as_secs_f64();
     let summary = Summary {
         event: "summary",
@@ -206,9 +211,11 @@ pub(crate) fn run(run: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdic
         coverage: total.coverage.clone(),
         interrupted: interrupted(),
     };
-    match run.json {
-        true => json_line(out, &summary)?,
-        false => print(out, &summary, &args.draw, &total.zeros())?,
+
+    if run.json {
+        json_line(out, &summary)?;
+    } else {
+        print(out, &summary, &args.draw, &total.zeros())?;
     }
     Ok(Verdict::bad_if(summary.failed > 0))
 }
@@ -224,15 +231,18 @@ fn report_violation(
     out: &mut dyn Write,
 ) -> anyhow::Result<Finding> {
     let repro = repro_of_seed(schedule.seed, &args.draw, args.plant);
+
     let mut tried = 0;
     let budget = if shrinks { SHRINK_BUDGET } else { 0 };
     let shrunk = violation::shrink(schedule, violation, args.plant, budget, |candidate| {
         tried += 1;
-        let (seed, faults) = (candidate.seed, candidate.faults.len());
+        let seed = candidate.seed;
+        let faults = candidate.faults.len();
         progress.note(&format!(
             "seed {seed:#x}: shrinking, {tried} of {budget} tried, {faults} faults"
         ));
     });
+
     let finding = Finding::new(violation, &shrunk.schedule, repro);
     progress.clear();
     if json {
@@ -275,6 +285,7 @@ fn print(out: &mut dyn Write, summary: &Summary, draw: &DrawArgs, zeros: &[&str]
             summary.violations.len()
         )?;
     }
+
     let rate = grouped(significant(summary.events_per_second, 3));
     let factor = significant(summary.simulated_seconds / summary.wall_seconds.max(1e-3), 3);
     writeln!(
@@ -282,24 +293,25 @@ fn print(out: &mut dyn Write, summary: &Summary, draw: &DrawArgs, zeros: &[&str]
         "  events      {}, {rate} a second",
         grouped(summary.events as f64)
     )?;
-    let (simulated, wall) = (
-        duration(summary.simulated_seconds),
-        duration(summary.wall_seconds),
-    );
+    let simulated = duration(summary.simulated_seconds);
+    let wall = duration(summary.wall_seconds);
     writeln!(
         out,
         "  simulated   {simulated} in {wall}: {} times real time",
         grouped(factor)
     )?;
     writeln!(out, "  trace hash  {}", summary.trace_hash)?;
+
     if draw.faults != Kinds::NONE {
-        let faults = summary
+        let faults: Vec<_> = summary
             .faults
             .iter()
-            .filter(|(name, _)| draw.faults.contains(name));
-        let faults: Vec<_> = faults.map(|(name, count)| format!("{name} {count}")).collect();
+            .filter(|(name, _)| draw.faults.contains(name))
+            .map(|(name, count)| format!("{name} {count}"))
+            .collect();
         write_wrapped(out, "  faults      ", &faults)?;
     }
+
     let counters = summary.coverage.len();
     match zeros {
         _ if counters == 0 => writeln!(out, "  coverage    no situation was counted"),
@@ -336,7 +348,10 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
         total.add_scenarios(args.jobs.count())?;
     }
     progress.clear();
-    let (zeros, empty_rules) = (total.zeros(), total.empty_rules());
+
+    let zeros = total.zeros();
+    let empty_rules = total.empty_rules();
+
     let mut table = Table::with_text_from(3, &["situation", "times", "share of runs", ""]);
     for (name, &count) in &total.coverage {
         let mark = if count == 0 { "NEVER" } else { "" };
@@ -350,7 +365,9 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
     }
     table.print(out)?;
     print_rules(&total, out)?;
-    let (seeds, counters) = (grouped(total.seeds as f64), total.coverage.len());
+
+    let seeds = grouped(total.seeds as f64);
+    let counters = total.coverage.len();
     writeln!(
         out,
         "{seeds} seeds: {} of {counters} situations never occurred, and {} of {} rules never applied",
@@ -361,6 +378,7 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
     if total.failed > 0 {
         writeln!(out, "{} seeds with violations: see above", total.failed)?;
     }
+
     Ok(Verdict::bad_if(
         total.failed > 0 || (enough && zeros.len() + empty_rules.len() > 0),
     ))
@@ -370,6 +388,7 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
 fn print_rules(total: &Total, out: &mut dyn Write) -> io::Result<()> {
     let mut rules: Vec<_> = total.rules.iter().collect();
     rules.sort_by_key(|(_, rule)| rule.applied);
+
     let mut table = Table::with_text_from(
         5,
         &["rule", "applied", "excused", "share excused", "scenarios", ""],
@@ -381,6 +400,7 @@ fn print_rules(total: &Total, out: &mut dyn Write) -> io::Result<()> {
         } else {
             ""
         };
+
         let [applied, excused, scenarios] =
             [rule.applied, rule.excused, rule.scenarios].map(|count| grouped(count as f64));
         table.row(vec![
@@ -392,6 +412,7 @@ fn print_rules(total: &Total, out: &mut dyn Write) -> io::Result<()> {
             mark.into(),
         ]);
     }
+
     writeln!(out)?;
     table.print(out)
 }

@@ -25,13 +25,17 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
         None | Some("all") => scenario::all().collect(),
         Some(name) => vec![scenario::find(name).ok_or_else(|| unknown(name))?],
     };
+
     if args.name.is_none() {
         return list(&selected, out);
     }
     if args.text {
-        selected.iter().try_for_each(|scenario| print(scenario, out))?;
+        for scenario in &selected {
+            print(scenario, out)?;
+        }
         return Ok(Verdict::Clean);
     }
+
     stop_on_interrupt()?;
     let mut table = Table::with_text_from(2, &["scenario", "recovered ms", "trace hash", ""]);
     let mut findings = Vec::new();
@@ -41,9 +45,11 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
     let work = |number: u64| simulate(&selected[number as usize].schedule, args.plant);
     in_order(numbers, jobs, work, |number, report| {
         let scenario = &selected[number as usize];
-        let violation = report.violation.as_ref();
-        let finding = violation
+        let finding = report
+            .violation
+            .as_ref()
             .map(|violation| Finding::new(violation, &scenario.schedule, repro(scenario.name, args.plant)));
+
         let recovered = report
             .recovered_after
             .map_or_else(|| "-".to_owned(), |after| after.as_millis().to_string());
@@ -54,11 +60,13 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
             hash(report.trace_hash),
             verdict.into(),
         ]);
+
         findings.extend(finding);
         progress.step("");
         Ok(ControlFlow::Continue(()))
     })?;
     drop(progress);
+
     table.print(out)?;
     for finding in &findings {
         finding.print(out)?;

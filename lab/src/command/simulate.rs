@@ -26,7 +26,9 @@ fn run_planted<T>(
 ) -> T {
     let _planted = plant(planted);
     let (mut result, location) = panics::locate(run);
-    if let (Some(violation), Some(location)) = (&mut report(&mut result).violation, location) {
+    if let Some(violation) = &mut report(&mut result).violation
+        && let Some(location) = location
+    {
         violation.message.push_str(&format!(" ({location})"));
     }
     result

@@ -32,11 +32,13 @@ impl Single {
             }
             Subject::Named(path) => path,
         };
+
         let name = path.display().to_string();
         ensure!(
             self.draw == DrawArgs::default(),
             "{name} is a whole schedule: --nodes, --minutes, --faults and --loss only go with a seed"
         );
+
         let schedule = if path.exists() {
             let text = fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
             text.parse().with_context(|| format!("{name} is no schedule"))?
@@ -63,9 +65,10 @@ impl Single {
 /// Quotes a name for a shell if necessary.
 fn quoted(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@".contains(c);
-    match !name.is_empty() && name.chars().all(plain) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', "'\\''")),
+    if !name.is_empty() && name.chars().all(plain) {
+        name.to_owned()
+    } else {
+        format!("'{}'", name.replace('\'', "'\\''"))
     }
 }
 
@@ -74,6 +77,7 @@ pub(crate) fn reproduce(args: &args::Repro, out: &mut dyn Write) -> anyhow::Resu
     let report = simulate(&schedule, args.single.plant);
     let violation = report.violation.as_ref();
     let findings = violation.map(|violation| Finding::new(violation, &schedule, repro));
+
     if args.json {
         let reproduced = Reproduced {
             event: "repro",
@@ -91,10 +95,8 @@ pub(crate) fn reproduce(args: &args::Repro, out: &mut dyn Write) -> anyhow::Resu
 }
 
 fn print(out: &mut dyn Write, report: &Report, finding: Option<&Finding>) -> anyhow::Result<()> {
-    let (events, simulated) = (
-        grouped(report.events as f64),
-        duration(report.simulated.as_secs_f64()),
-    );
+    let events = grouped(report.events as f64);
+    let simulated = duration(report.simulated.as_secs_f64());
     writeln!(
         out,
         "seed {:#x}: {events} events in {simulated} of simulated time",
@@ -108,6 +110,7 @@ fn print(out: &mut dyn Write, report: &Report, finding: Option<&Finding>) -> any
             duration(after.as_secs_f64())
         )?;
     }
+
     match finding {
         Some(finding) => finding.print(out)?,
         None => writeln!(out, "no violation")?,
@@ -124,11 +127,13 @@ pub(crate) fn shrink(args: &args::Shrink, out: &mut dyn Write) -> anyhow::Result
         writeln!(out, "no violation: nothing to shrink")?;
         return Ok(Verdict::Clean);
     };
+
     let mut progress = Progress::new("schedules tried at most", u64::from(args.budget));
     let shrunk = violation::shrink(schedule, &violation, planted, args.budget as usize, |candidate| {
         progress.step(&format!(", {} faults", candidate.faults.len()));
     });
     drop(progress);
+
     // The shorter schedule may show the violation with another message.
     let violation = simulate(&shrunk.schedule, planted).violation.unwrap_or(violation);
     let command = match &args.output {
@@ -136,6 +141,7 @@ pub(crate) fn shrink(args: &args::Shrink, out: &mut dyn Write) -> anyhow::Result
         None => command,
     };
     Finding::new(&violation, &shrunk.schedule, command).print(out)?;
+
     match &args.output {
         None => print_shrunk(out, &shrunk)?,
         Some(path) => {
@@ -157,6 +163,7 @@ pub(crate) fn show(args: &args::Show, out: &mut dyn Write) -> anyhow::Result<Ver
     let (schedule, command) = args.single.load()?;
     let recording = Recording::new(args.events as usize);
     let (report, recording) = simulate_observed(&schedule, args.single.plant, recording);
+
     let about = html::About {
         title: &args.single.title(),
         seed: report.seed,
@@ -167,6 +174,7 @@ pub(crate) fn show(args: &args::Show, out: &mut dyn Write) -> anyhow::Result<Ver
     let page = html::page(&recording, &about);
     let name = args.output.display();
     fs::write(&args.output, page).with_context(|| format!("cannot write {name}"))?;
+
     let violation = report.violation.as_ref();
     let finding = violation.map(|violation| Finding::new(violation, &schedule, command));
     print(out, &report, finding.as_ref())?;

@@ -33,8 +33,10 @@ fn ranges_include_both_ends() {
         assert_eq!(seeds.count(), last - first + 1);
         assert_eq!(seeds.iter().count() as u64, seeds.count());
     }
+
     let end: Seeds = "0xfffffffffffffffe-18446744073709551615".parse().unwrap();
     assert_eq!(end.iter().collect::<Vec<_>>(), [u64::MAX - 1, u64::MAX]);
+
     for text in [
         "",
         "0",
@@ -52,6 +54,7 @@ fn ranges_include_both_ends() {
     ] {
         assert!(text.parse::<Seeds>().is_err(), "{text}");
     }
+
     let nodes: Nodes = "3-7".parse().unwrap();
     assert_eq!((nodes.first, nodes.last, nodes.to_string()), (3, 7, "3-7".into()));
     let nodes: Nodes = "64".parse().unwrap();
@@ -59,6 +62,7 @@ fn ranges_include_both_ends() {
         (nodes.first, nodes.last, nodes.to_string()),
         (64, 64, "64".into())
     );
+
     for text in ["", "0", "0-3", "7-3", "65", "3-65", "3-", "x"] {
         assert!(text.parse::<Nodes>().is_err(), "{text}");
     }

@@ -34,7 +34,7 @@ pub(super) type Recovery = [Duration; 2];
 /// Returns all frames that nodes accept in a run of this schedule, in order.
 pub(super) fn frames_of(schedule: &Schedule) -> Vec<ReceivedFrame> {
     record_frames();
-    drop(begin(schedule, None));
+    begin(schedule, None);
     recorded_frames()
 }
 
@@ -53,13 +53,18 @@ pub(super) fn run_forged(
     let mut sim = begin(schedule, Some(frame));
     forge(None);
     sim.run_for(SENDER_RUNS_FOR);
+
     let host = |sim: &Sim<Users>, id| {
         let index = sim.world().find(id).filter(|&index| sim.is_running(index));
         index.map(|index| sim.world().process(index).host)
     };
-    let (sender, receiver) = (host(&sim, frame.from), host(&sim, receiver));
-    let all = (0..schedule.hosts).map(Host);
-    let others = all.filter(|&host| Some(host) != receiver).collect::<Vec<_>>();
+    let sender = host(&sim, frame.from);
+    let receiver = host(&sim, receiver);
+    let others: Vec<_> = (0..schedule.hosts)
+        .map(Host)
+        .filter(|&host| Some(host) != receiver)
+        .collect();
+
     let first = match sender {
         Some(host) if leaves => FaultKind::Leave { host },
         Some(host) => FaultKind::Crash { host },
@@ -67,8 +72,10 @@ pub(super) fn run_forged(
         None => FaultKind::Crash { host: others[0] },
     };
     let first = restart(&mut sim, &[first]);
+
     let crashes: Vec<_> = others.iter().map(|&host| FaultKind::Crash { host }).collect();
     let second = restart(&mut sim, &crashes);
+
     match sim.violations().first() {
         Some(violation) => Err(violation.clone()),
         None => Ok([first, second]),
@@ -91,6 +98,7 @@ fn begin(schedule: &Schedule, frame: Option<ForgedFrame>) -> Sim<Users> {
             ..Damage::default()
         });
     let mut sim = build_with_users(schedule, builder);
+
     forge(frame);
     if !sim.run_until(REQUEST_AFTER, |_| is_forged()) {
         request_held_lock(&mut sim);
@@ -114,6 +122,7 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
         payload: "watch".into(),
         deadline: None,
     };
+
     // The users would end the stream with their reply.
     sim.set_reading(owner, false);
     let to = Target::Node(sim.id(owner));
@@ -121,6 +130,7 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
         cx.node_mut(|node, now| node.send(now, to, subscription))
     });
     sim.run_for(FRAME_ARRIVES_WITHIN);
+
     sim.with(owner, |cx| {
         cx.node_mut(|node, now| {
             while let Some(message) = node.poll_message(now) {
@@ -134,9 +144,11 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
     });
     sim.set_reading(owner, true);
     sim.run_for(FRAME_ARRIVES_WITHIN);
+
     if let Ok(id) = sent {
         sim.with(subscriber, |cx| cx.cancel(id));
     }
+
     sim.with(owner, |cx| cx.node_mut(|node, now| node.prepare_leave(now)));
     sim.run_for(FRAME_ARRIVES_WITHIN);
 }
@@ -157,6 +169,7 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
         .processes()
         .next()
         .map_or_else(Config::default, |(_, process)| process.config.clone());
+
     let since = sim.now();
     for &fault in faults {
         sim.inject(fault, DOWNTIME);
@@ -165,6 +178,7 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
     sim.heal();
     await_recovery(sim, &config);
     let elapsed = sim.now().saturating_since(since);
+
     request_held_lock(sim);
     let running: Vec<_> = sim.apps().map(|(index, _)| index).collect();
     for &index in &running {
@@ -172,6 +186,7 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
     }
     sim.run_for(BATCH_ENDS_WITHIN);
     check_operations(sim, &config);
+
     for index in running {
         let usage = sim.node_of(index).usage();
         if let Some(row) = usage.exceeded().next() {
@@ -187,10 +202,18 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
 struct Damage {
     /// Whether only one process can hold the lock. Without a quorum, several can.
     exclusive: bool,
-    /// Each with its token.
-    holders: Vec<(NodeIndex, LockId, u64)>,
-    /// The current second, and the number of datagrams that arrived in it.
-    arrived: (u64, u64),
+    holders: Vec<Holder>,
+    /// The current second of the run.
+    second: u64,
+    /// The number of datagrams that have arrived in that second.
+    arrivals: u64,
+}
+
+/// A process that holds the lock that is never released.
+#[derive(Debug)]
+struct Holder {
+    node: NodeIndex,
+    lock: LockId,
 }
 
 impl Observer for Damage {
@@ -202,13 +225,13 @@ impl Observer for Damage {
         match *sim_event {
             SimEvent::Arrived { .. } => {
                 let second = world.elapsed().as_secs();
-                let count = if self.arrived.0 == second {
-                    self.arrived.1
-                } else {
-                    0
-                };
-                self.arrived = (second, count + 1);
-                if count >= MAX_RATE {
+                if second != self.second {
+                    self.second = second;
+                    self.arrivals = 0;
+                }
+
+                self.arrivals += 1;
+                if self.arrivals > MAX_RATE {
                     return Err("members reply to each other endlessly".to_owned());
                 }
             }
@@ -216,21 +239,20 @@ impl Observer for Damage {
                 node,
                 event: Event::Lock(event),
             } => match *event {
-                LockEvent::Granted {
-                    id, ref key, token, ..
-                } if **key == *HELD_LOCK => {
+                LockEvent::Granted { id, ref key, .. } if **key == *HELD_LOCK => {
                     self.holders
-                        .retain(|&(holder, ..)| world.process(holder).ended.is_none());
-                    self.holders.push((node, id, token));
-                    if let &[(first, ..), (second, ..), ..] = &self.holders[..]
-                        && self.exclusive
+                        .retain(|holder| world.process(holder.node).ended.is_none());
+                    self.holders.push(Holder { node, lock: id });
+
+                    if self.exclusive
+                        && let [first, second, ..] = &self.holders[..]
                     {
-                        return Err(format!("{first} and {second} hold the same lock"));
+                        return Err(format!("{} and {} hold the same lock", first.node, second.node));
                     }
                 }
                 LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
                     self.holders
-                        .retain(|&(holder, lock, _)| (holder, lock) != (node, id));
+                        .retain(|holder| holder.node != node || holder.lock != id);
                 }
                 _ => {}
             },

@@ -19,6 +19,7 @@ impl Source {
             places: Vec::new(),
             literals: Vec::new(),
         };
+
         let mut at = 0;
         while let Some(first) = text[at..].chars().next() {
             let rest = &text[at..];
@@ -27,6 +28,7 @@ impl Source {
                 '/' if rest.starts_with("//") => (rest.find('\n').unwrap_or(rest.len()), false),
                 _ => (literal.unwrap_or(first.len_utf8()), !first.is_whitespace()),
             };
+
             if is_code {
                 let start = source.code.len();
                 source.code.push_str(&rest[..len]);
@@ -76,9 +78,12 @@ impl Source {
         if continues(words.end) || (words.start > 0 && continues(words.start)) {
             return None;
         }
+
         let start = self.code[..words.start]
             .rfind([';', '{', '}', ']'])
             .map_or(0, |end| end + 1);
+
+        // The item ends at its closing brace, or at a semicolon outside any brackets.
         let mut depth = 0_usize;
         for at in words.end..self.code.len() {
             if self.literals.iter().any(|literal| literal.contains(&at)) {
