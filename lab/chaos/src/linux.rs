@@ -118,6 +118,7 @@ fn run(args: &Args) -> anyhow::Result<u8> {
     let history = History::new();
     let database = database::Database::start()?;
     let mut hosts = Hosts::new(args, history.clone())?;
+
     inject_faults(args, &mut hosts, &history)?;
     let interrupted = sandbox::is_interrupted();
     let dns_queries = hosts.dns.queries();
@@ -128,6 +129,7 @@ fn run(args: &Args) -> anyhow::Result<u8> {
     let violations = check::check(&run, &rows);
     write(&args.output.join("history.jsonl"), run.to_json_lines()?)?;
     write(&args.output.join("database.sqlite"), database.contents()?)?;
+
     let (result, code) = match (violations.is_empty(), interrupted) {
         (false, _) => ("failed", 1),
         (true, true) => ("interrupted", INTERRUPTED),
@@ -140,10 +142,12 @@ fn run(args: &Args) -> anyhow::Result<u8> {
         output: args.output.display().to_string(),
         ..Summary::new(&run, &violations)
     };
-    match args.json {
-        true => writeln!(io::stdout(), "{}", serde_json::to_string(&summary)?)?,
-        false => write!(io::stdout(), "{summary}")?,
+    if args.json {
+        writeln!(io::stdout(), "{}", serde_json::to_string(&summary)?)?;
+    } else {
+        write!(io::stdout(), "{summary}")?;
     }
+
     anyhow::ensure!(
         !args.ignore_loss || interrupted || check::has_overlap(&run),
         "the self-test found no overlap: either no holder lost a lock (choose other --faults), or the checker is broken"
@@ -157,22 +161,31 @@ fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyho
         "seed {}, faults for {} min",
         args.seed, args.minutes
     ));
-    (0..HOSTS).try_for_each(|host| hosts.start(host, true))?;
-    (0..HOSTS).try_for_each(|host| hosts.wait_until_ready(host))?;
+
+    for host in 0..HOSTS {
+        hosts.start(host, true)?;
+    }
+    for host in 0..HOSTS {
+        hosts.wait_until_ready(host)?;
+    }
     thread::sleep(WARM_UP);
+
     let end = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
     // Not every fault takes a lock away, so the self-test may need more of them.
     let is_due = || match Instant::now().checked_duration_since(end) {
         None => true,
         Some(extra) => args.ignore_loss && extra < PATIENCE && !check::has_overlap(&history.run()),
     };
+
     let mut kinds = args.faults.clone();
     kinds.retain(|kind| args.postgres.is_some() || !kind.needs_witness());
     anyhow::ensure!(!kinds.is_empty(), "these --faults need --postgres");
+
     for mut fault in faults::draw(args.seed, &kinds) {
         if !is_due() || sandbox::is_interrupted() || hosts.has_failed()? {
             break;
         }
+
         if args.ignore_loss {
             fault.target = faults::Target::Holder;
         }
@@ -182,6 +195,8 @@ fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyho
         }
         fault.inject(hosts, history)?;
     }
+
+    // Give the cluster time to recover. If it does not, the final check reports that.
     let end = Instant::now() + PATIENCE;
     while Instant::now() < end && !hosts.has_failed()? && !check::recovery(&history.run()).is_empty() {
         thread::sleep(Duration::from_secs(1));

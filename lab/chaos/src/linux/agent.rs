@@ -106,6 +106,7 @@ impl Node for Agent {
                 body.to_string(),
             )
             .await?;
+
         let grant = response.line().await?;
         let deadline_ms = Arc::new(AtomicU64::new(grant.work_deadline_ms()));
         Ok(Lease {
@@ -138,8 +139,10 @@ impl Node for Agent {
             state: String,
             this: bool,
         }
+
         let Status { health } = self.get("/v1/status").await?;
         let members: Vec<Member> = self.get("/v1/members").await?;
+
         let (mut this, others): (Vec<_>, _) = members.into_iter().partition(|member| member.this);
         let entry = |member: Member| (member.id, member.state == "suspect");
         Ok(View {

@@ -20,29 +20,32 @@ pub(super) struct Violation {
 /// Returns all violations in the order of time.
 pub(super) fn check(run: &Run, rows: &[Row]) -> Vec<Violation> {
     let mut found = recovery(run);
+
     for key in KEYS {
         holders(run, key, &mut found);
         writes(run, rows, key, &mut found);
-        for (at, length) in run
-            .gaps(&[key])
-            .into_iter()
-            .filter(|&(_, length)| length > PATIENCE)
-        {
-            let message = format!("lock {key} was not granted for {length:.1?} (limit {PATIENCE:?})");
-            found.push(violation("stall", at, message));
+        for (at, length) in run.gaps(&[key]) {
+            if length > PATIENCE {
+                let message = format!("lock {key} was not granted for {length:.1?} (limit {PATIENCE:?})");
+                found.push(violation("stall", at, message));
+            }
         }
     }
+
     for record in &run.records {
         if let Event::Failed(message) = &record.event {
             found.push(violation("process", record.at, message.clone()));
         }
     }
+
     // One write a second is less than a tenth of the usual rate.
-    let (count, minimum) = (rows.len() as u64, run.end.as_secs().max(1));
+    let count = rows.len() as u64;
+    let minimum = run.end.as_secs().max(1);
     if count < minimum {
         let message = format!("the database has {count} writes (minimum {minimum}, one for each second)");
         found.push(violation("work", run.end, message));
     }
+
     found.sort_by_key(|violation| violation.at);
     found
 }
@@ -60,7 +63,9 @@ const fn violation(rule: &'static str, at: Duration, message: String) -> Violati
 fn holders(run: &Run, key: &str, found: &mut Vec<Violation>) {
     let holds = run.holds(&[key]);
     for (index, (hold, operation)) in holds.iter().enumerate() {
-        let (host, token) = (operation.host, hold.token);
+        let host = operation.host;
+        let token = hold.token;
+
         // A hold that overlaps any later one also overlaps the next one.
         if let Some((next, other)) = holds.get(index + 1) {
             let grant = format!("host {} got lock {key} with token {}", other.host, next.token);
@@ -74,6 +79,7 @@ fn holders(run: &Run, key: &str, found: &mut Vec<Violation>) {
                 found.push(violation("token", next.from, message));
             }
         }
+
         if let Some(at) = operation.fenced.filter(|&at| at < hold.to) {
             let message = format!("the database refused token {token} while host {host} held lock {key}");
             found.push(violation("fenced-holder", at, message));
@@ -84,6 +90,8 @@ fn holders(run: &Run, key: &str, found: &mut Vec<Violation>) {
 fn writes(run: &Run, rows: &[Row], key: &str, found: &mut Vec<Violation>) {
     let holds = run.holds(&[key]);
     let ends: BTreeMap<_, _> = holds.iter().map(|(hold, _)| (hold.token, hold.to)).collect();
+
+    // Each write must add one to the counter, with a token that was granted and is not stale.
     let mut stored = BTreeSet::new();
     let mut counter = 0;
     for &Row { token, value, .. } in rows.iter().filter(|row| row.key == key) {
@@ -92,6 +100,7 @@ fn writes(run: &Run, rows: &[Row], key: &str, found: &mut Vec<Violation>) {
             let message = format!("token {token} wrote {value} to counter {key} {reason}");
             found.push(violation(rule, at, message));
         };
+
         if value != counter + 1 {
             object("lost-update", format!("when it was {counter}"));
         }
@@ -101,11 +110,16 @@ fn writes(run: &Run, rows: &[Row], key: &str, found: &mut Vec<Violation>) {
         if !ends.contains_key(&token) {
             object("unknown-write", "without a recorded grant".to_owned());
         }
+
         stored.insert(token);
         counter = value;
     }
+
+    // Each acknowledged write must be in the database.
     for (hold, operation) in holds {
-        if let Some(at) = operation.written.filter(|_| !stored.contains(&hold.token)) {
+        if let Some(at) = operation.written
+            && !stored.contains(&hold.token)
+        {
             let message = format!(
                 "counter {key} lacks the acknowledged write of token {}",
                 hold.token

@@ -56,11 +56,14 @@ impl Database {
     }
 
     pub(super) fn start() -> anyhow::Result<Self> {
-        let (database, listener) = (Self::open(FILE)?, UnixListener::bind(SOCKET)?);
+        let database = Self::open(FILE)?;
+        let listener = UnixListener::bind(SOCKET)?;
+
         let server = database.clone();
         spawn("the database", move || {
             loop {
-                let ((stream, _), server) = (listener.accept()?, server.clone());
+                let (stream, _) = listener.accept()?;
+                let server = server.clone();
                 spawn("the database", move || server.serve(stream));
             }
         });
@@ -79,17 +82,22 @@ impl Database {
     }
 
     fn execute(&self, call: &Call) -> anyhow::Result<Option<i64>> {
-        let (key, token) = (&call.key, i64::try_from(call.token)?);
+        let key = &call.key;
+        let token = i64::try_from(call.token)?;
         let mut connection = lock(&self.0);
         let transaction = connection.transaction()?;
+
+        // The fence only rises. If no row changes, a later holder has been here, and the call is refused.
         let raise =
             "insert into fence values (?1, ?2) on conflict do update set token = ?2 where token <= ?2";
         if transaction.execute(raise, (key, token))? == 0 {
             return Ok(None);
         }
+
         if let Some(value) = call.write {
             transaction.execute("insert into writes values (?1, ?2, ?3)", (key, token, value))?;
         }
+
         let read = "select coalesce(max(value), 0) from writes where name = ?1";
         let counter = transaction.query_row(read, [key], |row| row.get(0))?;
         transaction.commit()?;

@@ -72,9 +72,11 @@ impl Zone {
         let query = Packet::parse(query).ok()?;
         let question = query.questions.first()?;
         self.queries += 1;
+
         let mut reply = Packet::new_reply(query.id());
         reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER | PacketFlag::RECURSION_AVAILABLE);
         reply.questions.push(question.clone());
+
         let addresses = match &self.mode {
             Mode::Correct => &self.addresses[..],
             Mode::Fixed(addresses) => addresses,
@@ -84,6 +86,7 @@ impl Zone {
                 &[]
             }
         };
+
         if question.qtype == TYPE::A.into() && question.qname.to_string() == NAME {
             for &ip in addresses {
                 let record = ResourceRecord::new(question.qname.clone(), CLASS::IN, 0, RData::A(ip.into()));

@@ -76,12 +76,14 @@ pub(super) struct Fault {
 pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut deck = Vec::new();
+
     std::iter::from_fn(move || {
         if deck.is_empty() {
             deck = kinds.to_vec();
             rng.shuffle(&mut deck);
         }
         let kind = deck.pop()?;
+
         let mut order = std::array::from_fn(|host| host);
         rng.shuffle(&mut order);
         let length_ms = match kind {
@@ -95,6 +97,7 @@ pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
             Kind::DnsSilent | Kind::DnsError | Kind::DnsEmpty | Kind::DnsStale => 3_000..6_000,
             _ => 2_000..10_000,
         };
+
         Some(Fault {
             kind,
             target: rng.choice([Target::Leader, Target::Holder, Target::Any])?,
@@ -150,6 +153,8 @@ impl Fault {
             Target::Holder => hosts.next_holder(),
             Target::Any => None,
         };
+
+        // The sort is stable, so the target moves to the front and the other hosts keep their order.
         self.order.sort_by_key(|&host| Some(host) != target);
         let hit = match self.kind {
             Kind::Loss | Kind::Rolling | Kind::Hasty => &self.order[..],
@@ -159,7 +164,9 @@ impl Fault {
             Kind::Split | Kind::OneLink => &self.order[..2],
             _ => &self.order[..1],
         };
-        let (kind, cuts) = (self.kind.to_string(), self.kind.cuts(hit));
+
+        let kind = self.kind.to_string();
+        let cuts = self.kind.cuts(hit);
         let seconds = (now() - history.start).as_secs_f64();
         note(format_args!("{seconds:6.1} s  {}", describe(&kind, hit)));
         history.push(Event::Fault {
@@ -167,15 +174,28 @@ impl Fault {
             hosts: hit.to_vec(),
             cuts: cuts.clone(),
         });
+
+        self.apply(hosts, hit, &cuts)?;
+
+        history.push(Event::Healed);
+        sleep(self.calm);
+        Ok(())
+    }
+
+    /// Applies the fault to the hosts in `hit`, and returns once it has been healed.
+    fn apply(&self, hosts: &mut Hosts<'_>, hit: &[usize], cuts: &[Link]) -> anyhow::Result<()> {
         match self.kind {
             Kind::Kill | Kind::KillMost => {
-                hit.iter().try_for_each(|&host| hosts.kill(host))?;
+                for &host in hit {
+                    hosts.kill(host)?;
+                }
                 sleep(self.length);
-                hit.iter()
-                    .try_for_each(|&host| hosts.start(host, self.new_address))?;
+                for &host in hit {
+                    hosts.start(host, self.new_address)?;
+                }
             }
             Kind::Pause => hosts.pause(hit[0], self.length)?,
-            Kind::Isolate | Kind::Split | Kind::Deaf | Kind::Mute | Kind::OneLink => self.filter(&cuts, 0)?,
+            Kind::Isolate | Kind::Split | Kind::Deaf | Kind::Mute | Kind::OneLink => self.filter(cuts, 0)?,
             Kind::Loss => self.filter(&[], LOSS_PERCENT)?,
             Kind::Rolling | Kind::Hasty => {
                 for &host in hit {
@@ -248,22 +268,25 @@ impl Fault {
             Kind::Surge => {
                 hosts.change_max_ttl();
                 let (old, last) = hit.split_at(HOSTS - 1);
+
                 // A host gets a new address, so its further agents have to stop before it restarts.
                 hosts.start_extras(last, HOSTS)?;
                 sleep(self.length);
+
                 hosts.stop(old.iter().copied())?;
-                old.iter().try_for_each(|&host| hosts.start(host, true))?;
+                for &host in old {
+                    hosts.start(host, true)?;
+                }
                 self.scale_down(hosts, last)?;
             }
             Kind::Replace => {
-                network::filter(&cuts, 0)?;
+                network::filter(cuts, 0)?;
                 hosts.start_extras(&self.order[hit.len()..], hit.len())?;
-                self.filter(&cuts, 0)?;
+                self.filter(cuts, 0)?;
                 hosts.stop_with_extras(&[])?;
             }
         }
-        history.push(Event::Healed);
-        sleep(self.calm);
+
         Ok(())
     }
 

@@ -150,13 +150,16 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(mut records: Vec<Record>) -> Self {
         records.sort_by_key(|record| record.at);
+
         let mut hosts = BTreeMap::new();
         let mut operations = BTreeMap::<_, Operation>::new();
         let mut healed = Duration::ZERO;
         let mut end = records.last().map_or(Duration::ZERO, |record| record.at);
         for &Record { at, ref event } in &records {
             match *event {
-                Event::Started { process, host, .. } => drop(hosts.insert(process, host)),
+                Event::Started { process, host, .. } => {
+                    hosts.insert(process, host);
+                }
                 Event::Lock(process, request, ref step) => {
                     let operation = operations.entry((process, request)).or_default();
                     operation.host = hosts[&process];
@@ -167,6 +170,7 @@ impl Run {
                 _ => {}
             }
         }
+
         Self {
             records,
             operations: operations.into_values().collect(),
@@ -200,7 +204,8 @@ impl Run {
 
     pub(super) fn to_json_lines(&self) -> serde_json::Result<String> {
         let line = |Record { at, event }: &Record| {
-            let (at, event) = (at.as_secs_f64(), serde_json::to_string(event)?);
+            let at = at.as_secs_f64();
+            let event = serde_json::to_string(event)?;
             Ok(format!("{{\"at\":{at:.6},\"event\":{event}}}\n"))
         };
         self.records.iter().map(line).collect()

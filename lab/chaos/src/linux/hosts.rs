@@ -58,12 +58,14 @@ pub(super) struct Hosts<'a> {
 impl<'a> Hosts<'a> {
     pub(super) fn new(args: &'a Args, history: History) -> anyhow::Result<Self> {
         write(KEY_FILE.as_ref(), quorate::SecretKey::generate()?.to_text())?;
+
         let agent = args.quorate.as_ref().context("--quorate is missing")?;
         let other = args.other_quorate.as_ref().unwrap_or(agent);
         for (command, copy) in [agent, other].into_iter().zip(AGENTS) {
             fs::copy(command, copy).with_context(|| format!("cannot copy {}", command.display()))?;
         }
         fs::copy("/proc/self/exe", REPLICA).context("cannot copy this program")?;
+
         let log = |host| {
             let path = log_path(args, host);
             File::create(&path).with_context(|| format!("cannot write {}", path.display()))
@@ -92,9 +94,12 @@ impl<'a> Hosts<'a> {
         };
         self.addresses.insert(host, ip);
         self.dns.add(ip);
-        let (process, history) = (self.reporters.len(), self.history.clone());
+
+        let process = self.reporters.len();
+        let history = self.history.clone();
         history.push(Event::Started { process, host, ip });
         writeln!(self.logs[host], "== process {process} at {ip}")?;
+
         let Args {
             seed, ignore_loss, ..
         } = *self.args;
@@ -103,6 +108,7 @@ impl<'a> Hosts<'a> {
         let is_observer = self.args.two_voters && host >= 2;
         command.env("QUORATE_ROLE", if is_observer { "observer" } else { "eligible" });
         if has_agent(host) {
+            // Alternate between the two programs, which differ with `--other-quorate`.
             let agent = AGENTS[self.starts[host] % 2];
             self.starts[host] += 1;
             writeln!(self.logs[host], "== runs {agent}")?;
@@ -121,9 +127,12 @@ impl<'a> Hosts<'a> {
                 .args(ignore_loss.then_some("--ignore-loss"))
                 .stdout(Stdio::piped());
         }
+
         let mut child = command
             .spawn()
             .with_context(|| format!("cannot start host {host}"))?;
+
+        // A replica runs the workload itself and prints its records. For an agent, a thread runs it here.
         let owner = Arc::new(());
         let running = Arc::downgrade(&owner);
         self.reporters.push(match child.stdout.take() {
@@ -140,6 +149,7 @@ impl<'a> Hosts<'a> {
                 runtime.block_on(Workload::run(agent, process, seed, ignore_loss))
             }),
         });
+
         let process = Process {
             number: process,
             child,
@@ -156,6 +166,7 @@ impl<'a> Hosts<'a> {
             Some(_) => command.env("QUORATE_WITNESS", postgres::url()),
             None => command.env("QUORATE_CLUSTER_SIZE", HOSTS.to_string()),
         };
+
         command
             .env("QUORATE_NAME", format!("host-{host}"))
             .env("QUORATE_BIND", format!("{ip}:{}", network::PORT))
@@ -167,6 +178,7 @@ impl<'a> Hosts<'a> {
             .env("QUORATE_REFRESH_INTERVAL", "2s")
             .stdin(Stdio::null())
             .stderr(self.logs[host].try_clone()?);
+
         if self.args.no_seeds {
             command.env_remove("QUORATE_SEEDS");
         }
@@ -176,7 +188,9 @@ impl<'a> Hosts<'a> {
     /// Starts further agents on these hosts in turn. They find the others through the witness.
     pub(super) fn start_extras(&mut self, hosts: &[usize], count: usize) -> anyhow::Result<()> {
         for &host in hosts.iter().cycle().take(count) {
-            let (ip, number) = (self.addresses[&host], self.extras.len());
+            let ip = self.addresses[&host];
+            let number = self.extras.len();
+
             let mut command = self.command(host, ip)?;
             command
                 .env("QUORATE_NAME", format!("extra-{number}"))
@@ -199,11 +213,13 @@ impl<'a> Hosts<'a> {
             kill_process(Pid::from_child(extra), Signal::TERM)?;
         }
         self.stop(hosts.iter().copied())?;
+
         let end = Instant::now() + PATIENCE;
         for (host, mut extra) in std::mem::take(&mut self.extras) {
             while extra.try_wait()?.is_none() && Instant::now() < end {
                 thread::sleep(POLL);
             }
+
             extra.kill()?;
             let status = extra.wait()?;
             if !status.success() && status.signal() != Some(Signal::TERM.as_raw()) {
@@ -381,7 +397,8 @@ impl<'a> Hosts<'a> {
 
     /// Waits briefly for the next holder of the long lock. Its work outlasts its lease, so a fault can end the lease.
     pub(super) fn next_holder(&self) -> Option<usize> {
-        let (present, end) = (self.holder(), Instant::now() + Duration::from_secs(4));
+        let present = self.holder();
+        let end = Instant::now() + Duration::from_secs(4);
         while self.holder() == present && Instant::now() < end {
             thread::sleep(POLL * 5);
         }

@@ -71,13 +71,17 @@ impl Postgres {
         if !Path::new(RESTORED_DATA).exists() {
             self.init(RESTORED_DATA)?;
         }
+
         let on_host = |program| {
-            let (mut outer, inner) = (network::on_host(host), self.command(program));
+            let mut outer = network::on_host(host);
+            let inner = self.command(program);
             outer.arg(inner.get_program()).args(inner.get_args());
             outer
         };
+
         let address = format!("{NAME_SERVER}/32");
         execute(network::on_host(host).args(["ip", "address", "replace", &address, "dev", "lo"]))?;
+
         let dump = format!("{RESTORED_DATA}/dump.sql");
         execute(self.command("pg_dump").args([
             "--clean",
@@ -86,9 +90,12 @@ impl Postgres {
             &dump,
             &local_url(SERVER_PORT),
         ]))?;
+
         let mut postgres = on_host("postgres");
         postgres.args(["-D", RESTORED_DATA, "-h", "*", "-k", "", "-p", &PORT.to_string()]);
         let server = postgres.stderr(self.log.try_clone()?).spawn()?;
+
+        // The restore fails until the new server accepts connections.
         let restore = ["-Xq", "--set=ON_ERROR_STOP=1", "--file", &dump, &local_url(PORT)];
         let end = Instant::now() + PATIENCE;
         while let Err(error) = execute(on_host("psql").args(restore)) {

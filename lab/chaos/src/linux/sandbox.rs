@@ -36,6 +36,7 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
             return Ok(crate::SKIPPED);
         }
     };
+
     require("nsenter", "util-linux")?;
     require("ip", "iproute2")?;
     require("nft", "nftables")?;
@@ -49,6 +50,7 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
         signal_hook::flag::register_conditional_shutdown(signal, INTERRUPTED.into(), signalled.clone())?;
         signal_hook::flag::register(signal, signalled.clone())?;
     }
+
     let mut child = unshare(as_user)
         .arg(env::current_exe()?)
         .args(["--inside", "--seed", &args.seed.to_string(), "--quorate"])
@@ -58,6 +60,7 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
         // Ctrl-C must not reach the nodes.
         .process_group(0)
         .spawn()?;
+
     let mut pipe = child.stdin.take().context("the sandbox has no input")?;
     while child.try_wait()?.is_none() {
         if signalled.load(Ordering::Relaxed) {
@@ -68,6 +71,7 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
         }
         thread::sleep(Duration::from_millis(100));
     }
+
     let status = child.wait()?;
     let code = status
         .code()
@@ -78,23 +82,28 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
 /// Gives the sandbox its own `/run` and name server, and ties its end to that of the launcher.
 pub(super) fn prepare() -> anyhow::Result<()> {
     ensure!(std::process::id() == 1, "--inside is only for internal use");
+
+    // The launcher writes a byte to interrupt the run. The pipe closes when the launcher exits.
     thread::spawn(|| {
         while io::stdin().read_exact(&mut [0]).is_ok() {
             IS_INTERRUPTED.store(true, Ordering::Relaxed);
         }
         std::process::exit(INTERRUPTED.into())
     });
+
     let resolver = fs::canonicalize("/etc/resolv.conf").context("cannot find /etc/resolv.conf")?;
     execute(tool("mount").args(MOUNT_RUN))?;
     let settings = format!(
         "nameserver {}\noptions timeout:2 attempts:1\n",
         network::NAME_SERVER
     );
+
     // With systemd, the file is a link into `/run`.
     if let Some(folder) = resolver.parent().filter(|folder| folder.starts_with("/run")) {
         fs::create_dir_all(folder)?;
         return write(&resolver, settings);
     }
+
     let own = Path::new("/run/resolv.conf");
     write(own, settings)?;
     execute(tool("mount").arg("--bind").arg(own).arg(resolver))
@@ -144,11 +153,14 @@ fn build_quorate() -> anyhow::Result<PathBuf> {
     ]);
     cargo.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../agent/cli/Cargo.toml"));
     cargo.args((!cfg!(debug_assertions)).then_some("--release"));
+
     // `cargo run` sets these. Build scripts watch them, and would run again each time.
     remove_variables(&mut cargo, "CARGO_PKG_");
     remove_variables(&mut cargo, "CARGO_MANIFEST_");
+
     let output = cargo.stderr(Stdio::inherit()).output().context(FAILED)?;
     ensure!(output.status.success(), FAILED);
+
     for message in serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>() {
         let message = message.context(FAILED)?;
         if let Some(path) = message["executable"]

@@ -22,15 +22,18 @@ pub(super) fn run(
 ) -> anyhow::Result<Option<&'static str>> {
     let mut server = witness.restore_on(HOST)?;
     let dumped = witness.record()?;
+
     // A copy that is younger than one write equals the original.
     let end = Instant::now() + PATIENCE;
     while witness.record()? == dumped && Instant::now() < end {
         sleep(POLL);
     }
+
     let mut agent = command
         .args([program, "agent", "--socket", SOCKET])
         .stdout(Stdio::null())
         .spawn()?;
+
     let began = Instant::now();
     let failure = loop {
         sleep(POLL);
@@ -45,6 +48,7 @@ pub(super) fn run(
             break Some("has not reported that its record is a copy");
         }
     };
+
     agent.kill()?;
     agent.wait()?;
     Postgres::stop(&mut server)?;

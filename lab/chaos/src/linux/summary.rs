@@ -79,17 +79,21 @@ impl Summary {
             violations: violations.iter().map(finding).collect(),
             ..Self::default()
         };
+
         let counts = &mut summary.operations;
         for operation in &run.operations {
             counts.requests += 1;
-            match has_agent(operation.host) {
-                true => counts.grants_by_agent += usize::from(operation.hold.is_some()),
-                false => counts.grants_by_library += usize::from(operation.hold.is_some()),
+            let grants = usize::from(operation.hold.is_some());
+            if has_agent(operation.host) {
+                counts.grants_by_agent += grants;
+            } else {
+                counts.grants_by_library += grants;
             }
             counts.lost += usize::from(operation.lost.is_some());
             counts.writes += usize::from(operation.written.is_some());
             counts.fenced += usize::from(operation.fenced.is_some());
         }
+
         let mut starts = BTreeMap::new();
         for record in &run.records {
             if let Event::Fault { kind, .. } = &record.event {
@@ -99,9 +103,11 @@ impl Summary {
             summary.operations.failed +=
                 usize::from(matches!(record.event, Event::Lock(.., Step::Failed(_))));
         }
+
         for keys in SHORT_KEYS.chunks(1).chain([SHORT_KEYS]) {
             for (from, length) in run.gaps(keys) {
                 summary.longest_without_grant_ms.add(keys, length);
+
                 // The last grant may have come a moment before the fault that caused the gap.
                 let cause = starts
                     .range(..from + length.min(Duration::from_secs(1)))
@@ -134,12 +140,14 @@ impl fmt::Display for Summary {
             writes,
             fenced,
         } = self.operations;
+
         writeln!(f, "seed {seed}: {seconds} s, {dns_queries} DNS queries")?;
         writeln!(
             f,
             "locks: {requests} requests, {failed} failed, {library} grants by the library, {agent} by agents, {lost} lost"
         )?;
         writeln!(f, "database: {writes} writes, {fenced} refused for their token\n")?;
+
         writeln!(f, "                     longest without a grant")?;
         writeln!(f, "fault         count    all locks    one lock")?;
         let mut row = |kind: &str, count: usize, Gaps { all_locks, one_lock }: &Gaps| {
@@ -150,6 +158,7 @@ impl fmt::Display for Summary {
         }
         let count = self.faults.values().map(|faults| faults.count).sum();
         row("whole run", count, &self.longest_without_grant_ms)?;
+
         writeln!(f)?;
         for Finding { rule, at_ms, message } in self.violations.iter().take(MAX_PRINTED) {
             writeln!(f, "{rule} at {:.3} s: {message}", *at_ms as f64 / 1e3)?;

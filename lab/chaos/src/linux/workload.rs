@@ -83,6 +83,7 @@ impl<N: Node> Workload<N> {
             let event = Event::Lock(self.process, request, step);
             self.node.report(Record { at, event });
         };
+
         report(now(), Step::Requested(key.to_owned()));
         let guard = match self.node.acquire(key).await {
             Ok(guard) => guard,
@@ -92,10 +93,15 @@ impl<N: Node> Workload<N> {
                 return Ok(());
             }
         };
+
         let token = guard.token();
         let check = || {
             let at = now();
-            guard.is_held().then(|| report(at, Step::Held(token))).is_some()
+            let is_held = guard.is_held();
+            if is_held {
+                report(at, Step::Held(token));
+            }
+            is_held
         };
         if !check() {
             report(
@@ -104,6 +110,7 @@ impl<N: Node> Workload<N> {
             );
             return Ok(());
         }
+
         let counter = database::call(key, token, None).await?;
         let write = async || {
             let written = match counter {
@@ -113,6 +120,7 @@ impl<N: Node> Workload<N> {
             report(now(), written.map_or(Step::Fenced, |_| Step::Written));
             anyhow::Ok(())
         };
+
         let end = now() + length;
         while check() {
             if now() >= end {
@@ -122,6 +130,8 @@ impl<N: Node> Workload<N> {
             }
             sleep(STEP).await;
         }
+
+        // The lease has ended. Write anyway, as a stalled holder would, to put the fencing to the test.
         report(now(), Step::Lost);
         drop(guard);
         let end = now() + OVERRUN;
