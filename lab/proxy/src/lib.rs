@@ -21,6 +21,13 @@ pub enum Admission {
     Ignore,
 }
 
+/// One direction of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Direction {
+    ToServer,
+    ToClient,
+}
+
 /// One connection of a client.
 #[derive(Debug)]
 struct Link {
@@ -125,20 +132,25 @@ impl Proxy {
             Admission::Refuse => return SockRef::from(&client).set_linger(Some(Duration::ZERO)),
             Admission::Ignore => None,
         };
+
         let link = Arc::new(Link {
             client,
             server,
             is_frozen: AtomicBool::new(false),
             is_open: AtomicBool::new(true),
         });
+
         // A frozen connection stays open at the server. The others are closed when their threads end.
         let is_kept = |link: &Arc<Link>| Arc::strong_count(link) > 1 || link.is_frozen.load(SeqCst);
         self.state().links.retain(is_kept);
         self.state().links.push(Arc::clone(&link));
-        for is_of_client in [true, false] {
-            let (proxy, link) = (self.clone(), Arc::clone(&link));
-            thread::spawn(move || proxy.copy(&link, is_of_client));
+
+        for direction in [Direction::ToServer, Direction::ToClient] {
+            let proxy = self.clone();
+            let link = Arc::clone(&link);
+            thread::spawn(move || proxy.copy(&link, direction));
         }
+
         // A client may have closed another connection just before, and its thread needs a moment to notice that.
         let proxy = self.clone();
         thread::spawn(move || {
@@ -155,40 +167,53 @@ impl Proxy {
     }
 
     /// Copies one direction of a connection.
-    fn copy(&self, link: &Link, is_of_client: bool) {
-        let (Some(mut source), sink) = (match is_of_client {
-            true => (Some(&link.client), link.server.as_ref()),
-            false => (link.server.as_ref(), Some(&link.client)),
-        }) else {
+    fn copy(&self, link: &Link, direction: Direction) {
+        let (source, sink) = match direction {
+            Direction::ToServer => (Some(&link.client), link.server.as_ref()),
+            Direction::ToClient => (link.server.as_ref(), Some(&link.client)),
+        };
+        let Some(mut source) = source else {
             return;
         };
         let _ = source.set_nodelay(true);
+
+        // A second thread writes each chunk when it is due, so that a delay does not hold up reading. An
+        // empty chunk marks the end of the stream.
         let (chunks, queue) = mpsc::sync_channel::<(Instant, Vec<u8>)>(1024);
         thread::scope(|scope| {
             scope.spawn(move || {
                 for (due, chunk) in queue {
                     thread::sleep(due.saturating_duration_since(Instant::now()));
-                    let _ = match sink.filter(|_| !link.is_frozen.load(SeqCst)) {
+                    if link.is_frozen.load(SeqCst) {
+                        continue;
+                    }
+                    let _ = match sink {
                         Some(sink) if chunk.is_empty() => sink.shutdown(Shutdown::Write),
                         Some(mut sink) => sink.write_all(&chunk),
                         None => Ok(()),
                     };
                 }
             });
+
             let mut buf = [0; 1 << 14];
             loop {
                 let len = source.read(&mut buf).unwrap_or(0);
-                let delay = if is_of_client {
-                    self.state().delay
-                } else {
-                    Duration::ZERO
+                let delay = match direction {
+                    Direction::ToServer => self.state().delay,
+                    Direction::ToClient => Duration::ZERO,
                 };
                 let _ = chunks.send((Instant::now() + delay, buf[..len].to_vec()));
+
                 if len == 0 {
-                    link.is_open.fetch_and(!is_of_client, SeqCst);
-                    return drop(chunks);
+                    break;
                 }
             }
+
+            if direction == Direction::ToServer {
+                link.is_open.store(false, SeqCst);
+            }
+            // Closing the channel ends the writing thread, which the scope waits for.
+            drop(chunks);
         });
     }
 }
