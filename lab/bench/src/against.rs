@@ -89,14 +89,16 @@ pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
     let sandbox = Sandbox::create(args.nodes)?;
     let setup = Setup::new("against", args.settings.runtime, args.nodes, args.seconds);
     let mut results = Results::new(setup, sandbox.in_memory, args.json);
+
     let mut deployments = vec![
         Deployment::quorate(args, System::Quorate)?,
         Deployment::quorate(args, System::DroppedGuard)?,
     ];
-    for &product in Product::value_variants()
-        .iter()
-        .filter(|product| args.against.contains(product))
-    {
+    for &product in Product::value_variants() {
+        if !args.against.contains(&product) {
+            continue;
+        }
+
         match Program::find(product) {
             Ok(program) => {
                 for &system in product.systems() {
@@ -108,12 +110,14 @@ pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
             Err(reason) => results.skip(product, reason)?,
         }
     }
+
     for deployment in &mut deployments {
         results
             .versions
             .insert(deployment.system, deployment.version.clone());
         warm_up(args, deployment).context("warm-up")?;
     }
+
     for case in cases {
         progress("measuring", case.name());
         let figures = match rates::spec(case) {
@@ -127,6 +131,7 @@ pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
             }
         }
     }
+
     results.finish()
 }
 
@@ -166,19 +171,28 @@ fn measure_rates(
 ) -> anyhow::Result<Vec<Option<Figures>>> {
     let mut totals = Vec::new();
     for deployment in &mut *deployments {
-        let checked = (!spec.distinct)
-            .then(|| deployment.check_exclusion(spec))
-            .transpose()?;
+        // Exclusion can only be checked where the clients contend for one key.
+        let checked = if spec.distinct {
+            None
+        } else {
+            Some(deployment.check_exclusion(spec)?)
+        };
         totals.push((Sum::default(), checked));
     }
+
     let millis = slice_millis(args.seconds);
+
+    // The systems take turns, so that a change in the machine's load affects them all.
     for _ in 0..SLICES {
         for (deployment, (sum, _)) in deployments.iter_mut().zip(&mut totals) {
             sum.add(spec, &deployment.pairs(spec, millis)?, millis)?;
         }
     }
-    let totals = totals.into_iter();
-    Ok(totals.map(|(sum, checked)| Figures::rate(sum, checked)).collect())
+
+    Ok(totals
+        .into_iter()
+        .map(|(sum, checked)| Figures::rate(sum, checked))
+        .collect())
 }
 
 fn measure_failovers(

@@ -69,6 +69,7 @@ pub(crate) async fn ping(to: SocketAddr, load: Load) -> anyhow::Result<Slice> {
     let socket = UdpSocket::bind(("127.0.0.1", 0)).await?;
     socket.connect(to).await?;
     let mut tally = Tally::new(Window::start(load.millis));
+
     // A datagram begins with its index in `began`.
     let mut buffer = vec![0x5a; load.size.max(4)];
     let mut began = vec![Instant::now(); load.in_flight];
@@ -77,6 +78,7 @@ pub(crate) async fn ping(to: SocketAddr, load: Load) -> anyhow::Result<Slice> {
         *began = Instant::now();
         socket.send(&buffer).await?;
     }
+
     loop {
         let len = socket.recv(&mut buffer).await?;
         anyhow::ensure!(len == buffer.len(), "the echo sent back {len} bytes");
@@ -85,10 +87,12 @@ pub(crate) async fn ping(to: SocketAddr, load: Load) -> anyhow::Result<Slice> {
         let Some(began) = began.get_mut(index as usize) else {
             anyhow::bail!("the echo sent back something else");
         };
+
         tally.record(*began, now);
         if tally.is_complete(now) {
             return tally.slice();
         }
+
         *began = now;
         socket.send(&buffer).await?;
     }
@@ -113,6 +117,7 @@ mod tests {
             )
             .await
         });
+
         let slice = slice.expect("loopback works");
         assert!(
             slice.per_second > 0.0 && slice.median_us > 0.5 && slice.p99_us >= slice.median_us,

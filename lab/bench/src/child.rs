@@ -37,6 +37,7 @@ impl Child {
             workers,
             no_own_thread,
         } = settings;
+
         let program = std::env::current_exe().context("cannot find this executable to start it again")?;
         let mut process = Command::new(program)
             .args(["worker", "--runtime", runtime.name()])
@@ -48,11 +49,11 @@ impl Child {
             .stdout(Stdio::piped())
             .spawn()
             .with_context(|| format!("cannot start process {name}"))?;
-        let (Some(orders), Some(output)) = (process.stdin.take(), process.stdout.take()) else {
-            unreachable!("both pipes were configured");
-        };
-        let (sender, reports) = mpsc::channel();
+        let orders = process.stdin.take().expect("both pipes were configured");
+        let output = process.stdout.take().expect("both pipes were configured");
+
         // A pipe has no read timeout, but a channel has one. This thread ends with the process.
+        let (sender, reports) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines() {
                 if sender.send(line).is_err() {
@@ -60,6 +61,7 @@ impl Child {
                 }
             }
         });
+
         Ok(Self {
             name,
             process,

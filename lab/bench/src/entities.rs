@@ -33,12 +33,14 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
             None
         }
     };
+
     let mut peers = Peers::start(2, args.settings())?;
     let [caller, owner] = &mut peers.peers[..] else {
         unreachable!("two nodes were started");
     };
     owner.child.order(&Order::OwnEntities)?;
     caller.child.order(&Order::StartEntities { count: KEYS })?;
+
     let mut rows = Vec::new();
     for in_flight in [1, 64] {
         progress("measuring", &format!("{in_flight} in flight"));
@@ -48,31 +50,30 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
             in_flight,
             millis,
         };
+
         let to = owner.id.clone();
         let mut cases = vec![
             ("topic", Order::Request { to, load }),
             ("entities", Order::Entities { load }),
         ];
-        cases.extend(postgres.as_ref().map(|servers| {
-            (
-                "Postgres",
-                Order::Updates {
-                    to: servers.addr(0),
-                    keys: KEYS,
-                    load,
-                },
-            )
-        }));
+        if let Some(servers) = &postgres {
+            let to = servers.addr(0);
+            cases.push(("Postgres", Order::Updates { to, keys: KEYS, load }));
+        }
+
+        // The cases take turns, so that a change in the machine's load affects them all.
         let mut slices = vec![Vec::new(); cases.len()];
         for _ in 0..SLICES {
             for ((_, order), slices) in cases.iter().zip(&mut slices) {
                 slices.push(caller.child.slice(order)?);
             }
         }
+
         let rate =
             |slices: &[Slice]| Spread::of(slices.iter().map(|slice| slice.per_second), 0).context("no rate");
         for ((name, _), own) in cases.iter().zip(&slices) {
-            let (spread, errors) = (rate(own)?, own.iter().map(|slice| slice.errors).sum::<u64>());
+            let spread = rate(own)?;
+            let errors: u64 = own.iter().map(|slice| slice.errors).sum();
             rows.push(vec![
                 format!("{name}, {in_flight} in flight"),
                 format!("{} ({} to {})", spread.median, spread.min, spread.max),
@@ -81,12 +82,15 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
             ]);
         }
     }
+
     let out = &mut io::stdout();
     table(
         out,
         &["case", "requests a second", "of the topic", "errors"],
         &rows,
     )?;
+
+    // Estimate the size of an idle entity from the growth of the owner's resident memory.
     if let Some(before) = owner.child.resident_bytes() {
         caller.child.order(&Order::StartEntities { count: IDLE })?;
         let growth = owner.child.resident_bytes().unwrap_or(0).saturating_sub(before);

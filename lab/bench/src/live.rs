@@ -28,12 +28,15 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
     let program = Program::find(Product::Postgres).map_err(anyhow::Error::msg)?;
     let mut servers = Servers::start(program, 1, &sandbox)?;
     servers.await_leader()?;
+
     let mut peers = Peers::start(2, args.settings())?;
     let [caller, owner] = &mut peers.peers[..] else {
         unreachable!("two nodes were started");
     };
-    let (to, millis) = (servers.addr(0), slice_millis(args.seconds));
+    let to = servers.addr(0);
+    let millis = slice_millis(args.seconds);
     owner.child.order(&Order::OwnLive { postgres: to })?;
+
     let load = |in_flight| Load {
         size: 128,
         in_flight,
@@ -42,11 +45,13 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     for keys in [1, KEYS] {
         progress("measuring", &format!("{keys} keys"));
-        let (load, mut slices) = (load(CLIENTS), [Vec::new(), Vec::new()]);
+        let load = load(CLIENTS);
+        let mut slices = [Vec::new(), Vec::new()];
         for _ in 0..SLICES {
             slices[0].push(caller.child.slice(&Order::Additions { keys, load })?);
             slices[1].push(caller.child.slice(&Order::Updates { to, keys, load })?);
         }
+
         let errors: u64 = slices.iter().flatten().map(|slice| slice.errors).sum();
         let [entities, plain] =
             slices.map(|slices| Spread::of(slices.iter().map(|slice| slice.per_second), 0));
@@ -60,6 +65,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
             errors.to_string(),
         ]);
     }
+
     let out = &mut io::stdout();
     table(out, &["keys", "entities", "Postgres", "ratio", "errors"], &rows)?;
     writeln!(
@@ -78,9 +84,11 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
         ..
     } = caller.child.slice(&Order::Publish { load: load(1) })?;
     let after = memory([&owner.child, &caller.child]);
+
     let [at_owner, at_caller] =
         [0, 1].map(|side| after[side].saturating_sub(before[side]) / SUBSCRIBERS as u64);
-    let [median, p99] = [median_us, p99_us].map(|micros| micros / 1000.0);
+    let median = median_us / 1000.0;
+    let p99 = p99_us / 1000.0;
     writeln!(
         out,
         "the last of {SUBSCRIBERS} subscribers has a value after {median:.1} ms (99 %: {p99:.1} ms, {errors} errors)"
@@ -117,14 +125,18 @@ impl Live {
         let count = move |key: String, inbox: Inbox<Bytes, Bytes>| {
             let clients = Arc::clone(&clients);
             async move {
-                let (key, mut value): (i32, i64) = (key.parse()?, 0);
+                let key: i32 = key.parse()?;
+                let mut value: i64 = 0;
                 let (save, client) = &clients[key as usize % CLIENTS];
+
+                // One write covers all waiting requests, and none is answered before it succeeds.
                 let mut batches = inbox.ready_chunks(256);
                 while let Some(batch) = batches.next().await {
                     value += batch.len() as i64;
                     if client.execute(save, &[&key, &value]).await? != 1 {
                         return Err("the row has a later instance".into());
                     }
+
                     for (_, reply) in batch {
                         reply.send(Bytes::copy_from_slice(&value.to_be_bytes()));
                     }
@@ -132,6 +144,7 @@ impl Live {
                 Ok(())
             }
         };
+
         let board = |_, mut inbox: Inbox<Bytes, Bytes>| async move {
             let mut subscribers = Subscribers::new();
             while let Some((value, reply)) = inbox.next().await {
@@ -144,6 +157,7 @@ impl Live {
             }
             Ok(())
         };
+
         runtime.spawn(self.counters.clone().run(count)).forget();
         runtime.spawn(self.boards.clone().run(board)).forget();
         Ok(())
@@ -160,14 +174,20 @@ impl Live {
 
     /// Starts this number of tasks, each of which reads a subscription to the same key.
     pub(crate) async fn subscribe(&mut self, runtime: Runtime, count: usize) -> anyhow::Result<()> {
-        let ((sender, rounds), values_read) = (bounded(1), Arc::new(AtomicUsize::new(0)));
-        let subscriptions = stream::iter(0..count).map(|_| self.boards.subscribe("news", &Bytes::new()));
-        let mut subscriptions = subscriptions.buffer_unordered(CLIENTS);
+        // A round is complete when the subscribers have read `count` more values between them.
+        let (sender, rounds) = bounded(1);
+        let values_read = Arc::new(AtomicUsize::new(0));
+
+        let mut subscriptions = stream::iter(0..count)
+            .map(|_| self.boards.subscribe("news", &Bytes::new()))
+            .buffer_unordered(CLIENTS);
         while let Some(mut values) = subscriptions.try_next().await? {
-            let (sender, values_read) = (sender.clone(), Arc::clone(&values_read));
+            let sender = sender.clone();
+            let values_read = Arc::clone(&values_read);
             let read = async move {
                 while let Some(Ok(_)) = values.next().await {
-                    if (values_read.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(count) {
+                    let total = values_read.fetch_add(1, Ordering::Relaxed) + 1;
+                    if total.is_multiple_of(count) {
                         let _ = sender.send(()).await;
                     }
                 }
@@ -175,6 +195,7 @@ impl Live {
             };
             runtime.spawn(read).forget();
         }
+
         drop(subscriptions);
         rounds.recv().await?;
         self.rounds = Some(rounds);

@@ -158,9 +158,10 @@ async fn client_loop<C>(client: C, operation: Operation<C>, window: Window) -> T
     let mut tally = Tally::new(window);
     let mut began = Instant::now();
     while !tally.is_complete(began) {
-        match operation(&client).await {
-            true => tally.record(began, Instant::now()),
-            false => tally.errors += 1,
+        if operation(&client).await {
+            tally.record(began, Instant::now());
+        } else {
+            tally.errors += 1;
         }
         began = Instant::now();
     }
@@ -185,10 +186,12 @@ pub(crate) async fn broadcasts(
     let window = Window::start(millis);
     let payload = Bytes::from(vec![0x5a; size]);
     let counts = Arc::new(Counts::default());
+
     let total = match rate {
         0 => broadcast_at_full_speed(runtime, cluster, &payload, window, &counts).await,
         rate => broadcast_at_rate(runtime, cluster, &payload, window, &counts, rate).await?,
     };
+
     Ok(Broadcasts {
         sent: counts.sent.load(Ordering::Relaxed),
         delivered: counts.delivered.load(Ordering::Relaxed),
@@ -204,17 +207,23 @@ async fn broadcast_at_full_speed(
     counts: &Arc<Counts>,
 ) -> Tally {
     let tasks = (0..BROADCAST_TASKS).map(|_| {
-        let (cluster, payload, counts) = (cluster.clone(), payload.clone(), Arc::clone(counts));
+        let cluster = cluster.clone();
+        let payload = payload.clone();
+        let counts = Arc::clone(counts);
+
         runtime.spawn(async move {
             let mut tally = Tally::new(window);
             let mut began = Instant::now();
-            while !window.has_ended(began) && broadcast(&cluster, &payload, &counts, began, &mut tally).await
-            {
+            while !window.has_ended(began) {
+                if !broadcast(&cluster, &payload, &counts, began, &mut tally).await {
+                    break;
+                }
                 began = Instant::now();
             }
             tally
         })
     });
+
     Tally::sum(window, &join_all(tasks).await)
 }
 
@@ -228,10 +237,12 @@ async fn broadcast_at_rate(
     counts: &Arc<Counts>,
     rate: u32,
 ) -> anyhow::Result<Tally> {
+    // The channel serves as a semaphore that limits the broadcasts in flight.
     let (permits, available) = smol::channel::bounded(MAX_OUTSTANDING);
     for _ in 0..MAX_OUTSTANDING {
         permits.try_send(())?;
     }
+
     // All tasks share one tally, because a tally needs 58 KiB.
     let total = Arc::new(std::sync::Mutex::new(Tally::new(window)));
     let first = Instant::now();
@@ -241,16 +252,24 @@ async fn broadcast_at_rate(
         if window.has_ended(now) {
             break;
         }
+
         let due = ((now - first).as_secs_f64() * f64::from(rate)) as u64;
-        while started < due && available.try_recv().is_ok() {
+        while started < due {
+            if available.try_recv().is_err() {
+                break;
+            }
             started += 1;
-            let (cluster, payload, counts) = (cluster.clone(), payload.clone(), Arc::clone(counts));
-            let (permits, total) = (permits.clone(), Arc::clone(&total));
+
+            let cluster = cluster.clone();
+            let payload = payload.clone();
+            let counts = Arc::clone(counts);
+            let permits = permits.clone();
+            let total = Arc::clone(&total);
             runtime
                 .spawn(async move {
                     let began = Instant::now();
                     let delivered = deliver(&cluster, &payload, &counts).await;
-                    if delivered.is_some_and(|all| all) {
+                    if delivered == Some(true) {
                         lock(&total).record(began, Instant::now());
                     }
                     permits.send(()).await
@@ -259,11 +278,13 @@ async fn broadcast_at_rate(
         }
         runtime.sleep(TICK).await;
     }
+
     // Each broadcast ends within `message_timeout` and returns its permit.
     let deadline = Instant::now() + 2 * cluster.config().message_timeout;
     while available.len() < MAX_OUTSTANDING && Instant::now() < deadline {
         runtime.sleep(TICK).await;
     }
+
     let empty = Tally::new(window);
     Ok(core::mem::replace(&mut *lock(&total), empty))
 }

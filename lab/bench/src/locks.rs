@@ -45,11 +45,14 @@ fn measure_rate(
 ) -> anyhow::Result<Pairs> {
     let millis = slice_millis(args.seconds);
     let mut baseline = Baseline::start(args.settings)?;
-    let (mut baselines, mut sum) = (Vec::new(), Sum::default());
+
+    let mut baselines = Vec::new();
+    let mut sum = Sum::default();
     for _ in 0..SLICES {
         baselines.push(baseline.measure(spec.baseline(millis))?);
         sum.add(spec, &deployment.pairs(spec, millis)?, millis)?;
     }
+
     let mut rate = Rate::new(&sum.slices, &baselines).context("nothing was measured")?;
     rate.errors = core::mem::take(&mut deployment.retries).into();
     Ok(Pairs {

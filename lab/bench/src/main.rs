@@ -35,6 +35,7 @@ fn main() -> ExitCode {
         let _ = error.print();
         std::process::exit(if error.use_stderr() { USAGE } else { 0 })
     });
+
     let result = match command {
         Command::Messages(args) => messages::run(&args),
         Command::Locks(args) if !args.against.is_empty() => against::run(&args),
@@ -43,6 +44,7 @@ fn main() -> ExitCode {
         Command::Live(args) => live::run(&args),
         Command::Worker(settings) => worker::run(settings),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         // The reader of the output has closed the pipe, as `head` does. This needs no error message.

@@ -90,7 +90,10 @@ fn request(
         to: peers.peers[1].id.clone(),
         load,
     };
-    let (mut baselines, mut loss_free, mut slices) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut baselines = Vec::new();
+    let mut loss_free = Vec::new();
+    let mut slices = Vec::new();
     for _ in 0..SLICES {
         baselines.push(baseline.measure(load)?);
         if spec.loss_permille > 0 {
@@ -100,6 +103,7 @@ fn request(
         slices.push(peers.peers[0].child.slice(&order)?);
         set_loss(peers, 0)?;
     }
+
     let rate = Rate::new(&slices, &baselines).context("nothing was measured")?;
     let percent = f64::from(spec.loss_permille) / 10.0;
     Ok(Request::new(spec.size, spec.in_flight, percent, rate, &loss_free))
@@ -121,6 +125,7 @@ fn broadcast(args: &Messages, peers: &mut Peers, paced: u32) -> anyhow::Result<B
     };
     let received_before = received(peers)?;
     let resent_before = peers.peers[0].child.counters()?.retransmits;
+
     let mut slices: Vec<Broadcasts> = Vec::new();
     for _ in 0..SLICES {
         let child = &mut peers.peers[0].child;
@@ -129,10 +134,13 @@ fn broadcast(args: &Messages, peers: &mut Peers, paced: u32) -> anyhow::Result<B
             other => return child.unexpected(&other),
         }
     }
+
     let sum = |field: fn(&Broadcasts) -> u64| slices.iter().map(field).sum::<u64>();
-    let (sent, delivered) = (sum(|slice| slice.sent), sum(|slice| slice.delivered));
+    let sent = sum(|slice| slice.sent);
+    let delivered = sum(|slice| slice.delivered);
     let received = await_received(peers, received_before + delivered)? - received_before;
     let resent = peers.peers[0].child.counters()?.retransmits - resent_before;
+
     let spread = |field: fn(&Slice) -> f64, digits| {
         Spread::of(slices.iter().map(|broadcasts| field(&broadcasts.slice)), digits)
             .context("nothing was measured")

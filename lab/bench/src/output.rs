@@ -27,12 +27,14 @@ pub(crate) fn progress(action: &str, subject: &str) {
 pub(crate) fn table(out: &mut dyn Write, header: &[&str], rows: &[Vec<String>]) -> io::Result<()> {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let all_rows = || core::iter::once(&header).chain(rows);
+
     let mut widths = vec![0; header.len()];
     for row in all_rows() {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = cell.chars().count().max(*width);
         }
     }
+
     for row in all_rows() {
         for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
             match column {

@@ -170,6 +170,7 @@ mod tests {
             r#"{"order":"ping","to":"127.0.0.1:9","load":{"size":128,"in_flight":64,"millis":1000}}"#
         );
         assert!(matches!(serde_json::from_str(&line), Ok(Order::Ping { load: l, .. }) if l == load));
+
         let slice = Slice {
             per_second: 12.5,
             ..Slice::default()

@@ -54,6 +54,7 @@ impl Rate {
         let rate = spread(slices, |slice| slice.per_second, 0)?;
         let baseline_median = spread(baseline, |slice| slice.median_us, 1)?;
         let baseline_rate = spread(baseline, |slice| slice.per_second, 0)?;
+
         Some(Self {
             median_us: median.median,
             median_us_min: median.min,
@@ -335,10 +336,12 @@ impl<'a> Reporter<'a> {
             seconds,
             cpus,
         } = &self.setup;
+
         writeln!(
             self.out,
             "quorate {version}, bench {bench}: {nodes} nodes, {runtime}, {seconds} s a case, {cpus} processors"
         )?;
+
         for cases in self.cases.chunk_by(|a, b| discriminant(a) == discriminant(b)) {
             let header: Vec<_> = cases[0].columns().into_iter().map(|(name, _)| name).collect();
             let row = |case: &Case| case.columns().into_iter().map(|(_, cell)| cell).collect();

@@ -64,7 +64,9 @@ impl Runtime {
     ) -> RemoteHandle<T> {
         let (task, result) = task.remote_handle();
         match self {
-            Self::Tokio => drop(tokio::spawn(task)),
+            Self::Tokio => {
+                tokio::spawn(task);
+            }
             Self::Smol => smol::spawn(task).detach(),
         }
         result
@@ -73,7 +75,9 @@ impl Runtime {
     pub(crate) async fn sleep(self, duration: Duration) {
         match self {
             Self::Tokio => tokio::time::sleep(duration).await,
-            Self::Smol => drop(smol::Timer::after(duration).await),
+            Self::Smol => {
+                smol::Timer::after(duration).await;
+            }
         }
     }
 

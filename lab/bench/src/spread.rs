@@ -16,8 +16,12 @@ impl Spread {
     pub(crate) fn of(values: impl IntoIterator<Item = f64>, digits: i32) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
         values.sort_by(f64::total_cmp);
-        let (&min, &max) = (values.first()?, values.last()?);
-        let (low, high) = (values[(values.len() - 1) / 2], values[values.len() / 2]);
+        let min = *values.first()?;
+        let max = *values.last()?;
+
+        // These are the same element if the count is odd.
+        let low = values[(values.len() - 1) / 2];
+        let high = values[values.len() / 2];
         Some(Self {
             median: round((low + high) / 2.0, digits),
             min: round(min, digits),

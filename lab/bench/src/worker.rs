@@ -15,26 +15,29 @@ use std::io;
 use std::sync::Arc;
 
 /// Runs the process until its parent closes its standard input.
-pub(crate) fn run(
-    ProcessSettings {
+pub(crate) fn run(settings: ProcessSettings) -> anyhow::Result<()> {
+    let ProcessSettings {
         runtime,
         workers,
         no_own_thread,
-    }: ProcessSettings,
-) -> anyhow::Result<()> {
+    } = settings;
     die_with_parent()?;
+
+    // Reading standard input blocks, so it needs its own thread. The thread is never joined, because it may
+    // block forever.
     let (sender, orders) = smol::channel::unbounded();
-    // Reading standard input blocks, so it needs its own thread. This thread is not joined, because it
-    // may wait without end.
     std::thread::spawn(move || {
         for line in io::stdin().lines() {
-            if line.map_or(true, |line| sender.send_blocking(line).is_err()) {
+            let Ok(line) = line else { break };
+            if sender.send_blocking(line).is_err() {
                 break;
             }
         }
+
         // The parent has ended or closed the pipe, so the current work has no purpose.
         std::process::exit(0);
     });
+
     runtime.block_on(workers, serve(runtime, !no_own_thread, orders))
 }
 
@@ -63,6 +66,7 @@ async fn serve(runtime: Runtime, own_thread: bool, orders: Receiver<String>) -> 
         messages: Arc::default(),
         clients: Clients::default(),
     };
+
     while let Ok(line) = orders.recv().await {
         let report = match worker.execute(&line).await {
             Ok(report) => report,
@@ -106,11 +110,14 @@ impl Worker {
                     .own_thread(self.own_thread)
                     .key(key.parse()?);
                 config.seeds = seeds.iter().map(ToString::to_string).collect();
+
                 let cluster = self.runtime.start(config, &self.loss).await?;
                 self.runtime
                     .spawn(answer(cluster.clone(), Arc::clone(&self.messages)))
                     .forget();
-                let (id, addr) = (cluster.id().to_string(), cluster.local_addr());
+
+                let id = cluster.id().to_string();
+                let addr = cluster.local_addr();
                 self.entities = Some(entities::of(&cluster));
                 self.live = Some(Live::new(&cluster));
                 self.cluster = Some(cluster);

@@ -68,8 +68,10 @@ fn locks_are_measured_on_both_runtimes() {
         args.extend(names.iter().flat_map(|&name| ["--case", name]));
         let lines = lines(&args);
         let cases = cases(&lines, "locks");
+
         let found: Vec<_> = cases.iter().map(|case| &case["case"]).collect();
         assert_eq!(found, names, "{runtime}");
+
         for case in cases {
             assert!(number(case, "p99_us") >= number(case, "median_us"), "{case}");
             for field in [
@@ -82,6 +84,7 @@ fn locks_are_measured_on_both_runtimes() {
                 assert!(number(case, field) > 0.0, "{field}: {case}");
             }
         }
+
         if let Some(contended) = cases.get(2) {
             let share = number(contended, "max_share");
             assert!((1.0..=8.0).contains(&share), "{contended}");
@@ -157,6 +160,7 @@ fn no_process_outlives_killed_command() {
     let output = command.stdout.take().expect("piped");
     let mut first = String::new();
     BufReader::new(output).read_line(&mut first).expect("a line");
+
     let parent = format!("PPid:\t{}\n", command.id());
     let children = || -> Vec<(String, String)> {
         let all = std::fs::read_dir("/proc").expect("Linux has it").flatten();
@@ -167,6 +171,7 @@ fn no_process_outlives_killed_command() {
         };
         all.filter_map(status).collect()
     };
+
     let stopped = |children: &[(String, String)]| children.iter().any(|(_, text)| text.contains("State:\tT"));
     let mut seen = children();
     while !stopped(&seen) {
@@ -174,13 +179,16 @@ fn no_process_outlives_killed_command() {
         seen = children();
         assert!(command.try_wait().expect("a child").is_none(), "it ended");
     }
+
     command.kill().expect("it runs");
     command.wait().expect("a child");
+
     // The processes have a new parent now, so this finds them by their ids. The system does not reuse an id at once.
     let is_running = |pid: &str| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         text.contains("Name:\tquorate") && !text.contains("State:\tZ")
     };
+
     // Much longer than necessary, so that the test fails instead of hanging.
     for _ in 0..6000 {
         seen.retain(|(pid, _)| is_running(pid));

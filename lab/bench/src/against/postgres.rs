@@ -17,6 +17,8 @@ const NOBODY: u32 = 65_534;
 /// Creates the database in `folder`, and makes `server` use it.
 pub(super) fn configure(server: &mut Command, folder: &Path, port: u16) -> anyhow::Result<()> {
     let mut initdb = Command::new(Path::new(server.get_program()).with_file_name("initdb"));
+
+    // Postgres refuses to run as root.
     if rustix::process::geteuid().is_root() {
         for folder in folder.ancestors().take(2) {
             std::os::unix::fs::chown(folder, Some(NOBODY), Some(NOBODY))?;
@@ -24,6 +26,7 @@ pub(super) fn configure(server: &mut Command, folder: &Path, port: u16) -> anyho
         initdb.uid(NOBODY).gid(NOBODY);
         server.uid(NOBODY).gid(NOBODY);
     }
+
     initdb.args(["--pgdata=data", "--username=bench", "--auth=trust", "--no-sync"]);
     let output = initdb.current_dir(folder).output().context("cannot run initdb")?;
     ensure!(
@@ -31,6 +34,7 @@ pub(super) fn configure(server: &mut Command, folder: &Path, port: u16) -> anyho
         "initdb: {}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     server.args(["-D", "data", "-h", "127.0.0.1", "-k", "", "-p", &port.to_string()]);
     // The sessions of one slice can overlap with those of the next.
     server.arg("--max_connections=300");
@@ -88,11 +92,12 @@ pub(crate) async fn updates(
     load: Load,
 ) -> anyhow::Result<Slice> {
     let update = "UPDATE counters SET value = value + 1 WHERE key = $1 RETURNING value";
-    let clients = counter_clients(addr, load.in_flight, update).await?;
-    let clients = clients
+    let clients = counter_clients(addr, load.in_flight, update)
+        .await?
         .into_iter()
         .map(|client| (client, keys.cast_signed()))
         .collect();
+
     crate::load::repeat(runtime, load, clients, |((update, client), keys)| {
         Box::pin(async {
             client

@@ -54,6 +54,7 @@ pub(crate) async fn locks(addrs: &[SocketAddr], keys: &[String]) -> anyhow::Resu
             .await?;
         servers.push(server);
     }
+
     let lock = |key: &String| Lock {
         servers: servers.clone(),
         script_hash: script_hash.clone(),

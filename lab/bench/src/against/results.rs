@@ -162,9 +162,10 @@ impl Results {
     }
 
     pub(super) fn finish(self) -> anyhow::Result<()> {
-        match self.json {
-            true => json_line(&mut io::stdout(), &self),
-            false => Ok(self.markdown(&mut io::stdout())?),
+        if self.json {
+            json_line(&mut io::stdout(), &self)
+        } else {
+            Ok(self.markdown(&mut io::stdout())?)
         }
     }
 
@@ -174,6 +175,7 @@ impl Results {
             write!(out, " {} {version} |", system.name())?;
         }
         writeln!(out, "\n|---|{}", "---|".repeat(self.versions.len()))?;
+
         for (case, title) in CASES {
             let cells: Vec<_> = self
                 .versions
@@ -184,6 +186,12 @@ impl Results {
                 writeln!(out, "| {title} | {} |", cells.join(" | "))?;
             }
         }
+
+        self.footnotes(out)
+    }
+
+    /// Writes the notes that follow the table.
+    fn footnotes(&self, out: &mut dyn Write) -> io::Result<()> {
         let Setup {
             nodes, seconds, cpus, ..
         } = self.setup;
@@ -192,6 +200,7 @@ impl Results {
         } else {
             "in the temporary folder, where a disk slows etcd and ZooKeeper"
         };
+
         writeln!(
             out,
             "\nMedian (minimum to maximum). {nodes} nodes, {cpus} processors, {seconds} s a case, data {data}."
@@ -200,6 +209,7 @@ impl Results {
             out,
             "A pair is an acquire and a release. Only a dropped guard does not wait for the answer to its release."
         )?;
+
         if self.versions.contains_key(&System::Redis) {
             writeln!(
                 out,
@@ -247,6 +257,7 @@ mod tests {
             figures.expect("three times"),
             1,
         )?;
+
         let mut out = Vec::new();
         results.markdown(&mut out)?;
         let expected = [

@@ -42,13 +42,15 @@ impl Sandbox {
 
     /// Returns the median time to overwrite a page and to wait for the disk, as a database does for its log.
     pub(crate) fn time_of_fsync(&self) -> io::Result<Duration> {
-        let (file, mut times) = (File::create(self.folder.join("fsync"))?, Vec::new());
+        let file = File::create(self.folder.join("fsync"))?;
+        let mut times = Vec::new();
         for round in 0..101 {
             let began = Instant::now();
             file.write_all_at(&[round; 8192], 0)?;
             file.sync_data()?;
             times.push(began.elapsed());
         }
+
         times.sort_unstable();
         Ok(times[times.len() / 2])
     }
@@ -60,6 +62,7 @@ impl Sandbox {
             std::path::absolute(std::env::temp_dir())?
         };
         let folder = parent.join(format!("quorate-bench-{:016x}", getrandom::u64()?));
+
         let group_leader = shell("read -r line").spawn().context("cannot start /bin/sh")?;
         let cleaner = shell(CLEANER)
             .arg(group_leader.id().to_string())
@@ -71,8 +74,11 @@ impl Sandbox {
             group_leader,
             cleaner,
         };
-        let created = DirBuilder::new().mode(0o700).create(&sandbox.folder);
-        created.with_context(|| format!("cannot create {}", sandbox.folder.display()))?;
+
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&sandbox.folder)
+            .with_context(|| format!("cannot create {}", sandbox.folder.display()))?;
         Ok(sandbox)
     }
 

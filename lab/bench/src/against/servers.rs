@@ -126,7 +126,10 @@ pub(crate) struct Servers<'a> {
 
 impl<'a> Servers<'a> {
     pub(crate) fn start(program: Program, count: u8, sandbox: &'a Sandbox) -> anyhow::Result<Self> {
-        let (mut servers, mut reservations) = (Vec::new(), Vec::new());
+        let mut servers = Vec::new();
+        let mut reservations = Vec::new();
+
+        // A bound socket keeps its port from being handed out again before the server uses it.
         let mut reserve = || {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into())?;
@@ -135,8 +138,11 @@ impl<'a> Servers<'a> {
             reservations.push(socket);
             addr.context("a bound socket has no port")
         };
+
         for _ in 0..count {
-            let (client, peer, election) = (reserve()?, reserve()?, reserve()?);
+            let client = reserve()?;
+            let peer = reserve()?;
+            let election = reserve()?;
             let folder = sandbox.folder.join(client.port().to_string());
             fs::create_dir(&folder)?;
             servers.push(Server {
@@ -147,6 +153,7 @@ impl<'a> Servers<'a> {
                 process: None,
             });
         }
+
         if matches!(program, Program::Agent(_)) {
             fs::write(
                 sandbox.folder.join(KEY_FILE),
@@ -156,13 +163,16 @@ impl<'a> Servers<'a> {
         if !cfg!(target_os = "linux") {
             reservations.clear();
         }
+
         let mut servers = Self {
             program,
             servers,
             sandbox,
             _reservations: reservations,
         };
-        (0..count.into()).try_for_each(|index| servers.spawn(index))?;
+        for index in 0..usize::from(count) {
+            servers.spawn(index)?;
+        }
         Ok(servers)
     }
 
@@ -173,7 +183,9 @@ impl<'a> Servers<'a> {
         | Program::Postgres(path)
         | Program::Redis(path)
         | Program::Zookeeper { java: path, .. }) = &self.program;
-        let (server, mut command) = (&self.servers[index], Command::new(path));
+        let server = &self.servers[index];
+
+        let mut command = Command::new(path);
         match &self.program {
             Program::Agent(_) => self.configure_agent(index, &mut command),
             Program::Etcd(_) => self.configure_etcd(index, &mut command),
@@ -192,12 +204,14 @@ impl<'a> Servers<'a> {
                 command.args(["org.apache.zookeeper.server.quorum.QuorumPeerMain", "./zoo.cfg"]);
             }
         }
+
         let log = fs::File::create(server.folder.join("log"))?;
         command
             .current_dir(&server.folder)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
+
         let process = self
             .sandbox
             .spawn(&mut command)
@@ -221,6 +235,7 @@ impl<'a> Servers<'a> {
                 .iter()
                 .map(|server| format!("--seed={}", server.peer)),
         );
+
         // Agents wait for `max_ttl` after their start.
         command
             .env("QUORATE_KEY_FILE", self.sandbox.folder.join(KEY_FILE))
@@ -234,9 +249,11 @@ impl<'a> Servers<'a> {
                 command.env_remove(name);
             }
         }
+
         let Server { client, peer, .. } = &self.servers[index];
         let member = |(index, server): (usize, &Server)| format!("{index}=http://{}", server.peer);
         let members: Vec<_> = self.servers.iter().enumerate().map(member).collect();
+
         command.args(["--data-dir=data", "--auto-compaction-retention=10m"]);
         command.args([
             format!("--name={index}"),
@@ -291,6 +308,7 @@ impl<'a> Servers<'a> {
             .enable_all()
             .build()?;
         let deadline = Instant::now() + START_TIMEOUT;
+
         loop {
             for server in &mut self.servers {
                 if let Some(process) = &mut server.process
@@ -299,6 +317,7 @@ impl<'a> Servers<'a> {
                     bail!("a server has ended ({status}); {}", server.describe());
                 }
             }
+
             match runtime.block_on(self.leader()) {
                 Ok(leader) => return Ok(leader),
                 Err(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),

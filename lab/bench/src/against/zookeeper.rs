@@ -34,6 +34,7 @@ pub(crate) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<V
         .with_session_timeout(SESSION_TIMEOUT)
         .with_fail_eagerly();
     let client = connector.connect(&addr.to_string()).await?;
+
     let mut locks = Vec::new();
     for key in keys {
         let parent = format!("/{key}");

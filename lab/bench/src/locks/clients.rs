@@ -72,7 +72,9 @@ impl Clients {
         step: Step,
         cluster: Option<&Cluster>,
     ) -> anyhow::Result<Report> {
-        let (locks, timeout) = (core::mem::take(&mut self.0), step.timeout());
+        let locks = core::mem::take(&mut self.0);
+        let timeout = step.timeout();
+
         let work = async {
             match step {
                 Step::Connect(target, keys) => self.0 = connect(target, cluster, &keys).await?,
@@ -184,7 +186,8 @@ async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> 
 async fn pairs(runtime: Runtime, locks: Vec<Lock>, millis: u64) -> anyhow::Result<Report> {
     let window = Window::start(millis);
     let client = |mut lock: Lock| async move {
-        let (mut tally, mut began) = (Tally::new(window), Instant::now());
+        let mut tally = Tally::new(window);
+        let mut began = Instant::now();
         while !tally.is_complete(began) {
             lock.acquire().await?;
             lock.release().await?;
@@ -194,6 +197,7 @@ async fn pairs(runtime: Runtime, locks: Vec<Lock>, millis: u64) -> anyhow::Resul
         }
         anyhow::Ok(tally)
     };
+
     let tallies = try_join_all(locks.into_iter().map(|lock| runtime.spawn(client(lock)))).await?;
     Ok(Report::Pairs(PairsDone {
         times: Tally::sum(window, &tallies).times,

@@ -56,6 +56,7 @@ impl<'a> Deployment<'a> {
         };
         let mut servers = Servers::start(program.clone(), count, sandbox)?;
         let (_, version) = servers.await_leader()?;
+
         let clients = (1..=args.nodes).map(|number| Child::spawn(format!("client-{number}"), args.settings));
         Ok(Self {
             system,
@@ -161,22 +162,28 @@ impl<'a> Deployment<'a> {
     fn run_once(&mut self, spec: Spec, leader: usize, step: &Step) -> anyhow::Result<Vec<Report>> {
         let clients = spec.clients_by_node(self.nodes, leader);
         let busy: Vec<_> = (0..self.nodes).filter(|&node| clients[node] > 0).collect();
+
         // A failed measurement may have left locks behind, so the keys are new.
         let prefix = fastrand::u32(..);
         for &node in &busy {
-            let key = |client| match spec.distinct {
-                true => format!("{prefix:08x}-{node}-{client}"),
-                false => format!("{prefix:08x}"),
+            let key = |client| {
+                if spec.distinct {
+                    format!("{prefix:08x}-{node}-{client}")
+                } else {
+                    format!("{prefix:08x}")
+                }
             };
             self.order(
                 node,
                 Step::Connect(self.target(node), (0..clients[node]).map(key).collect()),
             )?;
         }
+
         let order = Order::Locks { step: step.clone() };
         for &node in &busy {
             self.child(node).send(&order)?;
         }
+
         // Reads all reports, also after an error. Otherwise the next order would get an old report.
         let reports: Vec<_> = busy
             .iter()

@@ -77,11 +77,13 @@ pub(crate) struct Sum {
 impl Sum {
     /// Adds the results of all nodes for one slice.
     pub(crate) fn add(&mut self, spec: Spec, nodes: &[PairsDone], millis: u64) -> anyhow::Result<()> {
-        let (mut times, mut finished) = (Latencies::default(), Vec::new());
+        let mut times = Latencies::default();
+        let mut finished = Vec::new();
         for node in nodes {
             times.merge(&node.times);
             finished.extend(&node.finished);
         }
+
         let micros = |quantile| times.micros_at(quantile).context("no lock in the measured time");
         self.slices.push(Slice {
             per_second: finished.iter().sum::<u64>() as f64 * 1000.0 / millis as f64,
@@ -90,6 +92,7 @@ impl Sum {
             // A slice with an error is measured again.
             errors: 0,
         });
+
         if !spec.distinct {
             self.max_shares.extend(max_share(&finished));
         }
@@ -99,7 +102,8 @@ impl Sum {
 
 /// Returns the pairs of the busiest client, relative to an even share: 1 is perfectly even. `None` without pairs.
 fn max_share(finished: &[u64]) -> Option<f64> {
-    let (sum, max) = (finished.iter().sum::<u64>(), *finished.iter().max()?);
+    let sum: u64 = finished.iter().sum();
+    let max = *finished.iter().max()?;
     (sum > 0).then(|| (max * finished.len() as u64) as f64 / sum as f64)
 }
 
@@ -132,11 +136,13 @@ mod tests {
                 finished: finished.to_vec(),
             }
         };
+
         let spec = spec(LockCase::Contended8Spread).expect("about rates");
         let mut sum = Sum::default();
         let nodes = [node(100_000, &[10, 20]), node(300_000, &[30])];
         sum.add(spec, &nodes, 500).expect("there are times");
         sum.add(spec, &nodes, 500).expect("there are times");
+
         assert_eq!(sum.max_shares, [1.5, 1.5]);
         let slice = sum.slices[0];
         assert_eq!(slice.per_second, 120.0);
@@ -144,6 +150,7 @@ mod tests {
             (slice.median_us - 100.0).abs() < 1.0 && (slice.p99_us - 300.0).abs() < 2.0,
             "{slice:?}"
         );
+
         assert!(sum.add(spec, &[PairsDone::default()], 500).is_err());
     }
 

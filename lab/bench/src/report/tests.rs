@@ -74,6 +74,7 @@ fn rate_contains_ratios_to_the_baseline() {
         rate: Rate::new(&slices, &[slice(20.0, 45_000.0)]).expect("there are slices"),
         max_share: Some(1.5),
     };
+
     assert_eq!(
         serde_json::to_value(Case::Pairs(pairs)).expect("JSON"),
         json!({
@@ -110,6 +111,7 @@ fn json_has_each_case_and_a_summary() {
     let [first, second, summary] = &lines[..] else {
         panic!("{text}");
     };
+
     for (field, value) in [
         ("bench", json!("messages")),
         ("case", json!("request")),
@@ -122,11 +124,13 @@ fn json_has_each_case_and_a_summary() {
     ] {
         assert_eq!(first[field], value, "{field}");
     }
+
     assert_eq!(
         *second,
         json!({"bench": "messages", "case": "leader_killed", "repeats": 3, "median_us": 1_200_000.0,
                "p99_us": 1_500_000.0, "median_ms": 1200.0, "min_ms": 900.0, "max_ms": 1500.0})
     );
+
     assert_eq!(
         (&summary["event"], &summary["runtime"]),
         (&json!("summary"), &json!("tokio"))

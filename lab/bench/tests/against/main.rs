@@ -80,6 +80,8 @@ fn servers_and_data_are_removed_after_sigkill() -> anyhow::Result<()> {
         .env("PIPE", &pipe)
         .process_group(0)
         .spawn()?;
+
+    // The fake servers report their folders through the pipe, which closes when the last of them has died.
     let (sender, lines) = std::sync::mpsc::channel();
     let path = pipe.clone();
     std::thread::spawn(move || {
@@ -90,15 +92,18 @@ fn servers_and_data_are_removed_after_sigkill() -> anyhow::Result<()> {
     });
     let timeout = Duration::from_secs(60);
     let folders: Result<Vec<_>, _> = (0..3).map(|_| lines.recv_timeout(timeout)).collect();
+
     kill_process_group(Pid::from_child(&parent), Signal::KILL)?;
     parent.wait()?;
     fs::remove_file(pipe)?;
+
     let end = lines.recv_timeout(timeout).err();
     assert_eq!(
         end,
         Some(std::sync::mpsc::RecvTimeoutError::Disconnected),
         "a server still runs"
     );
+
     let deadline = Instant::now() + timeout;
     for folder in folders? {
         let folder = folder?;
