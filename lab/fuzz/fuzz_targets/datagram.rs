@@ -10,6 +10,7 @@ fuzz_target!(|data: &[u8]| {
     let mut node =
         Node::simulated(config, [1; 32], Instant::ZERO, WallTime::default()).expect("a valid config");
     let from = SocketAddr::from(([10, 0, 0, 9], 5000));
+
     let mut buf = Vec::new();
     let mut rest = data;
     while let Some((&len, tail)) = rest.split_first() {
@@ -24,5 +25,6 @@ fuzz_target!(|data: &[u8]| {
         }
         rest = tail;
     }
+
     assert_eq!(node.members().count(), 0);
 });

@@ -21,6 +21,7 @@ fuzz_target!(|data: &[u8]| {
         .max_ttl(Duration::from_secs(3));
     let voters = stage.join_all(3, config);
     stage.settle().expect("the voters form a group");
+
     let mut locks = Vec::new();
     let mut rest = data;
     for _ in 0..MAX_STEPS {
@@ -29,6 +30,7 @@ fuzz_target!(|data: &[u8]| {
         };
         let (bytes, tail) = tail.split_at(tail.len().min(len.into()));
         rest = tail;
+
         let choice = usize::from(choice);
         let voter = voters[choice % 3];
         match action % 8 {
@@ -54,6 +56,7 @@ fuzz_target!(|data: &[u8]| {
         }
         stage.run_for(Duration::from_millis(u64::from(action / 8).pow(2)));
     }
+
     // The nodes must continue to run, and their state must stay within its limits.
     stage.heal();
     stage.run_for(Duration::from_secs(2));
@@ -76,6 +79,7 @@ fn change_recent_frame(stage: &mut Stage, choice: usize, changes: &[u8]) {
     let Some((datagram, (kind, body))) = frames.nth(choice % RECENT) else {
         return;
     };
+
     let mut body = body.to_vec();
     drop(frames);
     for change in changes.chunks_exact(2) {
@@ -83,8 +87,11 @@ fn change_recent_frame(stage: &mut Stage, choice: usize, changes: &[u8]) {
             *byte = byte.wrapping_add(change[1]);
         }
     }
+
     let frame = [&[kind][..], &(body.len() as u16).to_be_bytes(), &body].concat();
-    if let (Some(from), Some(to)) = (datagram.sender, datagram.recipient) {
+    if let Some(from) = datagram.sender
+        && let Some(to) = datagram.recipient
+    {
         deliver(stage, from, to, &frame);
     }
 }

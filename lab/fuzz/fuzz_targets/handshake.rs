@@ -17,6 +17,7 @@ fuzz_target!(|data: &[u8]| {
         make(quorate_sim::config(), 1),
         make(quorate_sim::config().seed("10.0.0.1:5000"), 2),
     ];
+
     let mut held: Vec<(usize, Vec<u8>)> = Vec::new();
     let mut buf = Vec::new();
     for action in data.chunks(3) {
@@ -25,6 +26,7 @@ fuzz_target!(|data: &[u8]| {
             *action.get(1).unwrap_or(&0),
             *action.get(2).unwrap_or(&0),
         ];
+
         for i in 0..2 {
             while nodes[i].poll_transmit(now, &mut buf).is_some() {
                 if held.len() < 64 {
@@ -32,11 +34,15 @@ fuzz_target!(|data: &[u8]| {
                 }
             }
         }
+
         if what < 16 || held.is_empty() {
             now += std::time::Duration::from_millis(u64::from(a) * 4);
-            nodes.iter_mut().for_each(|node| node.handle_timeout(now));
+            for node in &mut nodes {
+                node.handle_timeout(now);
+            }
             continue;
         }
+
         let at = usize::from(a) % held.len();
         let (to, mut datagram) = match what % 4 {
             0 => held.remove(at),
@@ -55,6 +61,7 @@ fuzz_target!(|data: &[u8]| {
         };
         nodes[to].handle_datagram(now, addrs[1 - to], &mut datagram);
     }
+
     for node in &nodes {
         assert!(node.members().count() <= 1);
         assert!(node.status(now).sessions <= 8);

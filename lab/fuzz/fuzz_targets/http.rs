@@ -37,20 +37,25 @@ async fn serve(text: &str) {
         .expect("valid settings");
     cluster.ready().await.expect("the node runs");
     let socket = quorate_http::api(&cluster, Access::unix_socket());
-    let (mut streams, mut granted) = (Vec::new(), Value::Null);
+
+    let mut streams = Vec::new();
+    let mut granted = Value::Null;
     for text in text.split("\n---\n").take(MAX_REQUESTS) {
         let field = |name| granted[name].as_str().unwrap_or("0");
         let text = text
             .replace("$token", field("token"))
             .replace("$secret", field("secret"));
         let Some(request) = parse(&text) else { continue };
-        let (path, headers) = (request.uri().path(), request.headers());
+
+        let path = request.uri().path();
+        let headers = request.headers();
         let reads = matches!(request.method().as_str(), "GET" | "HEAD");
         let is_trusted = !headers.contains_key(ORIGIN);
         let has_token = headers
             .get(AUTHORIZATION)
             .is_some_and(|value| value.as_bytes().ends_with(TOKEN.as_bytes()));
         let is_probe = matches!(path, "/livez" | "/readyz" | "/metrics");
+
         for (api, may_succeed) in [
             (quorate_http::health(&cluster), reads && is_probe),
             (socket.with_access(Access::read_only()), is_trusted && reads),
@@ -63,16 +68,19 @@ async fn serve(text: &str) {
             let Some((response, first)) = send(&env, api, request.clone()).await else {
                 continue;
             };
+
             let status = response.status();
             assert!(may_succeed || !status.is_success(), "{status} for {request:?}");
             let is_explained = status.is_success() || path == "/readyz" || first["status"] == status.as_u16();
             assert!(is_explained, "{status} with {first}");
+
             if first["event"] == "granted" {
                 granted = first;
             }
             streams.push(response);
         }
     }
+
     drop(streams);
     env.sleep(PATIENCE).await;
     cluster.health().await.expect("the node still runs");
