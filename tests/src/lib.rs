@@ -90,7 +90,8 @@ async fn finish<T>(rt: Runtime, step: &str, future: impl Future<Output = T>) -> 
 
 /// Returns the output of a future. After `limit`, drops it and returns `None`.
 async fn within<T>(rt: Runtime, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-    let (mut future, mut timer) = (pin!(future), pin!(rt.sleep(limit)));
+    let mut future = pin!(future);
+    let mut timer = pin!(rt.sleep(limit));
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(value) => Poll::Ready(Some(value)),
         Poll::Pending => timer.as_mut().poll(cx).map(|()| None),

@@ -146,8 +146,11 @@ async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
     let nodes = group(rt).await;
     let holders = Arc::new(AtomicUsize::new(0));
     let tokens = Arc::new(Mutex::new(Vec::new()));
+
     for client in 0..12 {
-        let (node, holders, tokens) = (nodes[client % 3].clone(), holders.clone(), tokens.clone());
+        let node = nodes[client % 3].clone();
+        let holders = holders.clone();
+        let tokens = tokens.clone();
         rt.spawn(async move {
             for _ in 0..5 {
                 let guard = node.lock("one").acquire().await.expect("granted");
@@ -166,9 +169,11 @@ async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
             }
         });
     }
+
     wait_until(rt, "60 turns", || tokens.lock().unwrap().len() == 60).await;
     let tokens = tokens.lock().unwrap().clone();
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+
     wait_for_counts(rt, &nodes[0], "one", (0, 0)).await;
     shutdown(rt, nodes).await;
 }
@@ -177,6 +182,7 @@ async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
 async fn try_lock_error_names_holder(rt: Runtime) {
     let nodes = group(rt).await;
     let held = acquire(rt, &nodes[0], "k").await;
+
     for node in &nodes {
         let refused = finish(rt, "an answer", node.lock("k").try_acquire())
             .await
@@ -192,10 +198,12 @@ async fn try_lock_error_names_holder(rt: Runtime) {
         };
         assert_eq!((token, owner), (held.token(), nodes[0].id()));
     }
+
     let short = nodes[1].lock("k").wait(Duration::from_millis(200)).acquire();
     let error = finish(rt, "the end of the wait", short).await.expect_err("held");
     assert_eq!(error, LockError::Timeout);
     assert!(held.is_held());
+
     drop(held);
     shutdown(rt, nodes).await;
 }
@@ -217,8 +225,10 @@ async fn released_lock_can_be_acquired_at_once(rt: Runtime) {
 async fn waiters_are_served_by_priority(rt: Runtime) {
     let (nodes, held) = group_with_holder(rt).await;
     let order = Arc::new(Mutex::new(Vec::new()));
+
     for (i, (node, priority)) in [(1, 0), (2, 5), (1, 9), (2, 5)].into_iter().enumerate() {
-        let (lock, order) = (nodes[node].lock("k").ttl(LONG).priority(priority), order.clone());
+        let lock = nodes[node].lock("k").ttl(LONG).priority(priority);
+        let order = order.clone();
         rt.spawn(async move {
             let guard = lock.acquire().await.expect("granted");
             order.lock().unwrap().push((priority, i));
@@ -226,13 +236,16 @@ async fn waiters_are_served_by_priority(rt: Runtime) {
         });
         wait_for_counts(rt, &nodes[0], "k", (1, i + 1)).await;
     }
+
     let info = finish(rt, "an answer", nodes[2].lock_info("k")).await;
     let info = info.expect("an answer");
     let queue: Vec<_> = info.waiters.iter().map(|row| row.owner).collect();
     assert_eq!(queue, [1, 2, 2, 1].map(|i| nodes[i].id()));
+
     drop(held);
     wait_until(rt, "four turns", || order.lock().unwrap().len() == 4).await;
     assert_eq!(*order.lock().unwrap(), [(9, 2), (5, 1), (5, 3), (0, 0)]);
+
     wait_for_counts(rt, &nodes[0], "k", (0, 0)).await;
     shutdown(rt, nodes).await;
 }
@@ -248,6 +261,7 @@ async fn refused(rt: Runtime, lock: LockBuilder) -> LockError {
 async fn requests_beyond_limits_are_refused(rt: Runtime) {
     let nodes = group_of(rt, || group_config().max_waiters(2_u32).max_locks(3_u32)).await;
     let held = acquire(rt, &nodes[0], "a").await;
+
     let mut waiting = [
         pin!(nodes[1].lock("a").acquire()),
         pin!(nodes[1].lock("a").acquire()),
@@ -256,22 +270,27 @@ async fn requests_beyond_limits_are_refused(rt: Runtime) {
         assert!(poll_once(wait.as_mut()).await.is_pending());
         wait_for_counts(rt, &nodes[2], "a", (1, i + 1)).await;
     }
+
     assert_eq!(
         refused(rt, nodes[2].lock("a")).await,
         LockError::TooManyWaiters(2)
     );
+
     let others = [
         acquire(rt, &nodes[1], "b").await,
         acquire(rt, &nodes[2], "c").await,
     ];
     assert_eq!(refused(rt, nodes[0].lock("d")).await, LockError::TableFull);
+
     drop(others);
     wait_for_counts(rt, &nodes[0], "b", (0, 0)).await;
     drop(acquire(rt, &nodes[0], "d").await);
+
     drop(held);
     for wait in waiting {
         drop(finish(rt, "the waiter's grant", wait).await.expect("granted"));
     }
+
     shutdown(rt, nodes).await;
 }
 
@@ -282,11 +301,13 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
         answering: 1,
         needed: 2,
     };
+
     let short = node.lock("k").wait(Duration::from_millis(200));
     assert_eq!(refused(rt, short).await, no_quorum);
     assert_eq!(refused(rt, node.lock("k").wait(Duration::ZERO)).await, no_quorum);
     let result = finish(rt, "an answer", node.lock("k").try_acquire()).await;
     assert_eq!(result.err(), Some(no_quorum.clone()));
+
     let no_answer = |error: &LockError| matches!(error, LockError::NotOpen | LockError::Timeout);
     let info = finish(rt, "an answer", node.lock_info("k")).await;
     assert!(matches!(&info, Err(error) if no_answer(error)), "{info:?}");
@@ -307,11 +328,14 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
         }
         open.push(request);
     }
+
     assert_eq!(refused(rt, node.lock("free")).await, LockError::TooManyRequests);
     assert_eq!(node.health().await.expect("the node runs").own_waiting, 1024);
+
     drop(open);
     let retry = node.lock("k").wait(Duration::from_millis(200));
     assert_eq!(refused(rt, retry).await, no_quorum);
+
     shutdown(rt, vec![node]).await;
 }
 
@@ -323,8 +347,10 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
             .await
             .expect("the node runs")
     };
+
     let (nodes, third) = group_with_faulty_node_of(rt, fixed_config).await;
     let guard = acquire(rt, &nodes[0], "k").await;
+
     for node in &nodes {
         let find_leader = async {
             loop {
@@ -335,6 +361,7 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
                 rt.sleep(POLL_INTERVAL).await;
             }
         };
+
         let seen = finish(rt, "a leader", find_leader).await;
         let leader = nodes
             .iter()
@@ -346,6 +373,7 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
         );
         assert_eq!(seen.own_held, usize::from(node.id() == nodes[0].id()), "{seen:?}");
     }
+
     drop(guard);
 
     // This node receives all messages, but its own ones are lost.
@@ -360,6 +388,7 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
         !health(&last).await.can_lock()
     })
     .await;
+
     let last_health = health(&last).await;
     assert!(last_health.problem.is_some(), "{last_health:?}");
     assert!(!last_health.is_serving(), "{last_health:?}");
@@ -393,6 +422,7 @@ async fn best_effort_locks_survive_leader_change(rt: Runtime) {
         leaders.len() == 1 && !leaders.contains(&None)
     })
     .await;
+
     let mut last = 0;
     for node in &nodes {
         let guard = acquire(rt, node, "k").await;
@@ -400,6 +430,7 @@ async fn best_effort_locks_survive_leader_change(rt: Runtime) {
         last = guard.token();
         guard.release().await.expect("held");
     }
+
     let find_leader = async {
         loop {
             let health = nodes[0].health().await.expect("the node runs");
@@ -415,15 +446,18 @@ async fn best_effort_locks_survive_leader_change(rt: Runtime) {
     };
     let leader = finish(rt, "a leader", find_leader).await;
     let leader = nodes.remove(leader);
+
     let kept = acquire(rt, &nodes[0], "kept").await;
     shutdown(rt, vec![leader]).await;
     let next = acquire(rt, &nodes[1], "k").await;
     assert!(next.token() > last && kept.is_held());
+
     let result = finish(rt, "an answer", nodes[1].lock("kept").try_acquire()).await;
     assert!(
         matches!(result, Err(LockError::Held { token, .. }) if token == kept.token()),
         "{result:?}"
     );
+
     kept.release().await.expect("held");
     drop(next);
     shutdown(rt, nodes).await;

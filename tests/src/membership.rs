@@ -55,9 +55,11 @@ async fn nodes_join_by_name_address_and_gossip(rt: Runtime) {
     let c = start(rt, config().role(Role::Observer).seed(b.local_addr().to_string())).await;
     let nodes = [a, b, c];
     wait_for_members(rt, &nodes).await;
+
     for node in &nodes {
         finish(rt, "readiness", node.ready()).await.expect("ready");
     }
+
     let details = || {
         nodes[2]
             .member(nodes[1].id())
@@ -70,8 +72,10 @@ async fn nodes_join_by_name_address_and_gossip(rt: Runtime) {
             .is_some_and(|m| m.role == Role::Observer)
     })
     .await;
+
     let addr = nodes[0].member(nodes[1].id()).map(|member| member.addr);
     assert_eq!(addr, Some(nodes[1].local_addr()));
+
     shutdown(rt, nodes.into()).await;
 }
 
@@ -84,7 +88,8 @@ async fn crash_is_reported_as_failure(rt: Runtime) {
     let id = faulty.cluster.id();
     let nodes = [a.clone(), b.clone(), faulty.cluster.clone()];
     wait_for_members(rt, &nodes).await;
-    let (mut ea, mut eb) = (a.events(), b.events());
+    let mut ea = a.events();
+    let mut eb = b.events();
     faulty.crash(rt).await;
     assert_eq!(wait_for_departure(rt, &mut ea, id).await, LeaveReason::Failed);
     assert_eq!(wait_for_departure(rt, &mut eb, id).await, LeaveReason::Failed);
@@ -96,14 +101,17 @@ async fn crash_is_reported_as_failure(rt: Runtime) {
 async fn shutdown_is_reported_as_leave(rt: Runtime) {
     let mut nodes = cluster(rt, 3, config).await;
     let mut events = nodes[0].events();
+
     let stopped = nodes.pop().expect("three nodes");
     finish(rt, "a shutdown", stopped.shutdown()).await;
     finish(rt, "a second shutdown", stopped.shutdown()).await;
+
     assert_eq!(
         wait_for_departure(rt, &mut events, stopped.id()).await,
         LeaveReason::Left
     );
     wait_for_members(rt, &nodes).await;
+
     assert!(
         stopped
             .byte_topic("t")
@@ -112,6 +120,7 @@ async fn shutdown_is_reported_as_leave(rt: Runtime) {
             .is_err()
     );
     assert!(stopped.ready().await.is_err());
+
     shutdown(rt, nodes).await;
 }
 
@@ -171,8 +180,10 @@ async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
         config().tune(|tuning| tuning.heartbeat_timeout(TIMEOUT))
     })
     .await;
+
     let read = |node: &Cluster| crate::messages::read(rt, node.topic::<u32, u32>("t"));
     let messages: Vec<_> = nodes.iter().map(read).collect();
+
     let deliveries = finish(rt, "a broadcast", nodes[7].topic::<u32, u32>("t").broadcast(&7))
         .await
         .expect("sent");
@@ -181,9 +192,11 @@ async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
         deliveries.iter().all(|delivery| delivery.result.is_ok()),
         "{deliveries:?}"
     );
+
     for messages in messages {
         assert_eq!(finish(rt, "the message", messages.recv()).await, Ok(7));
     }
+
     shutdown(rt, nodes).await;
 }
 
@@ -209,6 +222,7 @@ async fn unresolved_seed_is_reported(rt: Runtime) {
             .seed(node.local_addr().to_string()),
     )
     .await;
+
     let mut events = other.events();
     other.refresh_seeds().await.expect("running");
     let failed_host = finish(rt, "a warning", async {
@@ -222,10 +236,12 @@ async fn unresolved_seed_is_reported(rt: Runtime) {
     })
     .await;
     assert_eq!(failed_host, "does-not-exist.invalid");
+
     wait_for_members(rt, &[node.clone(), other.clone()]).await;
     finish(rt, "readiness", other.ready())
         .await
         .expect("ready without that name");
+
     shutdown(rt, vec![node, other]).await;
 }
 

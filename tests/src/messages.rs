@@ -57,8 +57,10 @@ fn numbers(node: &Cluster) -> Topic<u32, u32> {
 /// A thousand messages arrive in the order in which they were sent, whichever call has sent them.
 async fn messages_arrive_in_order(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
-    let (topic, to) = (numbers(&nodes[0]).without_self(), nodes[1].id());
+    let topic = numbers(&nodes[0]).without_self();
+    let to = nodes[1].id();
     let messages = read(rt, numbers(&nodes[1]));
+
     let send = async {
         for n in 0..1000 {
             let sent = match n % 100 {
@@ -71,11 +73,13 @@ async fn messages_arrive_in_order(rt: Runtime) {
             assert_eq!(sent, Ok(()));
         }
     };
+
     let receive = async {
         for n in 0..1000 {
             assert_eq!(messages.recv().await, Ok(n));
         }
     };
+
     finish(rt, "all messages", zip(send, receive)).await;
     shutdown(rt, nodes).await;
 }
@@ -125,7 +129,8 @@ async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
 /// Without a quorum, nothing is sent to all nodes, not even to this node. Messages for single nodes need no quorum.
 async fn calls_for_all_fail_without_quorum(rt: Runtime) {
     let node = start(rt, config().locks(Locks::cluster_size(3))).await;
-    let (topic, messages) = (numbers(&node).timeout(SHORT), read(rt, numbers(&node)));
+    let topic = numbers(&node).timeout(SHORT);
+    let messages = read(rt, numbers(&node));
     let no_quorum = Some(MessageError::NoQuorum);
     assert_eq!(topic.broadcast(&1).await.err(), no_quorum);
     assert_eq!(topic.cast_all(&2).await.err(), no_quorum);
@@ -146,9 +151,11 @@ async fn answers_arrive_one_by_one(rt: Runtime) {
     echo(rt, &nodes[0]);
     echo(rt, &nodes[1]);
     let _silent = spawn_until_dropped(rt, nodes[2].byte_topic("echo").serve(|_, _| pending()));
+
     let topic = nodes[0].byte_topic("echo").timeout(10 * TIMEOUT);
     let mut answers = topic.request_each(&"all".into()).await.expect("sent");
     let mut expected = vec![nodes[0].id(), nodes[1].id()];
+
     for _ in 0..2 {
         let answer = finish(rt, "an answer", answers.next())
             .await
@@ -158,11 +165,13 @@ async fn answers_arrive_one_by_one(rt: Runtime) {
     }
     assert!(expected.is_empty() && poll_once(pin!(answers.next())).await.is_pending());
     drop(answers);
+
     let unanswered = topic
         .timeout(SHORT)
         .request(nodes[2].id(), &"anybody?".into())
         .await;
     assert_eq!(unanswered, Err(MessageError::Timeout));
+
     drop(_silent);
     shutdown(rt, nodes).await;
 }
@@ -174,14 +183,17 @@ async fn large_message_arrives_despite_loss(rt: Runtime) {
             .await
             .expect("started")
     };
+
     let a = lossy(config(), 1).await;
     let b = lossy(config().seed(a.local_addr().to_string()), 2).await;
     let nodes = vec![a, b];
     wait_for_members(rt, &nodes).await;
+
     let payload: Bytes = (8..1_u32 << 20)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
         .collect();
     let messages = read(rt, nodes[1].byte_topic("t"));
+
     let sent = finish(
         rt,
         "delivery",
@@ -190,6 +202,7 @@ async fn large_message_arrives_despite_loss(rt: Runtime) {
     .await;
     assert_eq!(sent, Ok(()));
     assert!(messages.recv().await == Ok(payload), "altered on the way");
+
     shutdown(rt, nodes).await;
 }
 
@@ -203,15 +216,18 @@ async fn undeliverable_messages_are_refused(rt: Runtime) {
             .seed(large.local_addr().to_string()),
     )
     .await;
+
     let nodes = vec![large, small];
     wait_for_members(rt, &nodes).await;
     nodes.iter().for_each(|node| echo(rt, node));
+
     let send = async |from: usize, to, len| {
         nodes[from]
             .byte_topic("echo")
             .send(to, &vec![0; len].into())
             .await
     };
+
     // The envelope has 7 bytes and the name of the topic.
     for (from, to) in [(0, 1), (1, 0), (1, 1)] {
         assert_eq!(send(from, nodes[to].id(), 989).await, Ok(()));
@@ -221,11 +237,13 @@ async fn undeliverable_messages_are_refused(rt: Runtime) {
             "{error:?}"
         );
     }
+
     let stranger = NodeId::from_bytes([1; 16]);
     assert_eq!(
         send(0, stranger, 1).await,
         Err(MessageError::UnknownMember(stranger))
     );
+
     shutdown(rt, nodes).await;
 }
 
@@ -235,26 +253,31 @@ async fn request_fails_when_peer_leaves_or_crashes(rt: Runtime) {
     for is_graceful in [true, false] {
         let faulty = FaultyNode::start(rt, config().seed(node.local_addr().to_string())).await;
         wait_for_members(rt, &[node.clone(), faulty.cluster.clone()]).await;
+
         let (begin, begun) = async_channel::bounded(1);
         let serve = numbers(&faulty.cluster).serve(move |_, _| {
             begin.try_send(()).expect("one request");
             pending()
         });
         let _serving = spawn_until_dropped(rt, serve);
+
         let topic = numbers(&node).timeout(20 * TIMEOUT);
         let request = topic.request(faulty.cluster.id(), &1);
         let end = async {
             begun.recv().await.expect("the handler has begun");
-            match is_graceful {
-                true => faulty.cluster.shutdown().await,
-                false => faulty.crash(rt).await,
+            if is_graceful {
+                faulty.cluster.shutdown().await;
+            } else {
+                faulty.crash(rt).await;
             }
         };
+
         assert_eq!(
             finish(rt, "an outcome", zip(request, end)).await.0,
             Err(MessageError::Disconnected)
         );
     }
+
     shutdown(rt, vec![node]).await;
 }
 
@@ -265,9 +288,13 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
         config().tune(|tuning| tuning.message_queue_size(16_usize))
     })
     .await;
-    let (topic, slow) = (numbers(&nodes[0]), nodes[1].id());
-    let (at_slow, at_other) = (read(rt, numbers(&nodes[1])), read(rt, numbers(&nodes[2])));
+
+    let topic = numbers(&nodes[0]);
+    let slow = nodes[1].id();
+    let at_slow = read(rt, numbers(&nodes[1]));
+    let at_other = read(rt, numbers(&nodes[2]));
     echo(rt, &nodes[1]);
+
     let sent = &core::cell::Cell::new(0);
     let send = async {
         for n in 0..COUNT {
@@ -277,6 +304,7 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
             sent.set(n + 1);
         }
     };
+
     let receive = async {
         // The window, the queue, the running handler and its own queue.
         let room = 256 + 16 + 2;
@@ -285,17 +313,20 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
             topic.clone().timeout(SHORT).send(slow, &COUNT).await,
             Err(MessageError::Full)
         );
+
         assert_eq!(topic.request(nodes[2].id(), &7).await, Ok(7));
         assert_eq!(at_other.recv().await, Ok(7));
         assert_eq!(
             nodes[0].byte_topic("echo").request(slow, &"a".into()).await,
             Ok("a".into())
         );
+
         assert_eq!(sent.get(), room);
         for n in 0..COUNT {
             assert_eq!(at_slow.recv().await, Ok(n));
         }
     };
+
     finish(rt, "all messages", zip(send, receive)).await;
     shutdown(rt, nodes).await;
 }
@@ -303,8 +334,10 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
 /// A request that was sent keeps its place at the receiver, so it has to keep its place in the window of its topic.
 async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
-    let (to, empty) = (nodes[1].id(), Bytes::new());
+    let to = nodes[1].id();
+    let empty = Bytes::new();
     echo(rt, &nodes[1]);
+
     let mut unpolled = Vec::new();
     for name in ["first", "second"] {
         unpolled.push(nodes[1].byte_topic(name).serve(|_, _| pending()));
@@ -317,7 +350,9 @@ async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
             rt.sleep(SHORT / 10).await;
         }
     }
+
     assert_eq!(nodes[0].byte_topic("echo").request(to, &empty).await, Ok(empty));
+
     drop(unpolled);
     shutdown(rt, nodes).await;
 }
@@ -326,20 +361,24 @@ async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
 async fn slow_member_delays_no_other_receiver_of_casts(rt: Runtime) {
     const COUNT: u32 = 1500;
     let nodes = cluster(rt, 3, config).await;
-    let (at_slow, at_other) = (read(rt, numbers(&nodes[1])), read(rt, numbers(&nodes[2])));
+    let at_slow = read(rt, numbers(&nodes[1]));
+    let at_other = read(rt, numbers(&nodes[2]));
     let topic = numbers(&nodes[0]).without_self();
+
     for n in 0..COUNT {
         assert_eq!(finish(rt, "a cast", topic.cast_all(&n)).await, Ok(()));
     }
     for n in 0..COUNT {
         assert_eq!(finish(rt, "a message", at_other.recv()).await, Ok(n));
     }
+
     let answers = topic.timeout(10 * SHORT).broadcast(&COUNT).await.expect("sent");
     let results = Vec::from_iter(answers.into_iter().map(|answer| (answer.from, answer.result)));
     assert_eq!(
         results,
         [(nodes[2].id(), Ok(())), (nodes[1].id(), Err(MessageError::Full))]
     );
+
     let receive = async {
         for n in 0..COUNT {
             assert_eq!(at_slow.recv().await, Ok(n));
@@ -352,6 +391,7 @@ async fn slow_member_delays_no_other_receiver_of_casts(rt: Runtime) {
             rt.sleep(Duration::from_micros(100)).await;
         }
     };
+
     finish(
         rt,
         "all messages",

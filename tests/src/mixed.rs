@@ -40,6 +40,7 @@ impl Replica {
         let (started, cluster) = channel();
         let (sender, received) = channel();
         let (stop, stopped) = async_channel::bounded::<()>(1);
+
         let thread = std::thread::spawn(move || {
             rt.block_on(async move {
                 let cluster = start(rt, config.name(name)).await;
@@ -50,11 +51,13 @@ impl Replica {
                     let _ = sender.send(note);
                     async { Ok(Bytes::new()) }
                 });
+
                 rt.spawn(async { _ = zip(names, notes).await });
                 started.send(cluster).expect("the receiver exists");
                 let _ = stopped.recv().await;
             });
         });
+
         let cluster = cluster.recv().expect("the node starts");
         Self {
             cluster,
@@ -106,13 +109,16 @@ fn nodes_communicate_across_runtimes() {
                 assert_eq!(answer.result, Ok(Bytes::from(member.name.clone())));
                 names.push(member.name);
             }
+
             names.sort();
             let mut expected: Vec<_> = NAMES.iter().copied().filter(|name| *name != NAMES[i]).collect();
             expected.sort_unstable();
             assert_eq!(names, expected);
         }
+
         for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-            let (sender, to) = (replicas[from].cluster.byte_topic("notes"), &replicas[to]);
+            let sender = replicas[from].cluster.byte_topic("notes");
+            let to = &replicas[to];
             let sent: Vec<Bytes> = (0..300_u32)
                 .map(|n| Bytes::copy_from_slice(&n.to_be_bytes()))
                 .collect();
@@ -122,6 +128,7 @@ fn nodes_communicate_across_runtimes() {
                     .await
                     .expect("the node runs");
             }
+
             let mut received: Vec<Bytes> = Vec::new();
             wait_until(Runtime::Smol, "300 messages", || {
                 received.extend(to.received.try_iter());
@@ -130,6 +137,7 @@ fn nodes_communicate_across_runtimes() {
             .await;
             assert_eq!(received, sent);
         }
+
         end(replicas).await;
     });
 }
@@ -153,11 +161,13 @@ async fn client(
             0,
             "another owner holds the lock, too"
         );
+
         grants.lock().unwrap().push((guard.token(), id));
         rt.sleep(Duration::from_millis(1)).await;
         holders.fetch_sub(1, Ordering::SeqCst);
         guard.release().await.expect("held");
     }
+
     done.send(id).expect("the receiver exists");
 }
 
@@ -166,7 +176,9 @@ async fn client(
 fn clients_take_turns_with_rising_tokens() {
     Runtime::Smol.block_on(async {
         let replicas = replicas().await;
-        let (holders, seen) = (Arc::new(AtomicUsize::new(0)), Grants::default());
+
+        let holders = Arc::new(AtomicUsize::new(0));
+        let seen = Grants::default();
         let (done, ends) = channel();
         let task = |id: usize| {
             (
@@ -177,6 +189,7 @@ fn clients_take_turns_with_rising_tokens() {
                 done.clone(),
             )
         };
+
         let (id, cluster, busy, list, ended) = task(0);
         let on_tokio = std::thread::spawn(move || {
             Runtime::Tokio.block_on(client(Runtime::Tokio, id, cluster, busy, list, ended))
@@ -185,6 +198,7 @@ fn clients_take_turns_with_rising_tokens() {
         Runtime::Smol.spawn(client(Runtime::Smol, id, cluster, busy, list, ended));
         let (id, cluster, busy, list, ended) = task(2);
         Runtime::Smol.spawn(client(Runtime::Smol, id, cluster, busy, list, ended));
+
         let mut ended = Vec::new();
         wait_until(Runtime::Smol, "15 turns", || {
             ended.extend(ends.try_iter());
@@ -192,11 +206,13 @@ fn clients_take_turns_with_rising_tokens() {
         })
         .await;
         on_tokio.join().expect("no panic");
+
         let seen = seen.lock().unwrap().clone();
         assert!(seen.is_sorted_by(|a, b| a.0 < b.0), "{seen:?}");
         for id in 0..3 {
             assert_eq!(seen.iter().filter(|turn| turn.1 == id).count(), 5, "{seen:?}");
         }
+
         end(replicas).await;
     });
 }
@@ -209,6 +225,7 @@ fn lock_is_free_when_any_holder_leaves() {
             let mut replicas = replicas().await;
             let holder_node = replicas.remove(leaving);
             let mut events = replicas[0].cluster.events();
+
             let guard = finish(
                 Runtime::Smol,
                 "a lock",
@@ -217,12 +234,14 @@ fn lock_is_free_when_any_holder_leaves() {
             .await;
             let guard = guard.expect("granted");
             let mut token = guard.token();
+
             let holder = async {
                 assert_eq!(guard.lost().await, LostReason::Leaving);
                 drop(guard);
             };
             let leaving = zip(holder_node.cluster.shutdown(), holder);
             finish(Runtime::Smol, "a shutdown", leaving).await;
+
             for replica in &replicas {
                 let next = finish(
                     Runtime::Smol,
@@ -234,6 +253,7 @@ fn lock_is_free_when_any_holder_leaves() {
                 assert!(next.token() > token, "{name}");
                 token = next.token();
             }
+
             let left = async {
                 loop {
                     let event = events.next().await.expect("the node runs");
@@ -245,6 +265,7 @@ fn lock_is_free_when_any_holder_leaves() {
                 }
             };
             assert_eq!(finish(Runtime::Smol, "a departure", left).await, name);
+
             holder_node.end();
             end(replicas).await;
         });
@@ -258,19 +279,24 @@ fn lock_expires_when_runtime_of_holder_ends() {
         let mut replicas = replicas().await;
         let stopped = replicas.remove(0);
         let mut events = replicas[0].cluster.events();
+
         let short = stopped.cluster.lock("k").ttl(Duration::from_secs(4));
         let guard = finish(Runtime::Smol, "a lock", short.acquire())
             .await
             .expect("granted");
-        let (cluster, token) = (stopped.cluster.clone(), guard.token());
+
+        let cluster = stopped.cluster.clone();
+        let token = guard.token();
         stopped.end();
         assert!(
             cluster.closed().await.is_err(),
             "the node stopped without a shutdown request"
         );
         assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
+
         let next = finish(Runtime::Smol, "a lock", replicas[1].cluster.lock("k").acquire()).await;
         assert!(next.expect("granted").token() > token);
+
         let reason = finish(Runtime::Smol, "the failure of the process", async {
             loop {
                 if let Some(ClusterEvent::MemberLeft { reason, .. }) = events.next().await {
@@ -280,6 +306,7 @@ fn lock_expires_when_runtime_of_holder_ends() {
         })
         .await;
         assert_eq!(reason, LeaveReason::Failed);
+
         drop((guard, cluster, events));
         let rest = clusters(&replicas);
         wait_until(Runtime::Smol, "two are left", || {
@@ -298,6 +325,7 @@ fn handles_work_on_other_runtimes() {
         let replicas = replicas().await;
         let (sender, guards) = async_channel::bounded(1);
         let (done, ends) = channel();
+
         let cluster = replicas[0].cluster.clone();
         let caller = std::thread::spawn(move || {
             Runtime::Smol.block_on(async move {
@@ -305,15 +333,18 @@ fn handles_work_on_other_runtimes() {
                 sender.send(guard).await.expect("the receiver exists");
             });
         });
+
         Runtime::Smol.spawn(async move {
             let guard = guards.recv().await.expect("a guard");
             assert!(guard.is_held());
             let _ = done.send(guard.release().await);
         });
+
         caller.join().expect("no panic");
         let next = finish(Runtime::Smol, "a lock", replicas[2].cluster.lock("k").acquire()).await;
         drop(next.expect("granted"));
         assert_eq!(ends.recv(), Ok(Ok(())));
+
         end(replicas).await;
     });
 }

@@ -25,16 +25,18 @@ fn common_error(answers: Result<Vec<Answer<Bytes>>, MessageError>) -> Result<(),
 async fn shutdown_ends_pending_calls(rt: Runtime) {
     let mut nodes = cluster(rt, 3, || config().message_timeout(Duration::from_secs(600))).await;
     let node = nodes.remove(0);
+
     // The handlers never end, so that no call ends before the shutdown.
     let hang = |index: usize| spawn_until_dropped(rt, nodes[index].byte_topic("t").serve(|_, _| pending()));
     let serving = [hang(0), hang(1)];
-    let (topic, peers) = (
-        node.byte_topic("t").without_self(),
-        [nodes[0].id(), nodes[1].id()],
-    );
+    let topic = node.byte_topic("t").without_self();
+    let peers = [nodes[0].id(), nodes[1].id()];
+
     let (ended, ends) = async_channel::bounded(1008);
     for n in 0..1000_usize {
-        let (topic, ended, to) = (topic.clone(), ended.clone(), peers[n % 2]);
+        let topic = topic.clone();
+        let ended = ended.clone();
+        let to = peers[n % 2];
         rt.spawn(async move {
             let message = Bytes::new();
             let end = match n % 10 {
@@ -50,11 +52,15 @@ async fn shutdown_ends_pending_calls(rt: Runtime) {
             ended.try_send(end).expect("room for each call");
         });
     }
+
     rt.sleep(Duration::from_secs(1)).await;
     assert_eq!(ends.try_recv().ok(), None, "a call ended too early");
+
     // Further calls start while the node leaves, and race with its end.
     for _ in 0..8 {
-        let (node, topic, ended) = (node.clone(), topic.clone(), ended.clone());
+        let node = node.clone();
+        let topic = topic.clone();
+        let ended = ended.clone();
         rt.spawn(async move {
             loop {
                 let end = topic.request(peers[0], &Bytes::new()).await.map(drop);
@@ -65,6 +71,7 @@ async fn shutdown_ends_pending_calls(rt: Runtime) {
             }
         });
     }
+
     finish(rt, "the shutdown", node.shutdown()).await;
     assert!(node.closed().await.is_ok());
     for _ in 0..1008 {
@@ -73,12 +80,14 @@ async fn shutdown_ends_pending_calls(rt: Runtime) {
             Ok(Err(MessageError::Closed))
         );
     }
+
     let events = finish(rt, "the end of events", node.events().next()).await;
     assert!(events.is_none());
     assert_eq!(
         topic.cast(peers[0], &Bytes::new()).await,
         Err(MessageError::Closed)
     );
+
     drop(serving);
     shutdown(rt, nodes).await;
 }

@@ -44,7 +44,9 @@ async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
 /// The keys of a running cluster are rotated without losing a member. `unknown_keys` reports a node with the old key.
 async fn key_rotation_keeps_all_members(rt: Runtime) {
     let nodes = cluster(rt, 3, config).await;
-    let (old, new) = (key(), SecretKey::from_bytes([8; 32]));
+    let old = key();
+    let new = SecretKey::from_bytes([8; 32]);
+
     for ring in [vec![old.clone(), new.clone()], vec![new.clone(), old.clone()]] {
         for node in &nodes {
             node.set_keys(KeyRing::from_keys(ring.clone()).expect("keys"))
@@ -52,6 +54,7 @@ async fn key_rotation_keeps_all_members(rt: Runtime) {
                 .expect("running");
         }
     }
+
     // Sessions change to the new key within 30 s.
     let began = rt.now();
     for node in &nodes {
@@ -67,11 +70,13 @@ async fn key_rotation_keeps_all_members(rt: Runtime) {
             rt.sleep(POLL_INTERVAL).await;
         }
     }
+
     for node in &nodes {
         node.set_keys(KeyRing::new(new.clone())).await.expect("running");
     }
     rt.sleep(Duration::from_secs(1)).await;
     assert!(nodes.iter().all(|node| lists(node, &nodes)));
+
     // This node missed the rotation: it has only the old key, and its seed has only the new one.
     let late = start(rt, config().seed(nodes[0].local_addr().to_string())).await;
     wait_until_async(rt, "the missing key is reported", async || {
@@ -82,6 +87,7 @@ async fn key_rotation_keeps_all_members(rt: Runtime) {
     })
     .await;
     assert!(late.members().is_empty());
+
     shutdown(rt, vec![late]).await;
     shutdown(rt, nodes).await;
 }
@@ -94,9 +100,12 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
     let addr = first.local_addr();
     let behind = start(rt, config().seed(addr.to_string())).await;
     shutdown(rt, vec![first]).await;
-    let (old, new) = (key(), SecretKey::from_bytes([8; 32]));
+
+    let old = key();
+    let new = SecretKey::from_bytes([8; 32]);
     let seed = behind.local_addr().to_string();
     let other = start(rt, config().bind(addr.to_string()).key(new.clone()).seed(seed)).await;
+
     // The node was ready with the first node. This remains so until the second one has dialled it.
     wait_until_async(rt, "readiness fails", async || match behind.ready().await {
         Err(ReadyError::Misconfigured(NotReady::UnknownKey { addr: named, key })) => {
@@ -109,6 +118,7 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
         }
     })
     .await;
+
     behind
         .set_keys(KeyRing::from_keys([new, old]).expect("keys"))
         .await
@@ -116,6 +126,7 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
     let nodes = vec![behind, other];
     wait_for_members(rt, &nodes).await;
     finish(rt, "readiness", nodes[0].ready()).await.expect("ready");
+
     shutdown(rt, nodes).await;
 }
 
@@ -129,6 +140,7 @@ async fn node_with_other_settings_is_quarantined(rt: Runtime) {
             .seed(nodes[0].local_addr().to_string()),
     )
     .await;
+
     for (node, theirs) in [(&nodes[0], other.id()), (&other, nodes[0].id())] {
         wait_until_async(rt, "the other is quarantined", async || {
             let quarantined = node.status().await.expect("running").quarantined;
@@ -142,6 +154,7 @@ async fn node_with_other_settings_is_quarantined(rt: Runtime) {
         .await;
     }
     assert!(lists(&nodes[0], &nodes) && other.members().is_empty());
+
     // With the same settings as the others, it joins.
     shutdown(rt, vec![other]).await;
     let fixed = start(
@@ -151,8 +164,10 @@ async fn node_with_other_settings_is_quarantined(rt: Runtime) {
             .seed(nodes[0].local_addr().to_string()),
     )
     .await;
+
     let mut all = nodes;
     all.push(fixed);
     wait_for_members(rt, &all).await;
+
     shutdown(rt, all).await;
 }

@@ -120,6 +120,7 @@ pub(crate) fn run_simulated(scenario: Scenario) {
     let seeds = std::env::var("SIM_SEEDS")
         .ok()
         .and_then(|count| count.parse().ok());
+
     with_low_priority(|| {
         SCENARIO.set(SIMULATED);
         for seed in 0..seeds.unwrap_or(u64::MAX).clamp(1, 8) {

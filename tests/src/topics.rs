@@ -31,10 +31,12 @@ scenarios! {
 /// Two modules each get their own messages, in order, from all nodes.
 async fn topics_keep_their_messages_apart(rt: Runtime) {
     let nodes = cluster(rt, 3, local_config).await;
+
     let (sender, seen) = async_channel::unbounded();
     let mut tasks = Vec::new();
     for node in &nodes[..2] {
-        let (id, sender) = (node.id(), sender.clone());
+        let id = node.id();
+        let sender = sender.clone();
         let double = node.topic::<u32, u32>("double");
         tasks.push(spawn_until_dropped(
             rt,
@@ -46,8 +48,11 @@ async fn topics_keep_their_messages_apart(rt: Runtime) {
         });
         tasks.push(spawn_until_dropped(rt, notes));
     }
-    let (node, id) = (&nodes[0], nodes[0].id());
-    let (double, notes) = (node.topic::<u32, u32>("double"), node.topic::<u32, ()>("notes"));
+
+    let node = &nodes[0];
+    let id = nodes[0].id();
+    let double = node.topic::<u32, u32>("double");
+    let notes = node.topic::<u32, ()>("notes");
     for to in [id, nodes[1].id()] {
         for n in 0..20 {
             assert_eq!(notes.send(to, &n).await, Ok(()));
@@ -57,6 +62,7 @@ async fn topics_keep_their_messages_apart(rt: Runtime) {
             assert_eq!(finish(rt, "a note", seen.recv()).await, Ok((to, id, n)));
         }
     }
+
     let answers = double.request_all(&4).await.expect("sent");
     let deliveries = notes.broadcast(&4).await.expect("sent");
     assert_eq!((answers.len(), deliveries.len()), (3, 3));
@@ -71,6 +77,7 @@ async fn topics_keep_their_messages_apart(rt: Runtime) {
         assert_eq!(answer.result, serves(answer.from).map(|()| 8));
         assert_eq!(delivery.result, serves(delivery.from));
     }
+
     shutdown(rt, nodes).await;
 }
 
@@ -78,6 +85,7 @@ async fn topics_keep_their_messages_apart(rt: Runtime) {
 async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
     let nodes = cluster(rt, 2, || local_config().max_message_size(1000_usize)).await;
     let to = nodes[1].id();
+
     for node in &nodes {
         let (begin, begun) = async_channel::bounded(1);
         let served = nodes[1].topic::<String, String>("t").concurrency(1);
@@ -97,13 +105,16 @@ async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
                 }
             }),
         );
+
         let twice = served.serve(|_, _| pending()).await;
         assert!(matches!(twice, Err(WorkError::Invalid(text)) if text.contains("already serves")));
+
         let topic = node.topic::<String, String>("t").timeout(10 * TIMEOUT);
         let ask = async |text: &str| finish(rt, text, topic.request(to, &text.into())).await;
         assert_eq!(ask("fail").await, Err(MessageError::Failed("no disk".into())));
         assert_eq!(ask("panic").await, Err(MessageError::Panicked("a bug".into())));
         assert!(matches!(ask("large").await, Err(MessageError::BadReply(text)) if text.contains("1000")));
+
         let unreadable = node
             .topic::<u32, String>("t")
             .request(to, &1)
@@ -133,8 +144,10 @@ async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
             (Err(MessageError::Dropped), Err(MessageError::NotServed))
         );
     }
+
     let nameless = nodes[0].byte_topic("").send(to, &Bytes::new()).await;
     assert!(matches!(nameless, Err(MessageError::Invalid(text)) if text.contains("0 bytes")));
+
     shutdown(rt, nodes).await;
 }
 
@@ -144,31 +157,39 @@ async fn request_is_read_when_fields_are_added(rt: Runtime) {
     struct Old {
         amount: u64,
     }
+
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct New {
         note: Option<String>,
         amount: u64,
     }
+
     let nodes = cluster(rt, 2, local_config).await;
     let _serving = spawn_until_dropped(rt, nodes[1].topic("t").serve(|old: Old, _| async { Ok(old) }));
-    let (note, amount) = (Some("new".into()), u64::MAX);
+
+    let note = Some("new".into());
+    let amount = u64::MAX;
     let reply = nodes[0]
         .topic("t")
         .request(nodes[1].id(), &New { note, amount })
         .await;
     assert_eq!(reply, Ok(New { note: None, amount }));
+
     shutdown(rt, nodes).await;
 }
 
 /// Messages and requests to the own node keep their order, time out, and end when the node leaves.
 async fn node_addresses_itself(rt: Runtime) {
     let node = crate::start(rt, config()).await;
-    let (id, topic) = (node.id(), node.topic::<u32, u32>("t"));
+    let id = node.id();
+    let topic = node.topic::<u32, u32>("t");
     let messages = crate::messages::read(rt, topic.clone());
+
     assert_eq!(
         (topic.cast(id, &1).await, topic.send(id, &2).await),
         (Ok(()), Ok(()))
     );
+
     let read = async {
         for expected in 1..=2 {
             assert_eq!(messages.recv().await, Ok(expected));
@@ -178,6 +199,7 @@ async fn node_addresses_itself(rt: Runtime) {
         finish(rt, "a reply", zip(topic.request(id, &3), read)).await.0,
         Ok(3)
     );
+
     // The third message is not read, so the next handler waits.
     let late = topic
         .clone()
@@ -185,6 +207,7 @@ async fn node_addresses_itself(rt: Runtime) {
         .request(id, &4)
         .await;
     assert_eq!(late, Err(MessageError::Timeout));
+
     let open = zip(topic.request(id, &5), node.shutdown());
     assert_eq!(finish(rt, "the end", open).await.0, Err(MessageError::Closed));
 }
@@ -198,7 +221,8 @@ fn request_many(
 ) -> async_channel::Receiver<Result<Bytes, MessageError>> {
     let (sender, results) = async_channel::bounded(count);
     for _ in 0..count {
-        let (topic, sender) = (topic.clone(), sender.clone());
+        let topic = topic.clone();
+        let sender = sender.clone();
         rt.spawn(async move { _ = sender.try_send(topic.request(to, &Bytes::new()).await) });
     }
     results
@@ -258,10 +282,13 @@ async fn slow_topic_leaves_room_for_requests_of_others(rt: Runtime) {
 async fn accepted_messages_are_handled_when_node_stops(rt: Runtime) {
     let (nodes, guard) = crate::locks::group_with_holder(rt).await;
     drop(guard);
-    let (node, to) = (nodes[1].clone(), nodes[1].id());
+
+    let node = nodes[1].clone();
+    let to = nodes[1].id();
     let (sender, handled) = async_channel::unbounded();
     let handler = move |n, _| {
-        let (node, sender) = (node.clone(), sender.clone());
+        let node = node.clone();
+        let sender = sender.clone();
         async move {
             node.leaving().await;
             node.lock("k")
@@ -272,6 +299,7 @@ async fn accepted_messages_are_handled_when_node_stops(rt: Runtime) {
         }
     };
     let _serving = spawn_until_dropped(rt, nodes[1].topic::<u32, u32>("t").concurrency(1).serve(handler));
+
     let topic = nodes[0].topic::<u32, u32>("t");
     let stop = async {
         for n in 1..10 {
@@ -279,10 +307,12 @@ async fn accepted_messages_are_handled_when_node_stops(rt: Runtime) {
         }
         nodes[1].shutdown_within(10 * TIMEOUT).await;
     };
+
     assert_eq!(
         finish(rt, "the end", zip(topic.request(to, &0), stop)).await.0,
         Ok(0)
     );
     assert!((0..10).all(|n| handled.try_recv() == Ok(n)));
+
     shutdown(rt, nodes).await;
 }

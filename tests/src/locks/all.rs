@@ -49,6 +49,7 @@ async fn lock_all_holds_no_lock_when_it_fails(rt: Runtime) {
 async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
     let nodes = group(rt).await;
     let held = acquire(rt, &nodes[0], "k").await;
+
     let revoke = async {
         wait_for_counts(rt, &nodes[1], "k", (1, 1)).await;
         let info = nodes[1].lock_info("a").await.expect("an answer");
@@ -56,6 +57,7 @@ async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
         let mut events = nodes[1].events();
         assert_eq!(nodes[1].revoke(token).await, Ok(true));
         while !matches!(events.next().await, Some(ClusterEvent::LockLost { .. }) | None) {}
+
         // The lost lock is released although the call still waits for the other lock.
         wait_until_async(rt, "the lock is granted again", async || {
             let info = nodes[1].lock_info("a").await.expect("an answer");
@@ -65,9 +67,11 @@ async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
         drop(held);
         token
     };
+
     let request = nodes[1].lock_all(["0", "a", "k"]).ttl(LONG).acquire();
     let (guards, revoked) = finish(rt, "both locks", zip(request, revoke)).await;
     let guards = guards.expect("granted");
+
     assert!(
         guards.iter().map(|guard| guard.key()).eq(["0", "a", "k"]),
         "{guards:?}"
@@ -76,6 +80,7 @@ async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
         guards.iter().all(|guard| guard.is_held()) && guards[1].token() > revoked,
         "{guards:?}"
     );
+
     drop(guards);
     shutdown(rt, nodes).await;
 }

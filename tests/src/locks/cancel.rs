@@ -23,7 +23,8 @@ scenarios! {
 
 /// Polls a future when it is woken, and drops it after `polls` polls. Returns its output if it has completed by then.
 async fn poll_up_to<F: Future>(polls: usize, future: F) -> Option<F::Output> {
-    let (mut future, mut left) = (pin!(future), polls);
+    let mut future = pin!(future);
+    let mut left = polls;
     poll_fn(|cx| {
         left -= 1;
         match future.as_mut().poll(cx) {
@@ -49,9 +50,11 @@ async fn acquire_can_be_cancelled_at_any_poll(rt: Runtime) {
                 )
                 .await;
                 ended = granted.is_some();
+
                 // Releases the lock if it was granted.
                 drop(granted);
                 wait_for_counts(rt, node, "k", (0, 0)).await;
+
                 let next = nodes[0].lock("k").ttl(LONG).acquire();
                 drop(finish(rt, "the next one", next).await.expect("granted"));
                 if ended {
@@ -61,6 +64,7 @@ async fn acquire_can_be_cancelled_at_any_poll(rt: Runtime) {
             assert!(ended, "the lock is granted after enough polls");
         }
     }
+
     shutdown(rt, nodes).await;
 }
 
@@ -68,11 +72,13 @@ async fn acquire_can_be_cancelled_at_any_poll(rt: Runtime) {
 async fn work_can_be_cancelled_at_any_poll(rt: Runtime) {
     /// Clears the flag when the work is dropped.
     struct ClearOnDrop(Arc<AtomicBool>);
+
     impl Drop for ClearOnDrop {
         fn drop(&mut self) {
             self.0.store(false, Ordering::SeqCst);
         }
     }
+
     let nodes = group(rt).await;
     let mut ended = false;
     for polls in 1..100 {
@@ -85,8 +91,10 @@ async fn work_can_be_cancelled_at_any_poll(rt: Runtime) {
             rt.sleep(Duration::from_millis(1)).await;
             lease.token()
         });
+
         let output = finish(rt, "some polls", poll_up_to(polls, work)).await;
         assert!(!running.load(Ordering::SeqCst), "dropped after {polls} polls");
+
         let next = nodes[0].lock("k").ttl(LONG).acquire();
         let next = finish(rt, "the next one", next).await.expect("granted");
         if let Some(token) = output {
@@ -96,6 +104,7 @@ async fn work_can_be_cancelled_at_any_poll(rt: Runtime) {
         }
         drop(next);
     }
+
     assert!(ended, "the work completes after enough polls");
     wait_for_counts(rt, &nodes[2], "k", (0, 0)).await;
     shutdown(rt, nodes).await;
@@ -105,12 +114,14 @@ async fn work_can_be_cancelled_at_any_poll(rt: Runtime) {
 /// revocation, it may be held or revoked.
 async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
+
     for polls in 1..8 {
         let longer = poll_up_to(polls, guard.set_ttl(LONG));
         assert!(matches!(
             finish(rt, "a longer lease", longer).await,
             None | Some(Ok(()))
         ));
+
         let refused = finish(
             rt,
             "a `try_acquire` call",
@@ -118,6 +129,7 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
         )
         .await;
         assert!(matches!(refused, None | Some(Err(LockError::Held { .. }))));
+
         let info = finish(
             rt,
             "the state of the lock",
@@ -125,6 +137,7 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
         )
         .await;
         assert!(info.is_none_or(|info| info.is_ok_and(|info| !info.is_free())));
+
         let rows = finish(
             rt,
             "a list",
@@ -132,10 +145,13 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
         )
         .await;
         assert!(rows.is_none_or(|rows| rows.is_ok_and(|rows| rows.len() == 1)));
+
         let watch = finish(rt, "a watch", poll_up_to(polls, nodes[0].watch_lock("k"))).await;
         assert!(watch.is_none_or(|watch| watch.is_ok()));
+
         assert_eq!(guard.check(), Ok(guard.token()), "after {polls} polls");
     }
+
     let token = guard.token();
     for polls in 1..100 {
         let revoked = finish(rt, "some polls", poll_up_to(polls, nodes[2].revoke(token))).await;
@@ -152,5 +168,6 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
             return;
         }
     }
+
     panic!("no answer after 100 polls");
 }

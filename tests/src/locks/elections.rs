@@ -24,6 +24,7 @@ scenarios! {
 async fn candidate_leads_again_after_loss(rt: Runtime) {
     let nodes = group(rt).await;
     let (sender, tokens) = async_channel::unbounded();
+
     let lead = nodes[0].elect("boss").lead(|lease| {
         let sender = sender.clone();
         async move {
@@ -31,6 +32,7 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
             lease.finish_requested().await;
         }
     });
+
     let revoke = async {
         while tokens.is_empty() {
             rt.sleep(Duration::from_millis(10)).await;
@@ -41,9 +43,11 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
         wait_until(rt, "the second term", || tokens.len() == 2).await;
         nodes[0].shutdown_within(LONG).await;
     };
+
     let (ended, ()) = finish(rt, "two terms", zip(lead, revoke)).await;
     let terms = [tokens.try_recv(), tokens.try_recv()].map(|token| token.expect("a term"));
     assert!(ended.is_ok() && terms[0] < terms[1]);
+
     shutdown(rt, nodes).await;
 }
 
@@ -51,13 +55,16 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
 async fn candidates_lead_by_priority(rt: Runtime) {
     let nodes = group(rt).await;
     let election = |i: usize| nodes[i].elect("boss").value(format!("node-{i}")).ttl(LONG);
+
     let first = finish(rt, "an election", election(0).campaign())
         .await
         .expect("elected");
     assert_eq!((first.value(), first.check()), ("node-0", Ok(first.token())));
+
     let (ended, ends) = std::sync::mpsc::channel();
     for (i, priority) in [(1, 0), (2, 7)] {
-        let (candidate, ended) = (election(i).priority(priority), ended.clone());
+        let candidate = election(i).priority(priority);
+        let ended = ended.clone();
         rt.spawn(async move {
             let work = candidate
                 .campaign()
@@ -67,17 +74,21 @@ async fn candidates_lead_by_priority(rt: Runtime) {
         });
         wait_for_counts(rt, &nodes[0], "boss", (1, i)).await;
     }
+
+    // This candidate would be next, but it withdraws when its future is dropped.
     {
         let mut cancelled = pin!(election(1).priority(9).campaign());
         assert!(poll_once(cancelled.as_mut()).await.is_pending());
         wait_for_counts(rt, &nodes[0], "boss", (1, 3)).await;
     }
     wait_for_counts(rt, &nodes[0], "boss", (1, 2)).await;
+
     let leader = finish(rt, "an answer", election(2).leader()).await;
     assert_eq!(
         leader.map(|leader| leader.map(|leader| leader.value)),
         Ok(Some("node-0".into()))
     );
+
     let token = first.token();
     drop(first);
     let mut done: Vec<(usize, u64)> = Vec::new();
@@ -86,10 +97,12 @@ async fn candidates_lead_by_priority(rt: Runtime) {
         done.len() == 2
     })
     .await;
+
     // The next leader may finish before the previous one has the confirmation of its release.
     done.sort_by_key(|&(_, token)| token);
     assert_eq!(done.iter().map(|done| done.0).collect::<Vec<_>>(), [2, 1]);
     assert!(token < done[0].1 && done[0].1 < done[1].1, "{token}, {done:?}");
+
     wait_for_counts(rt, &nodes[0], "boss", (0, 0)).await;
     assert_eq!(election(0).leader().await, Ok(None));
     shutdown(rt, nodes).await;
@@ -101,16 +114,19 @@ async fn disconnected_leader_stops_before_next_election(rt: Runtime) {
     let mut leaders = finish(rt, "an observer", nodes[0].elect("boss").observe())
         .await
         .expect("observes");
+
     let election = third.cluster.elect("boss").value("third");
     let leadership = finish(rt, "an election", election.clone().campaign())
         .await
         .expect("elected");
+
     third.cut_off();
     assert_eq!(
         finish(rt, "the loss", leadership.lost()).await,
         LostReason::Expired
     );
     assert!(election.lease().is_none());
+
     let second = nodes[1].elect("boss").value("second").ttl(LONG).campaign();
     let second = finish(rt, "an election", second).await.expect("elected");
     let seen = async {
@@ -123,6 +139,7 @@ async fn disconnected_leader_stops_before_next_election(rt: Runtime) {
         }
     };
     assert_eq!(finish(rt, "the new leader", seen).await, second.token());
+
     second.step_down().await.expect("the node was the leader");
     third.crash(rt).await;
     drop(leaders);
@@ -158,12 +175,14 @@ async fn requests_reach_leader_when_it_changes(rt: Runtime) {
 #[cfg(feature = "simulated")]
 async fn request_waits_for_inbox_which_ends_with_leadership(rt: Runtime) {
     let nodes = group(rt).await;
-    let (election, topic) = (nodes[1].elect("boss"), nodes[1].topic::<(), u8>("t"));
+    let election = nodes[1].elect("boss");
+    let topic = nodes[1].topic::<(), u8>("t");
     let own = nodes[0].topic::<(), u8>("t");
     let leadership = nodes[0].elect("boss").campaign().await.expect("elected");
     let serve = async {
         rt.sleep(Duration::from_secs(1)).await;
-        let (mut replaced, mut inbox) = (own.inbox(&leadership), own.inbox(&leadership));
+        let mut replaced = own.inbox(&leadership);
+        let mut inbox = own.inbox(&leadership);
         assert!(replaced.next().await.is_none());
         inbox.next().await.expect("a request").1.send(7);
         inbox

@@ -62,7 +62,8 @@ async fn cause(counters: &Counters, key: &str, amount: u64) -> Result<u64, Messa
 fn request_many(rt: Runtime, counters: &Counters, key: &'static str, count: usize) -> Results {
     let (sender, results) = async_channel::unbounded();
     for _ in 0..count {
-        let (counters, sender) = (counters.clone(), sender.clone());
+        let counters = counters.clone();
+        let sender = sender.clone();
         rt.spawn(async move { _ = sender.try_send(counters.request(key, &1).await) });
     }
     results
@@ -114,16 +115,19 @@ impl Database {
         let is_new = self.rows().running.insert(key.clone());
         self.rows().overlaps += usize::from(!is_new);
         let _running = Running(self.clone(), key.clone());
+
         let mut value = self.rows().saved.get(&key).copied().unwrap_or(0);
         while let Some((amount, reply)) = inbox.next().await {
             self.rt.sleep(ms(1)).await;
             value += amount;
             reply.send(value);
         }
+
         let lease = inbox.lease();
         let shard = lease.key();
         *self.rows().saving.entry(shard.into()).or_default() += 1;
         self.rt.sleep(self.save_time).await;
+
         let mut rows = self.rows();
         rows.saving.retain(|_, saves| *saves > 0);
         rows.most_saving = rows.most_saving.max(rows.saving.len());
@@ -152,8 +156,11 @@ where
 {
     let (sender, results) = async_channel::unbounded();
     let (running, stopped) = async_channel::bounded::<()>(1);
+
     for task in 0..8 {
-        let (add, sender, stopped) = (add.clone(), sender.clone(), stopped.clone());
+        let add = add.clone();
+        let sender = sender.clone();
+        let stopped = stopped.clone();
         rt.spawn(async move {
             for number in (task..).step_by(8).take_while(|_| !stopped.is_closed()) {
                 sender.try_send(add(number).await).expect("open");
@@ -161,8 +168,10 @@ where
             }
         });
     }
+
     rollout.await;
     drop((running, sender));
+
     let mut confirmed = 0;
     while let Ok(result) = results.recv().await {
         result.expect("a planned move fails no request");
@@ -176,12 +185,15 @@ async fn stop(rt: Runtime, node: &Cluster) {
 }
 
 async fn entities_lose_nothing_when_replicas_join_and_stop(rt: Runtime) {
-    let (nodes, database) = (group(rt).await, Database::new(rt, ms(20)));
+    let nodes = group(rt).await;
+    let database = Database::new(rt, ms(20));
+
     let caller = counters(&nodes[2]);
     let add = move |number| {
         let caller = caller.clone();
         async move { caller.request(&format!("key {}", number % 40), &1).await }
     };
+
     let mut owners = Vec::new();
     let rollout = async {
         for node in &nodes {
@@ -192,6 +204,7 @@ async fn entities_lose_nothing_when_replicas_join_and_stop(rt: Runtime) {
         stop(rt, &nodes[0]).await;
         stop(rt, &nodes[1]).await;
     };
+
     let confirmed = add_during(rt, add, rollout).await;
     stop(rt, &nodes[2]).await;
     assert_eq!(database.total(), confirmed);
@@ -199,17 +212,22 @@ async fn entities_lose_nothing_when_replicas_join_and_stop(rt: Runtime) {
 
 /// The work has no `finish_within`.
 async fn shard_saves_each_confirmed_request_when_replicas_stop(rt: Runtime) {
-    let (nodes, database) = (group(rt).await, Database::new(rt, ms(20)));
+    let nodes = group(rt).await;
+    let database = Database::new(rt, ms(20));
     let parts = |node: &Cluster| (node.shards("s", 6).ttl(LONG), node.topic::<u64, u64>("add"));
+
     let (shards, topic) = parts(&nodes[2]);
     let add = move |number| {
-        let (shards, topic) = (shards.clone(), topic.clone());
+        let shards = shards.clone();
+        let topic = topic.clone();
         async move { shards.request(number % 6, &topic, &1).await }
     };
+
     let mut owners = Vec::new();
     let rollout = async {
         for node in &nodes {
-            let ((shards, topic), database) = (parts(node), database.clone());
+            let (shards, topic) = parts(node);
+            let database = database.clone();
             let work = move |shard: usize, lease: Lease| {
                 let counting = database.clone().count(shard.to_string(), topic.inbox(&lease));
                 async { counting.await.expect("no error") }
@@ -221,6 +239,7 @@ async fn shard_saves_each_confirmed_request_when_replicas_stop(rt: Runtime) {
         stop(rt, &nodes[0]).await;
         stop(rt, &nodes[1]).await;
     };
+
     let confirmed = add_during(rt, add, rollout).await;
     stop(rt, &nodes[2]).await;
     assert_eq!(database.total(), confirmed);
@@ -228,6 +247,7 @@ async fn shard_saves_each_confirmed_request_when_replicas_stop(rt: Runtime) {
 
 async fn failure_ends_one_instance(rt: Runtime) {
     let nodes = group(rt).await;
+
     let (keep, kept) = async_channel::unbounded();
     let function = move |key: String, mut inbox: Inbox<u64, u64>| {
         let keep = keep.clone();
@@ -250,23 +270,28 @@ async fn failure_ends_one_instance(rt: Runtime) {
             Ok(())
         }
     };
+
     let _owner = spawn_until_dropped(rt, counters(&nodes[0]).run(function));
     let caller = counters(&nodes[1]);
     assert_eq!(cause(&caller, "other", 1).await, Ok(1));
+
     for order in [0, 2, 4] {
         // The second request waits in the inbox of the instance that ends, and is the first one of the next instance.
         let results = zip(cause(&caller, "other", order), cause(&caller, "other", 1)).await;
         assert_eq!(results, (Err(MessageError::Dropped), Ok(1)));
     }
+
     let late = kept.try_recv().expect("a reply");
     assert_eq!(late.sender(), nodes[1].id());
     late.send(7);
+
     assert_eq!(cause(&caller, "other", 3).await, Err(MessageError::Dropped));
     assert_eq!(cause(&caller, "other", 1).await, Ok(3));
 
     let error = caller.request("broken", &1).await.expect_err("no start");
     assert_eq!(error.cause, MessageError::StartFailed("no database".into()));
     assert!(!error.may_have_run() && error.replica.is_some());
+
     let stats = stats(&nodes[0]).await;
     let counts = [
         stats.entities_started,
@@ -276,15 +301,19 @@ async fn failure_ends_one_instance(rt: Runtime) {
         stats.requests_refused,
     ];
     assert_eq!(counts, [5, 3, 1, 1, 1]);
+
     shutdown(rt, nodes).await;
 }
 
 async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
-    let (nodes, database) = (group(rt).await, Database::new(rt, ms(0)));
+    let nodes = group(rt).await;
+    let database = Database::new(rt, ms(0));
+
     // The locks of the entities are not those of the application.
     let guard = super::acquire(rt, &nodes[1], "counters/0").await;
     let _owner = database.own(counters(&nodes[0]).shards(1));
     let caller = counters(&nodes[1]).shards(1);
+
     assert_eq!(cause(&caller, &"k".repeat(255), 1).await, Ok(1));
     for len in [0, 256] {
         let text = format!("the key of the entity has {len} bytes; allowed: 1 to 255");
@@ -293,6 +322,7 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
             Err(MessageError::Invalid(text))
         );
     }
+
     let texts = nodes[1].topic::<String, u64>("counters").entities().shards(1);
     let error = texts.request("k", &"one".into()).await.expect_err("a text");
     assert!(matches!(error.cause, MessageError::BadRequest(_)), "{error}");
@@ -304,6 +334,7 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
         counters(&nodes[1]).run(|_, _| pending()).await,
         Err(other_count.into())
     );
+
     for invalid in [counters(&nodes[1]).shards(0), nodes[1].topic("").entities()] {
         assert!(
             !invalid
@@ -315,6 +346,7 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
         let error = invalid.run(|_, _| pending()).await.expect_err("invalid");
         assert!(error.to_string().contains("; allowed: 1 to "), "{error}");
     }
+
     assert_eq!(cause(&caller, "k", 0).await, Ok(0));
     drop(guard);
     shutdown(rt, nodes).await;
@@ -322,6 +354,7 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
 
 async fn busy_key_delays_no_other_key(rt: Runtime) {
     let nodes = group(rt).await;
+
     let (hold, held) = async_channel::unbounded();
     let function = move |key: String, mut inbox: Inbox<u64, u64>| {
         let hold = hold.clone();
@@ -335,22 +368,28 @@ async fn busy_key_delays_no_other_key(rt: Runtime) {
             Ok(())
         }
     };
+
     let _owner = spawn_until_dropped(rt, counters(&nodes[0]).shards(1).run(function));
     let caller = counters(&nodes[1]).shards(1);
+
     let results = request_many(rt, &caller, "busy", 400);
     wait_until(rt, "all requests", || held.len() == 400).await;
     assert_eq!(cause(&caller, "other", 7).await, Ok(7));
+
     for _ in 0..400 {
         held.recv().await.expect("a request").send(1);
         assert_eq!(results.recv().await, Ok(Ok(1)));
     }
+
     shutdown(rt, nodes).await;
 }
 
 async fn idle_instance_makes_room_for_new_key(rt: Runtime) {
-    let (nodes, database) = (group(rt).await, Database::new(rt, ms(20)));
+    let nodes = group(rt).await;
+    let database = Database::new(rt, ms(20));
     let _owner = database.own(counters(&nodes[0]).max_instances(2));
     let caller = counters(&nodes[1]);
+
     for (key, value) in [("a", 1), ("b", 1), ("a", 2), ("c", 1)] {
         assert_eq!(cause(&caller, key, 1).await, Ok(value));
     }
@@ -369,6 +408,7 @@ async fn idle_instance_makes_room_for_new_key(rt: Runtime) {
             Ok(())
         }
     };
+
     let single = nodes[0].topic("single").entities().shards(1).max_instances(1);
     let _second = spawn_until_dropped(rt, single.clone().run(function));
     let meanwhile = async {
@@ -377,6 +417,7 @@ async fn idle_instance_makes_room_for_new_key(rt: Runtime) {
         reply.send(9);
     };
     assert_eq!(zip(cause(&single, "a", 1), meanwhile).await.0, Ok(9));
+
     shutdown(rt, nodes).await;
 }
 
@@ -387,18 +428,22 @@ async fn instance_ends_when_idle_and_is_dropped_after_its_time_to_save(rt: Runti
         let database = Database::new(rt, save_time);
         let counters = counters(&nodes[0]).idle_after(ms(3000)).save_within(ms(1000));
         let _owner = database.own(counters.clone());
+
         assert_eq!(cause(&counters, "k", 1).await, Ok(1));
         rt.sleep(ms(2900)).await;
         assert!(database.rows().saving.is_empty());
+
         rt.sleep(ms(200)).await;
         // This request arrives during the save, and waits for the next instance.
         assert_eq!(cause(&counters, "k", 1).await, Ok(value));
         assert_eq!(database.total(), value - 1);
     }
+
     rt.sleep(ms(10)).await;
     let stats = stats(&nodes[0]).await;
     // The second instance of each round is dropped with the future of `run`.
     assert_eq!((stats.entities_idled, stats.entities_dropped), (1, 3));
+
     shutdown(rt, nodes).await;
 }
 
@@ -406,7 +451,8 @@ async fn instance_ends_when_idle_and_is_dropped_after_its_time_to_save(rt: Runti
 async fn few_shards_save_at_a_time_unless_the_limit_is_near(rt: Runtime) {
     let nodes = group(rt).await;
     for (node, limit, most_saving) in [(&nodes[0], TIMEOUT, 4), (&nodes[1], ms(1900), 12)] {
-        let (database, counters) = (Database::new(rt, ms(950) - ms(1)), counters(node));
+        let database = Database::new(rt, ms(950) - ms(1));
+        let counters = counters(node);
         let _owner = database.own(counters.clone());
         for key in 0..100 {
             assert_eq!(cause(&counters, &key.to_string(), 1).await, Ok(1));
@@ -425,7 +471,8 @@ async fn few_shards_save_at_a_time_unless_the_limit_is_near(rt: Runtime) {
 
 #[cfg(feature = "simulated")]
 async fn keys_that_become_idle_together_end_in_turns(rt: Runtime) {
-    let (nodes, database) = (group(rt).await, Database::new(rt, ms(1000)));
+    let nodes = group(rt).await;
+    let database = Database::new(rt, ms(1000));
     let counters = counters(&nodes[0]).idle_after(ms(1000));
     let _owner = database.own(counters.clone());
     for key in 0..200 {
@@ -460,10 +507,14 @@ async fn all_shards_save_at_once_when_the_quorum_has_left(rt: Runtime) {
 #[cfg(feature = "simulated")]
 async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) {
     for (silence, expected) in [(ms(300), Ok(2)), (ms(1500), Err(MessageError::Disconnected))] {
-        let ((nodes, third), database) = (group_with_faulty_node(rt).await, Database::new(rt, ms(0)));
+        let (nodes, third) = group_with_faulty_node(rt).await;
+        let database = Database::new(rt, ms(0));
+
         let one = |node| counters(node).shards(1).ttl(3 * SHORT);
-        let (_first, caller) = (database.own(one(&nodes[2])), one(&nodes[0]));
+        let _first = database.own(one(&nodes[2]));
+        let caller = one(&nodes[0]);
         assert_eq!(cause(&caller, "k", 1).await, Ok(1));
+
         let _second = database.own(one(&nodes[1]));
         third.cut_off();
         let leave = async {
@@ -474,10 +525,12 @@ async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) 
             };
             zip(nodes[2].shutdown_within(TIMEOUT), reconnect).await
         };
+
         let result = zip(cause(&caller, "k", 1), leave).await.0;
         // A reply that the replica still retransmits while it leaves may arrive.
         assert!(result == expected || result == Ok(2), "{result:?}");
         assert_eq!(cause(&caller, "k", 0).await, Ok(2));
+
         shutdown(rt, nodes).await;
     }
 }
@@ -485,13 +538,18 @@ async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) 
 /// The first transmission of a request is lost, and its receiver then stops. The receiver waits for that request.
 #[cfg(feature = "simulated")]
 async fn leave_notice_keeps_request_from_a_replica_that_leaves(rt: Runtime) {
-    let ((nodes, third), database) = (group_with_faulty_node(rt).await, Database::new(rt, ms(0)));
+    let (nodes, third) = group_with_faulty_node(rt).await;
+    let database = Database::new(rt, ms(0));
+
     let one = |node| counters(node).shards(1).ttl(3 * SHORT);
-    let (_first, caller) = (database.own(one(&nodes[1])), one(&nodes[2]));
+    let _first = database.own(one(&nodes[1]));
+    let caller = one(&nodes[2]);
     assert_eq!(cause(&caller, "k", 1).await, Ok(1));
+
     let _second = database.own(one(&nodes[0]));
     rt.sleep(SHORT).await;
     third.cut_off();
+
     let reconnect = async {
         rt.sleep(ms(300)).await;
         third.reconnect();
@@ -501,6 +559,7 @@ async fn leave_notice_keeps_request_from_a_replica_that_leaves(rt: Runtime) {
         rt.sleep(ms(10)).await;
         leave.await
     };
+
     assert_eq!(zip(cause(&caller, "k", 1), late).await.0, Ok(2));
     shutdown(rt, nodes).await;
 }
@@ -510,22 +569,18 @@ async fn dropped_requests_leave_their_queue(rt: Runtime) {
     let nodes = group(rt).await;
     for (is_entity, caller) in [true, false].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let (open, opened) = async_channel::bounded::<()>(1);
-        let (count, name) = (Arc::new(AtomicU64::new(0)), format!("{is_entity} {caller}"));
+        let count = Arc::new(AtomicU64::new(0));
+        let name = format!("{is_entity} {caller}");
         let counted = Arc::clone(&count);
         let work = move || {
-            let (number, opened) = (counted.fetch_add(1, Ordering::Relaxed), opened.clone());
+            let number = counted.fetch_add(1, Ordering::Relaxed);
+            let opened = opened.clone();
             async move { zip(opened.recv(), async { number }).await.1 }
         };
+
         let topic = |node: usize| nodes[node].topic::<(), u64>(&name).concurrency(1);
-        let _running = match is_entity {
-            false => spawn_until_dropped(
-                rt,
-                topic(0).serve(move |(), _| {
-                    let work = work();
-                    async { Ok(work.await) }
-                }),
-            ),
-            true => spawn_until_dropped(
+        let _running = if is_entity {
+            spawn_until_dropped(
                 rt,
                 topic(0).entities().shards(1).run(move |_, mut inbox| {
                     let work = work.clone();
@@ -536,18 +591,33 @@ async fn dropped_requests_leave_their_queue(rt: Runtime) {
                         Ok(())
                     }
                 }),
-            ),
+            )
+        } else {
+            spawn_until_dropped(
+                rt,
+                topic(0).serve(move |(), _| {
+                    let work = work();
+                    async { Ok(work.await) }
+                }),
+            )
         };
-        let (topic, entities) = (topic(caller), topic(caller).entities().shards(1));
-        let request = async || match is_entity {
-            false => topic.request(nodes[0].id(), &()).await,
-            true => entities.request("k", &()).await.map_err(|error| error.cause),
+
+        let caller_topic = topic(caller);
+        let entities = topic(caller).entities().shards(1);
+        let request = async || {
+            if is_entity {
+                entities.request("k", &()).await.map_err(|error| error.cause)
+            } else {
+                caller_topic.request(nodes[0].id(), &()).await
+            }
         };
+
         let give_up = async {
             wait_until(rt, "the first request", || count.load(Ordering::Relaxed) == 1).await;
             for _ in 0..20 {
                 assert_eq!(crate::within(rt, ms(5), request()).await, None);
             }
+
             // This answer follows all cancellations.
             let unserved = nodes[caller]
                 .byte_topic("none")
@@ -558,14 +628,17 @@ async fn dropped_requests_leave_their_queue(rt: Runtime) {
             stats(&nodes[0]).await;
             drop(open);
         };
+
         assert_eq!(finish(rt, "a reply", zip(request(), give_up)).await.0, Ok(0));
         assert_eq!(request().await, Ok(1), "{name}");
     }
+
     shutdown(rt, nodes).await;
 }
 
 async fn stream_ends_with_the_reason_when_a_value_cannot_be_read(rt: Runtime) {
     let nodes = group(rt).await;
+
     let run = counters(&nodes[0]).run(|_, mut inbox| async move {
         let mut subscribers = quorate::Subscribers::new();
         while let Some((_, reply)) = inbox.next().await {
@@ -574,19 +647,23 @@ async fn stream_ends_with_the_reason_when_a_value_cannot_be_read(rt: Runtime) {
         }
         Ok(())
     });
+
     // An executor moves a future on its stack several times.
     assert!(size_of_val(&run) < 16 << 10, "{}", size_of_val(&run));
     let _owner = spawn_until_dropped(rt, run);
+
     let older = nodes[1]
         .topic::<u64, u8>("counters")
         .timeout(TIMEOUT)
         .entities()
         .shards(12);
     let mut values = older.subscribe("k", &0).await.expect("an owner");
+
     assert_eq!(
         [values.next().await, values.next().await],
         [Some(Ok(1)), Some(Ok(2))]
     );
+
     let error = values
         .next()
         .await
@@ -597,6 +674,7 @@ async fn stream_ends_with_the_reason_when_a_value_cannot_be_read(rt: Runtime) {
         "{error}"
     );
     assert_eq!(values.next().await, None);
+
     wait_until_async(rt, "the cancellation", async || {
         stats(&nodes[0]).await.subscribers == 0
     })

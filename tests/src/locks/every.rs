@@ -72,6 +72,7 @@ async fn record(rt: Runtime, node: &Cluster, key: &str, due: SystemTime) {
 async fn scheduled_runs_are_done_once_when_all_replicas_take_part(rt: Runtime) {
     let nodes = group(rt).await;
     let cron = Schedule::cron("* * * * * *", "Europe/Berlin").expect("valid");
+
     for (key, schedule, period_ms) in [
         ("period", Duration::from_millis(200).into(), 200),
         ("cron", cron, 1000),
@@ -87,21 +88,26 @@ async fn scheduled_runs_are_done_once_when_all_replicas_take_part(rt: Runtime) {
                     Ok::<_, Box<dyn Error>>(())
                 })
         });
+
         let four_runs = wait_until(rt, "four runs", || done.borrow().len() >= 4);
         while_running(zip(zip(a, b), c), four_runs).await;
+
         let done = done.borrow();
         assert!(done.is_sorted_by(|a, b| a < b), "{done:?}");
         assert!(done.iter().all(|due| due % (period_ms * 1000) == 0), "{done:?}");
     }
+
     shutdown(rt, nodes).await;
 }
 
 /// A run fails three times. The waits between the attempts double, and each outcome is reported.
 async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, first) = (&nodes[0], Duration::from_millis(100));
+    let node = &nodes[0];
+    let first = Duration::from_millis(100);
     let mut events = node.events();
     let attempts = RefCell::new(Vec::new());
+
     let job = node
         .job("job")
         .every(one_run(node, MINUTE))
@@ -115,6 +121,7 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
         };
         async move { result }
     });
+
     while_running(job, async {
         for expected in 1..=3 {
             let event = next_outcome(rt, &mut events).await;
@@ -123,6 +130,7 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
             };
             assert_eq!((attempt, error.as_str()), (expected, "the work failed: no disk"));
         }
+
         let event = next_outcome(rt, &mut events).await;
         assert!(
             matches!(&event, ClusterEvent::RunFinished { key, .. } if &**key == "job"),
@@ -130,10 +138,12 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
         );
     })
     .await;
+
     for (pair, factor) in attempts.take().windows(2).zip([1, 2, 4]) {
         assert!(pair[1] - pair[0] >= first * factor, "{pair:?}");
     }
     assert_eq!(counts(node).await, [1, 3, 0]);
+
     shutdown(rt, nodes).await;
 }
 
@@ -173,6 +183,7 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
 /// Settings that can never work end the loop at once.
 async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
     let nodes = group(rt).await;
+
     let error_of = async |job: Job<Schedule>| {
         // A task of its own needs a future that is `Send`, although the error of this work is not.
         let (sender, result) = async_channel::bounded(1);
@@ -185,6 +196,7 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
             .expect("a result")
             .expect_err("an error")
     };
+
     let job = || nodes[0].job("job").every(MINUTE);
     for (job, text) in [
         (
@@ -202,10 +214,12 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
         let error = error_of(job).await.to_string();
         assert!(error.contains(text), "{error}");
     }
+
     let without_locks = start(rt, config().cluster_name("without locks")).await;
     let error = error_of(without_locks.job("job").every(MINUTE)).await;
     assert_eq!(error, WorkError::NotAcquired(LockError::NotConfigured));
     assert_eq!(without_locks.list_jobs().await, Err(LockError::NotConfigured));
+
     shutdown(rt, vec![without_locks]).await;
     shutdown(rt, nodes).await;
 }
@@ -218,16 +232,20 @@ async fn all_nodes_list_last_runs(rt: Runtime) {
         finish(rt, "a list", nodes[1].list_jobs()).await,
         Ok(BTreeMap::new())
     );
+
     for number in 0..20 {
-        let (key, due) = (format!("{:0255}", number % 10), UNIX_EPOCH + number * MINUTE);
+        let key = format!("{:0255}", number % 10);
+        let due = UNIX_EPOCH + number * MINUTE;
         record(rt, &nodes[0], &key, due).await;
         expected.insert(key, due);
     }
+
     let (key, due) = expected.pop_first().expect("a job");
     assert_eq!(
         finish(rt, "a removal", nodes[0].job(key).remove_run()).await,
         Ok(Some(due))
     );
+
     for node in &nodes {
         let jobs = finish(rt, "a list", node.list_jobs()).await.expect("a list");
         assert!(jobs.iter().map(|(key, run)| (key, &run.due)).eq(&expected));
@@ -237,15 +255,19 @@ async fn all_nodes_list_last_runs(rt: Runtime) {
             assert!(run.took.is_some() && run.last_success > Some(run.due), "{run:?}");
         }
     }
+
     shutdown(rt, nodes).await;
 }
 
 async fn hanging_run_is_reported_and_fails_at_its_time_limit(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, period) = (&nodes[0], Duration::from_millis(200));
+    let node = &nodes[0];
+    let period = Duration::from_millis(200);
     let mut events = node.events();
+
     let job = node.job("job").every(period).timeout(period * 3);
     let job = job.run(|_, _| core::future::pending::<Result<(), &str>>());
+
     while_running(job, async {
         let event = loop {
             match next_outcome(rt, &mut events).await {
@@ -258,10 +280,12 @@ async fn hanging_run_is_reported_and_fails_at_its_time_limit(rt: Runtime) {
             matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("timeout")),
             "{event:?}"
         );
+
         let stats = finish(rt, "stats", node.stats()).await.expect("a node");
         assert!(stats.runs_overdue >= 1);
     })
     .await;
+
     shutdown(rt, nodes).await;
 }
 
@@ -272,6 +296,7 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
         let run = finish(rt, "a run", nodes[node].job("job").begin_run(RunPlan::At(due))).await;
         run.expect("a lock").expect("an open run").0
     };
+
     drop(begin(0).await);
     let guard = begin(1).await;
     let last = finish(rt, "a record", nodes[2].job("job").last_run()).await;
@@ -279,6 +304,7 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
         last.expect("a list").map(|run| run.outcome),
         Some(RunOutcome::Interrupted)
     );
+
     let failed = guard.finish_run(RunOutcome::Failed { retry: false });
     assert_eq!(finish(rt, "a record", failed).await, Ok(()));
     let skipped = nodes[2].job("job").once(due, async |_| Ok::<_, ()>(()));
@@ -286,6 +312,7 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
         finish(rt, "a run", skipped).await,
         Err(JobError::FailedBefore { due })
     );
+
     shutdown(rt, nodes).await;
 }
 
@@ -294,10 +321,13 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
 async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
     const PERIOD: Duration = Duration::from_secs(1);
     let nodes = group(rt).await;
-    let (node, job) = (&nodes[0], nodes[0].job("job"));
+    let node = &nodes[0];
+    let job = nodes[0].job("job");
+
     let first = job.due(PERIOD) + PERIOD;
     let until_first = first.duration_since(node.system_time()).expect("a later time");
     rt.sleep(until_first + PERIOD / 10).await;
+
     let number = |due: SystemTime| due.duration_since(first).expect("a later run").as_secs();
     let mut events = node.events();
     let scheduled = job.every(PERIOD).backoff(PERIOD / 8, PERIOD / 4);
@@ -309,6 +339,7 @@ async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
         }
         Ok(())
     });
+
     while_running(running, rt.sleep(PERIOD * 57 / 10)).await;
     let mut seen = Vec::new();
     while let Some(Some(event)) = crate::within(rt, PERIOD, events.next()).await {
@@ -320,18 +351,22 @@ async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
             _ => continue,
         });
     }
+
     let mut expected = vec![("finished", 0, 1)];
     expected.extend((1..=5).map(|attempt| ("failed", 1, attempt)));
     expected.extend([("missed", 1, 1), ("overdue", 2, 1), ("finished", 2, 1)]);
     expected.extend([("missed", 4, 2), ("finished", 5, 1)]);
     assert_eq!(seen, expected);
     assert_eq!(counts(node).await, [3, 5, 3]);
+
     shutdown(rt, nodes).await;
 }
 
 async fn next_run_is_on_time_when_the_backoff_is_longer_than_the_period(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, period, attempts) = (&nodes[0], Duration::from_secs(1), RefCell::new(Vec::new()));
+    let node = &nodes[0];
+    let period = Duration::from_secs(1);
+    let attempts = RefCell::new(Vec::new());
     let job = node
         .job("job")
         .every(period)

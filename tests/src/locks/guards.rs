@@ -52,12 +52,15 @@ async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
     let mut events = third.cluster.events();
     let guard = acquire(rt, &third.cluster, "k").await;
+
     third.cut_off();
     let next = acquire(rt, &nodes[0], "k").await;
     assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     assert!(next.token() > guard.token());
+
     let lost = finish(rt, "the loss of the lock", guard.lost()).await;
     assert_eq!(lost, LostReason::Expired);
+
     let lost_event = async {
         while let Some(event) = events.next().await {
             if let ClusterEvent::LockLost { token, .. } = event {
@@ -67,7 +70,9 @@ async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
         panic!("the node has stopped");
     };
     assert_eq!(finish(rt, "the event", lost_event).await, guard.token());
+
     assert_eq!(guard.release().await, Err(LockError::Lost(LostReason::Expired)));
+
     drop((next, events));
     third.crash(rt).await;
     shutdown(rt, nodes).await;
@@ -76,11 +81,13 @@ async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
 /// If the lock is lost, `run` drops the work and returns an error.
 async fn work_is_dropped_when_lock_is_lost(rt: Runtime) {
     struct SetOnDrop(Arc<AtomicBool>);
+
     impl Drop for SetOnDrop {
         fn drop(&mut self) {
             self.0.store(true, Ordering::SeqCst);
         }
     }
+
     let (nodes, third) = group_with_faulty_node(rt).await;
     let done = finish(
         rt,
@@ -92,21 +99,25 @@ async fn work_is_dropped_when_lock_is_lost(rt: Runtime) {
             .run(|lease| async move { lease.token() }),
     )
     .await;
+
     let dropped = Arc::new(AtomicBool::new(false));
     let on_drop = SetOnDrop(dropped.clone());
-    let (holder, token) = (&third, done.expect("done"));
+    let holder = &third;
+    let token = done.expect("done");
     let work = third.cluster.lock("k").run(|lease| async move {
         let _on_drop = on_drop;
         assert!(lease.token() > token);
         holder.cut_off();
         core::future::pending::<()>().await;
     });
+
     let stopped = finish(rt, "the end of the work", work).await;
     assert_eq!(stopped, Err(WorkError::Lost(LostReason::Expired)));
     assert!(
         dropped.load(Ordering::SeqCst),
         "the work is dropped before the loss is reported"
     );
+
     drop(acquire(rt, &nodes[0], "k").await);
     third.crash(rt).await;
     shutdown(rt, nodes).await;
@@ -120,8 +131,10 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
         group_config().tune(|tuning| tuning.leave_wait(TIMEOUT / 3))
     })
     .await;
+
     let guard = finish(rt, "a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
     let guard = guard.expect("granted");
+
     let waiter = nodes[0].lock("k").acquire();
     let pending = async {
         let ended = finish(rt, "an outcome", waiter).await;
@@ -129,6 +142,7 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
     };
     let mut pending = pin!(pending);
     assert!(poll_once(pending.as_mut()).await.is_pending());
+
     let leaving = nodes[0].clone();
     rt.spawn(async move { leaving.shutdown().await });
     assert_eq!(
@@ -136,14 +150,18 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
         LostReason::Leaving
     );
     assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
+
     let early = within(rt, Duration::from_millis(500), nodes[1].lock("k").acquire()).await;
     assert!(early.is_none(), "its holder has not stopped");
     let token = guard.token();
+
     assert_eq!(guard.release().await, Ok(()), "the guard still held the lock");
     assert!(finish(rt, "a shutdown", nodes[0].closed()).await.is_ok());
     pending.await;
+
     let next = acquire(rt, &nodes[1], "k").await;
     assert!(next.token() > token);
+
     drop(next);
     shutdown(rt, nodes).await;
 }
@@ -220,11 +238,14 @@ async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
     let ttl = Duration::from_secs(3);
     let lock = third.cluster.lock("k").ttl(ttl);
     let guard = finish(rt, "a lock", lock.acquire()).await.expect("granted");
+
     third.cut_off();
     let left = finish(rt, "the warning that the lock is at risk", guard.at_risk()).await;
     assert!(left <= ttl / 3, "{left:?}");
+
     let ended = finish(rt, "the end of the lease", guard.lease().ended()).await;
     assert_eq!(ended, Some(LostReason::Expired));
+
     let was_at_risk = async {
         let mut at_risk = false;
         loop {
@@ -238,6 +259,7 @@ async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
     let at_risk = finish(rt, "the event that the lock is at risk", was_at_risk).await;
     // After a long pause of the process, the lease may have ended at once, without a time at risk.
     assert!(at_risk || left.is_zero());
+
     drop((guard, events));
     third.crash(rt).await;
     shutdown(rt, nodes).await;
@@ -265,8 +287,10 @@ async fn revoke_waits_for_lease_of_crashed_holder(rt: Runtime) {
 async fn lock_of_crashed_holder_expires(rt: Runtime) {
     let (mut nodes, third) = group_with_faulty_node(rt).await;
     let guard = acquire(rt, &third.cluster, "k").await;
-    let (addr, token) = (third.cluster.local_addr(), guard.token());
-    let (now, left) = (rt.now(), guard.remaining());
+    let addr = third.cluster.local_addr();
+    let token = guard.token();
+    let now = rt.now();
+    let left = guard.remaining();
     third.cut_off();
     let waiting = nodes[0].lock("k").ttl(LONG).acquire();
     let next = finish(rt, "the next grant", waiting).await.expect("granted");
@@ -295,11 +319,15 @@ async fn lock_of_crashed_holder_expires(rt: Runtime) {
 async fn guard_keeps_node_running(rt: Runtime) {
     let (mut nodes, guard) = group_with_holder(rt).await;
     let mut events = nodes[1].events();
+
+    // Drop the node's handle, so that only the guard keeps it running.
     let first = nodes.remove(0).id();
     rt.sleep(Duration::from_millis(500)).await;
     assert!(guard.is_held());
+
     drop(guard);
     drop(acquire(rt, &nodes[0], "k").await);
+
     let departure = async {
         loop {
             let event = events.next().await.expect("the node runs");
@@ -311,6 +339,7 @@ async fn guard_keeps_node_running(rt: Runtime) {
         }
     };
     assert_eq!(finish(rt, "a departure", departure).await, first);
+
     shutdown(rt, nodes).await;
 }
 
@@ -343,9 +372,12 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
         let lock = node.lock(format!("{i}")).ttl(LONG);
         guards.push(finish(rt, "a lock", lock.acquire()).await.expect("granted"));
     }
+
+    // Each node waits for the next node's lock.
     let (ended, ends) = std::sync::mpsc::channel();
     for (i, node) in nodes.iter().enumerate() {
-        let (node, ended) = (node.clone(), ended.clone());
+        let node = node.clone();
+        let ended = ended.clone();
         rt.spawn(async move {
             let lock = node.lock(format!("{}", (i + 1) % 3)).acquire().await;
             let work = node.lock(format!("{}", (i + 2) % 3)).run(|_| async {}).await;
@@ -353,9 +385,11 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
         });
         wait_for_counts(rt, &nodes[i], &format!("{}", (i + 1) % 3), (1, 1)).await;
     }
+
     for node in nodes.clone() {
         rt.spawn(async move { node.shutdown().await });
     }
+
     let mut tokens = Vec::new();
     for guard in guards {
         assert_eq!(
@@ -365,6 +399,7 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
         assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
         tokens.push(guard.token());
     }
+
     for (i, node) in nodes.iter().enumerate() {
         assert!(finish(rt, "a shutdown", node.closed()).await.is_ok());
         let end = LockError::Closed;
@@ -373,7 +408,9 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
         assert_eq!(node.revoke(tokens[i]).await, Err(LockError::Closed));
         assert_eq!(node.watch_lock("0").await.map(drop), Err(LockError::Closed));
     }
-    let (mut count, mut refused) = (0, 0);
+
+    let mut count = 0;
+    let mut refused = 0;
     wait_until(rt, "the end of every call", || {
         for (lock, work) in ends.try_iter() {
             // A node that does not leave yet may still get a lock that another node releases.
@@ -389,6 +426,7 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
         count == 3
     })
     .await;
+
     // Each node waits for a lock of the next one, so the first node to leave cannot have got its lock.
     assert!(refused > 0);
 }

@@ -32,12 +32,14 @@ async fn once(
 /// Three replicas begin each run at the same time, and one of them does it. If its work fails, another one does the run.
 async fn each_planned_run_is_done_once(rt: Runtime) {
     let nodes = group(rt).await;
+
     // The error shows the time of the cluster, which a simulator invents.
     let in_2100 = SystemTime::UNIX_EPOCH + Duration::from_secs(4_102_444_800);
     let refused = once(rt, &nodes[0], in_2100, Ok(0)).await;
     let Err(JobError::TooEarly { now, .. }) = refused else {
         panic!("{refused:?}");
     };
+
     let last_month = now - 30 * DAY;
     let due = |run| last_month + Duration::from_secs(run);
     for run in 1..=5 {
@@ -46,8 +48,10 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
         let done = [a, b, c].map(|result| result.expect("a decision"));
         assert_eq!(done.iter().flatten().count(), 1, "run {run}: {done:?}");
     }
+
     // An earlier run is not done after a later one.
     assert_eq!(once(rt, &nodes[1], due(4), Ok(1)).await, Ok(None));
+
     let failed = once(rt, &nodes[0], due(6), Err("no disk")).await;
     assert_eq!(failed, Err(JobError::Failed("no disk")));
     assert_eq!(once(rt, &nodes[1], due(6), Ok(1)).await, Ok(Some(1)));
@@ -71,25 +75,31 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
         );
     }
     assert_eq!(once(rt, &nodes[0], due(1), Ok(0)).await, Ok(Some(0)));
+
     shutdown(rt, nodes).await;
 }
 
 #[cfg(feature = "simulated")]
 async fn record_has_outcome_and_duration_of_each_attempt(rt: Runtime) {
     use quorate::locks::{RunOutcome, RunPlan};
+
     let nodes = group(rt).await;
-    let (job, time) = (nodes[0].job("job"), Duration::from_secs(1));
+    let job = nodes[0].job("job");
+    let time = Duration::from_secs(1);
     let due = job.due(Duration::from_secs(60));
+
     let expect_record = async |outcome| {
         rt.sleep(time).await;
         let last = job.last_run().await.expect("a list").expect("a record");
         assert_eq!((last.due, last.outcome), (due, outcome));
         assert_eq!(last.took.map(|took| took.as_secs()), Some(1));
     };
+
     let endless = |_| core::future::pending::<Result<(), ()>>();
     let result = job.clone().timeout(time).once(due, endless).await;
     assert_eq!(result, Err(JobError::TimedOut(time)));
     expect_record(RunOutcome::Failed { retry: true }).await;
+
     for outcome in [RunOutcome::Interrupted, RunOutcome::Succeeded] {
         let run = job.clone().begin_run(RunPlan::At(due)).await;
         let (guard, _) = run.expect("a lock").expect("an open run");
@@ -100,19 +110,23 @@ async fn record_has_outcome_and_duration_of_each_attempt(rt: Runtime) {
         }
         expect_record(outcome).await;
     }
+
     let again = job.begin_run(RunPlan::UnlessWithin(DAY)).await;
     assert!(matches!(again, Ok(None)), "{again:?}");
+
     let stats = nodes[0].stats().await.expect("the node runs");
     assert_eq!(
         [stats.runs_failed, stats.runs_interrupted, stats.runs_finished],
         [1; 3]
     );
+
     shutdown(rt, nodes).await;
 }
 
 #[cfg(feature = "simulated")]
 async fn waiting_run_is_replaced_when_later_run_waits(rt: Runtime) {
     let nodes = group(rt).await;
+
     let run = |day| {
         let work = move |_| async move {
             rt.sleep(Duration::from_secs(2)).await;
@@ -124,10 +138,12 @@ async fn waiting_run_is_replaced_when_later_run_waits(rt: Runtime) {
         rt.sleep(Duration::from_millis(100)).await;
         zip(run(2), run(3)).await
     };
+
     let (first, (second, third)) = zip(run(1), later).await;
     assert_eq!(
         [first, second, third],
         [Ok(Some(1)), Err(JobError::Replaced), Ok(Some(3))]
     );
+
     shutdown(rt, nodes).await;
 }

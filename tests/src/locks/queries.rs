@@ -23,10 +23,12 @@ scenarios! {
 /// Each node can list all locks, and revoke them.
 async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
     let nodes = group(rt).await;
+
     let named = nodes[0].lock("jobs/a").metadata("who", "zero");
     let guard = finish(rt, "a lock", named.acquire()).await.expect("granted");
     let other = acquire(rt, &nodes[1], "jobs/b").await;
     let _third = acquire(rt, &nodes[1], "other").await;
+
     for node in &nodes {
         let rows = finish(
             rt,
@@ -40,6 +42,7 @@ async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
         assert_eq!(seen, [a, ("jobs/b", nodes[1].id(), Some(other.token()))]);
         assert_eq!(rows[0].get("who"), Some("zero"));
     }
+
     let stuck = acquire(rt, &nodes[0], "stuck").await;
     let token = stuck.token();
     assert_eq!(finish(rt, "an answer", nodes[2].revoke(token)).await, Ok(true));
@@ -48,10 +51,13 @@ async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
         LostReason::Revoked
     );
     drop(stuck);
+
     let next = acquire(rt, &nodes[1], "stuck").await;
     assert!(next.token() > token);
+
     let none = finish(rt, "an answer", nodes[0].revoke(u64::MAX >> 1)).await;
     assert_eq!(none, Ok(false));
+
     drop((guard, next, other));
     shutdown(rt, nodes).await;
 }
@@ -60,14 +66,17 @@ async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
 /// although other locks change meanwhile.
 async fn long_list_has_several_pages(rt: Runtime) {
     let nodes = group(rt).await;
+
     let mut guards = Vec::new();
     for i in 0..40 {
         let lock = nodes[i % 3].lock(format!("jobs/{i:02}")).ttl(LONG);
         let lock = lock.metadata("what", "x".repeat(100));
         guards.push(finish(rt, "a lock", lock.acquire()).await.expect("granted"));
     }
+
     let mut pages = nodes[0].list_locks(LockFilter::new().key("jobs/*"));
-    let (mut rows, mut count) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut count = 0;
     while let Some(page) = finish(rt, "a page", pages.next()).await {
         rows.extend(page.expect("a page"));
         count += 1;
@@ -75,6 +84,7 @@ async fn long_list_has_several_pages(rt: Runtime) {
         drop(acquire(rt, &nodes[count % 3], "jobs/99").await);
     }
     assert!(count >= 4, "{count} pages");
+
     let listed: Vec<_> = rows
         .iter()
         .filter(|row| &*row.key != "jobs/99")
@@ -86,6 +96,7 @@ async fn long_list_has_several_pages(rt: Runtime) {
         .map(|(i, guard)| (format!("jobs/{i:02}"), nodes[i % 3].id(), Some(guard.token())))
         .collect();
     assert_eq!(listed, expected);
+
     drop(guards);
     shutdown(rt, nodes).await;
 }
@@ -98,19 +109,23 @@ async fn filters_return_matching_rows(rt: Runtime) {
         group_config().name(format!("replica-{}", named.get() - 1))
     })
     .await;
+
     let take = async |i: usize, key: &str, ttl, metadata: &str| {
         let lock = nodes[i].lock(key).ttl(ttl).metadata("who", metadata);
         finish(rt, "a lock", lock.acquire()).await.expect("granted")
     };
+
     let a = take(0, "jobs/a", LONG, "zero").await;
     let b = take(1, "jobs/b", Duration::from_secs(60), "one").await;
     let c = take(2, "other", LONG, "two").await;
     let mut waiter = pin!(nodes[2].lock("jobs/b").metadata("who", "waits").acquire());
     assert!(poll_once(waiter.as_mut()).await.is_pending());
     wait_for_counts(rt, &nodes[0], "jobs/b", (1, 1)).await;
+
     let info = finish(rt, "an answer", nodes[0].lock_info("jobs/b")).await;
     let holder = &info.expect("an answer").holders[0];
     assert_eq!((holder.ttl, holder.waiting), (b.ttl(), 1));
+
     let list = async |filter: LockFilter, owner: Option<&str>| {
         let mut pages = nodes[1].list_locks(filter);
         if let Some(owner) = owner {
@@ -124,6 +139,7 @@ async fn filters_return_matching_rows(rt: Runtime) {
             .collect();
         keys.join(" ")
     };
+
     let new = LockFilter::new;
     for (filter, owner, expected) in [
         (new(), None, "jobs/a jobs/b jobs/b? other"),
@@ -148,6 +164,7 @@ async fn filters_return_matching_rows(rt: Runtime) {
             "{filter:?}, {owner:?}"
         );
     }
+
     let too_long = nodes[0]
         .list_locks(new().metadata("who", "x".repeat(256).as_str()))
         .all();
@@ -155,6 +172,7 @@ async fn filters_return_matching_rows(rt: Runtime) {
         .await
         .expect_err("the metadata filter is too long");
     assert!(matches!(error, LockError::Invalid(text) if text.contains("256")));
+
     drop(b);
     let b = finish(rt, "the waiter's grant", waiter).await.expect("granted");
     drop((a, b, c));
@@ -164,12 +182,14 @@ async fn filters_return_matching_rows(rt: Runtime) {
 #[cfg(feature = "simulated")]
 async fn watch_reports_release_when_its_futures_are_dropped(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
+
     let mut watches = Vec::new();
     for node in &nodes {
         let mut watch = node.watch_lock("k").await.expect("a watch");
         assert!(watch.next().await.is_some_and(|info| !info.is_free()));
         watches.push(watch);
     }
+
     drop(guard);
     for mut watch in watches {
         let mut last = None;
@@ -180,6 +200,7 @@ async fn watch_reports_release_when_its_futures_are_dropped(rt: Runtime) {
         }
         assert!(last.is_some_and(|info| info.is_free()));
     }
+
     shutdown(rt, nodes).await;
 }
 
@@ -189,12 +210,14 @@ async fn status_counts_locks_and_requests(rt: Runtime) {
     let mut waiter = pin!(nodes[1].lock("k").acquire());
     assert!(poll_once(waiter.as_mut()).await.is_pending());
     wait_for_counts(rt, &nodes[1], "k", (1, 1)).await;
+
     let local_counts = async |i: usize| {
         let group = nodes[i].status().await.expect("the node runs").consensus;
         assert!(group.open && group.voters.len() == 3, "{group:?}");
         // `None` while the node reports a problem, such as an unknown leader.
         group.problem.is_none().then_some(group.locks)
     };
+
     // Followers apply committed entries a little later than the leader.
     wait_until_async(rt, "all nodes have applied the entry", async || {
         let mut all = true;
@@ -211,18 +234,21 @@ async fn status_counts_locks_and_requests(rt: Runtime) {
         all
     })
     .await;
+
     for _ in 0..3 {
         drop(acquire(rt, &nodes[2], "other").await);
         let _ = finish(rt, "an answer", nodes[2].lock("k").try_acquire())
             .await
             .expect_err("taken");
     }
+
     drop(held);
     drop(finish(rt, "the waiter's grant", waiter).await.expect("granted"));
     wait_until_async(rt, "all nodes have applied the entry", async || {
         local_counts(0).await == Some(Default::default()) && local_counts(1).await == Some(Default::default())
     })
     .await;
+
     let mut sums = Vec::new();
     for node in &nodes {
         let stats = node.stats().await.expect("the node runs");
@@ -234,5 +260,6 @@ async fn status_counts_locks_and_requests(rt: Runtime) {
         assert_eq!(stats.locks_lost, 0);
     }
     assert_eq!(sums, [(1, 1, 0), (1, 1, 0), (3, 3, 3)]);
+
     shutdown(rt, nodes).await;
 }

@@ -19,10 +19,13 @@ async fn try_lock_succeeds_on_any_node_when_release_has_returned(rt: Runtime) {
         let node = rt.start_filtered(config, PacketFilter::loss(100, number)).await;
         nodes.push(node.expect("the node starts"));
     }
+
     wait_for_members(rt, &nodes).await;
     wait_for_locks(rt, &nodes).await;
+
     for round in 0..48 {
-        let (first, next) = (&nodes[round % 3], &nodes[(round + 1 + round / 24) % 3]);
+        let first = &nodes[round % 3];
+        let next = &nodes[(round + 1 + round / 24) % 3];
         let key = &format!("k{round}");
         let election = first.elect(key).ttl(LONG);
         finish(rt, "a release", async {
@@ -39,9 +42,11 @@ async fn try_lock_succeeds_on_any_node_when_release_has_returned(rt: Runtime) {
             }
         })
         .await;
+
         let taken = finish(rt, "an answer", next.lock(key).try_acquire()).await;
         assert!(taken.is_ok(), "round {round}: {taken:?}");
     }
+
     shutdown(rt, nodes).await;
 }
 
@@ -59,6 +64,7 @@ async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Run
             .lock_ttl(LONG)
             .message_timeout(Duration::from_secs(2))
     };
+
     let node = FaultyNode::start(rt, config()).await;
     let cluster = &node.cluster;
     let mut nodes = vec![cluster.clone()];
@@ -67,6 +73,7 @@ async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Run
     }
     wait_for_members(rt, &nodes).await;
     wait_for_locks(rt, &nodes).await;
+
     let guard = acquire(rt, cluster, "guard").await;
     let work = async |_| {
         node.cut_off();
@@ -74,8 +81,10 @@ async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Run
     };
     let output = finish(rt, "the end of the work", cluster.lock("run").run(work)).await;
     assert_eq!(output, Ok(7));
+
     let released = finish(rt, "the end of the release", guard.release()).await;
     assert_eq!(released, Err(LockError::Unconfirmed));
+
     shutdown(rt, nodes).await;
 }
 
@@ -83,24 +92,29 @@ async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Run
 async fn ages_continue_when_leader_leaves(rt: Runtime) {
     const AGE: Duration = Duration::from_secs(2);
     let mut nodes = group(rt).await;
+
     let status = nodes[0].status().await.expect("the node runs");
     let position = nodes
         .iter()
         .position(|node| Some(node.id()) == status.consensus.coordinator);
     let leader = nodes.remove(position.unwrap_or(0));
+
     let guard = finish(rt, "a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
     let waiter = nodes[1].lock("k");
     rt.spawn(async move { drop(waiter.await) });
     wait_for_counts(rt, &nodes[0], "k", (1, 1)).await;
+
     // Followers apply an entry later than the leader, so their ages are lower.
     rt.sleep(2 * AGE).await;
     shutdown(rt, vec![leader]).await;
+
     let info = finish(rt, "an answer", nodes[0].lock_info("k")).await;
     let info = info.expect("an answer");
     assert!(
         info.holders[0].age >= AGE && info.waiters[0].age >= AGE,
         "{info:?}"
     );
+
     drop(guard.expect("granted"));
     shutdown(rt, nodes).await;
 }

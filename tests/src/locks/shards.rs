@@ -74,7 +74,9 @@ impl Board {
 
     /// Lets a node take part until the result is dropped. Its work answers requests with the key of its lock.
     fn join(&self, rt: Runtime, node: &Cluster, count: usize, ttl: Duration) -> async_channel::Sender<()> {
-        let (board, id, topic) = (self.clone(), node.id(), node.topic::<(), String>("key"));
+        let board = self.clone();
+        let id = node.id();
+        let topic = node.topic::<(), String>("key");
         spawn_until_dropped(
             rt,
             node.shards("s", count).ttl(ttl).run(move |shard, lease| {
@@ -101,6 +103,7 @@ impl Board {
                 .clone()
                 .all(|load| (count / nodes.len()..=count.div_ceil(nodes.len())).contains(&load));
             let mut is_settled = is_even && loads.sum::<usize>() == count;
+
             // Each lookup is a round trip, and a thousand of them take too long on a busy machine.
             let step = if count > 1_000 { 30 } else { 1 };
             for (shard, node) in running.into_iter().step_by(step) {
@@ -109,6 +112,7 @@ impl Board {
             is_settled
         })
         .await;
+
         assert_eq!(self.record().overlaps, 0);
         core::mem::take(&mut self.record().starts)
     }
@@ -116,15 +120,20 @@ impl Board {
 
 /// Only nodes that call `run` get shards. Any node finds their owners, and reaches them with requests.
 async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
-    let (shards, topic) = (nodes[2].shards("s", 16), nodes[2].topic::<(), String>("key"));
+    let nodes = group(rt).await;
+    let board = Board::default();
+    let shards = nodes[2].shards("s", 16);
+    let topic = nodes[2].topic::<(), String>("key");
+
     assert_eq!(shards.owner(0).await, Ok(None));
     assert_eq!(nodes[2].shards("s", 1000).shard_of("abc"), 249);
+
     let request_each = async || {
         for shard in 0..16 {
             assert_eq!(shards.request(shard, &topic, &()).await, Ok(format!("s/{shard}")));
         }
     };
+
     let mut replicas = Vec::new();
     for joined in 1..=3 {
         replicas.push(board.join(rt, &nodes[joined - 1], 16, LONG));
@@ -138,17 +147,21 @@ async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
             assert_eq!(moves, [None; 16], "no shard has moved yet");
         }
     }
+
     replicas.remove(0);
     request_each().await;
     board.settle(rt, &nodes[1..], 16).await;
+
     finish(rt, "a shutdown", nodes[1].shutdown()).await;
     board.settle(rt, &nodes[2..], 16).await;
+
     shutdown(rt, nodes).await;
 }
 
 /// The work on a replica that is cut off ends before the other replicas begin.
 async fn shards_move_when_replica_is_cut_off(rt: Runtime) {
-    let ((nodes, third), board) = (group_with_faulty_node(rt).await, Board::default());
+    let (nodes, third) = group_with_faulty_node(rt).await;
+    let board = Board::default();
     let _replicas: Vec<_> = nodes.iter().map(|node| board.join(rt, node, 7, SHORT)).collect();
     board.settle(rt, &nodes, 7).await;
     third.cut_off();
@@ -159,12 +172,17 @@ async fn shards_move_when_replica_is_cut_off(rt: Runtime) {
 
 /// Work learns that its shard moves or its node stops, and keeps its lock until it has finished.
 async fn shard_finishes_before_it_moves(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
+    let nodes = group(rt).await;
+    let board = Board::default();
+
     let (sender, finished) = async_channel::unbounded();
-    let (id, first_board, last) = (nodes[0].id(), board.clone(), sender.clone());
+    let id = nodes[0].id();
+    let first_board = board.clone();
+    let last = sender.clone();
     let shards = nodes[0].shards("s", 4).ttl(LONG).finish_within(TIMEOUT);
     let run = shards.run(move |shard, lease| {
-        let (running, sender) = (first_board.begin(rt, id, shard, &lease), sender.clone());
+        let running = first_board.begin(rt, id, shard, &lease);
+        let sender = sender.clone();
         async move {
             lease.finish_requested().await;
             rt.sleep(Duration::from_millis(200)).await;
@@ -173,14 +191,18 @@ async fn shard_finishes_before_it_moves(rt: Runtime) {
         }
     });
     rt.spawn(async move { _ = last.try_send(run.await.is_ok()) });
+
     board.settle(rt, &nodes[..1], 4).await;
+
     let _second = board.join(rt, &nodes[1], 4, LONG);
     board.settle(rt, &nodes[..2], 4).await;
     assert_eq!(finished.len(), 2);
+
     finish(rt, "a shutdown", nodes[0].shutdown_within(10 * TIMEOUT)).await;
     board.settle(rt, &nodes[1..2], 4).await;
     wait_until(rt, "four shards and `run` have ended", || finished.len() == 5).await;
     assert!((0..5).all(|_| finished.try_recv() == Ok(true)));
+
     shutdown(rt, nodes).await;
 }
 
@@ -195,6 +217,7 @@ async fn finishing_replica_keeps_its_number(rt: Runtime) {
             .is_ok_and(|stats| stats.shards_running == 1)
     })
     .await;
+
     let meanwhile = async {
         wait_until_async(rt, "the replica has left the plan", async || {
             let replicas = nodes[1].lock_info("shards:s").await.expect("a quorum").holders;
@@ -208,18 +231,21 @@ async fn finishing_replica_keeps_its_number(rt: Runtime) {
         );
         drop(running);
     };
+
     finish(
         rt,
         "the end",
         zip(nodes[0].shutdown_within(10 * TIMEOUT), meanwhile),
     )
     .await;
+
     shutdown(rt, nodes).await;
 }
 
 /// A node may have 1,024 open requests.
 async fn one_replica_runs_more_shards_than_it_may_request(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
+    let nodes = group(rt).await;
+    let board = Board::default();
     let _replica = board.join(rt, &nodes[0], 1500, LONG);
     assert_eq!(board.settle(rt, &nodes[..1], 1500).await, 1500);
     assert_eq!(
@@ -235,9 +261,11 @@ async fn one_replica_runs_more_shards_than_it_may_request(rt: Runtime) {
 
 /// Numbers out of range, and a number that differs from that of the earlier replicas, are errors.
 async fn shards_report_wrong_numbers(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
+    let nodes = group(rt).await;
+    let board = Board::default();
     let _replica = board.join(rt, &nodes[0], 4, LONG);
     board.settle(rt, &nodes[..1], 4).await;
+
     let other = LockError::OtherShardCount { own: 5, others: 4 };
     for count in [0, 10_001, 5] {
         let shards = nodes[1].shards("s", count);
@@ -249,6 +277,7 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
             Err(error.into())
         );
     }
+
     let beyond = nodes[1]
         .shards("s", 4)
         .request(4, &nodes[1].topic::<(), ()>("t"), &())
@@ -258,15 +287,20 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
         matches!(cause, MessageError::Lookup(LockError::Invalid(_))),
         "{cause:?}"
     );
+
     assert_eq!(board.settle(rt, &nodes[..1], 4).await, 0);
     shutdown(rt, nodes).await;
 }
 
 /// A shard runs if any replica has its name, and stops when no replica has it.
 async fn named_shards_follow_their_names(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
+    let nodes = group(rt).await;
+    let board = Board::default();
+
     let join = |node: &Cluster, names: [&str; 4]| {
-        let (shards, board, id) = (node.named_shards("s", names).ttl(LONG), board.clone(), node.id());
+        let shards = node.named_shards("s", names).ttl(LONG);
+        let board = board.clone();
+        let id = node.id();
         let run = shards.clone().run(move |name, lease| {
             let running = board.begin(rt, id, name.len(), &lease);
             async move {
@@ -276,6 +310,7 @@ async fn named_shards_follow_their_names(rt: Runtime) {
         });
         (shards, spawn_until_dropped(rt, run))
     };
+
     // The board knows a shard by the length of its name.
     let names = ["a", "/*", "???", "replicas"];
     let [first, second] = [0, 1].map(|node| join(&nodes[node], names));
@@ -288,15 +323,20 @@ async fn named_shards_follow_their_names(rt: Runtime) {
         })
         .await;
     };
+
     settle(&[1, 2, 3, 8], [2, 2]).await;
+
     first.0.set_names(["four"]).expect("a valid name");
     settle(&[1, 2, 3, 4, 8], [1, 4]).await;
+
     for (shards, _) in [&first, &second] {
         shards.set_names(["a", "four"]).expect("valid names");
     }
     settle(&[1, 4], [1, 1]).await;
+
     let error = first.0.set_names(["a", ""]).expect_err("an empty name");
     assert!(error.to_string().contains("allowed: 1 to 253"), "{error}");
+
     // The first replica has kept its only shard, so it may not have published its new names yet.
     wait_until_async(rt, "the list has the new names", async || {
         let set = &nodes[2].list_shards().await.expect("a quorum")["s"];
@@ -304,17 +344,20 @@ async fn named_shards_follow_their_names(rt: Runtime) {
     })
     .await;
     assert_eq!(board.record().overlaps, 0);
+
     let numbered = nodes[2].shards("s", 2).run(|_, _| pending()).await;
     assert_eq!(
         numbered,
         Err(LockError::OtherShardCount { own: 2, others: 0 }.into())
     );
+
     shutdown(rt, nodes).await;
 }
 
 /// A request waits until the work has loaded its state. An error names the shard and the replica.
 async fn request_reaches_state_of_its_shard(rt: Runtime) {
     let nodes = group(rt).await;
+
     let served = nodes[0].topic::<(), String>("t");
     let work = move |name: String, lease: Lease| {
         let served = served.clone();
@@ -328,16 +371,16 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
         }
     };
     let _running = spawn_until_dropped(rt, nodes[0].named_shards("s", ["a", "b", "hangs"]).run(work));
-    let (shards, topic) = (
-        nodes[1].named_shards("s", [""; 0]),
-        nodes[1].topic::<(), String>("t"),
-    );
+
+    let shards = nodes[1].named_shards("s", [""; 0]);
+    let topic = nodes[1].topic::<(), String>("t");
     for name in ["a", "b"] {
         assert_eq!(
             shards.request(name, &topic, &()).await,
             Ok(format!("state of {name}"))
         );
     }
+
     let topic = topic.timeout(SHORT);
     let error = shards.request("hangs", &topic, &()).await.expect_err("no inbox");
     let text = error.to_string();
@@ -345,11 +388,13 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
         text.contains("\"s/hangs\" at the replica") && !error.may_have_run(),
         "{text}"
     );
+
     let error = shards.request("c", &topic, &()).await.expect_err("no such shard");
     assert!(
         !error.to_string().contains("lock") && !error.cause.may_have_run(),
         "{error}"
     );
+
     shutdown(rt, nodes).await;
 }
 
@@ -372,7 +417,8 @@ impl Fleet {
     }
 
     async fn start(rt: Runtime, replicas: usize, count: usize) -> Self {
-        let (nodes, board) = (crate::cluster(rt, replicas, Self::config).await, Board::default());
+        let nodes = crate::cluster(rt, replicas, Self::config).await;
+        let board = Board::default();
         super::wait_for_locks(rt, &nodes).await;
         let runs = nodes
             .iter()
@@ -417,25 +463,33 @@ impl Fleet {
 #[cfg(feature = "simulated")]
 async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
     let mut fleet = Fleet::start(rt, 3, 30).await;
+
+    // Replace each replica, starting the new one first.
     for _ in 0..3 {
         fleet.add().await;
         fleet.remove().await;
     }
     assert_eq!(fleet.starts_until_even(35).await, 30);
+
+    // Replace them again, stopping the old one first.
     for _ in 0..3 {
         fleet.remove().await;
         fleet.add().await;
     }
     let starts = fleet.starts_until_even(35).await;
     assert!(starts <= 30 + 2 * 10, "{starts}");
+
     fleet.add().await;
     assert_eq!(fleet.starts_until_even(35).await, 7);
+
     fleet.remove().await;
     assert!((7..=8).contains(&fleet.starts_until_even(0).await));
+
     let pause = fleet.board.record().longest_pause;
     assert!(pause < Duration::from_millis(200), "{pause:?}");
     let sets = fleet.nodes[0].list_shards().await.expect("a group");
     assert!(sets["s"].moves >= 80, "{sets:?}");
+
     shutdown(rt, fleet.nodes).await;
 }
 
@@ -443,11 +497,13 @@ async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runti
 #[cfg(feature = "simulated")]
 async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
     let mut fleet = Fleet::start(rt, 3, 24).await;
+
     let doomed = super::FaultyNode::start(rt, fleet.next_config()).await;
     let its_run = fleet.board.join(rt, &doomed.cluster, 24, Fleet::TTL);
     fleet.nodes.push(doomed.cluster.clone());
     assert_eq!(fleet.starts_until_even(35).await, 6);
     fleet.nodes.pop();
+
     let mut doomed = Some((doomed, its_run));
     for round in 0..4 {
         let node = super::FaultyNode::start(rt, fleet.next_config()).await;
@@ -456,11 +512,13 @@ async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
         if let Some((doomed, _run)) = doomed.take_if(|_| round == 2) {
             doomed.crash(rt).await;
         }
+
         rt.sleep(Duration::from_secs(4)).await;
         let starts = core::mem::take(&mut fleet.board.record().starts);
         assert_eq!(starts, if round == 2 { 6 } else { 0 }, "round {round}");
         node.crash(rt).await;
     }
+
     assert_eq!(fleet.starts_until_even(5).await, 0);
     shutdown(rt, fleet.nodes).await;
 }
@@ -487,7 +545,8 @@ async fn shards_are_seldom_listed_when_nothing_changes(rt: Runtime) {
 /// The other replica stands for a version with another plan: it takes part, and requests none of its shards.
 #[cfg(feature = "simulated")]
 async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
+    let nodes = group(rt).await;
+    let board = Board::default();
     let other = nodes[1]
         .lock_shared("shards:s")
         .metadata("count", "8")
@@ -503,7 +562,9 @@ async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runt
 
 #[cfg(feature = "simulated")]
 async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
-    let (nodes, starts) = (group(rt).await, Arc::new(Mutex::new(Vec::new())));
+    let nodes = group(rt).await;
+    let starts = Arc::new(Mutex::new(Vec::new()));
+
     let join = |node: usize| {
         let starts = Arc::clone(&starts);
         let work = move |_, _| {
@@ -513,15 +574,18 @@ async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
         };
         spawn_until_dropped(rt, nodes[node].shards("s", 1).run(work))
     };
+
     let first = join(0);
     rt.sleep(Duration::from_millis(500)).await;
     let second = join(1);
     rt.sleep(Duration::from_secs(20)).await;
+
     let starts = starts.lock().expect("no panic").clone();
     assert!(
         (19..=21).contains(&starts.len()) && starts.iter().all(|&(node, _)| node == 0),
         "{starts:?}"
     );
+
     drop((first, second));
     shutdown(rt, nodes).await;
 }

@@ -62,7 +62,8 @@ async fn forbidden(lease: Lease) -> Result<(), &'static str> {
 /// Work under `run` finishes, and still uses messages and locks. Then its lock is free.
 async fn run_finishes_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, has_begun) = (&nodes[0], &Cell::new(false));
+    let node = &nodes[0];
+    let has_begun = &Cell::new(false);
     crate::messages::echo(rt, &nodes[1]);
     let run = node.lock("k").ttl(LONG).run(async |lease| {
         finish_slowly(rt, lease, has_begun).await.expect("finished");
@@ -108,22 +109,29 @@ async fn once_is_recorded_when_node_stops(rt: Runtime) {
 async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
     for is_nested in [false, true] {
         let nodes = group(rt).await;
-        let (node, has_begun, planned) = (&nodes[0], &Cell::new(false), &Cell::new(None));
+        let node = &nodes[0];
+        let has_begun = &Cell::new(false);
+        let planned = &Cell::new(None);
+
         let job = node.job("job").every(MOMENT / 10).run(|due, lease| {
             assert_eq!(planned.replace(Some(due)), None, "a second run has begun");
             finish_slowly(rt, lease, has_begun)
         });
         let call = async {
-            match is_nested {
-                true => node.lock("outer").run(|_| job).await.expect("held"),
-                false => job.await,
+            if is_nested {
+                node.lock("outer").run(|_| job).await.expect("held")
+            } else {
+                job.await
             }
         };
+
         assert_eq!(stop_during(rt, node, has_begun, call).await, Ok(()));
+
         let runs = finish(rt, "a list", nodes[1].list_jobs()).await.expect("a list");
         assert_eq!(runs.get("job").map(|run| run.due), planned.get());
         assert_eq!(nodes[1].job("job").last_run().await, Ok(runs.get("job").cloned()));
         assert_eq!(nodes[1].job("jo").last_run().await, Ok(None));
+
         shutdown(rt, nodes).await;
     }
 }
@@ -131,7 +139,8 @@ async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
 /// Work that takes longer than its lease keeps the lock.
 async fn lease_is_renewed_while_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
-    let (has_begun, ttl) = (&Cell::new(false), Duration::from_secs(6));
+    let has_begun = &Cell::new(false);
+    let ttl = Duration::from_secs(6);
     let run = nodes[0].lock("k").ttl(ttl).run(async |lease| {
         has_begun.set(true);
         lease.finish_requested().await;
@@ -145,7 +154,9 @@ async fn lease_is_renewed_while_node_stops(rt: Runtime) {
 /// Work that ignores the request is dropped at the earliest limit of all calls.
 async fn work_is_dropped_when_limit_of_shutdown_passes(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, has_begun) = (&nodes[0], &Cell::new(false));
+    let node = &nodes[0];
+    let has_begun = &Cell::new(false);
+
     let run = async {
         let endless = node.lock("k").ttl(LONG).run(async |_| {
             has_begun.set(true);
@@ -153,15 +164,18 @@ async fn work_is_dropped_when_limit_of_shutdown_passes(rt: Runtime) {
         });
         (endless.await, node.now())
     };
+
     let shorten = async {
         node.leaving().await;
         let limit = node.now() + MOMENT;
         zip(node.shutdown_within(MOMENT), node.shutdown_within(Duration::MAX)).await;
         limit
     };
+
     let ((result, dropped_at), limit) = stop_during(rt, node, has_begun, zip(run, shorten)).await;
     assert_eq!(result, Err(WorkError::Lost(LostReason::Leaving)));
     assert!(dropped_at >= limit, "{dropped_at:?} is before {limit:?}");
+
     drop(acquire(rt, &nodes[1], "k").await);
     shutdown(rt, nodes).await;
 }
@@ -182,13 +196,17 @@ async fn guard_is_lost_at_once_when_no_work_runs(rt: Runtime) {
 async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
     for is_working in [false, true] {
         let nodes = group(rt).await;
-        let (node, has_begun) = (&nodes[0], &Cell::new(false));
-        let (begun, finished) = (&Cell::new(0), &Cell::new(0));
+        let node = &nodes[0];
+        let has_begun = &Cell::new(false);
+        let begun = &Cell::new(0);
+        let finished = &Cell::new(0);
+
         let mut guards = Vec::new();
         if !is_working {
             guards.push(acquire(rt, &nodes[1], "boss").await);
             guards.push(acquire(rt, &nodes[1], "job").await);
         }
+
         let expected = if is_working { 3 } else { 1 };
         let work = async |lease: Lease| {
             begun.set(begun.get() + 1);
@@ -197,6 +215,7 @@ async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
             rt.sleep(MOMENT).await;
             finished.set(finished.get() + usize::from(lease.is_held()));
         };
+
         let lead = node.elect("boss").lead(work);
         let job = node.job("job").every(MOMENT).run(async |_, lease| {
             work(lease).await;
@@ -212,8 +231,10 @@ async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
             try_zip(lead, try_zip(job, idle)),
             try_zip(shards.run(|_, lease| work(lease)), serve),
         );
+
         assert_eq!(stop_during(rt, node, has_begun, loops).await.err(), None);
         assert_eq!((begun.get(), finished.get()), (expected, expected));
+
         drop(guards);
         shutdown(rt, nodes).await;
     }
@@ -222,12 +243,16 @@ async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
 /// While work finishes, any task may call `run` and `once`, but loops begin no work. Calls that still wait end with the node.
 async fn single_calls_continue_until_node_leaves(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, has_begun, is_done) = (&nodes[0], &Cell::new(false), &Cell::new(false));
+    let node = &nodes[0];
+    let has_begun = &Cell::new(false);
+    let is_done = &Cell::new(false);
     let guard = acquire(rt, &nodes[1], "taken").await;
+
     let work = node.lock("outer").run(async |_| {
         has_begun.set(true);
         wait_until(rt, "the calls of another task", || is_done.get()).await;
     });
+
     let calls = async {
         node.leaving().await;
         let run = node.lock("inner").run(async |lease| lease.should_finish());
@@ -243,8 +268,10 @@ async fn single_calls_continue_until_node_leaves(rt: Runtime) {
         };
         zip(node.lock("taken").run(forbidden), end).await.0
     };
+
     let results = stop_during(rt, node, has_begun, zip(work, calls)).await;
     assert_eq!(results, (Ok(()), Err(LockError::Closed.into())));
+
     drop(guard);
     shutdown(rt, nodes).await;
 }

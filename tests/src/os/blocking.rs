@@ -52,7 +52,8 @@ impl Gate {
 
     /// Makes the instance of the key `a` block until the result is dropped. So a test that panics can still stop its runtime.
     async fn block(&self, rt: Runtime, caller: &Cluster) -> OwnedMutexGuard<()> {
-        let (door, gates) = (Arc::clone(&self.door).lock_owned().await, gates(caller));
+        let door = Arc::clone(&self.door).lock_owned().await;
+        let gates = gates(caller);
         rt.spawn(async move { _ = gates.request("a", &true).await });
         finish(rt, "the step", self.reached.notified()).await;
         door
@@ -74,7 +75,8 @@ async fn wait_until_blocked(rt: Runtime, node: &Cluster) {
 }
 
 async fn shards_move_when_a_step_blocks(rt: Runtime) {
-    let (nodes, gate) = (group(rt).await, Arc::<Gate>::default());
+    let nodes = group(rt).await;
+    let gate = Arc::<Gate>::default();
     nodes[0].set_watchdog_timeout(WATCHDOG);
     let own = |node| {
         let gate = Arc::clone(&gate);
@@ -83,22 +85,28 @@ async fn shards_move_when_a_step_blocks(rt: Runtime) {
             gates(node).run(move |_, inbox| Arc::clone(&gate).serve(inbox)),
         )
     };
+
     let _first = own(&nodes[0]);
     let door = gate.block(rt, &nodes[2]).await;
     let _second = own(&nodes[1]);
+
     let list = nodes[2].list_entities(None, 1).await.expect("a valid limit");
     assert!(list.rows[0].key == "a" && list.rows[0].step.is_some(), "{list:?}");
+
     wait_until_blocked(rt, &nodes[0]).await;
     let shards = async || nodes[1].stats().await.expect("the node runs").shards_running;
     wait_until_async(rt, "a move", async || shards().await == 2).await;
     assert_eq!(gates(&nodes[2]).request("a", &false).await, Ok(()));
+
     drop(door);
     wait_until_async(rt, "health", async || !is_blocked(&nodes[0]).await).await;
+
     shutdown(rt, nodes).await;
 }
 
 async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
-    let (nodes, gate) = (group(rt).await, Arc::<Gate>::default());
+    let nodes = group(rt).await;
+    let gate = Arc::<Gate>::default();
     nodes[0].set_watchdog_timeout(WATCHDOG);
     let hash = nodes[0].shards("hash", 2);
     assert_eq!(["a", "b", "d"].map(|key| hash.shard_of(key)), [1, 1, 0]);

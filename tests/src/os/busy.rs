@@ -259,6 +259,7 @@ async fn read_slowly(service: Service, subscriptions: usize, step: Duration) {
             streams.rotate_left(RandomState::new().hash_one(()) as usize % subscriptions);
         }
     };
+
     service.assert_only_busy(read, publish).await;
 }
 

@@ -24,8 +24,10 @@ const SCENARIO_ENV: &str = "QUORATE_TEST_CHILD_SCENARIO";
 /// The child process: a node that prints its membership events until it is killed. Does nothing in a normal test run.
 async fn child(rt: Runtime) {
     let Ok(seed) = std::env::var(SEED_ENV) else { return };
+
     let scenario = std::env::var(SCENARIO_ENV).expect("both variables are set");
     SCENARIO.set(scenario.parse().expect("a number"));
+
     // The child is stopped for longer than this. The timeout is long because the parent can be delayed
     // too, and must not count as failed.
     let timeout = Duration::from_secs(6);
@@ -36,6 +38,7 @@ async fn child(rt: Runtime) {
             .seed(seed),
     )
     .await;
+
     let mut events = node.events();
     println!("CHILD started {}", node.id());
     while let Some(event) = events.next().await {
@@ -63,6 +66,7 @@ impl Process {
             .stderr(Stdio::null())
             .spawn()
             .expect("a child");
+
         let output = BufReader::new(child.stdout.take().expect("piped"));
         let (sender, lines) = sync_channel(1024);
         std::thread::spawn(move || {
@@ -73,6 +77,7 @@ impl Process {
                 }
             }
         });
+
         Self { child, lines }
     }
 
@@ -93,6 +98,7 @@ impl Drop for Process {
 async fn resumed_process_reports_no_failure(rt: Runtime) {
     let nodes = crate::cluster(rt, 3, config).await;
     let process = Process::start(rt, &nodes[0].local_addr().to_string());
+
     wait_until(rt, "the child", || {
         nodes.iter().all(|node| node.members().len() == 3)
     })
@@ -104,23 +110,27 @@ async fn resumed_process_reports_no_failure(rt: Runtime) {
         joined.len() == 3
     })
     .await;
+
     process.signal(Signal::STOP);
     wait_until(rt, "the silence is noticed", || {
         nodes.iter().all(|node| node.members().len() == 2)
     })
     .await;
+
     rt.sleep(Duration::from_secs(5)).await;
     process.signal(Signal::CONT);
     wait_until(rt, "the child's return", || {
         nodes.iter().all(|node| node.members().len() == 3)
     })
     .await;
+
     rt.sleep(Duration::from_secs(4)).await;
     let after: Vec<String> = process.lines.try_iter().collect();
     assert!(
         !after.iter().any(|line| line.starts_with("left")),
         "the stopped process reported that other members left: {after:?}"
     );
+
     crate::shutdown(rt, nodes).await;
 }
 

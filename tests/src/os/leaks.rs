@@ -30,11 +30,13 @@ async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
     if std::env::var_os(CHILD_ENV).is_some() {
         return true;
     }
+
     let mut child = test_command(&format!("os::leaks::{scenario}"), rt)
         .env(CHILD_ENV, "1")
         .stdout(Stdio::piped())
         .spawn()
         .expect("a child");
+
     let began = Instant::now();
     loop {
         if let Some(status) = child.try_wait().expect("a child") {
@@ -44,6 +46,7 @@ async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
             assert!(output.contains(" 1 passed"), "{output}");
             return false;
         }
+
         if began.elapsed() > 10 * TIMEOUT {
             let _ = child.kill();
             let _ = child.wait();
@@ -98,14 +101,14 @@ async fn run_pair(rt: Runtime, live: Live) {
     let nodes = [first, second];
     wait_for_members(rt, &nodes).await;
     let [first, second] = nodes;
-    let (serve, task) = (
-        second.byte_topic("t").serve(|_, _| async { Ok("yes".into()) }),
-        live.clone(),
-    );
+
+    let serve = second.byte_topic("t").serve(|_, _| async { Ok("yes".into()) });
+    let task = live.clone();
     rt.spawn(async move {
         serve.await.expect("the only handler");
         drop(task);
     });
+
     let answer = finish(
         rt,
         "an answer",
@@ -113,10 +116,13 @@ async fn run_pair(rt: Runtime, live: Live) {
     )
     .await;
     assert_eq!(answer.expect("answered"), "yes");
+
     // These are handles too. The node ends when all of them are dropped.
-    let (events, topic) = (first.events(), first.byte_topic("t"));
+    let events = first.events();
+    let topic = first.byte_topic("t");
     drop((first, events, topic));
     finish(rt, "a shutdown", second.shutdown()).await;
+
     live.fetch_add(1, Ordering::SeqCst);
 }
 
@@ -127,12 +133,15 @@ async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
     let guard = finish(rt, "a lock", node.lock("k").acquire())
         .await
         .expect("granted");
-    let (waiter, task) = (node.lock("k").acquire(), live.clone());
+
+    let waiter = node.lock("k").acquire();
+    let task = live.clone();
     if graceful {
         rt.spawn(async move {
             assert!(waiter.await.is_err(), "the lock is held until the end");
             drop(task);
         });
+
         let lease = guard.lease();
         rt.spawn(async move {
             // The shutdown waits until this guard is dropped.
@@ -144,6 +153,7 @@ async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
         drop((node, waiter));
         assert!(guard.is_held());
     }
+
     live.fetch_add(1, Ordering::SeqCst);
 }
 
@@ -152,6 +162,7 @@ async fn hundreds_of_clusters(rt: Runtime) {
     if !is_own_process(rt, "hundreds_of_clusters").await {
         return;
     }
+
     let live = Live::default();
     let mut before = None;
     for round in 0..22 {
@@ -162,18 +173,23 @@ async fn hundreds_of_clusters(rt: Runtime) {
                 _ => rt.spawn(run_holder(rt, live, n % 2 == 0)),
             }
         }
+
         wait_until(rt, "all drivers and tasks are gone", || {
             Arc::strong_count(&live) == 1
         })
         .await;
+
+        // Take the baseline after two warm-up rounds.
         if round == 1 {
             before = Some((open_files(), read_status("Threads:"), read_status("VmData:")));
         }
     }
+
     assert_eq!(live.load(Ordering::SeqCst), 220, "a task has panicked");
     let (files, threads, memory) = before.expect("two warm-up rounds have run");
     wait_until(rt, "all files are closed", || open_files() <= files).await;
     wait_until(rt, "all threads are gone", || read_status("Threads:") <= threads).await;
+
     let after = read_status("VmData:");
     assert!(after <= memory + GROWTH_KIB, "{memory}, then {after} KiB");
 }
@@ -183,8 +199,11 @@ async fn requests_that_are_given_up(rt: Runtime) {
     if !is_own_process(rt, "requests_that_are_given_up").await {
         return;
     }
+
     let nodes = cluster(rt, 2, || local_config().max_message_size(4000_usize)).await;
-    let (caller, to) = (&nodes[0], nodes[1].id());
+    let caller = &nodes[0];
+    let to = nodes[1].id();
+
     // The receiver answers `please` correctly and `much` with a reply that is too large. All other requests fail.
     let serve = nodes[1].byte_topic("t").serve(|request, _| async move {
         match &request[..4] {
@@ -194,6 +213,7 @@ async fn requests_that_are_given_up(rt: Runtime) {
         }
     });
     rt.spawn(async { serve.await.expect("the only handler") });
+
     let payloads = [b"little".repeat(300), b"much".repeat(500)].map(quorate::Bytes::from);
     let topic = caller.byte_topic("t").timeout(Duration::from_secs(600));
     let mut before = 0;
@@ -201,6 +221,7 @@ async fn requests_that_are_given_up(rt: Runtime) {
         if n == 1000 {
             before = read_status("VmData:");
         }
+
         let mut request = pin!(topic.request(to, &payloads[n as usize / 4 % 2]));
         let _ = poll_once(request.as_mut()).await;
         // The request is dropped while it is queued, in flight, or already received.
@@ -211,12 +232,15 @@ async fn requests_that_are_given_up(rt: Runtime) {
             rt.sleep(Duration::from_millis(20)).await;
         }
     }
+
     let answer = finish(rt, "an answer", topic.request(to, &"please".into())).await;
     assert_eq!(answer.expect("answered"), "please");
     let sent = finish(rt, "a delivery", topic.send(to, &"please".into())).await;
     assert_eq!(sent, Ok(()));
+
     let after = read_status("VmData:");
     assert!(after <= before + GROWTH_KIB, "{before}, then {after} KiB");
+
     shutdown(rt, nodes).await;
 }
 
@@ -225,6 +249,8 @@ async fn dead_seeds(rt: Runtime) {
     if !is_own_process(rt, "dead_seeds").await {
         return;
     }
+
+    // The sockets are closed again at once, which leaves addresses where nothing listens.
     let closed: Vec<String> = (0..8)
         .map(|_| std::net::UdpSocket::bind("127.0.0.1:0").expect("a port"))
         .collect::<Vec<_>>()
@@ -238,6 +264,7 @@ async fn dead_seeds(rt: Runtime) {
                 config.seed(seed.clone())
             })
     };
+
     let nodes = cluster(rt, 2, config).await;
     let count = async |nodes: &[Cluster]| {
         let mut sum = 0;
@@ -246,15 +273,21 @@ async fn dead_seeds(rt: Runtime) {
         }
         sum
     };
-    let (began, used, datagrams) = (Instant::now(), cpu_ticks(), count(&nodes).await);
+
+    let began = Instant::now();
+    let used = cpu_ticks();
+    let datagrams = count(&nodes).await;
     rt.sleep(Duration::from_secs(3)).await;
-    let (used, datagrams) = (cpu_ticks() - used, count(&nodes).await - datagrams);
+    let used = cpu_ticks() - used;
+    let datagrams = count(&nodes).await - datagrams;
     let passed = began.elapsed().as_millis();
+
     assert!(
         u128::from(used) * 10 < passed / 4,
         "{used}0 ms of CPU time in {passed} ms"
     );
     assert!(datagrams < 1000, "{datagrams} datagrams in {passed} ms");
     assert!(nodes.iter().all(|node| lists(node, &nodes)));
+
     shutdown(rt, nodes).await;
 }

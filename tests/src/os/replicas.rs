@@ -145,8 +145,10 @@ async fn health_reports_witness_when_it_hangs(rt: Runtime) {
         })
         .await;
     }
+
     finish(rt, "the loss of the lock", guard.lost()).await;
     drop(guard);
+
     wait_until_async(rt, "no locks are granted", async || {
         !health(rt, &nodes[0]).await.can_lock()
     })
@@ -156,6 +158,7 @@ async fn health_reports_witness_when_it_hangs(rt: Runtime) {
         seen.is_serving() && seen.lock_mode == LockMode::Witness,
         "{seen:?}"
     );
+
     crate::messages::echo(rt, &nodes[1]);
     let sent = finish(
         rt,
@@ -171,6 +174,7 @@ async fn health_reports_witness_when_it_hangs(rt: Runtime) {
         health(rt, &nodes[0]).await.problem.is_none()
     })
     .await;
+
     shutdown(rt, nodes).await;
 }
 
@@ -199,6 +203,7 @@ async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runti
             .locks(Locks::witness("file:/same/path"))
             .max_ttl(MAX_TTL / 2)
     };
+
     let mut nodes: Vec<Cluster> = Vec::new();
     for directory in &directories {
         let seed = nodes.first().map(|first| first.local_addr().to_string());
@@ -210,6 +215,7 @@ async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runti
         nodes.push(started.expect("the node starts"));
         drop(acquire(rt, nodes.last().expect("it was added"), "kept").await);
     }
+
     wait_until_async(rt, "the report", async || has_other_record(rt, &nodes[1]).await).await;
     let seen = health(rt, &nodes[1]).await;
     assert!(!seen.ready && seen.can_lock(), "{seen:?}");
@@ -226,6 +232,7 @@ async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runti
     })
     .await;
     assert!(!has_other_record(rt, &nodes[0]).await);
+
     shutdown(rt, nodes).await;
 }
 

@@ -67,7 +67,9 @@ async fn node_reports_why_it_is_not_ready(rt: Runtime) {
     let silent = UdpSocket::bind("127.0.0.1:0").expect("a port");
     // This port is free again at once. It is for a node that has only itself as a seed.
     let own = addr_of(&UdpSocket::bind("127.0.0.1:0").expect("a port"));
-    let (addr, host) = (addr_of(&silent), String::from("does-not-exist.invalid"));
+
+    let addr = addr_of(&silent);
+    let host = String::from("does-not-exist.invalid");
     let other_family = NotReady::AddressFamily {
         addr: "[::1]:9".parse().expect("an address"),
     };
@@ -83,25 +85,30 @@ async fn node_reports_why_it_is_not_ready(rt: Runtime) {
         (config().seed(host.clone()), NotReady::NotResolved { host }),
         (config().seed("[::1]:9"), other_family.clone()),
     ];
+
     let mut nodes = Vec::new();
     for (config, reason) in cases {
         let node = start(rt, config.locks(Locks::cluster_size(3))).await;
         let events = node.events();
         nodes.push((node, events, reason));
     }
+
     for (node, _, reason) in &nodes {
         wait_until_async(rt, &reason.to_string(), async || {
             node.health().await.expect("running").not_ready.as_ref() == Some(reason)
         })
         .await;
     }
+
     let (_, events, reason) = &mut nodes[0];
     finish(rt, "the event", async {
         while events.next().await != Some(ClusterEvent::NotReady(reason.clone())) {}
     })
     .await;
+
     let ready = finish(rt, "readiness fails", nodes[3].0.ready()).await;
     assert_eq!(ready, Err(ReadyError::Misconfigured(other_family)));
+
     shutdown(rt, nodes.into_iter().map(|(node, ..)| node).collect()).await;
 }
 

@@ -23,7 +23,9 @@ async fn guard_releases_lock_outside_runtime(rt: Runtime) {
 async fn calls_work_outside_runtime(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
     echo(rt, &nodes[1]);
-    let (node, to) = (nodes[2].clone(), nodes[1].id());
+
+    let node = nodes[2].clone();
+    let to = nodes[1].id();
     let (done, token) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::spawn(move || {
         smol::future::block_on(async {
@@ -37,10 +39,12 @@ async fn calls_work_outside_runtime(rt: Runtime) {
             while events.next().await.is_some() {}
         });
     });
+
     let first = guard.token();
     drop(guard);
     wait_until(rt, "the end of the thread", || thread.is_finished()).await;
     thread.join().expect("no panic");
+
     assert!(token.recv().expect("a token") > first);
     shutdown(rt, nodes).await;
 }
@@ -49,10 +53,13 @@ async fn calls_work_outside_runtime(rt: Runtime) {
 async fn candidate_leads_again_when_lease_ends_during_step(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
     drop(guard);
+
     let mut terms = 0;
     let lead = nodes[0].elect("boss").lead(|lease| {
         terms += 1;
-        let (term, node, leader) = (terms, nodes[1].clone(), &nodes[0]);
+        let term = terms;
+        let node = nodes[1].clone();
+        let leader = &nodes[0];
         async move {
             if term == 1 {
                 let token = lease.token();
@@ -67,7 +74,9 @@ async fn candidate_leads_again_when_lease_ends_during_step(rt: Runtime) {
             }
         }
     });
+
     assert_eq!(finish(rt, "two terms", lead).await, Ok(()));
     assert_eq!(terms, 2);
+
     shutdown(rt, nodes).await;
 }
