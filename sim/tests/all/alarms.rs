@@ -58,13 +58,17 @@ impl Table {
 
     /// Runs the entities and their alarms on a replica.
     fn serve(self: &Rc<Self>, node: &Cluster) {
-        let (env, table) = (Env::current(), Rc::clone(self));
+        let env = Env::current();
+        let table = Rc::clone(self);
         env.spawn(clocks(node).alarms(&"wake".into(), move |after, until| {
             Rc::clone(&table).page(after, until)
         }));
-        let (table, own) = (Rc::clone(self), node.clone());
+
+        let table = Rc::clone(self);
+        let own = node.clone();
         env.spawn(clocks(node).run(move |key, mut inbox| {
-            let (table, node) = (Rc::clone(&table), own.clone());
+            let table = Rc::clone(&table);
+            let node = own.clone();
             async move {
                 let mut kept = Vec::new();
                 while let Some((request, reply)) = inbox.next().await {
@@ -73,6 +77,7 @@ impl Table {
                         reply.send(request);
                         continue;
                     }
+
                     let time = table.on_alarm(&key, node.system_time());
                     match key.split(' ').next() {
                         Some("ignores") => {}
@@ -102,7 +107,8 @@ impl Table {
 }
 
 async fn start(count: usize) -> (Replicas, Rc<Table>) {
-    let (replicas, table) = (Replicas::start(count, settings()).await, Rc::<Table>::default());
+    let replicas = Replicas::start(count, settings()).await;
+    let table = Rc::<Table>::default();
     (0..count).for_each(|number| table.serve(&replicas[number]));
     // The shards even out.
     replicas.env.sleep(secs(45)).await;
@@ -113,15 +119,15 @@ async fn start(count: usize) -> (Replicas, Rc<Table>) {
 fn only_alarms_of_a_crashed_owner_are_late() {
     run(async {
         let (replicas, table) = start(3).await;
-        let (now, shards) = (
-            replicas[0].system_time(),
-            replicas[0].shards("entities:clocks", 12),
-        );
-        (0..600).for_each(|number| table.set(number.to_string(), now + secs(2) + ms(25 * number)));
-        let (mut pages, mut of_victim) = (
-            replicas[0].list_locks(LockFilter::new().key("entities:clocks/*")),
-            Vec::new(),
-        );
+        let now = replicas[0].system_time();
+        let shards = replicas[0].shards("entities:clocks", 12);
+        for number in 0..600 {
+            table.set(number.to_string(), now + secs(2) + ms(25 * number));
+        }
+
+        // Find the shards that will have to move after the crash.
+        let mut pages = replicas[0].list_locks(LockFilter::new().key("entities:clocks/*"));
+        let mut of_victim = Vec::new();
         while let Some(page) = pages.next().await {
             let rows = page
                 .unwrap()
@@ -130,9 +136,11 @@ fn only_alarms_of_a_crashed_owner_are_late() {
             of_victim.extend(rows.map(|row| row.key.to_string()));
         }
         assert_eq!(of_victim.len(), 4);
+
         replicas.env.sleep(secs(6)).await;
         replicas.env.crash(replicas[2].id());
         replicas.env.sleep(secs(15)).await;
+
         assert!(table.rows.borrow().is_empty());
         for (key, (_, delays)) in &*table.woken.borrow() {
             let has_moved = of_victim.contains(&format!("entities:clocks/{}", shards.shard_of(key)));
@@ -152,14 +160,17 @@ fn alarm_is_repeated_until_its_row_changes_but_not_while_its_reply_is_open() {
         let due = replicas[0].system_time() + secs(2);
         table.set("ignores", due);
         table.set("keeps", due);
+
         replicas.env.sleep(secs(122)).await;
         let delays = table.delays("ignores");
+
         let pauses = Vec::from_iter(delays.windows(2).map(|pair| pair[1] - pair[0]));
         let grows = pauses
             .iter()
             .zip([1, 2, 4, 8, 16, 30, 30])
             .all(|(&pause, least)| (least..=least + 1).contains(&pause));
         assert!(grows && pauses.len() == 7, "{delays:?}");
+
         assert_eq!(table.delays("keeps"), [0]);
         assert!((119..=120).contains(&replicas.stats(0).await.topics["clocks"].alarm_delay));
 
@@ -168,6 +179,7 @@ fn alarm_is_repeated_until_its_row_changes_but_not_while_its_reply_is_open() {
             .request("keeps", &Bytes::new())
             .await
             .unwrap();
+
         replicas.env.sleep(secs(60)).await;
         assert_eq!(
             (table.delays("ignores"), table.delays("keeps").len()),
@@ -238,7 +250,8 @@ fn query_that_ignores_its_cursor_counts_as_failed() {
 #[test]
 fn instance_is_stuck_when_only_an_alarm_waits_for_it() {
     run(async {
-        let (replicas, table) = (Replicas::start(1, settings()).await, Rc::<Table>::default());
+        let replicas = Replicas::start(1, settings()).await;
+        let table = Rc::<Table>::default();
         table.set("k", replicas[0].system_time());
         let clocks = clocks(&replicas[0]);
         replicas

@@ -103,7 +103,9 @@ fn snapshot(link: Link) -> (Duration, u64) {
         sim.app(leader).locks
     );
     let applied = |sim: &Sim<User>, node| sim.node_of(node).status(sim.now()).consensus.applied;
-    let (began, last, learner) = (sim.now(), applied(&sim, leader), join(&mut sim, leader));
+    let began = sim.now();
+    let last = applied(&sim, leader);
+    let learner = join(&mut sim, leader);
     while applied(&sim, learner) < last && sim.now() - began < TIMEOUT {
         sim.run_for(ms(10));
     }
@@ -115,15 +117,16 @@ fn slow_receiver_is_not_flooded() {
     let (mut sim, sender) = first_node(Link::default());
     let receiver = join(&mut sim, sender);
     sim.run_for(secs(5));
+
     // The receiver handles 200 datagrams a second. A full window would delay its heartbeats by 5 s.
-    let (host, each) = (Host(1), ms(5));
+    let host = Host(1);
+    let each = ms(5);
     sim.inject(FaultKind::Slow { host, each }, PERIOD * 2);
     sim.with(sender, |cx| (0..OPEN_MESSAGES).for_each(|_| send(cx)));
     sim.run_for(PERIOD * 2);
-    let (stats, received) = (
-        sim.node_of(sender).stats(),
-        sim.app(receiver).received_bytes as u64,
-    );
+
+    let stats = sim.node_of(sender).stats();
+    let received = sim.app(receiver).received_bytes as u64;
     assert!(
         received > 2_000_000 && stats.bytes_sent < received * 5 / 4,
         "{received} of {} bytes",

@@ -79,11 +79,13 @@ fn voter_with_other_settings_is_no_member_when_observer_reports_it() {
                 .seed(sim.addr(first).to_string()),
         );
         sim.run_for(secs(2));
+
         let voters = [first, second];
         let mut without_locks = config().locks(Locks::default()).role(Role::Observer);
         without_locks.seeds = voters.map(|voter| sim.addr(voter).to_string()).into();
         let observer = sim.start(without_locks);
         sim.run_for(secs(2));
+
         for _ in 0..60 {
             assert!(has_member_count(&sim, observer, 2), "seed {seed}");
             for voter in voters {
@@ -113,12 +115,14 @@ fn rejection_is_reported_when_cluster_name_differs() {
 #[test]
 fn key_rotation_loses_only_node_without_new_key() {
     let (mut sim, nodes) = Stage::with_members(12, 4, config());
-    let (old, new) = (SecretKey::from_bytes([7; 32]), SecretKey::from_bytes([8; 32]));
+    let old = SecretKey::from_bytes([7; 32]);
+    let new = SecretKey::from_bytes([8; 32]);
     let rings = [
         vec![old.clone(), new.clone()],
         vec![new.clone(), old],
         vec![new.clone()],
     ];
+
     for ring in rings {
         for &node in &nodes[..3] {
             let ring = KeyRing::from_keys(ring.clone()).unwrap();
@@ -126,10 +130,12 @@ fn key_rotation_loses_only_node_without_new_key() {
         }
         sim.run_for(secs(45));
     }
+
     for &node in &nodes[..3] {
         assert!(has_member_count(&sim, node, 2));
         let departures = sim.departures(node);
         assert!(departures.iter().all(|&(id, _)| id == sim.id(nodes[3])));
+
         let usage = sim.node_of(node).status(sim.now()).key_usage;
         assert_eq!(usage.len(), 1);
         assert_eq!(
@@ -137,6 +143,7 @@ fn key_rotation_loses_only_node_without_new_key() {
             (new.id(), true, 2)
         );
     }
+
     assert!(
         has_member_count(&sim, nodes[3], 0),
         "the node that missed the rotation is out"
@@ -180,6 +187,7 @@ fn same_seed_gives_same_run() {
         });
         sim.set_link(Link::default().loss(100).duplicates(50));
         let nodes = sim.join_all(5, config().locks(Locks::cluster_size(5)));
+
         for round in 0..20_u8 {
             sim.run_for(Duration::from_millis(500));
             for &node in &nodes[..4] {
@@ -187,10 +195,12 @@ fn same_seed_gives_same_run() {
                 let _ = sim.with(node, |n| n.request(Target::Others, payload, None));
             }
         }
+
         sim.crash(nodes[4]);
         sim.run_for(secs(10));
         sim.trace_hash()
     };
+
     for seed in [100, 101] {
         assert_eq!(run(seed), run(seed));
     }
@@ -208,10 +218,12 @@ fn members_leave_at_once_when_all_leave() {
             };
             let mut sim = Sim::builder().schedule(schedule).build();
             sim.run_for(Duration::from_secs(10));
+
             for node in (0..hosts).map(NodeIndex) {
                 sim.with(node, |cx| cx.leave());
                 sim.run_for(Duration::from_micros(seed * 50));
             }
+
             let left = |sim: &Sim| (0..hosts).map(NodeIndex).all(|node| !sim.is_running(node));
             assert!(
                 sim.run_until(Duration::from_secs(1), left),

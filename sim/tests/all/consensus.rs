@@ -112,6 +112,8 @@ fn group_opens_when_grace_ends() {
 fn pause_during_bootstrap_costs_no_group() {
     for seed in 0..10 {
         let local = || start(seed, 3, voter(3).local());
+
+        // Find the moment of the bootstrap in an undisturbed run, to pause the same seed around it.
         let mut observed = local();
         let begin = observed.now();
         let has_group = |cluster: &Stage| {
@@ -122,10 +124,12 @@ fn pause_during_bootstrap_costs_no_group() {
             observed.run_for(ms(1));
         }
         let bootstrap_time = observed.now() - begin;
+
         for early in 0..8 {
             for pause in [350, 450, 550] {
                 let mut cluster = local();
                 cluster.run_for(bootstrap_time + ms(4) - ms(early));
+
                 for node in cluster.voters() {
                     cluster.pause(node);
                 }
@@ -133,6 +137,7 @@ fn pause_during_bootstrap_costs_no_group() {
                 for node in cluster.voters() {
                     cluster.resume(node);
                 }
+
                 cluster.run_for(secs(5));
                 let abandons = |&node: &NodeIndex| cluster.node_of(node).stats().groups_abandoned > 0;
                 assert!(
@@ -180,7 +185,8 @@ fn too_few_voters_bootstrap_no_group() {
 fn crashed_leader_and_its_seat_are_replaced() {
     for seed in 0..10 {
         let mut cluster = open(seed, 3);
-        let (group, before) = (current_group(&cluster), token(&mut cluster));
+        let group = current_group(&cluster);
+        let before = token(&mut cluster);
         let leader = cluster.leader().unwrap();
         cluster.crash(leader);
         assert!(cluster.run_until(secs(3), has_leader), "seed {seed}");
@@ -219,17 +225,22 @@ fn new_group_begins_after_loss_of_quorum() {
         (2, true),
     ] {
         let mut cluster = open(seed, 3);
-        let (group, before) = (current_group(&cluster), token(&mut cluster));
-        let (b, c) = (cluster.voters()[1], cluster.voters()[2]);
+
+        let group = current_group(&cluster);
+        let before = token(&mut cluster);
+        let b = cluster.voters()[1];
+        let c = cluster.voters()[2];
         cluster.crash(b);
         cluster.crash(c);
         cluster.run_for(secs(1));
+
         if elsewhere {
             cluster.join_all(2, voter(3));
         } else {
             cluster.join_at(b, voter(3));
             cluster.join_at(c, voter(3));
         }
+
         assert!(cluster.run_until(secs(80), is_open), "seed {seed}");
         assert_ne!(current_group(&cluster), group);
         assert!(before < token(&mut cluster), "tokens rise across groups");
@@ -323,6 +334,7 @@ fn cluster_recovers_from_many_restarts() {
     for seed in 0..3 {
         let mut cluster = open(seed, 5);
         let mut before = token(&mut cluster);
+
         for round in 0..15_usize {
             cluster.run_for(ms(700 + 97 * seed * (round as u64 % 5)));
             for i in 0..2 {
@@ -331,10 +343,12 @@ fn cluster_recovers_from_many_restarts() {
                 cluster.join_at(node, voter(5));
             }
         }
+
         assert!(cluster.run_until(secs(150), is_open), "seed {seed}");
         let after = token(&mut cluster);
         assert!(before < after);
         before = after;
+
         assert!(cluster.run_until(secs(30), is_seated), "seed {seed}");
         assert!(before < token(&mut cluster));
     }
@@ -343,7 +357,8 @@ fn cluster_recovers_from_many_restarts() {
 #[test]
 fn paused_leader_returns_as_follower() {
     let mut cluster = open(2, 3);
-    let (group, paused) = (current_group(&cluster), cluster.leader().unwrap());
+    let group = current_group(&cluster);
+    let paused = cluster.leader().unwrap();
     let term = cluster.replica(paused).term();
     cluster.pause(paused);
     cluster.run_for(secs(5));
@@ -361,15 +376,18 @@ fn returning_voter_does_not_change_term() {
     let leader = cluster.leader().unwrap();
     let [cut_off, _] = cluster.followers().unwrap();
     let others = others(&cluster, cut_off);
+
     cluster.partition(&[cut_off], &others);
     // The seat is not kept for the voter this long, so it returns without one.
     cluster.run_for(secs(20));
+
     let term = cluster.replica(leader).term();
     assert_eq!(
         cluster.replica(cut_off).term(),
         term,
         "a pre-vote does not raise the term"
     );
+
     cluster.heal();
     assert!(cluster.run_until(secs(60), is_seated));
     assert_eq!(
@@ -415,16 +433,19 @@ fn isolated_leader_steps_down() {
 fn only_isolated_voter_reports_problem() {
     for isolates_leader in [false, true] {
         let mut cluster = open(5, 3);
-        let victim = match isolates_leader {
-            true => cluster.leader().unwrap(),
-            false => cluster.followers().unwrap()[0],
+        let victim = if isolates_leader {
+            cluster.leader().unwrap()
+        } else {
+            cluster.followers().unwrap()[0]
         };
         let others = others(&cluster, victim);
+
         cluster.partition(&[victim], &others);
         cluster
             .request_lock(victim, LockRequest::new("k").wait(secs(60)))
             .unwrap();
         cluster.run_for(secs(15));
+
         let own = status(&cluster, victim);
         assert_eq!(
             own.problem,
@@ -443,13 +464,16 @@ fn only_isolated_voter_reports_problem() {
 #[test]
 fn seat_changes_are_reported() {
     let mut cluster = open(3, 3);
-    let (leader, [old, _]) = (cluster.leader().unwrap(), cluster.followers().unwrap());
+    let leader = cluster.leader().unwrap();
+    let [old, _] = cluster.followers().unwrap();
     let lost = cluster.replica(old).id();
+
     cluster.crash(old);
     let new = cluster.join_at(old, voter(3));
     assert!(cluster.run_until(secs(30), is_seated));
     // The change is reported when it is decided.
     cluster.run_for(secs(1));
+
     let gained = cluster.replica(new).id();
     let changes = |node| {
         let events = cluster.events(node).iter();
@@ -459,6 +483,7 @@ fn seat_changes_are_reported() {
         });
         changes.collect::<Vec<_>>()
     };
+
     assert_eq!(changes(leader), [(lost, false), (gained, true)]);
     // The new voter joined the group before it got its seat.
     assert_eq!(changes(new).last(), Some(&(gained, true)));
@@ -468,14 +493,17 @@ fn seat_changes_are_reported() {
 fn leaving_leader_hands_over_at_once() {
     for seed in 0..5 {
         let mut cluster = open(seed, 3);
-        let (group, leader) = (current_group(&cluster), cluster.leader().unwrap());
+        let group = current_group(&cluster);
+        let leader = cluster.leader().unwrap();
         cluster.run_for(secs(1));
+
         let elapsed = leave(&mut cluster, leader);
         assert!(
             elapsed < ms(400),
             "seed {seed}: less than an election timeout: {elapsed:?}"
         );
         assert!(has_leader(&cluster), "seed {seed}: no long time without a leader");
+
         let voters = cluster.voters().into_iter();
         let losses: BTreeSet<_> = voters.flat_map(|node| leader_losses(&cluster, node)).collect();
         // The successor knows that the leader leaves. The other voter may only notice the election.
@@ -495,11 +523,13 @@ fn leaving_voter_waits_when_quorum_needs_it() {
     let crashed = cluster.voters()[0];
     cluster.crash(crashed);
     cluster.run_for(secs(15));
+
     // Two of three seats are left. The leaving voter waits for a replacement that does not exist yet.
     let leaver = cluster.voters()[0];
     cluster.with(leaver, |cx| cx.leave());
     cluster.run_for(secs(5));
     assert!(cluster.is_running(leaver), "the leaving node waits");
+
     let new = cluster.join(voter(3));
     assert!(
         cluster.run_until(secs(4), |sim| !sim.is_running(leaver)),
@@ -508,6 +538,8 @@ fn leaving_voter_waits_when_quorum_needs_it() {
     assert!(cluster.replica(new).is_seated());
     assert!(cluster.run_until(secs(5), has_leader));
     assert_eq!(current_group(&cluster), group);
+
+    // No replacement arrives for this voter, so its wait runs out.
     let leaver = cluster.voters()[0];
     let elapsed = leave(&mut cluster, leaver);
     assert!(
@@ -520,8 +552,10 @@ fn leaving_voter_waits_when_quorum_needs_it() {
 fn leaving_leader_seats_replacement_when_others_leave() {
     for seed in 0..10 {
         let mut cluster = open(seed, 3);
-        let (group, leader) = (current_group(&cluster), cluster.leader().unwrap());
+        let group = current_group(&cluster);
+        let leader = cluster.leader().unwrap();
         let others = others(&cluster, leader);
+
         cluster.crash(others[0]);
         let new = cluster.join_at(others[0], voter(3));
         let id = cluster.id(new);
@@ -530,14 +564,17 @@ fn leaving_leader_seats_replacement_when_others_leave() {
             lists(leader) && lists(others[1])
         };
         assert!(cluster.run_until(secs(2), known), "seed {seed}");
+
         for node in [leader, others[1]] {
             cluster.with(node, |cx| cx.leave());
         }
         let one_left = |sim: &Stage| !sim.is_running(leader) || !sim.is_running(others[1]);
         assert!(cluster.run_until(secs(3), one_left), "seed {seed}");
+
         cluster.join(voter(3));
         let both_left = |sim: &Stage| !sim.is_running(leader) && !sim.is_running(others[1]);
         assert!(cluster.run_until(secs(3), both_left), "seed {seed}");
+
         assert!(cluster.run_until(secs(5), is_seated), "seed {seed}");
         assert_eq!(current_group(&cluster), group, "seed {seed}");
     }
@@ -549,18 +586,21 @@ fn quorum_remains_when_several_voters_leave() {
         let mut cluster = open(seed, 5);
         let group = current_group(&cluster);
         let leavers: Vec<_> = cluster.voters()[..3].to_vec();
+
         for &node in &leavers {
             cluster.with(node, |cx| cx.leave());
         }
         cluster.run_for(secs(3));
         let left_count = leavers.iter().filter(|&&node| !cluster.is_running(node)).count();
         assert_eq!(left_count, 2, "seed {seed}: the third node is needed");
+
         cluster.join_all(2, voter(5));
         cluster.run_for(secs(3));
         assert!(
             leavers.iter().all(|&node| !cluster.is_running(node)),
             "seed {seed}"
         );
+
         assert!(cluster.run_until(secs(5), is_seated), "seed {seed}");
         assert_eq!(current_group(&cluster), group);
     }
@@ -585,12 +625,14 @@ fn voters_do_not_wait_when_all_leave() {
 fn too_many_voters_bootstrap_no_group() {
     let mut cluster = start(2, 4, voter(3));
     cluster.run_for(secs(30));
+
     for node in cluster.voters() {
         let refusal = BootstrapRefusal::TooManyVoters { seen: 4, allowed: 3 };
         assert_eq!(
             status(&cluster, node).problem,
             Some(ConsensusProblem::Refused(refusal))
         );
+
         let expected = Event::Cluster(ClusterEvent::BootstrapRefused { reason: refusal });
         let times = cluster
             .events(node)
@@ -599,6 +641,7 @@ fn too_many_voters_bootstrap_no_group() {
         assert_eq!(times.count(), 1, "the event is reported once");
         assert_eq!(cluster.replica(node).group(), None);
     }
+
     let surplus = cluster.voters()[0];
     leave(&mut cluster, surplus);
     assert!(cluster.run_until(GRACE + secs(5), is_open));
@@ -671,6 +714,7 @@ fn two_groups_become_one_when_they_meet() {
         let left = cluster.voters();
         let first = cluster.next_addr().to_string();
         let right = [(); 3].map(|()| cluster.start(voter(3).seed(&first)));
+
         cluster.partition(&left, &right);
         let [ours, theirs] = [&left[..], &right].map(|side| {
             assert!(cluster.run_until(GRACE + secs(10), |cluster| are_open(cluster, side)));
@@ -678,9 +722,11 @@ fn two_groups_become_one_when_they_meet() {
             (group, lock(&mut cluster, side[2]).expect("the lock is granted"))
         });
         assert_ne!(ours.0, theirs.0);
+
         cluster.heal();
         // One node has to know both sides.
         cluster.join(voter(3).seed(&first).role(Role::Observer));
+
         let is_reported = |cluster: &Stage| {
             let has_reported = |&node: &NodeIndex| cluster.node_of(node).stats().conflicts > 0;
             // The last voter of the group that yields may lose its leader before it hears of the other group.
@@ -694,6 +740,7 @@ fn two_groups_become_one_when_they_meet() {
             cluster.run_until(secs(60), has_leader),
             "seed {seed}: one group yields"
         );
+
         let reasons = |node: NodeIndex| {
             let events = cluster.events(node).iter();
             let mut reasons = events.filter_map(|(_, event)| match event {
@@ -713,6 +760,7 @@ fn two_groups_become_one_when_they_meet() {
             .filter(|&&it| it == (Some(AbandonReason::Superseded), None))
             .count();
         assert!(conflict >= 2 && conflict + alone == 3, "seed {seed}: {yielded:?}");
+
         assert!(cluster.run_until(secs(1), is_open), "seed {seed}");
         let group = Some(current_group(&cluster));
         let survivor = if group == ours.0 { ours } else { theirs };
@@ -734,6 +782,7 @@ fn blackout_with_correct_clocks_gives_one_group() {
                 .all(|(node, _)| sim.node_of(node).replica().leader().is_some())
     };
     assert!(sim.run_until(secs(10), has_leader));
+
     sim.inject(
         FaultKind::Blackout {
             wall_back: Duration::ZERO,
@@ -741,6 +790,7 @@ fn blackout_with_correct_clocks_gives_one_group() {
         secs(1),
     );
     sim.run_for(secs(1));
+
     assert!(sim.run_until(secs(10), has_leader));
     let groups: Vec<_> = sim
         .apps()

@@ -37,9 +37,11 @@ impl Service {
             .seed(1)
             .config(|_, config| config.locks(Locks::cluster_size(3)))
             .build();
+
         let log = Rc::new(RefCell::new(Log::default()));
         for host in 0..3 {
-            let (log, takes_part) = (log.clone(), hosts.contains(&host));
+            let log = log.clone();
+            let takes_part = hosts.contains(&host);
             sim.node(move |cluster, env| {
                 let log = log.clone();
                 async move {
@@ -51,6 +53,7 @@ impl Service {
                             result
                         }
                     };
+
                     let run = async {
                         if takes_part {
                             job(&cluster).run(work).await.unwrap();
@@ -60,6 +63,7 @@ impl Service {
                 }
             });
         }
+
         sim.run_for(secs(50));
         Self { sim, log }
     }

@@ -25,7 +25,9 @@ fn start(seed: u64, hints: bool) -> Stage {
 
 /// Delays each datagram, and runs until the coordinator has announced the new round trip.
 fn add_delay(sim: &mut Stage, delay: Duration) {
-    let (from, to, delay) = (HostSet::ALL, HostSet::ALL, Delay::Constant(delay));
+    let from = HostSet::ALL;
+    let to = HostSet::ALL;
+    let delay = Delay::Constant(delay);
     sim.inject(FaultKind::Delay { from, to, delay }, secs(60));
     sim.run_for(secs(2));
 }
@@ -41,7 +43,8 @@ fn failover_takes_one_election_when_voters_are_distant() {
         let mut sim = start(seed, true);
         add_delay(&mut sim, delay);
         let leader = sim.leader().unwrap();
-        let (term, client) = (sim.replica(leader).term(), others(&sim, leader)[0]);
+        let term = sim.replica(leader).term();
+        let client = others(&sim, leader)[0];
         sim.crash(leader);
         let id = sim.request_lock(client, LockRequest::new("next").wait(secs(9)));
         // Four round trips of probes, two of the election, two of the grant, and the hints.
@@ -56,7 +59,8 @@ fn coordinator_stays_when_all_seats_get_forged_hints() {
         let mut sim = start(seed, false);
         add_delay(&mut sim, delay);
         let leader = sim.leader().unwrap();
-        let (term, addr) = (sim.replica(leader).term(), sim.addr(leader));
+        let term = sim.replica(leader).term();
+        let addr = sim.addr(leader);
         for _ in 0..1_000 {
             for node in others(&sim, leader) {
                 sim.fail_send(node, addr, TransmitError::Undelivered);
@@ -76,11 +80,9 @@ fn silent_coordinator_stays_when_only_one_seat_gets_a_hint() {
     for seed in SEEDS {
         let mut sim = start(seed, false);
         let leader = sim.leader().unwrap();
-        let (term, addr, node) = (
-            sim.replica(leader).term(),
-            sim.addr(leader),
-            others(&sim, leader)[0],
-        );
+        let term = sim.replica(leader).term();
+        let addr = sim.addr(leader);
+        let node = others(&sim, leader)[0];
         sim.cut(node, leader);
         sim.fail_send(node, addr, TransmitError::Undelivered);
         sim.run_for(secs(2));

@@ -47,8 +47,10 @@ fn test(has_fence: bool, seeds: std::ops::Range<u64>) -> Result<Summary, Box<Fai
         .seeds(seeds)
         .calm(secs(1))
         .require_determinism(false);
+
     let test = simulation.run(move |cluster, env| async move {
-        let (counters, env) = (cluster.byte_topic("counters").entities().shards(4), &env);
+        let counters = cluster.byte_topic("counters").entities().shards(4);
+        let env = &env;
         let owner = counters.clone().run(|key, mut inbox| async move {
             let (version, mut count) = load(env, &key);
             while let Some((_, reply)) = inbox.next().await {
@@ -58,6 +60,7 @@ fn test(has_fence: bool, seeds: std::ops::Range<u64>) -> Result<Summary, Box<Fai
             }
             Ok(())
         });
+
         let load = async {
             loop {
                 let _ = counters
@@ -68,6 +71,7 @@ fn test(has_fence: bool, seeds: std::ops::Range<u64>) -> Result<Summary, Box<Fai
         };
         futures_lite::future::or(owner, load).await
     });
+
     test.try_finally(|_| ())
 }
 

@@ -47,7 +47,8 @@ impl Cluster {
     /// Starts five voters, and observers up to `count` members.
     fn start(count: usize) -> Self {
         let mut sim = Sim::builder().seed(2).checkers(false).build_with(|_| Idle);
-        let (mut nodes, mut voters) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut voters = Vec::new();
         for number in 0..count {
             if number < VOTERS {
                 voters.push(sim.next_addr());
@@ -92,7 +93,8 @@ impl Cluster {
 
     /// Measures the idle load. Then one more observer joins and crashes.
     fn measure(mut self) -> Measurement {
-        let (members, before) = (self.nodes.len(), self.traffic());
+        let members = self.nodes.len();
+        let before = self.traffic();
         self.sim.run_for(PERIOD);
         let after = self.traffic();
         let load = [0, 1].map(|unit| {

@@ -54,6 +54,7 @@ fn last_step(seed: u64, holder: usize, reason: LostReason) -> (Instant, Instant)
         let nodes = start_three(&env).await;
         let guard = nodes[holder].lock("k").acquire().await.unwrap();
         let token = guard.token();
+
         let next = async {
             drop(nodes[2].lock("k").acquire().await.unwrap());
             env.now()
@@ -65,6 +66,7 @@ fn last_step(seed: u64, holder: usize, reason: LostReason) -> (Instant, Instant)
                 _ => nodes[holder].shutdown().await,
             }
         };
+
         zip(zip(finish(&env, guard, reason), next), end).await.0
     })
 }
@@ -90,16 +92,20 @@ fn lost_release(seed: u64) -> Duration {
         let env = Env::current();
         let nodes = start_three_with(&env, named).await;
         let leader = nodes[0].local_addr();
+
         let cut = Arc::new(AtomicBool::new(false));
         let is_cut = Arc::clone(&cut);
         let filter = PacketFilter::new(move |to, _| to != leader || !is_cut.load(Relaxed));
+
         let observer = || named(3).role(Role::Observer).seed(leader.to_string());
         let leaver = env.start_filtered(observer(), filter).await.unwrap();
         leaver.ready().await.unwrap();
         let guard = leaver.lock("k").acquire().await.unwrap();
+
         let began = env.now();
         cut.store(true, Relaxed);
         drop(guard);
+
         let restart = async {
             leaver.shutdown().await;
             env.start(observer().bind(leaver.local_addr().to_string()))
@@ -114,6 +120,7 @@ fn lost_release(seed: u64) -> Duration {
             drop(nodes[2].lock("k").acquire().await.unwrap());
             env.now() - began
         };
+
         zip(zip(restart, heal), next).await.1
     })
 }
@@ -131,12 +138,14 @@ fn observer_leaves_when_its_long_lease_ends() {
         let env = Env::current();
         let replica = |number| named(number).max_ttl(long);
         let nodes = start_three_with(&env, replica).await;
+
         let seed = nodes[0].local_addr().to_string();
         let observer = env
             .start(replica(3).role(Role::Observer).seed(seed))
             .await
             .unwrap();
         observer.ready().await.unwrap();
+
         let guard = observer.lock("k").ttl(long).acquire().await.unwrap();
         let finish = async {
             env.sleep(long / 2).await;
@@ -148,6 +157,7 @@ fn observer_leaves_when_its_long_lease_ends() {
             drop(nodes[2].lock("k").acquire().await.unwrap());
             env.now()
         };
+
         let ((end, next), ()) = zip(zip(finish, next), observer.shutdown()).await;
         let delay = next.saturating_since(end);
         assert!(next >= end && delay < Duration::from_millis(200), "{delay:?}");
@@ -159,12 +169,14 @@ fn leaving_voter_votes_until_holders_stop() {
     block_on(0, async {
         let env = Env::current();
         let nodes = start_three(&env).await;
+
         // This lock has no queue, so its first lease has the whole length.
         let guard = nodes[1].lock("free").acquire().await.unwrap();
         let work = async {
             env.sleep(Duration::from_secs(10)).await;
             drop(guard);
         };
+
         let replace = async {
             env.sleep(Duration::from_secs(3)).await;
             env.crash(nodes[2].id());
@@ -177,6 +189,7 @@ fn leaving_voter_votes_until_holders_stop() {
             drop(next.lock("other").acquire().await.unwrap());
             env.now() - crashed
         };
+
         let ((gap, ()), ()) = zip(zip(replace, work), nodes[1].shutdown()).await;
         assert!(gap < Duration::from_secs(2), "{gap:?}");
     });
@@ -295,8 +308,10 @@ async fn nightly(cluster: Cluster, env: Env, database: Rc<Database>, sends_token
         if sends_token && !database.accepts(token) {
             return;
         }
+
         let night = database.nights.borrow().last().map_or(1, |last| last + 1);
         env.sleep(Duration::from_secs(8)).await;
+
         database.writer.set(env.host());
         let network = env.clone();
         // The request arrives even if this work is cancelled.
@@ -308,6 +323,7 @@ async fn nightly(cluster: Cluster, env: Env, database: Rc<Database>, sends_token
         })
         .await;
     };
+
     let _lost = cluster.lock("job").ttl(Duration::from_secs(5)).run(work).await;
     std::future::pending::<()>().await;
 }

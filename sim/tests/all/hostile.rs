@@ -27,7 +27,8 @@ fn term(stage: &Stage) -> u64 {
 
 /// Sends a consensus frame from one member to another. `rest` follows the group and both replicas.
 fn send(stage: &mut Stage, from: NodeIndex, to: NodeIndex, kind: u8, rest: &[&[u8]]) {
-    let (sender, receiver) = (stage.replica(from).id(), stage.replica(to).id());
+    let sender = stage.replica(from).id();
+    let receiver = stage.replica(to).id();
     let group = stage.replica(to).group();
     let GroupId { creator, attempt } = group.expect("the receiver has a group");
     let mut body = creator.node.to_bytes().to_vec();
@@ -45,7 +46,8 @@ fn send(stage: &mut Stage, from: NodeIndex, to: NodeIndex, kind: u8, rest: &[&[u
 
 /// Returns the time until every member was granted a lock that it requests now.
 fn time_to_lock(stage: &mut Stage) -> Duration {
-    let (since, limit) = (stage.now(), Duration::from_secs(120));
+    let since = stage.now();
+    let limit = Duration::from_secs(120);
     for member in stage.voters() {
         let id = stage.request_lock(member, LockRequest::new("any").wait(limit));
         let grant = stage.await_grant(member, id.unwrap(), limit).unwrap();
@@ -58,7 +60,8 @@ fn time_to_lock(stage: &mut Stage) -> Duration {
 fn leader_stays_when_vote_has_absurd_term() {
     for size in [0, 3] {
         let mut cluster = start(size);
-        let (leader, [follower, _]) = (cluster.leader().unwrap(), cluster.followers().unwrap());
+        let leader = cluster.leader().unwrap();
+        let [follower, _] = cluster.followers().unwrap();
         let before = term(&cluster);
         for term in [before + 2 * BLOCK, (1 << 62) - 1] {
             send(&mut cluster, follower, leader, VOTE, &[&term.to_be_bytes(), &[0]]);
@@ -72,18 +75,23 @@ fn leader_stays_when_vote_has_absurd_term() {
 fn new_voter_joins_after_terms_were_raised() {
     let mut cluster = start(3);
     for _ in 0..3 {
-        let (leader, [follower, _]) = (cluster.leader().unwrap(), cluster.followers().unwrap());
+        let leader = cluster.leader().unwrap();
+        let [follower, _] = cluster.followers().unwrap();
+
         let raised = term(&cluster) + BLOCK;
         let vote: [&[u8]; 2] = [&raised.to_be_bytes(), &[0]];
         send(&mut cluster, follower, leader, VOTE, &vote);
+
         cluster.run_for(Duration::from_secs(5));
         assert!(term(&cluster) > raised);
     }
+
     let [crashed, _] = cluster.followers().unwrap();
     cluster.crash(crashed);
     let new = cluster.join(voter(3));
     cluster.run_for(Duration::from_secs(10));
     assert!(cluster.replica(new).is_seated());
+
     // The group now needs the vote of the new member.
     let leader = cluster.leader().unwrap();
     cluster.crash(leader);
@@ -94,9 +102,12 @@ fn new_voter_joins_after_terms_were_raised() {
 fn next_group_grants_locks_after_absurd_token() {
     for size in [0, 3] {
         let mut cluster = start(size);
-        let (sender, [survivor, _]) = (cluster.leader().unwrap(), cluster.followers().unwrap());
+        let sender = cluster.leader().unwrap();
+        let [survivor, _] = cluster.followers().unwrap();
         for token in [(1_u64 << 63) - (1 << 48), u64::MAX] {
-            let (request, sent_at, lease) = (7_u64.to_be_bytes(), [0; 8], 2_000_u32.to_be_bytes());
+            let request = 7_u64.to_be_bytes();
+            let sent_at = [0; 8];
+            let lease = 2_000_u32.to_be_bytes();
             let reply: [&[u8]; 5] = [&[GRANTED], &request, &token.to_be_bytes(), &sent_at, &lease];
             send(&mut cluster, sender, survivor, LOCK_REPLY, &reply);
         }

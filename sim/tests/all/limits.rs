@@ -130,7 +130,8 @@ fn one_node_holds_the_most_locks() {
     narrow_network().block_on(async {
         let config = config().max_locks(MOST as u32).max_lock_bytes(8 << 20);
         let mut group = Group::start(config, 2).await;
-        let (holder, other) = (group.users[0].clone(), group.users[1].clone());
+        let holder = group.users[0].clone();
+        let other = group.users[1].clone();
         let guards = group
             .hold(MOST, |number| holder.lock(format!("orders/{number}")))
             .await;
@@ -172,12 +173,15 @@ fn table_holds_the_most_bytes() {
     const BYTES: usize = 8 << 20;
     narrow_network().block_on(async {
         let mut group = Group::start(config().max_lock_bytes(BYTES as u32), 1).await;
-        let (holder, most) = (group.users[0].clone(), BYTES / 831);
+        let holder = group.users[0].clone();
+        let most = BYTES / 831;
         let guards = group.hold(most, |number| largest_request(&holder, number)).await;
+
         assert_eq!(
             largest_request(&holder, most).await.err(),
             Some(LockError::TableFull)
         );
+
         let too_long = [
             holder.lock("k".repeat(256)),
             holder.lock("k").metadata("m", "x".repeat(508)),
@@ -185,6 +189,7 @@ fn table_holds_the_most_bytes() {
         for request in too_long {
             assert!(matches!(request.await, Err(LockError::Invalid(_))));
         }
+
         group.endure().await;
         assert_eq!(count_lost(&guards), 0);
     });
@@ -196,8 +201,10 @@ fn lock_has_the_most_waiters_and_node_the_most_requests() {
     const OF_NODE: usize = OPEN / 2;
     narrow_network().block_on(async {
         let mut group = Group::start(config().max_waiters(MOST as u32), MOST / OF_NODE + 1).await;
-        let (env, holder) = (group.env.clone(), group.users.pop().expect("a user"));
+        let env = group.env.clone();
+        let holder = group.users.pop().expect("a user");
         let guard = holder.lock("k").await.expect("a free lock");
+
         let wait = |node: &Cluster| -> Task<Result<u64, LockError>> {
             let request = node.lock("k");
             env.spawn(async move { Ok(request.await?.token()) })
@@ -205,6 +212,7 @@ fn lock_has_the_most_waiters_and_node_the_most_requests() {
         let nodes = group.users.iter().flat_map(|node| [node; OF_NODE]);
         let waiters: Vec<_> = nodes.map(wait).collect();
         env.sleep(TTL).await;
+
         assert_eq!(wait(&holder).await, Err(LockError::TooManyWaiters(MOST as u32)));
         assert_eq!(wait(&group.users[0]).await, Err(LockError::TooManyWaiters(512)));
 
@@ -213,11 +221,13 @@ fn lock_has_the_most_waiters_and_node_the_most_requests() {
             info.waiters.iter().map(|row| row.owner).collect()
         };
         let before = queue().await;
+
         group.endure().await;
         assert!(
             before.len() == MOST && queue().await == before,
             "places were lost"
         );
+
         assert_eq!(guard.release().await, Ok(()));
         for waiter in waiters {
             waiter.await.expect("a grant");
@@ -229,8 +239,10 @@ fn lock_has_the_most_waiters_and_node_the_most_requests() {
 fn node_has_the_most_watches_and_lists() {
     narrow_network().block_on(async {
         let mut group = Group::start(config(), 2).await;
-        let (holder, watcher) = (group.users[0].clone(), group.users[1].clone());
+        let holder = group.users[0].clone();
+        let watcher = group.users[1].clone();
         let guards = group.hold(OPEN, |number| largest_request(&holder, number)).await;
+
         let watch = |number| {
             let watcher = watcher.clone();
             async move {
@@ -239,6 +251,7 @@ fn node_has_the_most_watches_and_lists() {
                 Ok(watch)
             }
         };
+
         let watches: Result<Vec<_>, LockError> = group.each(OPEN, watch).await.into_iter().collect();
         assert_eq!(watch(OPEN).await.err(), Some(LockError::TooManyRequests));
         group.endure().await;
@@ -262,11 +275,13 @@ fn node_has_the_most_watches_and_lists() {
 
         assert_eq!(count_lost(&guards), 0);
         drop(guards);
+
         let reports = watches.expect("room").into_iter().map(|mut watch| {
             let is_freed = async move { while !watch.next().await.expect("the node runs").is_free() {} };
             group.env.spawn(is_freed)
         });
         let reports: Vec<_> = reports.collect();
+
         let all_report = async {
             for report in reports {
                 report.await;
@@ -285,14 +300,18 @@ fn cluster_remembers_the_most_jobs() {
     const MOST: usize = (1 << 20) / (32 + 64);
     simulation().block_on(async {
         let mut group = Group::start(config(), 2).await;
+
         let once = |node: &Cluster, number: usize| {
             let due = UNIX_EPOCH + secs(1 + number as u64);
             node.job(format!("{number:032}"))
                 .once(due, async |_| Ok::<_, ()>(()))
         };
-        let (first, second) = (group.users[0].clone(), group.users[1].clone());
+
+        let first = group.users[0].clone();
+        let second = group.users[1].clone();
         let done = group.each(MOST, |number| once(&first, number)).await;
         assert_eq!(done.into_iter().find(|done| *done != Ok(Some(()))), None);
+
         group.endure().await;
         let skipped = group.each(MOST, |number| once(&second, number)).await;
         assert_eq!(skipped.into_iter().find(|skipped| *skipped != Ok(None)), None);
@@ -309,6 +328,7 @@ fn replicas_run_the_most_shards() {
     simulation().block_on(async {
         let mut group = Group::start(config(), 3).await;
         let starts = Rc::new(Cell::new(0));
+
         for node in &group.users {
             let starts = Rc::clone(&starts);
             group.env.spawn(node.shards("s", MOST).run(move |_, _| {
@@ -316,14 +336,17 @@ fn replicas_run_the_most_shards() {
                 pending()
             }));
         }
+
         let further = group.users[0].shards("t", MOST + 1).run(|_, _| pending()).await;
         assert!(matches!(
             further,
             Err(WorkError::NotAcquired(LockError::Invalid(_)))
         ));
+
         group.env.sleep(2 * TTL).await;
         let settled = starts.get();
         group.endure().await;
+
         let sets = group.users[0].list_shards().await.expect("a list");
         assert!(
             sets["s"].running.values().all(|&running| running >= MOST / 3),
@@ -339,21 +362,25 @@ fn largest_messages_cost_no_lock() {
     narrow_network().block_on(async {
         let config = config().max_message_size(MOST);
         let group = Group::start(config.tune(|tuning| tuning.window_bytes(MOST)), 1).await;
-        let (env, user, coordinator) = (&group.env, &group.users[0], group.coordinator().await);
+        let env = &group.env;
+        let user = &group.users[0];
+        let coordinator = group.coordinator().await;
+
         for voter in &group.voters {
             env.spawn(voter.byte_topic("t").serve(async |bytes, _| Ok(bytes)));
         }
+
         let guard = user.lock("k").await.expect("a free lock");
         // The envelope has 7 bytes and the name of the topic.
-        let (topic, largest) = (
-            user.byte_topic("t").timeout(secs(60)),
-            Bytes::from(vec![7; MOST - 8]),
-        );
+        let topic = user.byte_topic("t").timeout(secs(60));
+        let largest = Bytes::from(vec![7; MOST - 8]);
+
         let end = env.now() + 2 * TTL;
         while env.now() < end {
             let reply = topic.request(coordinator, &largest).await;
             assert_eq!(reply.map(|reply| reply == largest), Ok(true));
         }
+
         let further = topic.request(coordinator, &vec![7; MOST - 7].into()).await;
         assert!(matches!(further, Err(MessageError::Invalid(_))) && guard.is_held());
     });

@@ -8,7 +8,8 @@ use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
 fn two_voters(seed: u64) -> (Stage, NodeIndex, NodeIndex) {
     let (mut sim, _) = Stage::with_members(seed, 3, config().locks(Locks::cluster_size(3)));
     sim.run_for(ms(35_000));
-    let (leader, [follower, third]) = (sim.leader().unwrap(), sim.followers().unwrap());
+    let leader = sim.leader().unwrap();
+    let [follower, third] = sim.followers().unwrap();
     sim.crash(third);
     sim.run_for(ms(10_000));
     (sim, leader, follower)

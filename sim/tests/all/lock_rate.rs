@@ -32,9 +32,10 @@ struct User {
 impl User {
     fn request_lock(&mut self, cx: &mut Cx<'_>) {
         self.requested += 1;
-        let key = match self.one_key && self.held == LOCKS_HELD {
-            true => "shared".into(),
-            false => format!("{:x}/{}", cx.id().short(), self.requested),
+        let key = if self.one_key && self.held == LOCKS_HELD {
+            "shared".into()
+        } else {
+            format!("{:x}/{}", cx.id().short(), self.requested)
         };
         // The first requests are sent before there is a group.
         let request = LockRequest::new(key).wait(ACQUIRE_TIMEOUT);
@@ -75,9 +76,11 @@ fn rate(loss: u16, jitter_us: u64, work: Work) -> f64 {
             waiting: if host.0 < 2 { WAITING } else { 0 },
             ..User::default()
         });
+
     let seed_addr = sim.next_addr().to_string();
     let [.., third] =
         [(); 3].map(|()| sim.start(config().locks(Locks::cluster_size(3)).seed(seed_addr.clone())));
+
     let held = |sim: &Sim<User>| sim.apps().map(|(_, user)| user.held).sum::<usize>();
     let all_held = sim.run_until(ACQUIRE_TIMEOUT, |sim| held(sim) == 2 * LOCKS_HELD);
     assert!(
@@ -86,11 +89,13 @@ fn rate(loss: u16, jitter_us: u64, work: Work) -> f64 {
         held(&sim)
     );
     let released = |sim: &Sim<User>| sim.apps().map(|(_, user)| user.released).sum::<u64>();
+
     if work == Work::TwoVoters {
         // The third voter may be the leader.
         sim.crash(third);
         sim.run_for(secs(2));
     }
+
     let before = released(&sim);
     sim.run_for(secs(1));
     (released(&sim) - before) as f64

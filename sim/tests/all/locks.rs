@@ -30,6 +30,7 @@ fn waiters_are_granted_lock_in_turn() {
     };
     let mut sim = Stage::build(Sim::builder().schedule(schedule), |_| ShortHolder::default());
     sim.run_for(Duration::from_secs(40));
+
     let request = LockRequest::new("a")
         .wait(Duration::from_secs(5))
         .ttl(Duration::from_secs(1));
@@ -38,6 +39,7 @@ fn waiters_are_granted_lock_in_turn() {
         sim.with(node, |cx| cx.lock(request.clone())).unwrap();
     }
     sim.run_for(Duration::from_millis(50));
+
     let mut tokens = Vec::new();
     for &node in &nodes {
         match sim.lock_events(node) {
@@ -53,6 +55,7 @@ fn waiters_are_granted_lock_in_turn() {
     }
     tokens.sort_unstable();
     assert!(tokens.is_sorted_by_key(|&(_, token)| token), "{tokens:?}");
+
     // Followers learn of the last commit with the next heartbeat.
     sim.run_for(Duration::from_millis(250));
     for &node in &nodes {
@@ -109,14 +112,17 @@ fn client_reaches_leader_through_other_members() {
         if client == leader {
             continue;
         }
+
         sim.cut(client, leader);
         sim.run_for(Duration::from_secs(1));
+
         let request = LockRequest::new("a")
             .wait(Duration::from_secs(5))
             .ttl(Duration::from_secs(2));
         let requested_at = sim.now();
         let id = sim.with(client, |cx| cx.lock(request.clone())).unwrap();
         sim.run_for(Duration::from_secs(30));
+
         let grant = sim.grant(client, id).expect("another node relays the request");
         assert!(grant.at - requested_at < Duration::from_secs(2));
         let events = sim.lock_events(client).iter().map(|(_, event)| event);
@@ -126,9 +132,11 @@ fn client_reaches_leader_through_other_members() {
         assert!(renewed.count() > 10);
         let is_risky = |event: &LockEvent| matches!(event, LockEvent::AtRisk { .. } | LockEvent::Lost { .. });
         assert!(!events.into_iter().any(is_risky));
+
         sim.with(client, |cx| cx.unlock(id)).unwrap();
         sim.run_for(Duration::from_secs(1));
         assert_eq!(sim.table(leader).locks().len(), 0);
+
         sim.heal();
         sim.run_for(Duration::from_secs(10));
         sim.finish();
@@ -147,6 +155,7 @@ fn unreachable_learner_loses_lock_within_seconds() {
     };
     let mut sim = Stage::from(Sim::builder().schedule(schedule));
     sim.run_for(Duration::from_secs(40));
+
     let seated = |node: &NodeIndex| sim.replica(*node).is_seated();
     let (voters, learners): (Vec<_>, Vec<_>) = (0..4).map(NodeIndex).partition(seated);
     let request = LockRequest::new("a")
@@ -157,12 +166,14 @@ fn unreachable_learner_loses_lock_within_seconds() {
         sim.run_for(Duration::from_millis(100));
         id
     });
+
     for &voter in &voters {
         sim.cut_one_way(voter, learners[0]);
     }
     sim.with(voters[0], |cx| cx.unlock(ids[0])).unwrap();
     let released_at = sim.now();
     sim.run_for(Duration::from_secs(60));
+
     assert_eq!(sim.violations(), []);
     let next = sim
         .grant(voters[1], ids[2])
@@ -187,10 +198,12 @@ fn departure_before_leader_crash(known_for: Duration) {
     let others = Vec::from_iter(sim.voters().into_iter().filter(|&node| node != leader));
     let others = <[NodeIndex; 4]>::try_from(others).unwrap();
     let holder = observers(&sim)[0];
+
     let request = LockRequest::new("a")
         .wait(Duration::from_secs(60))
         .ttl(Duration::from_secs(30));
     let held = sim.with(holder, |cx| cx.lock(request.clone())).unwrap();
+
     // With queued requests, the other voters also learn of the holder.
     let long = known_for > Duration::from_secs(1);
     let queue = |sim: &mut Stage| others.map(|node| (node, sim.request_lock(node, request.clone()).unwrap()));
@@ -199,10 +212,12 @@ fn departure_before_leader_crash(known_for: Duration) {
         sim.run_for(Duration::from_millis(100));
         waiting = Some(queue(&mut sim));
     }
+
     sim.run_for(known_for);
     assert!(sim.grant(holder, held).is_some());
     let knows = |&node: &NodeIndex| sim.table(node).locks().len() > 0;
     assert_eq!(others.iter().all(knows), long);
+
     sim.partition(&[leader], &others);
     let left_at = sim.now();
     sim.with(holder, |cx| {
@@ -212,12 +227,14 @@ fn departure_before_leader_crash(known_for: Duration) {
     .unwrap();
     sim.run_for(Duration::from_millis(200));
     sim.crash(leader);
+
     let waiting = waiting.unwrap_or_else(|| queue(&mut sim));
     sim.run_for(Duration::from_secs(60));
     let granted = waiting.iter().filter_map(|&(node, id)| sim.grant(node, id));
     let first = granted.map(|grant| grant.at - left_at).min();
     let first = first.expect("a waiter has the lock");
     assert!(first < Duration::from_secs(10), "free after {first:?}");
+
     sim.finish();
     assert_eq!(sim.violations(), []);
 }
@@ -228,7 +245,9 @@ fn watch_continues_under_next_leader() {
     let mut sim = start_cluster();
     let leader = sim.leader().unwrap();
     let others: Vec<_> = (0..4).map(NodeIndex).filter(|&node| node != leader).collect();
-    let (watcher, holder) = (others[0], others[1]);
+    let watcher = others[0];
+    let holder = others[1];
+
     let watch = sim.with(watcher, |cx| cx.node_mut(|node, now| node.watch_lock(now, "a")));
     let id = watch.expect("the lock may be watched");
     let changes = |sim: &Stage| {
@@ -236,14 +255,17 @@ fn watch_continues_under_next_leader() {
         assert!(events.clone().all(|event| *event == LockEvent::Changed { id }));
         events.count()
     };
+
     sim.run_for(Duration::from_millis(100));
     assert_eq!(changes(&sim), 1, "the initial state");
+
     let request = LockRequest::new("a")
         .wait(Duration::from_secs(9))
         .ttl(Duration::from_secs(2));
     let lock = sim.with(holder, |cx| cx.lock(request.clone())).unwrap();
     sim.run_for(Duration::from_millis(100));
     assert_eq!(changes(&sim), 2, "granted");
+
     sim.crash(leader);
     sim.run_for(Duration::from_secs(4));
     assert_eq!(
@@ -251,9 +273,11 @@ fn watch_continues_under_next_leader() {
         3,
         "a new leader cannot know what the watcher has missed"
     );
+
     sim.with(holder, |cx| cx.unlock(lock)).unwrap();
     sim.run_for(Duration::from_millis(100));
     assert_eq!(changes(&sim), 4, "free");
+
     sim.with(watcher, |cx| cx.node_mut(|node, now| node.unlock(now, id)))
         .unwrap();
     sim.with(holder, |cx| cx.lock(request)).unwrap();
@@ -276,13 +300,17 @@ fn forged_reply(
         body.extend(sim.id(leader).to_bytes());
         body.push(0x4f);
     }
+
     body.extend(group.creator.node.to_bytes());
     body.extend(group.creator.generation.to_be_bytes());
     body.extend(group.attempt.to_be_bytes());
     for raft_id in [leader, client].map(|node| sim.replica(node).id()) {
         body.extend(raft_id.generation.to_be_bytes());
     }
-    let (request, token, lease) = (1_u64, 1_u64 << 50, 1000_u32);
+
+    let request = 1_u64;
+    let token = 1_u64 << 50;
+    let lease = 1000_u32;
     body.push(1);
     body.extend(
         [request, token, sent_at.as_nanos()]
@@ -290,6 +318,7 @@ fn forged_reply(
             .concat(),
     );
     body.extend(lease.to_be_bytes());
+
     let mut frame = vec![if relayed { 0x51 } else { 0x4f }];
     frame.extend((body.len() as u16).to_be_bytes());
     frame.extend(body);
@@ -301,20 +330,27 @@ fn forged_reply(
 fn lock_replies_from_observers_are_ignored() {
     for (relayed, observed) in [(false, true), (true, true), (false, false), (true, false)] {
         let mut sim = start_cluster();
-        let (leader, [client, other]) = (sim.leader().unwrap(), sim.followers().unwrap());
+        let leader = sim.leader().unwrap();
+        let [client, other] = sim.followers().unwrap();
         let observer = observers(&sim)[0];
+
         let request = LockRequest::new("a").wait(Duration::from_secs(60));
         sim.with(other, |cx| cx.lock(request.clone())).unwrap();
         sim.run_for(Duration::from_millis(100));
         sim.with(client, |cx| cx.lock(request)).unwrap();
         sim.run_for(Duration::from_millis(100));
+
         let now = sim.with(client, |cx| cx.node_mut(|_, now| now));
         let frames = forged_reply(&sim, leader, client, now, relayed);
-        let sender = sim.id(match (observed, relayed) {
-            (true, _) => observer,
-            (false, true) => other,
-            (false, false) => leader,
-        });
+        let sender = if observed {
+            observer
+        } else if relayed {
+            other
+        } else {
+            leader
+        };
+        let sender = sim.id(sender);
+
         let granted = sim.with(client, |cx| {
             cx.node_mut(|node, now| {
                 node.handle_frames(now, sender, &frames);
@@ -323,6 +359,7 @@ fn lock_replies_from_observers_are_ignored() {
                 events.any(|event| matches!(event, Event::Lock(LockEvent::Granted { .. })))
             })
         });
+
         // The same frame counts if a voter sends it. So the frame itself is valid.
         assert_eq!(granted, !observed, "relayed {relayed}");
     }
@@ -332,15 +369,20 @@ fn lock_replies_from_observers_are_ignored() {
 #[test]
 fn refusal_has_holder_and_remaining_time() {
     let mut sim = start_cluster();
-    let (holder, other, third) = (NodeIndex(0), NodeIndex(1), NodeIndex(2));
+    let holder = NodeIndex(0);
+    let other = NodeIndex(1);
+    let third = NodeIndex(2);
     let ttl = Duration::from_secs(2);
     let request = LockRequest::new("a").ttl(ttl);
+
     let held = sim.acquire(holder, request.clone()).unwrap();
     sim.with(third, |cx| cx.lock(request.clone().wait(Duration::from_secs(60))))
         .unwrap();
     sim.run_for(Duration::from_millis(100));
+
     let id = sim.with(other, |cx| cx.lock(request)).unwrap();
     sim.run_for(Duration::from_millis(100));
+
     let refused = sim.failure(other, id);
     let Some(LockError::Held {
         token,
@@ -364,13 +406,16 @@ fn refusal_has_holder_and_remaining_time() {
 #[test]
 fn lock_counters_are_consistent() {
     let mut sim = start_cluster();
-    let (holder, waiter) = (sim.voters()[0], sim.voters()[1]);
+    let holder = sim.voters()[0];
+    let waiter = sim.voters()[1];
     let counts = |sim: &Stage, node: NodeIndex| {
         let now = sim.world().clock(sim.world().process(node).host);
         sim.node_of(node).status(now).consensus.locks
     };
+
     let none = counts(&sim, holder);
     assert_eq!((none.locks, none.held, none.waiting, none.bytes), (0, 0, 0, 0));
+
     let request = LockRequest::new("a").metadata("who", "me");
     let held = sim.with(holder, |cx| cx.lock(request.clone())).unwrap();
     let other = sim.with(holder, |cx| cx.lock(LockRequest::new("bcd"))).unwrap();
@@ -379,6 +424,7 @@ fn lock_counters_are_consistent() {
     sim.with(waiter, |cx| cx.lock(request.wait(wait))).unwrap();
     // Followers learn of it with the next heartbeat.
     sim.run_for(Duration::from_secs(1));
+
     for node in [holder, waiter] {
         let counts = counts(&sim, node);
         assert_eq!((counts.locks, counts.held, counts.waiting), (2, 2, 1));
@@ -392,13 +438,16 @@ fn lock_counters_are_consistent() {
         let own = if node == holder { (2, 0) } else { (0, 1) };
         assert_eq!((counts.own_held, counts.own_waiting), own);
     }
+
     sim.run_for(wait);
     for id in [held, other] {
         sim.with(holder, |cx| cx.unlock(id)).unwrap();
     }
     sim.run_for(Duration::from_secs(1));
     assert_eq!(counts(&sim, waiter), none);
-    let (holder_stats, waiter_stats) = (sim.node_of(holder).stats(), sim.node_of(waiter).stats());
+
+    let holder_stats = sim.node_of(holder).stats();
+    let waiter_stats = sim.node_of(waiter).stats();
     assert_eq!(
         (
             holder_stats.locks_granted,
@@ -420,20 +469,26 @@ fn lock_counters_are_consistent() {
 fn table_removes_departed_owners() {
     let max_ttl = Duration::from_secs(20);
     let mut sim = cluster_with_observers(max_ttl, 1);
-    let (voters, departed) = (sim.voters(), observers(&sim)[0]);
+    let voters = sim.voters();
+    let departed = observers(&sim)[0];
+
     let id = sim.with(departed, |cx| cx.lock(LockRequest::new("a"))).unwrap();
     sim.run_for(Duration::from_millis(100));
     sim.with(departed, |cx| cx.unlock(id)).unwrap();
     sim.run_for(Duration::from_secs(1));
+
     let departed_id = sim.id(departed);
     let known = |sim: &Stage, node: NodeIndex| sim.table(node).owners().any(|owner| owner == departed_id);
     assert!(voters.iter().all(|&node| known(&sim, node)));
+
     sim.crash(departed);
     sim.run_for(Duration::from_secs(15));
+
     // After this rolling update, no member has ever seen the departed owner.
     let mut new = Vec::new();
     for &node in &voters {
-        let (addr, config) = (sim.addr(node), sim.world().process(node).config.clone());
+        let addr = sim.addr(node);
+        let config = sim.world().process(node).config.clone();
         let config = config.key(quorate_core::SecretKey::from_bytes([7; 32]));
         sim.with(node, |cx| cx.leave());
         let left = sim.run_until(Duration::from_secs(10), |sim| !sim.is_running(node));
@@ -443,6 +498,7 @@ fn table_removes_departed_owners() {
         assert!(sim.run_until(Duration::from_secs(10), seated));
         new.push(node);
     }
+
     assert!(new.iter().all(|&node| known(&sim, node)));
     sim.run_for(3 * max_ttl);
     assert!(!new.iter().any(|&node| known(&sim, node)));
@@ -453,27 +509,34 @@ fn table_removes_departed_owners() {
 fn crashed_owner_is_removed_despite_open_session() {
     let max_ttl = Duration::from_secs(20);
     let mut sim = cluster_with_observers(max_ttl, 2);
-    let (voters, observers) = (sim.voters(), observers(&sim));
+    let voters = sim.voters();
+    let observers = observers(&sim);
+
     for &observer in &observers {
         let id = sim.with(observer, |cx| cx.lock(LockRequest::new("a"))).unwrap();
         sim.run_for(Duration::from_millis(100));
         sim.with(observer, |cx| cx.unlock(id)).unwrap();
         sim.run_for(Duration::from_secs(1));
     }
+
     let known = |sim: &Stage, node: NodeIndex| {
         let id = sim.id(node);
         voters
             .iter()
             .any(|&voter| sim.table(voter).owners().any(|owner| owner == id))
     };
-    let (crashed, left) = (observers[0], observers[1]);
+    let crashed = observers[0];
+    let left = observers[1];
     assert!(known(&sim, crashed) && known(&sim, left));
+
     sim.crash(crashed);
     sim.run_for(Duration::from_secs(10));
     sim.with(left, |cx| cx.leave());
     sim.run_for(Duration::from_secs(10));
+
     assert!(!known(&sim, left), "a departed observer is removed at once");
     assert!(known(&sim, crashed), "a crashed observer may only be isolated");
+
     sim.run_for(Duration::from_secs(180) + max_ttl * 5);
     assert!(!known(&sim, crashed));
 }
@@ -486,28 +549,35 @@ fn departure_frees_lock_of_uncommitted_request() {
     // without its followers for longer than that.
     let mut sim = cluster_of(3, Duration::from_secs(60), 2, Duration::from_secs(4));
     sim.run_for(Duration::from_secs(20));
-    let (leader, followers) = (sim.leader().unwrap(), sim.followers().unwrap());
-    let (holder, other) = (observers(&sim)[0], observers(&sim)[1]);
+    let leader = sim.leader().unwrap();
+    let followers = sim.followers().unwrap();
+    let holder = observers(&sim)[0];
+    let other = observers(&sim)[1];
     let request = LockRequest::new("a")
         .wait(Duration::from_secs(60))
         .ttl(Duration::from_secs(30));
+
     // For a moment, nothing can be committed.
     sim.partition(&[leader], &followers);
     sim.with(holder, |cx| cx.lock(request.clone())).unwrap();
     sim.run_for(Duration::from_millis(20));
+
     sim.cut(holder, leader);
     let left_at = sim.now();
     sim.with(holder, |cx| cx.leave());
     let departed = sim.id(holder);
     let has_learned = |sim: &Stage| sim.node_of(leader).members().all(|member| member.id != departed);
     assert!(sim.run_until(Duration::from_secs(3), has_learned));
+
     sim.heal();
     sim.run_for(Duration::from_millis(100));
     assert!(sim.replica(leader).leadership().is_some());
+
     let id = sim.with(other, |cx| cx.lock(request)).unwrap();
     sim.run_for(Duration::from_secs(60));
     let after = sim.grant(other, id).expect("the lock is free").at - left_at;
     assert!(after < Duration::from_secs(10), "free after {after:?}");
+
     sim.finish();
     assert_eq!(sim.violations(), []);
 }
@@ -578,16 +648,19 @@ fn early_observer_gets_locks_when_voters_start() {
         let seeds = (1..=4).map(|host| format!("10.0.0.{host}:5000"));
         seeds.fold(named(number).max_ttl(max_ttl), Config::seed)
     };
+
     let observer = sim.start(replica(3).role(Role::Observer));
     let wait = Duration::from_secs(200);
     let long = LockRequest::new("long").ttl(max_ttl).wait(wait);
     let long = sim.with(observer, |cx| cx.lock(long)).unwrap();
     let shortened = sim.with(observer, |cx| cx.lock(LockRequest::new("default").wait(wait)));
+
     sim.run_for(Duration::from_secs(5));
     for number in 0..3 {
         sim.start(replica(number));
     }
     sim.run_for(Duration::from_secs(20));
+
     let mut granted: Vec<_> = sim
         .lock_events(observer)
         .iter()
@@ -614,14 +687,17 @@ fn unseated_holder_keeps_lock_without_link_to_leader() {
         };
         let mut sim = Stage::from(Sim::builder().schedule(schedule));
         sim.run_for(Duration::from_secs(20));
+
         let all = || (0..4).map(NodeIndex);
         let leader = sim.leader().unwrap();
         let unseated = all().find(|&node| !sim.replica(node).is_seated());
         let unseated = unseated.expect("one of the four nodes has no seat");
         let others: Vec<_> = all().filter(|&node| node != leader && node != unseated).collect();
+
         let request = LockRequest::new("a").wait(Duration::from_secs(5));
         sim.with(unseated, |cx| cx.lock(request)).unwrap();
         sim.run_for(Duration::from_secs(1));
+
         sim.cut(unseated, others[cut]);
         sim.crash(leader);
         sim.run_for(Duration::from_secs(30));
@@ -629,17 +705,20 @@ fn unseated_holder_keeps_lock_without_link_to_leader() {
             continue;
         }
         tried += 1;
+
         let request = LockRequest::new("b").wait(Duration::from_secs(5));
         let id = sim.with(unseated, |cx| cx.lock(request)).unwrap();
         sim.run_for(Duration::from_secs(2));
         assert!(sim.grant(unseated, id).is_some());
         let lost = |event: &LockEvent| matches!(event, LockEvent::Lost { .. });
         assert!(!sim.lock_events(unseated).iter().any(|(_, event)| lost(event)));
+
         sim.heal();
         sim.run_for(Duration::from_secs(10));
         sim.finish();
         assert_eq!(sim.violations(), []);
     }
+
     assert!(tried > 0);
 }
 
@@ -655,10 +734,14 @@ fn leader_keeps_group_when_older_group_has_ended() {
     sim.run_for(Duration::from_secs(5));
     let follower = sim.start(config().seed(&addrs[1]));
     sim.run_for(Duration::from_secs(5));
+
     let newcomer = sim.start(config().seed(&addrs[0]).seed(&addrs[1]));
     let group = |sim: &Stage, node| sim.replica(node).group();
-    let (old, young) = (group(&sim, creator), group(&sim, leader));
+    let old = group(&sim, creator);
+    let young = group(&sim, leader);
     assert!(young.is_some() && old.is_some() && young != old && group(&sim, follower) == young);
+
+    // The newcomer hears of the older group, but is still in no group when the creator crashes.
     sim.cut(newcomer, leader);
     sim.cut(newcomer, follower);
     let has_sighting = sim.run_until(Duration::from_secs(5), |sim| {
@@ -669,11 +752,13 @@ fn leader_keeps_group_when_older_group_has_ended() {
             .any(|row| row.name == "sightings" && row.used > 0)
     });
     assert!(has_sighting && group(&sim, newcomer).is_none());
+
     sim.crash(creator);
     sim.heal();
     sim.cut(newcomer, follower);
     let is_abandoned = sim.run_until(Duration::from_secs(3), |sim| group(sim, leader) != young);
     assert!(!is_abandoned && group(&sim, follower) == young);
+
     sim.run_for(Duration::from_secs(15));
     for node in [leader, follower, newcomer] {
         let request = LockRequest::new("a").wait(Duration::from_secs(60));
@@ -682,6 +767,7 @@ fn leader_keeps_group_when_older_group_has_ended() {
         assert!(sim.grant(node, id).is_some());
         sim.with(node, |cx| cx.unlock(id)).unwrap();
     }
+
     sim.heal();
     sim.run_for(Duration::from_secs(10));
     sim.finish();

@@ -210,6 +210,7 @@ fn entities_scenario(log: &Log) {
                 _ => Err("no database".into()),
             }
         }));
+
         for _ in 0..100 {
             let error = rooms.request("fails", &"".into()).await.unwrap_err().to_string();
             assert!(
@@ -217,11 +218,13 @@ fn entities_scenario(log: &Log) {
                 "{error}"
             );
         }
+
         for _ in 0..3 {
             rooms.request("hangs", &"".into()).await.unwrap_err();
         }
         replicas[0].id().to_string()
     });
+
     assert_eq!(log.find(&node, "an entity has failed").len(), 5);
     let rest = log.only(
         &node,
@@ -233,6 +236,7 @@ fn entities_scenario(log: &Log) {
         (&*rest.fields["warning"], rest.number("count")),
         ("an entity has failed", 95)
     );
+
     let stuck = log.only(
         &node,
         Level::WARN,
@@ -240,6 +244,7 @@ fn entities_scenario(log: &Log) {
         "an entity is stuck: it takes no requests",
     );
     assert_eq!([&stuck.fields["topic"], &stuck.fields["key"]], ["rooms", "hangs"]);
+
     let is_span = |record: &Record| {
         record.target == ENTITIES && Vec::from_iter(record.fields.values()) == ["hangs", "rooms"]
     };
@@ -251,6 +256,7 @@ fn scenario(log: &Log) {
         .seed(1)
         .config(|_, config| config.locks(Locks::cluster_size(3)))
         .build();
+
     let nodes = [(); 3].map(|()| {
         sim.node(|cluster, env| async move {
             cluster.ready().await.unwrap();
@@ -269,6 +275,7 @@ fn scenario(log: &Log) {
             std::future::pending::<()>().await;
         })
     });
+
     let node = sim.id(nodes[0]).to_string();
     sim.run_for(Duration::from_secs(50));
 
@@ -286,6 +293,7 @@ fn scenario(log: &Log) {
     let span = granted[0].span;
     let request = log.0.lock().unwrap()[span.unwrap() as usize - 1].clone();
     assert_eq!((request.target, &*request.fields["key"]), (LOCKS, "released"));
+
     let released = log.only(&node, Level::DEBUG, LOCKS, "a lock was released");
     assert!((2_000..3_000).contains(&released.number("held_ms")));
     let closed = log.position(|record| record.level.is_none() && record.span == span);
@@ -304,11 +312,13 @@ fn scenario(log: &Log) {
             .last()
             .is_some_and(|loss| loss.fields.contains_key("reason"))
     );
+
     let problems = log.find(&node, "the group cannot decide");
     assert!(
         problems[0].fields["problem"].contains("(1, and 2 are needed)"),
         "{problems:?}"
     );
+
     log.only(
         &node,
         Level::WARN,

@@ -42,6 +42,7 @@ async fn replica(cluster: Cluster, env: Env, log: Log) {
                 log.borrow_mut().entry(run).or_default().worked += 1;
                 Ok(())
             };
+
             match cluster.job("job").once(due(run), work).await {
                 Ok(Some(())) => {
                     log.borrow_mut().entry(run).or_default().recorded += 1;
@@ -61,6 +62,7 @@ async fn replica(cluster: Cluster, env: Env, log: Log) {
             }
         }
     }
+
     env.cover("all runs");
     // The node stays a voter.
     let _ = cluster.closed().await;
@@ -79,11 +81,13 @@ fn run_under_faults(seed: u64, hosts: usize) -> Sim {
                 .lock_ttl(ttl)
         })
         .build();
+
     for _ in 0..hosts {
         let log = log.clone();
         sim.node(move |cluster, env| replica(cluster, env, log.clone()));
     }
     sim.run_for(Duration::from_secs(8));
+
     // A quorum runs all the time. Each host is hit, so each leader and many holders are.
     for round in 0..10 {
         let host = Host(round % hosts);
@@ -97,12 +101,14 @@ fn run_under_faults(seed: u64, hosts: usize) -> Sim {
         sim.run_for(Duration::from_secs(12));
     }
     sim.run_for(Duration::from_secs(60));
+
     let log = log.borrow();
     for run in 0..RUNS {
         let outcome = log.get(&run).copied().unwrap_or_default();
         assert!(outcome.worked > 0, "seed {seed}: nobody has done run {run}");
         assert!(outcome.recorded <= 1, "seed {seed}, run {run}: {outcome:?}");
     }
+
     let recorded: u32 = log.values().map(|outcome| outcome.recorded).sum();
     assert!(u64::from(recorded) > RUNS * 9 / 10, "seed {seed}: {recorded}");
     sim
@@ -247,7 +253,8 @@ fn runs_are_not_repeated_when_only_an_observer_knows_them() {
 fn only_runs_wait_when_a_member_has_not_handed_over() {
     let mut hosts = Hosts::with_observer();
     hosts.sim.inject(FaultKind::Pause { host: Host(3) }, secs(100));
-    let (cluster, paused_at) = (hosts.cluster(0), hosts.sim.world().now());
+    let cluster = hosts.cluster(0);
+    let paused_at = hosts.sim.world().now();
     drop(hosts.sim.block_on(cluster.lock("other").acquire()).unwrap());
     assert!(hosts.sim.world().now() < paused_at + secs(1));
     assert_eq!(hosts.once(0, "job", 0), Ok(true));
@@ -264,7 +271,8 @@ fn runs_go_on_when_a_member_reaches_no_voter() {
         Host(3 | 4) => config.locks(Locks::voters(VOTERS)).role(Role::Observer),
         _ => config.locks(Locks::voters(VOTERS)),
     });
-    let (left, over) = (HostSet::of([4]), Host(3));
+    let left = HostSet::of([4]);
+    let over = Host(3);
     hosts.sim.inject(FaultKind::Bridge { left, over }, secs(100));
     let cut_at = hosts.sim.world().now();
     assert_eq!(hosts.once(0, "job", 0), Ok(true));
@@ -277,8 +285,10 @@ fn runs_go_on_when_a_member_reaches_no_voter() {
 fn record_reaches_group_when_node_leaves_during_a_short_outage() {
     let mut hosts = Hosts::with_observer();
     assert_eq!(hosts.once(0, "job", -10), Ok(true));
+
     let has_begun = Rc::new(Cell::new(false));
-    let (cluster, flag) = (hosts.cluster(3), has_begun.clone());
+    let cluster = hosts.cluster(3);
+    let flag = has_begun.clone();
     let task = hosts.sim.block_on(async {
         let env = Env::current();
         Some(env.clone().spawn(async move {
@@ -295,11 +305,17 @@ fn record_reaches_group_when_node_leaves_during_a_short_outage() {
         }))
     });
     hosts.sim.run_until(secs(10), |_| has_begun.get());
+
     // No fault is used, because the end of a fault would stop the process that leaves.
     let voters = [0, 1, 2].map(NodeIndex);
-    voters.iter().for_each(|&voter| hosts.sim.pause(voter));
+    for voter in voters {
+        hosts.sim.pause(voter);
+    }
     hosts.sim.run_for(secs(2));
-    voters.iter().for_each(|&voter| hosts.sim.resume(voter));
+    for voter in voters {
+        hosts.sim.resume(voter);
+    }
+
     assert_eq!(hosts.sim.block_on(task.unwrap()), Ok(Some(())));
     assert_eq!(hosts.once(0, "job", 0), Ok(false));
 }
@@ -349,6 +365,7 @@ fn oldest_run_is_refused_when_its_record_was_dropped() {
     for job in 10..30 {
         assert_eq!(hosts.once(0, &format!("job {job}"), due(job)), Ok(true));
     }
+
     for is_new_group in [false, true] {
         if is_new_group {
             hosts.restart(&[0, 1]);
@@ -360,15 +377,18 @@ fn oldest_run_is_refused_when_its_record_was_dropped() {
             }
         }
     }
+
     assert_eq!(hosts.once(1, "job 10", 0), Ok(true));
 }
 
 #[test]
 fn lateness_counts_when_the_lock_is_granted() {
     let mut hosts = Hosts::voters(3);
-    let (holder, waiter) = (hosts.cluster(0), hosts.cluster(1));
+    let holder = hosts.cluster(0);
+    let waiter = hosts.cluster(1);
     let result = hosts.sim.block_on(async {
-        let (env, guard) = (Env::current(), holder.lock("job").await.unwrap());
+        let env = Env::current();
+        let guard = holder.lock("job").await.unwrap();
         env.clone().spawn(async move {
             env.sleep(secs(100)).await;
             drop(guard);

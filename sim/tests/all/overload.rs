@@ -33,7 +33,8 @@ struct Sleeper {
 impl Sleeper {
     /// Starts the handler on `owner`. An entity needs the time `load` before its first request.
     async fn start(handler: Handler, owner: &Cluster, caller: &Cluster, load: Duration) -> Self {
-        let (env, started) = (Env::current(), Rc::new(Cell::new(0)));
+        let env = Env::current();
+        let started = Rc::new(Cell::new(0));
         let name = env.random().to_string();
         let sleeper = Self {
             handler,
@@ -42,10 +43,12 @@ impl Sleeper {
             owner: owner.id(),
             started: Rc::clone(&started),
         };
+
         let work = move |request: Bytes| {
             started.update(|count| count + 1);
             Env::current().sleep(ms(to_number(&request)))
         };
+
         let topic = owner.byte_topic(name).concurrency(1);
         match handler {
             Handler::Serve => env.spawn(topic.serve(move |request, _| {
@@ -64,6 +67,7 @@ impl Sleeper {
                 }
             })),
         };
+
         env.sleep(secs(1)).await;
         sleeper
     }
@@ -111,19 +115,23 @@ fn overload_costs_only_the_excess() {
                     .await;
                 (results, sleeper.started.get())
             });
+
             let may_have_run =
                 |timed: &&Timed<Result<_, _>>| timed.result.as_ref().is_err_and(MessageError::may_have_run);
             let late = results
                 .iter()
                 .filter(|timed| (secs(30)..secs(60)).contains(&timed.ended));
             let good = late.clone().filter(|timed| timed.result.is_ok()).count();
-            let (doubtful, capacity) = (late.filter(may_have_run).count(), 30_000 / step as usize);
+            let doubtful = late.filter(may_have_run).count();
+            let capacity = 30_000 / step as usize;
+
             let case = format!("{handler:?}, steps of {step} ms, {percent} % from replica {caller}");
             println!("{case}: {good} good replies of {capacity}, {doubtful} may have run");
             assert!(
                 good * 100 >= capacity * 90 && doubtful * 100 <= capacity,
                 "{case}"
             );
+
             let possible =
                 results.len() - count_failures(&results) + results.iter().filter(may_have_run).count();
             assert!(started <= possible, "{case}: a refused request has run");
@@ -143,6 +151,7 @@ fn burst_and_slow_load_fail_nothing() {
             let replicas = Replicas::start(2, settings()).await;
             let sleeper = Sleeper::start(handler, &replicas[0], &replicas[1], ms(load)).await;
             let burst = async |count| count_failures(&sleeper.load(count, ms(0), step).await);
+
             assert_eq!(burst(count).await, 0, "{handler:?} {load} {step}");
             if step == 20 {
                 // An overload is remembered for 5 s.
@@ -193,7 +202,8 @@ fn hanging_keys_leave_open_requests_for_other_keys() {
 fn request_from_a_replaced_inbox_fails_when_its_leadership_ends() {
     run(async {
         let replicas = Replicas::start(1, settings()).await;
-        let (election, topic) = (replicas[0].elect("leader"), replicas[0].byte_topic("t"));
+        let election = replicas[0].elect("leader");
+        let topic = replicas[0].byte_topic("t");
         let leadership = election.clone().campaign().await.unwrap();
         let lease = election.lease().unwrap();
         let mut inbox = topic.inbox(&lease);
@@ -214,16 +224,19 @@ fn open_requests_delay_no_other_key() {
         run(async {
             let replicas = Replicas::start(2, settings()).await;
             let sleeper = Sleeper::start(Handler::Entity, &replicas[0], &replicas[caller], ms(0)).await;
+
             let asker = sleeper.clone();
             let slow = at_fixed_rate(20_000, ms(0), move |key| {
                 asker.clone().request(key.to_string(), 1000)
             });
+
             replicas.env.sleep(ms(800)).await;
             let other = replicas
                 .env
                 .timeout(ms(10), sleeper.request("other".into(), 0))
                 .await;
             assert_eq!(other, Some(Ok(Bytes::new())));
+
             assert!(
                 slow.await
                     .iter()
@@ -239,6 +252,7 @@ fn entities_call_their_own_topic() {
         let replicas = Replicas::start(1, settings()).await;
         let accounts = replicas[0].byte_topic("accounts").entities().shards(4);
         let others = accounts.clone();
+
         replicas.env.spawn(accounts.clone().run(move |key, mut inbox| {
             let others = others.clone();
             async move {
@@ -254,6 +268,7 @@ fn entities_call_their_own_topic() {
                 Ok(())
             }
         }));
+
         let results = at_fixed_rate(400, ms(0), move |number| {
             let accounts = accounts.clone();
             async move {
@@ -274,6 +289,7 @@ fn busy_keys_leave_room_for_other_keys() {
             .max_message_size(1_usize << 16)
             .tune(|tuning| tuning.window_bytes(1_usize << 16));
         let replicas = Replicas::start(1, config).await;
+
         let blobs = replicas[0]
             .byte_topic("blobs")
             .timeout(secs(10))
@@ -281,9 +297,11 @@ fn busy_keys_leave_room_for_other_keys() {
             .shards(1);
         replicas.env.spawn(blobs.clone().run(|_, _| pending()));
         replicas.env.sleep(secs(1)).await;
+
         // Returns how many requests wait in their inboxes. The others are refused at once.
         let admitted = async |count, key: fn(u32) -> String| {
-            let (blobs, before) = (blobs.clone(), replicas.stats(0).await.requests_refused);
+            let blobs = blobs.clone();
+            let before = replicas.stats(0).await.requests_refused;
             at_fixed_rate(count, ms(1), move |number| {
                 let blobs = blobs.clone();
                 async move {
@@ -297,12 +315,14 @@ fn busy_keys_leave_room_for_other_keys() {
             replicas.env.sleep(ms(200)).await;
             u64::from(count) + before - replicas.stats(0).await.requests_refused
         };
+
         assert_eq!(admitted(20, |_| "hot".into()).await, 8);
         assert_eq!(
             admitted(80, |number| format!("warm {}", number / 10)).await,
             25 + 4
         );
         assert_eq!(admitted(80, |number| format!("new {number}")).await, 64 - 8 - 29);
+
         // The instances hang, and their requests leave all the same.
         replicas.env.sleep(secs(8)).await;
         assert_eq!(admitted(20, |_| "later".into()).await, 8);
@@ -318,10 +338,12 @@ fn unserved_topic_delays_no_other_topic_in_the_first_second() {
             .start(config().seed(first.local_addr().to_string()))
             .await
             .unwrap();
+
         let began = env.now();
         let serve = |topic| env.spawn(second.byte_topic(topic).serve(|bytes, _| async { Ok(bytes) }));
         serve("early");
         env.sleep(ms(100)).await;
+
         let ask = async |topic| {
             let result = first.byte_topic(topic).request(second.id(), &Bytes::new()).await;
             (result.map(drop), (env.now() - began).as_millis() / 100)
@@ -330,6 +352,7 @@ fn unserved_topic_delays_no_other_topic_in_the_first_second() {
             env.sleep(ms(400)).await;
             serve("late");
         };
+
         let (results, ()) = zip(zip(ask("never"), zip(ask("late"), ask("early"))), serve_late).await;
         assert_eq!(
             results,
@@ -392,18 +415,22 @@ fn broken_path_fails_requests_as_unreachable_and_is_reported() {
                 let count = async |number| replicas.stats(number).await.members_unreachable;
                 [count(0).await, count(1).await, count(2).await]
             };
+
             let results = ask_echoes(&replicas[1], 25);
             replicas.env.sleep(secs(1)).await;
             replicas.cut(2, 1);
             if is_cut_both_ways {
                 replicas.cut(1, 2);
             }
+
             replicas.env.sleep(secs(9)).await;
             // The owner notices the silence only if it has something to send.
             assert_eq!(reports().await[..2], [0, 1]);
             assert!(is_cut_both_ways || reports().await[2] == 1);
+
             replicas.env.sleep(secs(10)).await;
             replicas.heal();
+
             for Timed { began, ended, result } in results.await {
                 match result {
                     Ok(_) => assert!(began < ms(1100) || ended < secs(21) || ended < began + ms(10)),

@@ -97,10 +97,12 @@ fn pauses_stay_within_limits() {
                 line += " |";
                 continue;
             };
+
             let results = measure(name, voters, run);
             let (median, _) = results[results.len() / 2];
             let (worst, seed) = results[results.len() - 1];
             line += &format!(" {median} / {worst} |");
+
             if median > max_median || worst > max_worst {
                 exceeded.push(format!(
                     "{name}, {voters} voters: {median} / {worst} (seed {seed}) exceeds {max_median} / {max_worst}"
@@ -109,6 +111,7 @@ fn pauses_stay_within_limits() {
         }
         println!("{line}");
     }
+
     assert!(exceeded.is_empty(), "{exceeded:#?}");
 }
 

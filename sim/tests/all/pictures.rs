@@ -70,8 +70,10 @@ fn record_page(title: &str, schedule: &Schedule, seconds: u64, reports_loss: boo
         .observer(Recording::new(20_000))
         .collect_violations()
         .build_with(move |_| Talker { reports_loss });
+
     sim.run_for(Duration::from_secs(seconds));
     assert_eq!(!sim.violations().is_empty(), reports_loss);
+
     let recording = sim.observer::<Recording>().expect("the builder was given one");
     let about = About {
         title,
@@ -108,7 +110,7 @@ fn page_shows_three_calm_members() {
 
 #[test]
 fn page_shows_many_faults() {
-    let (all, host) = (HostSet::ALL, |host| Host(host));
+    let all = HostSet::ALL;
     let permille = 150;
     let faults = [
         (
@@ -129,7 +131,7 @@ fn page_shows_many_faults() {
                 permille,
             },
         ),
-        (6_000, 6_000, FaultKind::Crash { host: host(1) }),
+        (6_000, 6_000, FaultKind::Crash { host: Host(1) }),
         (
             8_000,
             6_000,
@@ -163,7 +165,7 @@ fn page_shows_many_faults() {
                 how: Corruption::Flip,
             },
         ),
-        (20_000, 5_000, FaultKind::Pause { host: host(3) }),
+        (20_000, 5_000, FaultKind::Pause { host: Host(3) }),
         (
             21_000,
             4_000,
@@ -181,7 +183,7 @@ fn page_shows_many_faults() {
                 to: all,
             },
         ),
-        (27_000, 4_000, FaultKind::Leave { host: host(4) }),
+        (27_000, 4_000, FaultKind::Leave { host: Host(4) }),
         (
             30_000,
             4_000,
@@ -193,7 +195,7 @@ fn page_shows_many_faults() {
             31_000,
             3_000,
             FaultKind::Drift {
-                host: host(2),
+                host: Host(2),
                 ppm: 50_000,
             },
         ),
@@ -214,8 +216,9 @@ fn page_shows_many_faults() {
                 bytes: 1_199,
             },
         ),
-        (37_000, 1_500, FaultKind::Rebind { host: host(0) }),
+        (37_000, 1_500, FaultKind::Rebind { host: Host(0) }),
     ];
+
     let (page, recorded) = record_page(
         "Five members under many faults",
         &schedule(7, 5, &faults),

@@ -35,6 +35,7 @@ fn programs_take_lock_in_turn() {
             }
         });
     }
+
     sim.run_for(Duration::from_secs(100));
     let log = log.borrow();
     assert!(log.len() > 30, "{}", log.len());
@@ -50,6 +51,7 @@ fn programs_exchange_messages_and_requests() {
             cluster.ready().await.unwrap();
             let pings = cluster.byte_topic("ping").without_self();
             env.spawn(pings.serve(|_, _| async { Ok("pong".into()) }));
+
             env.sleep(Duration::from_secs(5)).await;
             let answers = pings.request_all(&"ping".into()).await.unwrap();
             assert_eq!(answers.len(), 2);
@@ -59,11 +61,13 @@ fn programs_exchange_messages_and_requests() {
                     .all(|answer| answer.result.as_ref().unwrap() == "pong")
             );
             env.cover("answered");
+
             env.sleep(Duration::from_secs(5)).await;
             cluster.shutdown().await;
             env.cover("left");
         });
     }
+
     sim.run_for(Duration::from_secs(60));
     assert_eq!(sim.coverage()["answered"], 3);
     assert_eq!(sim.coverage()["left"], 3);
@@ -85,6 +89,7 @@ fn full_topic_continues_after_its_sender_was_paused() {
             env.sleep(Duration::from_millis(10)).await;
         }
     });
+
     sim.node(|cluster, env| async move {
         let reader = env.clone();
         env.spawn(cluster.byte_topic("news").concurrency(1).serve(move |_, _| {
@@ -100,12 +105,15 @@ fn full_topic_continues_after_its_sender_was_paused() {
         std::future::pending().await
     });
     sim.node(|_, _| std::future::pending());
+
     sim.run_for(Duration::from_secs(20));
     assert!(!sim.coverage().contains_key("read"), "the window is full");
+
     sim.pause(sender);
     sim.run_for(Duration::from_secs(20));
     sim.resume(sender);
     sim.run_for(Duration::from_secs(30));
+
     let read = sim.coverage()["read"];
     sim.run_for(Duration::from_secs(5));
     assert!(sim.coverage()["read"] > read + 400, "{:?}", sim.coverage());
@@ -123,12 +131,15 @@ fn busy(seed: u64) -> Report {
 }
 
 async fn busy_program(cluster: Cluster, env: Env) {
-    let (topic, reader) = (cluster.byte_topic("t"), env.clone());
+    let topic = cluster.byte_topic("t");
+    let reader = env.clone();
     env.spawn(topic.serve(move |_, _| {
         reader.cover("message");
         async { Ok("pong".into()) }
     }));
-    let (speaker, task_env) = (cluster.clone(), env.clone());
+
+    let speaker = cluster.clone();
+    let task_env = env.clone();
     env.spawn(async move {
         loop {
             task_env
@@ -144,6 +155,7 @@ async fn busy_program(cluster: Cluster, env: Env) {
             }
         }
     });
+
     loop {
         let lock = cluster.lock("a").ttl(Duration::from_secs(3)).acquire();
         match env.timeout(Duration::from_secs(20), lock).await {
@@ -186,15 +198,18 @@ fn future_runs_outside_of_all_processes() {
         let seed = first.local_addr().to_string();
         let second = env.start(base().seed(&seed)).await.unwrap();
         let third = env.start(base().seed(&seed)).await.unwrap();
+
         let mut tokens = Vec::new();
         for cluster in [&first, &second, &third] {
             cluster.ready().await.unwrap();
             tokens.push(cluster.lock("a").acquire().await.unwrap().token());
         }
+
         // The address is in use until its node has left.
         let bind = base().bind(first.local_addr().to_string());
         let error = env.start(bind.clone()).await.unwrap_err();
         assert!(matches!(error, StartError::Bind { .. }), "{error}");
+
         first.shutdown().await;
         let restarted = env
             .start(bind.seed(second.local_addr().to_string()))
@@ -202,10 +217,12 @@ fn future_runs_outside_of_all_processes() {
             .unwrap();
         restarted.ready().await.unwrap();
         assert_eq!(restarted.local_addr().to_string(), seed);
+
         env.crash(restarted.id());
         assert!(restarted.closed().await.is_err());
         tokens
     });
+
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "{tokens:?}");
 }
 
@@ -292,6 +309,7 @@ fn panic_is_reported_with_task_and_process() {
             });
         }
     });
+
     let violation = report.violation.unwrap();
     assert_eq!(violation.source, "program");
     assert!(violation.message.contains("task 2 of process") && violation.message.contains("on host 1"));
@@ -312,6 +330,7 @@ fn time_passes_when_task_never_waits() {
         env.cover("over");
         drop(cluster);
     });
+
     sim.run_for(Duration::from_secs(1));
     assert_eq!(sim.coverage()["over"], 1);
 
@@ -326,6 +345,7 @@ fn time_passes_when_task_never_waits() {
             }
             turns
         });
+
         env.sleep(Duration::from_millis(5)).await;
         assert_eq!(env.now(), Instant::from_millis(1_005));
         task.await
@@ -347,6 +367,7 @@ fn endless_task_is_detected() {
             futures_lite::future::yield_now().await;
         }
     };
+
     let report = run_program(&schedule, move || {
         move |cluster, env: Env| async move {
             env.sleep(Duration::from_secs(1)).await;
@@ -360,6 +381,7 @@ fn endless_task_is_detected() {
             }
         }
     });
+
     let violation = report.violation.expect("the program never waits");
     assert_eq!(violation.source, "program");
     assert!(violation.message.contains("task 2 of process") && violation.message.contains("on host 1"));
@@ -377,6 +399,7 @@ fn endless_task_is_detected() {
             .violation
             .is_some_and(|violation| violation.message.contains(NEVER_WAITS))
     );
+
     let outside = std::panic::catch_unwind(|| block_on(1, spin()));
     let message = outside.unwrap_err().downcast::<String>().unwrap();
     assert!(
@@ -409,27 +432,33 @@ fn channels_races_and_cancelled_tasks_work() {
         let begun = env.now();
         let (sender, receiver) = async_channel::bounded(1);
         for number in 0..3_u64 {
-            let (sender, task_env) = (sender.clone(), env.clone());
+            let sender = sender.clone();
+            let task_env = env.clone();
             env.spawn(async move {
                 task_env.sleep(Duration::from_millis(10 * (3 - number))).await;
                 sender.send(number).await.unwrap();
             });
         }
         drop(sender);
+
         let slow = env.spawn(std::future::pending::<()>());
         slow.cancel();
+
         let mut order = Vec::new();
         while let Ok(number) = receiver.recv().await {
             order.push(number);
         }
+
         let long = env.sleep(Duration::from_secs(100));
         let short = env.sleep(Duration::from_secs(1));
         futures_lite::future::race(long, short).await;
+
         assert_eq!(env.spawn(async { 42 }).await, 42);
         let never = env.timeout(Duration::from_secs(2), std::future::pending::<()>());
         assert_eq!(never.await, None);
         (order, env.now() - begun)
     });
+
     assert_eq!(order, [2, 1, 0]);
     assert_eq!(elapsed, Duration::from_millis(3_030));
 }
@@ -461,15 +490,18 @@ fn program_survives_pauses_slowness_and_clock_jumps() {
             })
         })
         .collect();
+
     sim.run_for(Duration::from_secs(10));
     // One of the hosts holds the lock now.
     for host in (0..3).map(Host) {
         sim.inject(FaultKind::Pause { host }, Duration::from_secs(7));
     }
     sim.run_for(Duration::from_secs(10));
+
     for host in (0..3).map(Host) {
         sim.inject(FaultKind::Pause { host }, Duration::from_secs(7));
         sim.run_for(Duration::from_secs(10));
+
         sim.inject(
             FaultKind::Slow {
                 host,
@@ -478,6 +510,7 @@ fn program_survives_pauses_slowness_and_clock_jumps() {
             Duration::from_secs(5),
         );
         sim.run_for(Duration::from_secs(10));
+
         sim.inject(
             FaultKind::Jump {
                 host,
@@ -487,6 +520,7 @@ fn program_survives_pauses_slowness_and_clock_jumps() {
         );
         sim.run_for(Duration::from_secs(10));
     }
+
     assert_eq!(sim.coverage()["ten times"], 3);
     assert!(sim.coverage()["lost"] > 0);
     assert!(nodes.iter().all(|&node| sim.is_running(node)));

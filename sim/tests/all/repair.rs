@@ -19,7 +19,8 @@ fn restarted_process_rejoins_within_two_seconds() {
     for seed in 0..30 {
         let (mut sim, nodes) = Stage::with_members(seed, 3, config());
         sim.run_for(secs(3));
-        let (old, addr) = (nodes[2], sim.addr(nodes[2]));
+        let old = nodes[2];
+        let addr = sim.addr(nodes[2]);
         sim.crash(old);
         // The new process has no seeds. It finds the others because they still send to its address.
         sim.start_at(addr, config());
@@ -45,6 +46,7 @@ fn node_stays_member_when_its_address_changes() {
             });
             assert!(moved, "seed {seed}, hop {hop}");
         }
+
         sim.run_for(secs(10));
         assert!(sim.is_whole(), "seed {seed}");
         assert_eq!(departures(&sim, &nodes), 0, "seed {seed}");
@@ -139,13 +141,17 @@ fn small_limits_cause_no_handshake_storm() {
             config().tune(|tuning| tuning.max_dials(1_usize).dials_per_second(1_u32)),
         ),
     ];
+
     for (count, config) in cases {
         let mut sim = Stage::new(5);
         let nodes = sim.join_all(count, config);
         sim.run_for(secs(40));
-        let (handshake_count, left) = (handshakes(&sim, &nodes), departures(&sim, &nodes));
+
+        let handshake_count = handshakes(&sim, &nodes);
+        let left = departures(&sim, &nodes);
         sim.run_for(secs(20));
         let handshake_count = handshakes(&sim, &nodes) - handshake_count;
+
         // A refused node tries again, and sessions in a small table are often replaced. At most one handshake is
         // allowed for each of the six probes in a second.
         assert!(
@@ -161,13 +167,16 @@ fn nodes_with_common_member_find_each_other() {
     for seed in 0..30 {
         let mut sim = Stage::new(seed);
         let nodes = sim.join_all(8, config());
-        let (hub, other) = (nodes[0], nodes[1]);
+        let hub = nodes[0];
+        let other = nodes[1];
         assert!(sim.run_until(secs(10), Stage::is_whole), "seed {seed}");
+
         // Sessions to crashed members stay open for a while, and gossip that is sent there is lost.
         nodes[2..].iter().for_each(|&node| sim.crash(node));
         sim.cut(hub, other);
         let is_separated = |w: &Stage| [hub, other].iter().all(|&n| w.node_of(n).members().count() == 0);
         assert!(sim.run_until(secs(30), is_separated), "seed {seed}");
+
         // The new node knows only the hub, and learns of no other member there.
         let lists_only = |w: &Stage, a, b| w.node_of(a).members().map(|member| member.id).eq([w.id(b)]);
         let hub_addr = sim.addr(hub).to_string();
@@ -176,6 +185,7 @@ fn nodes_with_common_member_find_each_other() {
             sim.run_until(secs(5), |w| lists_only(w, hub, new) && lists_only(w, new, hub)),
             "seed {seed}"
         );
+
         // The arrival of the new node is no longer part of the gossip when the other node returns.
         sim.run_for(secs(3));
         sim.heal();
@@ -227,7 +237,8 @@ fn reused_address_causes_no_repeated_handshakes() {
 #[test]
 fn messages_arrive_after_partition() {
     let (mut sim, nodes) = Stage::with_members(6, 2, config());
-    let (a, b) = (nodes[0], nodes[1]);
+    let a = nodes[0];
+    let b = nodes[1];
     let to = Target::Node(sim.id(b));
     sim.cut(a, b);
     for _ in 0..10 {
@@ -252,8 +263,10 @@ fn paused_process_is_notified_of_lost_messages() {
         (Duration::from_millis(1_000), Duration::from_millis(300)),
     ] {
         let (mut sim, nodes) = Stage::with_members(8, 3, config());
-        let (sender, paused) = (nodes[0], nodes[2]);
+        let sender = nodes[0];
+        let paused = nodes[2];
         sim.run_for(secs(5));
+
         sim.pause(paused);
         sim.run_for(pause / 2);
         let send = |sim: &mut Sim| {
@@ -262,10 +275,12 @@ fn paused_process_is_notified_of_lost_messages() {
             });
             sent.unwrap();
         };
+
         send(&mut sim);
         sim.run_for(pause / 2);
         sim.resume(paused);
         sim.run_for(secs(10));
+
         let from = sim.id(sender);
         let loss_reports = |node: NodeIndex| {
             let lost = Event::Cluster(ClusterEvent::MessagesLost { from });
@@ -279,6 +294,7 @@ fn paused_process_is_notified_of_lost_messages() {
             (1, 0),
             "{pause:?}"
         );
+
         let before = sim.messages(paused).len();
         send(&mut sim);
         sim.run_for(secs(1));

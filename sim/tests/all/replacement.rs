@@ -48,10 +48,13 @@ fn replace() -> (Option<Duration>, [u64; 2]) {
     let link = Link::default().delay(delay, delay).rate(16_000, delay * 2);
     let builder = Sim::builder().seed(7).link(link).checkers(false);
     let mut sim = Stage::build(builder, |_| User::default());
+
     let voter = config().wan().locks(Locks::cluster_size(3));
     sim.join_all(3, voter.clone());
     sim.run_for(voter.max_ttl + TIME);
-    let (leader, [follower, replaced]) = (sim.leader().unwrap(), sim.followers().unwrap());
+
+    let leader = sim.leader().unwrap();
+    let [follower, replaced] = sim.followers().unwrap();
     let users = [leader, follower];
     for user in users {
         sim.with_app(user, |app, cx| {
@@ -60,6 +63,8 @@ fn replace() -> (Option<Duration>, [u64; 2]) {
     }
     let all_held = |sim: &Stage<User>| users.iter().all(|&user| sim.app(user).held == LOCKS_HELD);
     assert!(sim.run_until(Duration::from_secs(60), all_held));
+
+    // Measure the undisturbed rate first, as a baseline.
     let released = |sim: &Sim<User>| users.iter().map(|&user| sim.app(user).released).sum::<u64>();
     let first = released(&sim);
     sim.run_for(TIME);
@@ -71,6 +76,7 @@ fn replace() -> (Option<Duration>, [u64; 2]) {
     let seated = sim.run_until(TIME, |sim| sim.node_of(new).replica().is_seated());
     let elapsed = sim.now().saturating_since(began);
     sim.run_for(TIME.saturating_sub(elapsed));
+
     (
         seated.then_some(elapsed),
         [second - first, released(&sim) - second],

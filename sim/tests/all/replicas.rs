@@ -35,11 +35,13 @@ impl Replicas {
             nodes: Vec::new(),
             cuts: Arc::default(),
         };
+
         for number in 0..count {
             let cuts = Arc::clone(&replicas.cuts);
             let filter = PacketFilter::new(move |to, _| !cuts.lock().unwrap().contains(&(number, to)));
             let seeds = replicas.nodes.first().map(|first| first.local_addr().to_string());
             let config = seeds.into_iter().fold(config.clone(), Config::seed);
+
             replicas.nodes.push(
                 replicas
                     .env
@@ -99,7 +101,8 @@ pub(crate) fn at_fixed_rate<F>(
 where
     F: Future + 'static,
 {
-    let (env, start) = (Env::current(), Env::current().now());
+    let env = Env::current();
+    let start = Env::current().now();
     Env::current().spawn(async move {
         let mut tasks = Vec::new();
         for number in 0..count {
@@ -115,6 +118,7 @@ where
                 }
             }));
         }
+
         let mut results = Vec::new();
         for task in tasks {
             results.push(task.await);

@@ -50,12 +50,14 @@ async fn count(
     let token = inbox.lease().token();
     history.borrow_mut().tokens.insert(key.clone(), token);
     let mut count = history.borrow().saved.get(&key).copied().unwrap_or(0);
+
     loop {
         // The timer wakes an instance that has no requests.
         let next = env.timeout(secs(1), inbox.next()).await;
         if history.borrow().tokens[&key] != token || !inbox.lease().is_held() {
             env.fail(format!("{key} is polled without its lock"));
         }
+
         match next {
             Some(Some((_, reply))) => {
                 count += 1;
@@ -69,6 +71,7 @@ async fn count(
             None => {}
         }
     }
+
     history.borrow_mut().saved.insert(key, count);
     unsaved.1 = None;
     Ok(())
@@ -77,18 +80,23 @@ async fn count(
 /// Owns counters, and sends 50 requests a second.
 async fn replica(history: Rc<RefCell<History>>, cluster: Cluster, env: Env) {
     let counters = cluster.byte_topic("counters").entities();
-    let (of_owner, owner_env) = (Rc::clone(&history), env.clone());
+    let of_owner = Rc::clone(&history);
+    let owner_env = env.clone();
     env.spawn(
         counters
             .clone()
             .run(move |key, inbox| count(Rc::clone(&of_owner), owner_env.clone(), key, inbox)),
     );
+
     cluster.wait_for_quorum().await.expect("the node runs");
     loop {
         env.sleep(ms(20)).await;
-        let (history, counters, task_env) = (Rc::clone(&history), counters.clone(), env.clone());
+        let history = Rc::clone(&history);
+        let counters = counters.clone();
+        let task_env = env.clone();
         env.spawn(async move {
-            let (began, key) = (task_env.now(), (task_env.random() % KEYS).to_string());
+            let began = task_env.now();
+            let key = (task_env.random() % KEYS).to_string();
             let is_ok = counters.request(&key, &Bytes::new()).await.is_ok();
             let host = task_env.host().expect("a replica").0;
             history
@@ -135,6 +143,7 @@ impl Service {
     fn expect_recovery(mut self, victim: Option<usize>, case: &str) -> History {
         self.history.borrow_mut().requests.clear();
         self.sim.run_for(secs(6));
+
         let history = self.history.take();
         assert!(
             history.requests.len() > 250 && history.requests.iter().all(|&(_, _, is_ok)| is_ok),
@@ -164,6 +173,7 @@ fn crash_or_freeze_costs_four_seconds() {
             let mut service = Service::new(2 * seed + u64::from(freezes), hosts);
             let host = Host(service.host(is_coordinator));
             let case = format!("{hosts} replicas, coordinator: {is_coordinator}, freezes: {freezes}");
+
             let fault = if freezes {
                 FaultKind::Pause { host }
             } else {
@@ -171,11 +181,13 @@ fn crash_or_freeze_costs_four_seconds() {
             };
             service.sim.inject(fault, secs(10));
             service.sim.run_for(secs(9));
+
             let requests = std::mem::take(&mut service.history.borrow_mut().requests);
             let longest = requests.iter().filter(|it| it.2).map(|it| it.1).max().unwrap();
             let failed = requests.iter().filter(|it| !it.2).count();
             println!("{case}: {longest:?}, {failed} failed");
             assert!(longest < ms(4500) && failed <= 3, "{case}");
+
             service.sim.run_for(secs(8));
             assert!(
                 !service.expect_recovery(Some(host.0), &case).dropped.is_empty(),
@@ -203,6 +215,7 @@ fn outage_of_the_witness_only_pauses_entities() {
                 },
                 secs(45),
             );
+
             service.sim.run_for(secs(65));
             assert!(service.sim.node_of(NodeIndex(0)).stats().locks_suspended > 0);
             service.expect_recovery(None, &format!("{hosts} replicas, {how:?}"));
@@ -247,7 +260,8 @@ fn failed_takeover_does_not_end_the_group_when_writes_work_again() {
 fn outage_of_the_network_only_pauses_entities() {
     for seed in 0..3 {
         let mut service = Service::new(seed, 3);
-        let (from, to) = (HostSet::ALL, HostSet::ALL);
+        let from = HostSet::ALL;
+        let to = HostSet::ALL;
         service.sim.inject(
             FaultKind::Loss {
                 from,
@@ -274,10 +288,12 @@ fn survivors_keep_their_state_when_coordinator_crashes_beside_a_slow_witness() {
             secs(100),
         );
         service.sim.run_for(secs(10));
+
         let victim = service.host(true);
         service
             .sim
             .inject(FaultKind::Crash { host: Host(victim) }, secs(100));
+
         service.sim.run_for(secs(30));
         service.expect_recovery(Some(victim), &format!("{hosts} replicas"));
     }
@@ -306,7 +322,9 @@ fn replica_that_was_cut_off_drops_its_instances_without_a_poll() {
 fn owner_gives_its_shards_up_when_its_answers_are_late() {
     let mut service = Service::new(0, 3);
     let victim = service.host(false);
-    let (from, to, delay) = (HostSet::ALL, HostSet::of([victim]), Delay::Constant(ms(3500)));
+    let from = HostSet::ALL;
+    let to = HostSet::of([victim]);
+    let delay = Delay::Constant(ms(3500));
     service
         .sim
         .inject(FaultKind::Delay { from, to, delay }, secs(100));
@@ -358,10 +376,12 @@ fn stuck_instance_is_listed_counted_and_dropped() {
                 stats.entities_dropped,
             ]
         };
+
         for (key, millis) in [("hangs", FOREVER), ("unwanted", FOREVER), ("recovers", 40_000)] {
             assert_eq!(ask(&replicas[1], key, millis).await, Err(MessageError::Timeout));
         }
         assert_eq!(counts().await, [0, 0, 0]);
+
         let full = Err(MessageError::Full);
         let ask_both = || zip(ask(&replicas[1], "hangs", 0), ask(&replicas[1], "recovers", 0));
         assert_eq!(ask_both().await, (full.clone(), full.clone()));
@@ -412,16 +432,20 @@ fn slow_instance_fails_no_request_for_its_neighbours_at_a_handover() {
             replicas.env.spawn(sleepers(&replicas[1]).run(sleep_and_count));
             replicas.env.sleep(secs(1)).await;
             replicas.env.spawn(sleepers(&replicas[0]).run(sleep_and_count));
+
             replicas
                 .env
                 .timeout(secs(1), ask(&replicas[0], "slow", millis))
                 .await;
+
             let caller = replicas[0].clone();
             let others = at_fixed_rate(150, ms(100), move |_| {
                 let caller = caller.clone();
                 async move { ask(&caller, "other", 0).await }
             });
-            let (last, began) = (Cell::new(0), replicas.env.now());
+
+            let last = Cell::new(0);
+            let began = replicas.env.now();
             let watch = async {
                 while let Ok(stats) = replicas[1].stats().await {
                     last.set(stats.entities_dropped);
@@ -429,6 +453,7 @@ fn slow_instance_fails_no_request_for_its_neighbours_at_a_handover() {
                 }
             };
             zip(replicas[1].shutdown_within(secs(limit)), watch).await;
+
             assert_eq!(last.get(), dropped);
             assert!(replicas.env.now() - began < secs(11));
             let is_fast = |timed: &crate::replicas::Timed<Result<_, _>>| {
@@ -444,6 +469,7 @@ fn slow_instance_fails_no_request_for_its_neighbours_at_a_handover() {
 fn suspension_ends_each_lease_and_drops_only_instances_inside_a_step() {
     run(async {
         let replicas = Replicas::start(3, settings().max_ttl(secs(300))).await;
+
         let leases = Rc::new(RefCell::new(Vec::new()));
         let taken = Rc::clone(&leases);
         let function = move |key, inbox: Inbox<Bytes, Bytes>| {
@@ -454,17 +480,20 @@ fn suspension_ends_each_lease_and_drops_only_instances_inside_a_step() {
             .env
             .spawn(sleepers(&replicas[1]).idle_after(secs(30)).run(function));
         replicas.env.sleep(secs(40)).await;
+
         assert_eq!(ask(&replicas[1], "idle", 0).await, Ok(1));
         replicas
             .env
             .timeout(secs(1), ask(&replicas[1], "busy", 4000))
             .await;
+
         for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
             replicas.cut(from, to);
         }
         let first = leases.borrow()[0].clone();
         assert!(replicas.env.timeout(secs(3), first.ended()).await.is_some());
         assert!(!ask(&replicas[1], "idle", 0).await.unwrap_err().may_have_run());
+
         let counts = async || {
             let stats = replicas.stats(1).await;
             [
@@ -474,8 +503,10 @@ fn suspension_ends_each_lease_and_drops_only_instances_inside_a_step() {
             ]
         };
         assert_eq!(counts().await, [1, 2, 0]);
+
         replicas.env.sleep(secs(60)).await;
         assert_eq!(counts().await, [1, 1, 1]);
+
         replicas.heal();
         replicas.env.sleep(secs(20)).await;
         assert_eq!(counts().await, [0, 1, 1]);
@@ -483,6 +514,7 @@ fn suspension_ends_each_lease_and_drops_only_instances_inside_a_step() {
             zip(ask(&replicas[0], "idle", 0), ask(&replicas[0], "busy", 0)).await,
             (Ok(2), Ok(1))
         );
+
         let last = leases.borrow()[2].clone();
         assert_eq!(last.check(), Ok(first.token()));
         assert!(first.check().is_err() && first.remaining().is_zero() && first.should_finish());
@@ -499,14 +531,20 @@ fn inbox_is_held_back_before_an_outage_of_the_witness_suspends_it() {
         },
         secs(45),
     );
+
+    // Find the last confirmed request before the suspension.
     let count = |service: &Service| service.history.borrow().confirmed.values().sum::<u64>();
-    let (mut last, mut changed_at) = (0, service.sim.now());
+    let mut last = 0;
+    let mut changed_at = service.sim.now();
     while service.sim.node_of(NodeIndex(0)).stats().locks_suspended == 0 {
         service.sim.run_for(ms(10));
-        if std::mem::replace(&mut last, count(&service)) != last {
+        let confirmed = count(&service);
+        if confirmed != last {
+            last = confirmed;
             changed_at = service.sim.now();
         }
     }
+
     assert!(
         service.sim.now() - changed_at > ms(400),
         "{:?}",

@@ -44,10 +44,12 @@ fn add_holders(sim: &mut Sim, hosts: usize, ttl: Duration, next: Host) -> Rc<Log
                     let _guard = cluster.lock("k").await.unwrap();
                     log.next_grant.set(Some(env.true_time()));
                 }
+
                 let _ = cluster.closed().await;
             }
         });
     }
+
     log
 }
 
@@ -64,6 +66,7 @@ fn next_holder_waits_for_remaining_time_when_other_voters_restart() {
             let mut sim = cluster(seed, move |_, config| config.locks(Locks::cluster_size(size)));
             let log = add_holders(&mut sim, size.into(), secs(ttl), Host(1));
             sim.run_for(secs(42 + seed));
+
             for host in (1..size.into()).map(Host) {
                 let fault = if is_graceful {
                     FaultKind::Leave { host }
@@ -73,6 +76,7 @@ fn next_holder_waits_for_remaining_time_when_other_voters_restart() {
                 sim.inject(fault, secs(1));
             }
             sim.run_for(secs(60));
+
             assert!(
                 log.promised.get().unwrap() <= log.next_grant.get().unwrap(),
                 "{size} {ttl} {seed}: {log:?}"
@@ -122,15 +126,19 @@ fn each_node_knows_time_until_locks_when_group_waits() {
             env.sleep(secs(10)).await;
             let health = cluster.health().await.unwrap();
             assert_eq!(health.problem, Some(ConsensusProblem::Grace));
+
             env.sleep(health.grace_left.unwrap() - secs(1)).await;
             assert!(!cluster.health().await.unwrap().grace_left.unwrap().is_zero());
+
             env.sleep(secs(2)).await;
             let health = cluster.health().await.unwrap();
             assert_eq!((health.problem, health.grace_left), (None, None));
+
             env.cover("checked");
             let _ = cluster.closed().await;
         });
     }
+
     sim.run_for(secs(40));
     assert_eq!(sim.coverage()["checked"], 4);
 }
@@ -153,12 +161,15 @@ fn survivor_abandons_at_once_when_too_few_seats_can_be_alive() {
                 }
             });
         };
+
         (0..3).for_each(|_| add_voter(&mut sim));
         sim.run_for(secs(40));
+
         for host in [Host(1), Host(2)] {
             sim.inject(FaultKind::Crash { host }, secs(1000));
         }
         sim.run_for(secs(5));
+
         is_granted.set(false);
         (0..2).for_each(|_| add_voter(&mut sim));
         // Only the grace passes, not `max_ttl` before it.
@@ -180,6 +191,7 @@ fn group_stays_when_one_voter_is_replaced_during_a_partition() {
             }
         });
     }
+
     sim.run_for(secs(10));
     sim.inject(
         FaultKind::Split {
@@ -188,6 +200,7 @@ fn group_stays_when_one_voter_is_replaced_during_a_partition() {
         secs(6),
     );
     sim.inject(FaultKind::Crash { host: Host(2) }, secs(4));
+
     sim.run_for(secs(30));
     assert!(sim.coverage()["event"] > 0);
 }
@@ -210,8 +223,10 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
             }
         });
     };
+
     (0..3).for_each(|_| add_voter(&mut sim));
     sim.run_for(secs(10));
+
     (0..2).for_each(|_| add_voter(&mut sim));
     let surplus = ConsensusProblem::SurplusVoters { seen: 5, allowed: 3 };
     for (wait, problem, count) in [(55, None, 0), (100, Some(surplus), 2)] {
@@ -226,5 +241,6 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
             );
         }
     }
+
     assert_eq!(sim.coverage()["reported"], 5);
 }

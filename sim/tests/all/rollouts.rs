@@ -52,18 +52,22 @@ fn hold(sim: &mut Stage, node: NodeIndex) -> Grant {
 fn roll_out(before: fn(usize) -> Config, name: &str, change: Change) {
     // The output of a failed test then names the setting.
     println!("{name} with {}", before(0).locks.mode());
+
     let mut sim = Stage::new(1);
     let nodes: Vec<_> = (0..3).map(|number| sim.join(before(number))).collect();
     let mut grants: Vec<_> = nodes.iter().map(|&node| hold(&mut sim, node)).collect();
     sim.run_for(secs(5));
+
     for number in 0..3 {
         let old = grants[number];
         sim.release(old.node, old.id).unwrap();
         sim.with(old.node, |cx| cx.leave());
         assert!(sim.run_until(secs(5), |sim| !sim.is_running(old.node)), "{name}");
+
         let new = sim.join(change(before(number), number).advertise(sim.next_addr()));
         grants[number] = hold(&mut sim, new);
         sim.run_for(secs(5));
+
         let peer = grants[(number + 1) % 3].node;
         let received = sim.messages(peer).len();
         sim.with(new, |cx| cx.send(Target::Others, "hello", None))

@@ -43,7 +43,8 @@ fn count(
     is_answer: fn(&LockEvent) -> bool,
 ) -> f64 {
     sim.run_for(ms(10));
-    let (began, first) = (sim.now(), sim.lock_events(receiver).len());
+    let began = sim.now();
+    let first = sim.lock_events(receiver).len();
     sim.with(caller, call);
     await_event(sim, receiver, first, |event| is_answer(event).then_some(()));
     ((sim.now() - began).as_secs_f64() / DELAY.as_secs_f64()).round() / 2.0
@@ -57,6 +58,7 @@ fn release(id: LockId) -> impl FnOnce(&mut Cx<'_>) {
 fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
     let here = (node, node);
     let is_grant = |event: &LockEvent| matches!(event, LockEvent::Granted { .. });
+
     let mut held = None;
     let grant = count(
         sim,
@@ -64,14 +66,18 @@ fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
         |cx| held = cx.lock(LockRequest::new(KEY)).ok(),
         is_grant,
     );
+
     let refused = |cx: &mut Cx<'_>| _ = cx.lock(LockRequest::new(KEY));
     let denial = count(sim, here, refused, |event| {
         matches!(event, LockEvent::Failed { .. })
     });
+
     let list = |cx: &mut Cx<'_>| _ = cx.list_locks(LockFilter::new(), None);
     let list = count(sim, here, list, |event| matches!(event, LockEvent::Listed { .. }));
+
     let waiter = sim.queue(node, LockRequest::new(KEY).wait(secs(60))).unwrap();
     let handover = count(sim, here, release(held.unwrap()), is_grant);
+
     let is_confirmed = |event: &LockEvent| matches!(event, LockEvent::ReleaseConfirmed { .. });
     [
         grant,
@@ -85,7 +91,9 @@ fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
 /// `docs/guide/benchmarks.md` has this table.
 #[test]
 fn each_call_takes_its_documented_round_trips() {
-    let (leader, paired, other) = ([1.0; 5], [1.0, 2.0, 2.0, 1.0, 1.0], [2.0; 5]);
+    let leader = [1.0; 5];
+    let paired = [1.0, 2.0, 2.0, 1.0, 1.0];
+    let other = [2.0; 5];
     let cases: [(u8, &[[f64; 5]]); 6] = [
         (5, &[[0.0; 5]]),
         (5, &[leader, paired]),
@@ -147,7 +155,8 @@ fn list_shows_grant_that_only_its_holder_has_applied() {
 #[test]
 fn revocation_finds_token_that_only_its_holder_has_applied() {
     let (mut sim, nodes, grant) = follower_is_ahead();
-    let (holder, other) = (nodes[1], nodes[2]);
+    let holder = nodes[1];
+    let other = nodes[2];
     sim.with(other, |cx| cx.revoke_lock(grant.token)).unwrap();
     let is_revoked = await_event(&mut sim, other, 0, |event| match *event {
         LockEvent::Revoked { revoked, .. } => Some(revoked),
@@ -212,10 +221,8 @@ fn lost_call_costs_few_round_trips_after_grants_from_the_log() {
     }
     sim.run_for(ms(10));
     sim.cut_one_way(follower, nodes[0]);
-    let (began, id) = (
-        sim.now(),
-        sim.request_lock(follower, LockRequest::new(KEY)).unwrap(),
-    );
+    let began = sim.now();
+    let id = sim.request_lock(follower, LockRequest::new(KEY)).unwrap();
     sim.run_for(2 * DELAY);
     sim.heal();
     sim.await_grant(follower, id, secs(1)).unwrap();

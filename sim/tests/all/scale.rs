@@ -38,10 +38,12 @@ fn distant_observers_follow_leaders() {
             |node: &&NodeIndex| sim.node_of(**node).status(sim.now()).consensus.problem.is_none();
         observers.iter().filter(has_leader).count()
     };
+
     for _ in 0..50 {
         sim.run_for(Duration::from_millis(130));
         assert_eq!(informed(&sim), observers.len());
     }
+
     let leader = sim.leader().unwrap();
     sim.crash(leader);
     let requests: Vec<_> = observers
@@ -54,6 +56,7 @@ fn distant_observers_follow_leaders() {
             )
         })
         .collect();
+
     sim.run_for(secs(5));
     assert!(
         requests

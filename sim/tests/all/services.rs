@@ -28,11 +28,13 @@ struct LastStep(Mutex<(u64, Instant)>);
 
 /// Works under a lock in steps. With `in_own_task`, the work has the bug that it goes on when the lock is lost.
 async fn worker(cluster: Cluster, env: Env, in_own_task: bool) {
-    let (stop, stopping) = (env.stop_requested(), cluster.clone());
+    let stop = env.stop_requested();
+    let stopping = cluster.clone();
     let stopped = tokio::spawn(async move {
         stop.await;
         stopping.shutdown_within(secs(1)).await;
     });
+
     loop {
         let work = cluster.lock("import").run(|lease| async move {
             let steps = async move {
@@ -44,11 +46,14 @@ async fn worker(cluster: Cluster, env: Env, in_own_task: bool) {
                     sleep(ms(100)).await;
                 }
             };
-            match in_own_task {
-                true => drop(tokio::spawn(steps).await),
-                false => steps.await,
+
+            if in_own_task {
+                let _ = tokio::spawn(steps).await;
+            } else {
+                steps.await;
             }
         });
+
         if work.await.is_err() {
             sleep(ms(100)).await;
         }
@@ -98,8 +103,10 @@ fn failure_has_short_schedule_page_and_command() {
             .run(|cluster, env| worker(cluster, env, true));
         test.try_finally(is_working).expect_err("the bug is found")
     };
+
     let failure = test(simulate(service().locks(Locks::cluster_size(3))).seeds(0..200));
-    let (text, seed) = (failure.to_string(), failure.schedule.seed);
+    let text = failure.to_string();
+    let seed = failure.schedule.seed;
     assert!(
         failure.violation.message.contains("two replicas work at once"),
         "{text}"
@@ -108,6 +115,7 @@ fn failure_has_short_schedule_page_and_command() {
         failure.repeats && (1..=5).contains(&failure.schedule.faults.len()),
         "{text}"
     );
+
     let name = "services::failure_has_short_schedule_page_and_command";
     assert!(
         text.contains(&format!("SIM_SEED={seed:#x} ")) && text.ends_with(&format!("{name} -- --exact")),
@@ -120,6 +128,8 @@ fn failure_has_short_schedule_page_and_command() {
             .unwrap()
             .contains("two replicas work at once")
     );
+
+    // The saved schedule reproduces the failure.
     let schedule = std::fs::read_to_string(page.with_extension("txt")).unwrap();
     let again = test(with_faults(service().locks(Locks::cluster_size(3)), &schedule).seeds([seed]));
     assert_eq!(again.violation.source, "program");
@@ -157,6 +167,7 @@ fn failure_names_host_that_aimed_fault_hit() {
         );
         hosts.insert(fault.kind.to_string());
     }
+
     assert!(hosts.len() > 1, "{hosts:?}");
 }
 
@@ -231,17 +242,20 @@ struct Lifetimes(Mutex<Vec<u64>>);
 /// Stops host 0 after 5 s with a fault of 1 s. Returns when its first process ended, and when its second process began.
 fn replace<F: Future<Output = ()> + 'static>(program: fn(Cluster, Env) -> F) -> [u64; 2] {
     struct Lifetime(Env);
+
     impl Lifetime {
         fn note(&self) {
             let tenths = self.0.true_time().as_nanos() / 100_000_000 - 10;
             self.0.shared::<Lifetimes>().0.lock().unwrap().push(tenths);
         }
     }
+
     impl Drop for Lifetime {
         fn drop(&mut self) {
             self.note();
         }
     }
+
     let times = std::cell::Cell::new([0; 2]);
     with_faults(
         service().locks(Locks::cluster_size(1)),
@@ -264,6 +278,7 @@ fn replace<F: Future<Output = ()> + 'static>(program: fn(Cluster, Env) -> F) -> 
                 .unwrap(),
         )
     });
+
     times.get()
 }
 
@@ -315,6 +330,7 @@ fn replicas_have_config_of_user() {
                     .unwrap()
                     .insert(member.name.to_string());
             }
+
             let guard = cluster.lock("a").ttl(secs(5)).acquire().await;
             assert!(guard.is_err(), "max_ttl is 4 s");
             cluster.leaving().await;
@@ -369,6 +385,7 @@ fn invalid_settings_are_refused() {
         let test = AssertUnwindSafe(|| simulation.run(|_, _| async {}).finally(|_| ()));
         *catch_unwind(test).unwrap_err().downcast::<String>().unwrap()
     };
+
     let three = || simulate(service().locks(Locks::cluster_size(3)));
     for (simulation, expected) in [
         (three().replicas(2..=8), "replicas is 2..=8: must be at most 3"),
@@ -385,6 +402,7 @@ fn invalid_settings_are_refused() {
         let refusal = refusal(simulation);
         assert!(refusal.contains(expected), "{refusal}");
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     assert!(
         runtime

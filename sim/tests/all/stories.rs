@@ -35,6 +35,7 @@ fn run_once(cluster_size: u8, checkers: bool, steps: Steps) -> u64 {
     let builder = Sim::builder().schedule(schedule).checkers(checkers);
     let mut cluster = Stage::build(builder, |_| Contender::default());
     cluster.settle().unwrap();
+
     let are_seated = |cluster: &Stage| {
         cluster
             .voters()
@@ -44,7 +45,9 @@ fn run_once(cluster_size: u8, checkers: bool, steps: Steps) -> u64 {
     cluster
         .wait_until("all voters have a seat", secs(5), are_seated)
         .unwrap();
+
     steps(&mut cluster).unwrap();
+
     cluster.heal();
     cluster.run_for(secs(60));
     cluster.finish();

@@ -108,19 +108,23 @@ fn request_and_plain_reply_give_one_value() {
 fn instance_is_idle_only_after_its_last_subscriber_has_gone() {
     run(async {
         let replicas = start().await;
-        let (dropped, _cut_off) = (watch(&replicas[0], "k").await, watch(&replicas[1], "k").await);
+        let dropped = watch(&replicas[0], "k").await;
+        let _cut_off = watch(&replicas[1], "k").await;
         replicas.env.sleep(secs(60)).await;
         assert_eq!(
             (count(&replicas[2]).await, replicas.stats(2).await.subscribers),
             (2, 2)
         );
+
         drop(dropped);
         replicas.env.sleep(ms(10)).await;
         assert_eq!(count(&replicas[2]).await, 1);
+
         replicas.cut(1, 2);
         replicas.env.sleep(secs(11)).await;
         let stats = replicas.stats(2).await;
         assert_eq!((stats.subscribers, stats.entities_idled), (0, 0));
+
         replicas.env.sleep(secs(5)).await;
         assert_eq!(replicas.stats(2).await.entities_idled, 1);
     });
@@ -132,11 +136,14 @@ fn quiet_stream_ends_when_its_owner_crashes_or_stops() {
         run(async {
             let replicas = start().await;
             let mut values = watch(&replicas[1], "k").await;
+
             replicas.env.spawn(boards(&replicas[0]).run(board));
-            match crashes {
-                true => replicas.env.crash(replicas[2].id()),
-                false => replicas[2].shutdown_within(secs(20)).await,
+            if crashes {
+                replicas.env.crash(replicas[2].id());
+            } else {
+                replicas[2].shutdown_within(secs(20)).await;
             }
+
             let cause = if crashes {
                 MessageError::Disconnected
             } else {
@@ -195,11 +202,14 @@ fn subscribers_that_never_read_delay_nobody_and_have_bounded_memory() {
     for sleeping in [1, 12] {
         run(async {
             let replicas = start().await;
-            let (mut reader, mut sleepers) = (watch(&replicas[2], "k").await, Vec::new());
+            let mut reader = watch(&replicas[2], "k").await;
+            let mut sleepers = Vec::new();
             for _ in 0..sleeping {
                 sleepers.push(watch(&replicas[2], "k").await);
             }
-            let (boards, value) = (boards(&replicas[2]), Bytes::from(vec![0; (512 << 10) - 64]));
+
+            let boards = boards(&replicas[2]);
+            let value = Bytes::from(vec![0; (512 << 10) - 64]);
             for _ in 0..40 {
                 boards.request("k", &value).await.unwrap();
                 assert_eq!(next(&mut reader).await, Some(Ok(value.clone())));
@@ -211,6 +221,7 @@ fn subscribers_that_never_read_delay_nobody_and_have_bounded_memory() {
                 ),
                 (1, sleeping)
             );
+
             let mut kept = 0;
             for values in &mut sleepers {
                 while let Ok(value) = next(values)

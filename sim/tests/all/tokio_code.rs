@@ -48,7 +48,8 @@ fn start_ticker() -> Sim {
 #[test]
 fn timers_fire_at_their_time() {
     let mut sim = start(|_, env| async move {
-        let (begun, true_begun) = (Instant::now(), env.true_time());
+        let begun = Instant::now();
+        let true_begun = env.true_time();
         sleep(ms(1_234)).await;
         tokio::spawn(sleep(ms(1))).await.unwrap();
         assert!(timeout(secs(70), pending::<()>()).await.is_err());
@@ -68,10 +69,12 @@ fn tasks_and_channels_take_no_time() {
     let mut sim = start(|cluster, env| async move {
         env.sleep(ms(1) / 3).await;
         let begun = env.true_time();
+
         let (sender, mut receiver) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         for number in 0..20 {
-            let (cluster, sender) = (cluster.clone(), sender.clone());
+            let cluster = cluster.clone();
+            let sender = sender.clone();
             tasks.spawn(async move {
                 // The driver answers from outside of the runtime.
                 cluster.stats().await.unwrap();
@@ -80,11 +83,13 @@ fn tasks_and_channels_take_no_time() {
             });
         }
         drop(sender);
+
         let mut sum = 0;
         while let Some(number) = receiver.recv().await {
             sum += number;
         }
         assert_eq!((sum, tasks.join_all().await.len()), (190, 20));
+
         yield_now().await;
         let local = LocalSet::new();
         assert_eq!(
@@ -94,14 +99,17 @@ fn tasks_and_channels_take_no_time() {
                 .unwrap(),
             7
         );
+
         let (sender, receiver) = oneshot::channel();
         env.spawn(async { sender.send(()) });
         tokio::select! {
             _ = receiver => {}
             () = sleep(ms(1)) => panic!("the message was late"),
         }
+
         assert_eq!(env.true_time(), begun);
     });
+
     sim.run_for(secs(1));
     assert_eq!(count(&sim, "returned"), 1);
 }
@@ -134,7 +142,8 @@ fn tasks_stand_still_when_process_is_paused() {
 #[test]
 fn timers_follow_clock_of_host() {
     let mut sim = start_ticker();
-    let (host, ppm) = (HOST, 1_000_000);
+    let host = HOST;
+    let ppm = 1_000_000;
     sim.inject(FaultKind::Drift { host, ppm }, secs(1));
     sim.run_for(secs(1));
     assert_eq!(count(&sim, "tick"), 20);
@@ -149,12 +158,14 @@ fn timers_follow_clock_of_host() {
 #[test]
 fn tasks_are_dropped_when_process_crashes() {
     struct SpawnsWhenDropped;
+
     impl Drop for SpawnsWhenDropped {
         fn drop(&mut self) {
             Env::current().cover("dropped");
             tokio::spawn(async { Env::current().cover("ran after the crash") });
         }
     }
+
     let hold = || async {
         let _value = SpawnsWhenDropped;
         pending::<()>().await;
@@ -163,9 +174,11 @@ fn tasks_are_dropped_when_process_crashes() {
         tokio::spawn(hold());
         hold().await;
     });
+
     sim.run_for(secs(1));
     sim.inject(FaultKind::Crash { host: HOST }, secs(1));
     sim.run_for(secs(2));
+
     assert_eq!(count(&sim, "dropped"), 2);
     assert_eq!(count(&sim, "ran after the crash"), 0);
 }

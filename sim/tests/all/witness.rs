@@ -153,11 +153,9 @@ fn two_replicas_keep_quorum_when_leader_departs_without_successor() {
     for seed in SEEDS {
         let mut sim = start(seed, 3);
         let nodes = seats(&sim);
-        let (from, to, frame) = (
-            HostSet::ALL,
-            HostSet::ALL,
-            FrameType::named("request-vote").unwrap(),
-        );
+        let from = HostSet::ALL;
+        let to = HostSet::ALL;
+        let frame = FrameType::named("request-vote").unwrap();
         sim.inject(FaultKind::DropFrames { from, to, frame }, secs(60));
         leave(&mut sim, &nodes[..1]);
         assert!(sim.run_until(secs(15), |sim| sim.apps().count() == 2));
@@ -209,9 +207,11 @@ fn handover_succeeds_when_other_replicas_leave_meanwhile() {
     for seed in SEEDS {
         for head_start in (0..2000).step_by(250).map(Duration::from_micros) {
             let mut sim = start(seed, 8);
-            let (all, seated) = (sim.voters(), seats(&sim));
+            let all = sim.voters();
+            let seated = seats(&sim);
             time_until_locks(&mut sim, &all);
-            let (leader, stays) = (seated[0], seated[1]);
+            let leader = seated[0];
+            let stays = seated[1];
             let others: Vec<_> = all
                 .into_iter()
                 .filter(|&node| node != leader && node != stays)
@@ -236,17 +236,20 @@ fn staying_replicas_keep_locks_when_rollout_changes_max_ttl() {
                 .into_iter()
                 .map(|node| hold(&mut sim, node))
                 .collect();
+
             let mut kept = Vec::new();
             for grant in old {
                 let new = sim.join(replica().max_ttl(max_ttl));
                 kept.push(hold(&mut sim, new));
                 assert!(sim.is_held(grant), "seed {seed}, {max_ttl:?}");
+
                 sim.release(grant.node, grant.id).unwrap();
                 leave(&mut sim, &[grant.node]);
                 let pause = longest_pause(&mut sim, new);
                 assert!(pause < PAUSE_BOUND, "seed {seed}, {max_ttl:?}: {pause:?}");
                 assert!(!sim.is_running(grant.node), "seed {seed}, {max_ttl:?}");
             }
+
             sim.run_for(secs(60));
             assert!(
                 kept.iter().all(|&grant| sim.is_held(grant)),
@@ -284,7 +287,8 @@ fn last_replica_takes_over_when_two_of_three_crash() {
             let mut nodes = seats(&sim);
             let survivor = nodes.remove(position);
             let before = hold(&mut sim, nodes[0]);
-            let (crashed_at, lease_end) = (sim.now(), sim.lease_end(before));
+            let crashed_at = sim.now();
+            let lease_end = sim.lease_end(before);
             nodes.iter().for_each(|&node| sim.crash(node));
             let after = hold(&mut sim, survivor);
             let waited = after.at - crashed_at;
@@ -305,6 +309,7 @@ fn lock_has_one_holder_when_eight_replicas_split_in_halves() {
         let nodes = sim.voters();
         let (left, right) = nodes.split_at(4);
         sim.partition(left, right);
+
         let request = LockRequest::new("the lock").wait(secs(300));
         let ids: Vec<_> = nodes
             .iter()
@@ -315,6 +320,7 @@ fn lock_has_one_holder_when_eight_replicas_split_in_halves() {
                 .filter_map(|&(node, id)| sim.grant(node, id))
                 .collect::<Vec<_>>()
         };
+
         sim.run_for(MAX_TTL * 3);
         let [grant] = grants(&sim)[..] else {
             panic!("seed {seed}: {:?}", grants(&sim));
@@ -324,6 +330,7 @@ fn lock_has_one_holder_when_eight_replicas_split_in_halves() {
             let is_reported = matches!(problem, Some(ConsensusProblem::CoordinatorUnreachable { .. }));
             assert!(is_reported, "seed {seed}: {problem:?}");
         }
+
         sim.heal();
         sim.run_for(MAX_TTL);
         assert!(sim.is_held(grant) && grants(&sim) == [grant], "seed {seed}");
@@ -335,6 +342,7 @@ fn lock_has_one_holder_when_eight_replicas_split_in_halves() {
 fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
     async fn program(cluster: Cluster, env: Env) {
         let guard = cluster.lock(env.to_string()).acquire().await.unwrap();
+
         // The witness is away from second 40 to second 60.
         let begin = env.now() - env.true_time().saturating_since(quorate_sim::Instant::ZERO);
         for (second, expected) in [(50, secs(16)..secs(21)), (59, secs(7)..secs(12))] {
@@ -349,11 +357,13 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
             );
             assert!(health.can_lock(), "{health:?}");
         }
+
         assert_eq!(env.timeout(secs(40), guard.lost()).await, None);
         assert_eq!(cluster.health().await.unwrap().problem, None);
         env.cover("kept");
         let _ = cluster.closed().await;
     }
+
     for seed in SEEDS {
         // With lost answers, all nodes can still read, but a successor could not write either.
         for how in [
@@ -368,6 +378,7 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
             for _ in 0..3 {
                 sim.node(program);
             }
+
             sim.run_for(secs(40));
             sim.inject(witness_away(how), secs(20));
             sim.run_for(secs(60));
@@ -383,6 +394,7 @@ fn locks_are_lost_and_return_when_witness_is_away_for_a_minute() {
             let mut sim = start(seed, 3);
             let nodes = sim.voters();
             let grants: Vec<_> = nodes.iter().map(|&node| hold(&mut sim, node)).collect();
+
             sim.inject(witness_away(how), secs(60));
             sim.run_for(MAX_TTL);
             for grant in &grants {
@@ -392,6 +404,7 @@ fn locks_are_lost_and_return_when_witness_is_away_for_a_minute() {
                 });
                 assert!(has_expired, "seed {seed}, {how:?}: {grant:?}");
             }
+
             sim.run_for(secs(30));
             for &node in &nodes {
                 let problem = problem(&sim, node);
@@ -404,11 +417,13 @@ fn locks_are_lost_and_return_when_witness_is_away_for_a_minute() {
                 );
                 assert!(is_reported, "seed {seed}, {how:?}: {problem:?}");
             }
+
             // A call without an answer is given up after 10 s, and the next call follows within 1 s.
             let waited = time_until_locks(&mut sim, &nodes);
             assert!(waited <= secs(13), "seed {seed}, {how:?}: {waited:?}");
             let after = hold(&mut sim, nodes[0]);
             assert!(grants.iter().all(|grant| grant.token < after.token));
+
             sim.run_for(secs(15));
             assert!(
                 nodes.iter().all(|&node| problem(&sim, node).is_none()),
@@ -493,7 +508,9 @@ fn once_and_election_work_with_300_replicas() {
         .seed(1)
         .config(|_, config| config.locks(Locks::witness(WITNESS)))
         .build();
-    let (runs, tokens) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Vec::new())));
+
+    let runs = Rc::new(Cell::new(0));
+    let tokens = Rc::new(RefCell::new(Vec::new()));
     let has_leader = Rc::new(Cell::new(false));
     for _ in 0..REPLICAS {
         let shared = (runs.clone(), tokens.clone(), has_leader.clone());
@@ -508,6 +525,7 @@ fn once_and_election_work_with_300_replicas() {
                     Ok::<_, ()>(())
                 };
                 cluster.job("job").once(due, work).await.unwrap();
+
                 let leadership = cluster.elect("leader").campaign().await.unwrap();
                 assert!(!has_leader.replace(true), "two replicas lead");
                 // The first leader stays until all other replicas wait.
@@ -520,6 +538,7 @@ fn once_and_election_work_with_300_replicas() {
             }
         });
     }
+
     let have_led = sim.run_until(secs(60), |_| tokens.borrow().len() == REPLICAS);
     assert!(have_led, "only {} replicas have led", tokens.borrow().len());
     assert!(tokens.borrow().is_sorted_by(|a, b| a < b));

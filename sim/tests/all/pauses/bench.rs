@@ -71,15 +71,19 @@ impl Setup {
         };
         let voters = self.voters as u8;
         let builder = Sim::builder().schedule(schedule).checkers(false);
-        builder.config(move |_, config| match self.has_witness {
-            true => config.locks(Locks::witness(RELEASED_WITNESS)).max_voters(7),
-            false => config.locks(Locks::cluster_size(voters)),
+        builder.config(move |_, config| {
+            if self.has_witness {
+                config.locks(Locks::witness(RELEASED_WITNESS)).max_voters(7)
+            } else {
+                config.locks(Locks::cluster_size(voters))
+            }
         })
     }
 
     /// Starts the cluster, and runs until a random moment after all voters have their seats in an open group.
     pub(super) fn start(self) -> Bench {
         let mut sim = Stage::build(self.builder(), |_| Client::default());
+
         let is_complete = |sim: &Stage<Client>| {
             let seats = sim.apps().filter(|&(node, _)| sim.replica(node).is_seated());
             seats.count() == self.voters && sim.leader().is_ok()
@@ -88,12 +92,15 @@ impl Setup {
             assert!(sim.world().elapsed() < LASTING, "the group does not open");
             sim.run_for(TURN);
         }
+
         let moment = sim.random_time(secs(1));
         sim.run_for(secs(1) + moment);
+
         let leader = sim.leader().unwrap();
         let mut followers = sim.voters();
         followers.retain(|&node| node != leader);
         let follower = followers[sim.random() as usize % followers.len()];
+
         Bench {
             sim,
             leader,

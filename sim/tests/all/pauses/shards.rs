@@ -28,14 +28,17 @@ pub(super) fn pause(setup: Setup, fault: fn(Host) -> FaultKind) -> f64 {
     let shared = Rc::clone(&workers);
     let program = move |cluster, env| replica(cluster, env, Rc::clone(&shared));
     let mut sim = setup.builder().program(program).build();
+
     let count = |host| workers.borrow().iter().filter(|&&worker| worker == host).count();
     let are_even = || (0..setup.voters).all(|host| count(Some(Host(host))) >= SHARDS / setup.voters);
     assert!(
         sim.run_until(LASTING, |_| count(None) == 0 && are_even()),
         "the shards are not divided"
     );
+
     // The second of two replicas becomes the standby in this time.
     sim.run_for(secs(2) + secs(1) * setup.seed as u32 / super::SEEDS as u32);
+
     let victim = Host(setup.seed as usize % setup.voters);
     let began = sim.now();
     sim.inject(fault(victim), LASTING);

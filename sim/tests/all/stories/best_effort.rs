@@ -83,7 +83,9 @@ fn locks_and_queues_stay_when_leader_crashes() {
 }
 
 fn leader_dies(cluster: &mut Stage) -> StepResult {
-    let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+    let leader = cluster.leader()?;
+    let [a, b] = cluster.followers()?;
+
     let ttl = secs(15);
     let own = cluster.acquire(leader, request().ttl(ttl))?;
     let next = cluster.queue(b, request())?;
@@ -91,11 +93,14 @@ fn leader_dies(cluster: &mut Stage) -> StepResult {
     let kept = cluster.acquire(a, LockRequest::new("kept").ttl(ttl))?;
     let waiter = cluster.queue(b, LockRequest::new("kept").wait(secs(120)))?;
     cluster.run_for(secs(7));
-    let (crashed_at, counter) = (cluster.now(), cluster.counter()?);
+
+    let crashed_at = cluster.now();
+    let counter = cluster.counter()?;
     cluster.kill(leader, secs(600));
     let bound = cluster.election_bound();
     await_new_leader(cluster, leader, bound)?;
     assert!(cluster.counter()? >= counter, "the token counter has fallen");
+
     // The new leader gives every lease its full length from the time at which it takes over.
     let free_at = crashed_at + bound + cluster.lease(ttl) + RETRY_BOUND;
     let first = cluster.await_grant(b, next, free_at.saturating_since(cluster.now()))?;
@@ -108,12 +113,15 @@ fn leader_dies(cluster: &mut Stage) -> StepResult {
         first.token > own.token,
         "{first:?} has a lower token than {own:?}"
     );
+
     cluster.release(b, next)?;
     cluster.await_grant(a, last, SOON)?;
+
     cluster.run_for(secs(30));
     assert_held(cluster, &[kept]);
     cluster.release(a, kept.id)?;
     cluster.await_grant(b, waiter, SOON)?;
+
     cluster.release(a, last)?;
     check_service(cluster)
 }
@@ -130,17 +138,21 @@ fn leader_leaves(cluster: &mut Stage) -> StepResult {
         let leader = cluster.leader()?;
         let mut others = cluster.voters();
         others.retain(|&node| node != leader);
-        let (a, last) = (others[0], *others.last().ok_or("no other member runs")?);
+        let a = others[0];
+        let last = *others.last().ok_or("no other member runs")?;
+
         let own = cluster.acquire(leader, request())?;
         let next = cluster.queue(last, request())?;
         let kept = cluster.acquire(a, LockRequest::new("kept"))?;
         cluster.run_for(secs(20));
+
         let host = cluster.host(leader);
         cluster.inject(FaultKind::Leave { host }, secs(600));
         cluster.run_for(ms(1));
         // The leader leaves only after its own holder has stopped.
         cluster.release(leader, own.id)?;
         let grant = cluster.await_grant(last, next, secs(1))?;
+
         await_new_leader(cluster, leader, ANNOUNCE_BOUND)?;
         cluster.run_for(secs(40));
         assert_held(cluster, &[kept, grant]);
@@ -149,6 +161,7 @@ fn leader_leaves(cluster: &mut Stage) -> StepResult {
             .filter(|(_, event)| matches!(event, LockEvent::AtRisk { .. }))
             .count();
         assert!(at_risk_count == 0, "{at_risk_count} leases were at risk");
+
         cluster.release(a, kept.id)?;
         cluster.release(last, grant.id)?;
         cluster.await_cleanup(KEY, SOON)?;
@@ -161,14 +174,17 @@ fn leader_leaves(cluster: &mut Stage) -> StepResult {
 #[test]
 fn last_member_keeps_lock_when_two_leaders_leave() {
     run(BEST_EFFORT, |cluster| {
-        let (first, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let first = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let of_a = cluster.acquire(a, LockRequest::units(KEY, 1, 2))?;
         let of_b = cluster.acquire(b, LockRequest::units(KEY, 1, 2))?;
+
         let host = cluster.host(first);
         cluster.inject(FaultKind::Leave { host }, secs(600));
         let second = cluster.await_value("the next member leads", secs(1), |cluster| {
             cluster.leaders().find(|&node| node != first)
         })?;
+
         let (own, kept) = if second == a { (of_a, of_b) } else { (of_b, of_a) };
         cluster.release(second, own.id)?;
         let host = cluster.host(second);
@@ -176,6 +192,7 @@ fn last_member_keeps_lock_when_two_leaders_leave() {
         cluster.wait_until("the last member leads", secs(1), |cluster| {
             cluster.leaders().any(|node| node == kept.node)
         })?;
+
         cluster.run_for(secs(5));
         assert_held(cluster, &[kept]);
         assert!(
@@ -191,7 +208,8 @@ fn last_member_keeps_lock_when_two_leaders_leave() {
 #[test]
 fn holder_keeps_lock_when_one_follower_lacks_grant() {
     run(BEST_EFFORT, |cluster| {
-        let (leader, [behind, holder]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [behind, holder] = cluster.followers()?;
         cluster.run_for(secs(1));
         cluster.cut_one_way(leader, behind);
         let granted = cluster.acquire(holder, request().ttl(secs(30)))?;
@@ -213,18 +231,23 @@ fn holder_keeps_lock_when_one_follower_lacks_grant() {
 #[test]
 fn observer_loses_its_lock_when_partition_heals() {
     run(BEST_EFFORT, |cluster| {
-        let (old, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let old = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let observer = cluster.join(config().locks(Locks::best_effort()).role(Role::Observer));
         cluster.run_for(secs(5));
+
         cluster.partition(&[old, observer], &[a, b]);
         let bound = takeover_bound(cluster.config());
         cluster.run_for(bound * 2 + ANNOUNCE_BOUND);
+
         let ours = cluster.acquire(observer, request().ttl(secs(30)))?;
         let theirs = cluster.acquire(a, request().ttl(secs(30)))?;
+
         cluster.heal();
         let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
         await_new_leader(cluster, old, merge_bound)?;
         cluster.run_for(ANNOUNCE_BOUND);
+
         let reason = lost(cluster, ours).map(|(_, reason)| reason);
         assert_eq!(reason, Some(LostReason::Conflict));
         assert_held(cluster, &[theirs]);
@@ -237,10 +260,12 @@ fn observer_loses_its_lock_when_partition_heals() {
 #[test]
 fn one_holder_remains_when_partition_heals() {
     run(BEST_EFFORT, |cluster| {
-        let (old, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let old = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let own = cluster.acquire(old, LockRequest::new("its own").ttl(secs(30)))?;
         let kept = cluster.acquire(b, LockRequest::new("kept"))?;
         cluster.run_for(secs(5));
+
         let older = cluster.replica(old).group();
         cluster.partition(&[old], &[a, b]);
         let bound = takeover_bound(cluster.config());
@@ -250,17 +275,20 @@ fn one_holder_remains_when_partition_heals() {
         cluster.wait_until("the cut-off member leads a new group", bound, |cluster| {
             cluster.leaders().any(|node| node == old) && cluster.replica(old).group() != older
         })?;
+
         cluster.run_for(ANNOUNCE_BOUND);
         assert!(
             lost(cluster, own).is_some(),
             "a lock has outlived the change of its holder's group"
         );
+
         let before = cluster.now();
         let ours = cluster.acquire(old, request().ttl(secs(30)))?;
         let theirs = cluster.acquire(a, request().ttl(secs(30)))?;
         let queued = cluster.request_lock(old, request())?;
         cluster.run_for(secs(1));
         assert_held(cluster, &[kept, ours, theirs]);
+
         cluster.heal();
         let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
         await_new_leader(cluster, old, merge_bound)?;
@@ -268,11 +296,13 @@ fn one_holder_remains_when_partition_heals() {
         cluster.wait_until("the other holder loses the lock", ANNOUNCE_BOUND, |cluster| {
             lost(cluster, ours).is_some()
         })?;
+
         let loss = lost(cluster, ours);
         assert!(
             loss.is_some_and(|(at, reason)| at > before && reason == LostReason::Conflict),
             "the holder lost the lock with {loss:?}"
         );
+
         cluster.release(old, ours.id)?;
         cluster.run_for(secs(10));
         assert_held(cluster, &[kept, theirs]);
@@ -280,12 +310,14 @@ fn one_holder_remains_when_partition_heals() {
             cluster.grant(old, queued).is_none(),
             "the waiter has the lock as well"
         );
+
         cluster.release(a, theirs.id)?;
         let next = cluster.await_grant(old, queued, RETRY_BOUND)?;
         assert!(
             next.token > theirs.token.max(ours.token),
             "{next:?} has a lower token than {ours:?} or {theirs:?}"
         );
+
         cluster.release(old, queued)?;
         cluster.release(b, kept.id)?;
         check_service(cluster)
@@ -297,21 +329,26 @@ fn one_holder_remains_when_partition_heals() {
 #[test]
 fn paused_leader_keeps_lock_when_another_takes_over() {
     run(BEST_EFFORT, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
+
         let own = cluster.acquire(leader, request().ttl(secs(30)))?;
         let waiter = cluster.queue(b, request())?;
         let kept = cluster.acquire(a, LockRequest::new("kept"))?;
         cluster.run_for(secs(1));
+
         cluster.pause(leader);
         let bound = takeover_bound(cluster.config());
         cluster.wait_until("another member leads", bound, |cluster| {
             cluster.leaders().any(|node| [a, b].contains(&node))
         })?;
+
         cluster.resume(leader);
         let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
         await_new_leader(cluster, leader, merge_bound)?;
         cluster.run_for(secs(60));
         assert_held(cluster, &[own, kept]);
+
         cluster.release(leader, own.id)?;
         cluster.await_grant(b, waiter, RETRY_BOUND)?;
         cluster.release(b, waiter)?;
@@ -325,21 +362,25 @@ fn paused_leader_keeps_lock_when_another_takes_over() {
 #[test]
 fn late_member_loses_only_its_own_lock() {
     run(BEST_EFFORT, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let held = cluster.acquire(a, request())?;
         let waiter = cluster.queue(leader, request())?;
+
         // Restart one follower where no other member can reach it.
         let host = cluster.host(b);
         cluster.kill(b, ms(200));
         let left = HostSet::of([host.0]);
         cluster.inject(FaultKind::Split { left }, secs(40));
         cluster.run_for(secs(30));
+
         let new = cluster.running_on(host)?;
         let isolated_grant = cluster.acquire(new, request().ttl(secs(30)))?;
         assert!(
             isolated_grant.token != held.token,
             "two groups grant the same token"
         );
+
         cluster.run_for(secs(11));
         let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
         cluster.wait_until("all follow one leader", merge_bound, |cluster| {
@@ -349,8 +390,10 @@ fn late_member_loses_only_its_own_lock() {
             lost(cluster, isolated_grant).is_some()
         })?;
         assert!(cluster.common_leader() == Some(leader), "the late member leads");
+
         cluster.run_for(secs(20));
         assert_held(cluster, &[held]);
+
         cluster.release(a, held.id)?;
         let next = cluster.await_grant(leader, waiter, RETRY_BOUND)?;
         assert!(

@@ -26,6 +26,7 @@ pub(super) fn contend(
     for &node in nodes {
         pending.push((node, cluster.request_lock(node, request.clone())?));
     }
+
     let mut grants: Vec<Grant> = Vec::new();
     while !pending.is_empty() {
         let waiting = pending.clone();
@@ -35,10 +36,12 @@ pub(super) fn contend(
                 .any(|&(node, id)| cluster.grant(node, id).is_some())
         };
         cluster.wait_until("a waiter is granted the lock", bound, any_granted)?;
+
         let served = waiting.iter().filter_map(|&(node, id)| cluster.grant(node, id));
         let served: Vec<_> = served.collect();
         assert!(served.len() == 1, "{served:?} have the lock");
         let grant = served[0];
+
         cluster.run_for(hold);
         let others = waiting
             .iter()
@@ -47,16 +50,19 @@ pub(super) fn contend(
         let early = other.filter_map(|&(node, id)| cluster.grant(node, id)).next();
         assert!(early.is_none(), "{early:?} is granted while {grant:?} is held");
         assert!(cluster.is_held(grant), "{grant:?} is lost");
+
         if let Some(last) = grants.last() {
             assert!(
                 last.token < grant.token,
                 "{grant:?} has a lower token than {last:?}"
             );
         }
+
         grants.push(grant);
         cluster.release(grant.node, grant.id)?;
         pending.retain(|&(node, id)| (node, id) != (grant.node, grant.id));
     }
+
     Ok(grants)
 }
 
@@ -104,11 +110,13 @@ fn one_request_is_granted_when_three_try_at_once() {
                 pending.push((node, cluster.request_lock(node, LockRequest::new(KEY))?));
             }
             cluster.run_for(SOON);
+
             let granted: Vec<_> = pending
                 .iter()
                 .filter_map(|&(node, id)| cluster.grant(node, id))
                 .collect();
             assert!(granted.len() == 1, "{granted:?} have the lock");
+
             let denied = pending.iter().filter(|&&(node, id)| {
             let failure = cluster.failure(node, id);
             matches!(failure, Some(LockError::Held { token, waiting: 0, .. }) if token == granted[0].token)
@@ -118,6 +126,7 @@ fn one_request_is_granted_when_three_try_at_once() {
                 denied == NODES - 1,
                 "{denied} requests fail because the lock is held"
             );
+
             cluster.release(granted[0].node, granted[0].id)?;
             cluster.await_cleanup(KEY, SOON)?;
         }
@@ -131,9 +140,11 @@ fn one_request_is_granted_when_three_try_at_once() {
 fn request_is_granted_once_when_retransmitted() {
     run(QUORUM, |cluster| {
         let normal_link = cluster.link();
-        let (one_way, leader) = (ms(150), cluster.leader()?);
+        let one_way = ms(150);
+        let leader = cluster.leader()?;
         cluster.set_link(normal_link.delay(one_way, one_way));
         let nodes = cluster.voters();
+
         // The acquire and the release before it have to be committed, which takes four one-way delays each. One more
         // second is for a retransmission.
         let bound = one_way * 8 + secs(1);
@@ -147,14 +158,16 @@ fn request_is_granted_once_when_retransmitted() {
                 "three requests were granted {used} tokens"
             );
         }
+
         assert!(cluster.leader()? == leader, "the leader changed");
         cluster.set_link(normal_link);
         cluster.run_for(secs(1));
+
+        // Each member waits for the other's lock, so only the timeouts can end the deadlock.
         let [a, b] = cluster.followers()?;
-        let (x, y) = (
-            cluster.acquire(a, LockRequest::new("x"))?,
-            cluster.acquire(b, LockRequest::new("y"))?,
-        );
+        let x = cluster.acquire(a, LockRequest::new("x"))?;
+        let y = cluster.acquire(b, LockRequest::new("y"))?;
+
         let wait = secs(2);
         let crossed = [
             (a, cluster.request_lock(a, LockRequest::new("y").wait(wait))?),
@@ -167,11 +180,13 @@ fn request_is_granted_once_when_retransmitted() {
                 "the request of {node} fails with: {error}"
             );
         }
+
         cluster.run_for(secs(60));
         for grant in [x, y] {
             assert!(cluster.is_held(grant), "{grant:?} is lost");
             cluster.release(grant.node, grant.id)?;
         }
+
         cluster.await_cleanup("x", SOON)?;
         cluster.await_cleanup("y", SOON)
     });
@@ -184,6 +199,7 @@ fn tasks_of_one_process_exclude_each_other() {
         for node in cluster.voters() {
             let first = cluster.acquire(node, request())?;
             let second = cluster.queue(node, request())?;
+
             let no_wait = cluster.request_lock(node, LockRequest::new(KEY))?;
             let error = cluster.await_failure(node, no_wait, SOON)?;
             let token = first.token;
@@ -191,15 +207,18 @@ fn tasks_of_one_process_exclude_each_other() {
                 matches!(error, LockError::Held { token: of, waiting: 1, .. } if of == token),
                 "the request without a wait fails with: {error}"
             );
+
             cluster.run_for(secs(10));
             assert!(cluster.grant(node, second).is_none(), "both tasks have the lock");
             assert!(cluster.is_held(first), "{first:?} is lost");
+
             cluster.release(node, first.id)?;
             let next_grant = cluster.await_grant(node, second, SOON)?;
             assert!(
                 next_grant.token > first.token,
                 "{next_grant:?} has a lower token than {first:?}"
             );
+
             cluster.release(node, second)?;
             cluster.await_cleanup(KEY, SOON)?;
         }
@@ -239,9 +258,11 @@ impl App for Contender {
         let Event::Lock(event) = event else {
             return;
         };
+
         if !self.is_active {
             return;
         }
+
         match event {
             LockEvent::Granted { id, .. } => {
                 if let Some((pending_id, since)) = self.pending.take()
@@ -293,6 +314,7 @@ fn contention(cluster: &mut Stage, duration: Duration) -> StepResult {
     let until = cluster.now() + duration;
     let nodes = cluster.voters();
     let waiter_ttl = cluster.config().waiter_ttl;
+
     cluster.set_link(Link::default().loss(50));
     for &node in &nodes {
         cluster.with_app(node, |user, cx| {
@@ -305,8 +327,10 @@ fn contention(cluster: &mut Stage, duration: Duration) -> StepResult {
             user.request_lock(cx);
         });
     }
+
     cluster.run_for(duration);
     cluster.set_link(Link::default());
+
     // Two other users may come first. Each holds the lock for `hold`. If its messages are lost again and again, the
     // lease of a grant from the queue has to end too.
     let bound = (cluster.lease(waiter_ttl) + hold) * (NODES as u32 - 1) + secs(1);
@@ -314,6 +338,7 @@ fn contention(cluster: &mut Stage, duration: Duration) -> StepResult {
         let mut users = nodes.iter().map(|&node| cluster.app(node));
         users.all(|user| user.pending.is_none() && user.held.is_none())
     })?;
+
     for user in nodes.iter().map(|&node| cluster.app(node)) {
         assert!(
             (user.failed, user.lost) == (0, 0),
@@ -334,5 +359,6 @@ fn contention(cluster: &mut Stage, duration: Duration) -> StepResult {
             user.granted
         );
     }
+
     cluster.await_cleanup(KEY, secs(2))
 }

@@ -32,14 +32,17 @@ fn commit_without_reply(
 #[test]
 fn requester_gets_lock_when_grant_is_lost() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let before = cluster.counter()?;
+
         let id = cluster.request_lock(a, request())?;
         commit_without_reply(cluster, leader, a, |cluster| {
             cluster.tokens(KEY).is_ok_and(|it| it.len() == 1)
         })?;
         assert!(cluster.lock_events(a).is_empty(), "the grant was not lost");
         let first = cluster.await_grant(a, id, RETRY_BOUND)?;
+
         let next = cluster.queue(b, request())?;
         cluster.release(a, first.id)?;
         let passed_on = |cluster: &Stage| {
@@ -52,14 +55,17 @@ fn requester_gets_lock_when_grant_is_lost() {
         })?;
         assert!(cluster.lock_events(b).is_empty(), "the grant was not lost");
         let second = cluster.await_grant(b, next, RETRY_BOUND)?;
+
         let expected = [before + 1, before + 2];
         let tokens = [first.token, second.token];
         assert!(
             tokens == expected && cluster.counter()? == expected[1],
             "the tokens are {tokens:?}, expected {expected:?}"
         );
+
         cluster.run_for(secs(30));
         assert!(cluster.is_held(second), "{second:?} is lost");
+
         cluster.release(b, next)?;
         cluster.await_cleanup(KEY, SOON)
     });
@@ -70,14 +76,18 @@ fn requester_gets_lock_when_grant_is_lost() {
 #[test]
 fn next_waiter_gets_lock_when_first_receives_nothing() {
     run(QUORUM, |cluster| {
-        let (leader, [a, cut_off]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, cut_off] = cluster.followers()?;
+
         let holder = cluster.acquire(a, request())?;
         let missed = cluster.queue(cut_off, request())?;
         let next = cluster.queue(leader, request())?;
+
         for from in [leader, a] {
             cluster.cut_one_way(from, cut_off);
         }
         cluster.release(a, holder.id)?;
+
         // The deaf member sends keepalives until it considers its leader lost. After the last one, the grant lasts for
         // `waiter_ttl`.
         let config = cluster.config();
@@ -88,9 +98,11 @@ fn next_waiter_gets_lock_when_first_receives_nothing() {
             cluster.grant(cut_off, missed).is_none(),
             "{cut_off} received its grant"
         );
+
         cluster.heal();
         cluster.run_for(secs(30));
         assert!(cluster.is_held(grant), "{grant:?} is lost");
+
         cluster.release(leader, next)?;
         cluster.await_grant(cut_off, missed, RETRY_BOUND)?;
         cluster.release(cut_off, missed)?;
@@ -102,19 +114,24 @@ fn next_waiter_gets_lock_when_first_receives_nothing() {
 #[test]
 fn waiter_gets_lock_when_release_is_lost() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
+
         let first = cluster.acquire(a, request())?;
         let next = cluster.queue(b, request())?;
+
         cluster.cut_one_way(a, leader);
         cluster.release(a, first.id)?;
         cluster.run_for(ms(5));
         cluster.heal();
+
         let tokens = cluster.tokens(KEY)?;
         assert!(tokens == [first.token], "the release was not lost");
         assert!(
             !cluster.is_held(first),
             "the lock is still held after its release"
         );
+
         cluster.await_grant(b, next, RETRY_BOUND)?;
         cluster.release(b, next)?;
         cluster.await_cleanup(KEY, SOON)
@@ -125,36 +142,45 @@ fn waiter_gets_lock_when_release_is_lost() {
 #[test]
 fn holder_keeps_lock_when_earlier_denial_is_late() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
+
         let holder = cluster.acquire(a, request())?;
         let before = cluster.replica(leader).last().index;
         let no_wait = cluster.request_lock(b, LockRequest::new(KEY))?;
+
         // The leader replies when a follower has acknowledged the entry. The delay begins now, so it affects the reply
         // and not the acknowledgement.
         cluster.wait_until("a follower has the entry", SOON, |cluster| {
             let last = |node| cluster.replica(node).last().index;
             last(a) > before || last(b) > before
         })?;
-        let (normal_link, delay) = (cluster.link(), ms(500));
+
+        let normal_link = cluster.link();
+        let delay = ms(500);
         cluster.set_link(normal_link.delay(delay, delay));
         cluster.wait_until("the leader has applied the entry", SOON, |cluster| {
             cluster.replica(leader).applied() > before
         })?;
         cluster.set_link(normal_link);
+
         let denied_at = cluster.now();
         cluster.release(a, holder.id)?;
         let second_request = cluster.request_lock(b, request())?;
         let grant = cluster.await_grant(b, second_request, SOON)?;
+
         assert!(cluster.failure(b, no_wait).is_none(), "the denial was not late");
         let error = cluster.await_failure(b, no_wait, delay + SOON)?;
         assert!(
             matches!(error, LockError::Held { .. }),
             "the request without a wait fails with: {error}"
         );
+
         let left = (denied_at + delay).saturating_since(cluster.now());
         cluster.run_for(left + secs(30));
         let kept = cluster.is_held(grant) && cluster.tokens(KEY)? == [grant.token];
         assert!(kept, "{grant:?} is lost by a denial of another request");
+
         cluster.release(b, second_request)?;
         cluster.await_cleanup(KEY, SOON)
     });
@@ -172,11 +198,16 @@ fn next_waiter_gets_lock_when_first_cancels_during_grant() {
 }
 
 fn late_grant(cluster: &mut Stage, cancel_is_lost: bool) -> StepResult {
-    let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+    let leader = cluster.leader()?;
+    let [a, b] = cluster.followers()?;
+
     let holder = cluster.acquire(a, request())?;
     let late_request = cluster.queue(b, request())?;
     let next = cluster.queue(leader, request())?;
-    let (from, to) = (cluster.host(leader).0, cluster.host(b).0);
+
+    // Hold back the grant, so that the waiter cancels before it arrives.
+    let from = cluster.host(leader).0;
+    let to = cluster.host(b).0;
     let clog = FaultKind::Clog {
         from: HostSet::of([from]),
         to: HostSet::of([to]),
@@ -192,6 +223,7 @@ fn late_grant(cluster: &mut Stage, cancel_is_lost: bool) -> StepResult {
                 .is_ok_and(|it| it.iter().any(|&it| it > holder.token))
         },
     )?;
+
     if cancel_is_lost {
         cluster.cut_one_way(b, leader);
     }
@@ -208,6 +240,7 @@ fn late_grant(cluster: &mut Stage, cancel_is_lost: bool) -> StepResult {
     } else {
         cluster.await_grant(leader, next, SOON)?
     };
+
     cluster.run_for(secs(5));
     let grants = cluster.lock_events(b).iter().filter(|(_, event)| match *event {
         LockEvent::Granted { id, .. } => id == late_request,
@@ -215,12 +248,14 @@ fn late_grant(cluster: &mut Stage, cancel_is_lost: bool) -> StepResult {
     });
     let grants = grants.count();
     assert!(grants == 0, "the cancelled request receives a grant");
+
     let error = cluster.failure(b, late_request);
     assert!(
         error == Some(LockError::Cancelled),
         "the cancelled request fails with {error:?}"
     );
     assert!(cluster.is_held(grant), "{grant:?} is lost");
+
     cluster.release(leader, next)?;
     cluster.await_cleanup(KEY, SOON)
 }
@@ -230,25 +265,32 @@ fn late_grant(cluster: &mut Stage, cancel_is_lost: bool) -> StepResult {
 #[test]
 fn grant_is_ignored_when_revocation_arrives_first() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let before = cluster.replica(leader).last().index;
+
         // The entry would be a grant too, so it also has to arrive after the revocation.
-        let (from, to) = (HostSet::ALL, HostSet::of([cluster.host(a).0]));
+        let from = HostSet::ALL;
+        let to = HostSet::of([cluster.host(a).0]);
         let frame = FrameType::named("entries").unwrap();
         cluster.inject(FaultKind::DropFrames { from, to, frame }, ms(150));
         let id = cluster.request_lock(a, request())?;
+
         // The leader replies when a follower has acknowledged the entry. The delay begins now, so it affects the reply
         // and not the acknowledgement.
         cluster.wait_until("a follower has the entry", SOON, |cluster| {
             let last = |node| cluster.replica(node).last().index;
             last(a) > before || last(b) > before
         })?;
-        let (normal_link, delay) = (cluster.link(), ms(150));
+
+        let normal_link = cluster.link();
+        let delay = ms(150);
         cluster.set_link(normal_link.delay(delay, delay));
         cluster.wait_until("the leader has applied the entry", SOON, |cluster| {
             cluster.replica(leader).applied() > before
         })?;
         cluster.set_link(normal_link);
+
         let token = cluster
             .tokens(KEY)?
             .first()
@@ -258,12 +300,14 @@ fn grant_is_ignored_when_revocation_arrives_first() {
         result.map_err(|error| format!("{leader} cannot revoke a lock: {error}"))?;
         cluster.await_cleanup(KEY, SOON)?;
         assert!(cluster.grant(a, id).is_none(), "the grant was not late");
+
         let next = cluster.acquire(b, request())?;
         cluster.run_for(secs(5));
         assert!(
             cluster.grant(a, id).is_none() && cluster.is_held(next),
             "{next:?} is not the only local lease of the lock"
         );
+
         cluster.release(b, next.id)?;
         cluster.await_grant(a, id, RETRY_BOUND)?;
         cluster.release(a, id)?;
@@ -278,13 +322,17 @@ fn lock_stays_held_when_holder_restarts_at_its_address() {
     run(QUORUM, |cluster| {
         let ttl = secs(5);
         let [a, b] = cluster.followers()?;
+
         let holder = cluster.acquire(a, request().ttl(ttl))?;
         let waiter = cluster.queue(b, request())?;
         cluster.run_for(secs(20));
-        let (host, until) = (cluster.host(a), cluster.lease_end(holder));
+
+        let host = cluster.host(a);
+        let until = cluster.lease_end(holder);
         let crashed_at = cluster.now();
         cluster.kill(a, ms(200));
         cluster.run_for(ms(300));
+
         let new = cluster.running_on(host)?;
         let new_request = cluster.request_lock(new, request())?;
         let bound = cluster.lease(ttl) + RETRY_BOUND;
@@ -301,6 +349,7 @@ fn lock_stays_held_when_holder_restarts_at_its_address() {
             cluster.grant(new, new_request).is_none(),
             "the new process has the lock of the crashed one"
         );
+
         cluster.release(b, waiter)?;
         let last = cluster.await_grant(new, new_request, RETRY_BOUND)?;
         let tokens = [holder.token, next.token, last.token];
@@ -308,6 +357,7 @@ fn lock_stays_held_when_holder_restarts_at_its_address() {
             tokens.is_sorted_by(|a, b| a < b),
             "the tokens {tokens:?} do not rise"
         );
+
         cluster.release(new, new_request)?;
         cluster.await_cleanup(KEY, SOON)
     });
@@ -318,11 +368,14 @@ fn lock_stays_held_when_holder_restarts_at_its_address() {
 #[test]
 fn holder_keeps_lock_when_another_member_crashes() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let holder = cluster.acquire(a, request().ttl(secs(2)))?;
         let waiter = cluster.queue(leader, request().ttl(secs(2)))?;
+
         cluster.kill(b, secs(600));
         cluster.run_for(secs(55));
+
         let at_risk = cluster
             .lock_events(a)
             .iter()
@@ -331,6 +384,7 @@ fn holder_keeps_lock_when_another_member_crashes() {
             cluster.is_held(holder) && !at_risk,
             "{holder:?} is lost or at risk"
         );
+
         cluster.release(a, holder.id)?;
         cluster.await_grant(leader, waiter, SOON)?;
         cluster.release(leader, waiter)?;
@@ -346,19 +400,23 @@ fn waiter_gets_lock_each_time_holder_crashes() {
         const ROUNDS: usize = 30;
         let ttl = secs(2);
         for round in 0..ROUNDS {
-            let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+            let leader = cluster.leader()?;
+            let [a, b] = cluster.followers()?;
             let is_leader = round % 3 == 0;
             let (holder, waiter) = if is_leader {
                 (leader, a)
             } else {
                 (a, [leader, b][round % 2])
             };
+
             let held = cluster.acquire(holder, request().ttl(ttl))?;
             let next = cluster.queue(waiter, request().ttl(ttl))?;
+
             // Another moment between two renewals in each round.
             cluster.run_for(ms(1_000 + round as u64 * 97));
             let until = cluster.lease_end(held);
             cluster.kill(holder, secs(1));
+
             let election_bound = if is_leader {
                 cluster.election_bound()
             } else {
@@ -372,6 +430,7 @@ fn waiter_gets_lock_each_time_holder_crashes() {
                 grant.at >= until,
                 "{grant:?} while the lease of the crashed holder lasts until {until:?}"
             );
+
             cluster.release(waiter, next)?;
             cluster.await_cleanup(KEY, RETRY_BOUND)?;
             cluster.settle()?;
@@ -388,6 +447,7 @@ fn new_process_keeps_lock_when_old_datagrams_are_replayed() {
         let [a, b] = cluster.followers()?;
         let host = cluster.host(a);
         cluster.capture(100_000);
+
         // Record the JOIN of a new process, its seat, a lock and its LEAVE.
         cluster.kill(a, secs(1));
         cluster.run_for(secs(2));
@@ -395,15 +455,19 @@ fn new_process_keeps_lock_when_old_datagrams_are_replayed() {
         let first = cluster.running_on(host)?;
         cluster.acquire(first, request())?;
         cluster.run_for(secs(20));
+
         cluster.inject(FaultKind::Leave { host }, secs(20));
         cluster.wait_until("the member has left", secs(17), |cluster| {
             !cluster.is_running(first)
         })?;
         cluster.await_cleanup(KEY, SOON)?;
+
         cluster.run_for(secs(20));
         cluster.settle()?;
         let second = cluster.running_on(host)?;
         let grant = cluster.acquire(second, request())?;
+
+        // Replay everything that the departed process sent.
         let old: Vec<_> = cluster
             .captured()
             .iter()
@@ -411,27 +475,33 @@ fn new_process_keeps_lock_when_old_datagrams_are_replayed() {
             .cloned()
             .collect();
         assert!(old.len() > 100, "{} datagrams were recorded", old.len());
+
         for _ in 0..2 {
             for captured in &old {
-                let (from, to) = (captured.datagram.from, captured.datagram.to);
+                let from = captured.datagram.from;
+                let to = captured.datagram.to;
                 if let Some(at) = cluster.world().process_at(to) {
                     cluster.replay(at, from, captured);
                 }
             }
+
             cluster.run_for(secs(30));
             let kept = cluster.is_held(grant) && cluster.tokens(KEY)? == [grant.token];
             assert!(kept, "{grant:?} is lost after a replay");
+
             let no_wait = cluster.request_lock(b, LockRequest::new(KEY))?;
             let error = cluster.await_failure(b, no_wait, SOON)?;
             assert!(
                 matches!(error, LockError::Held { .. }),
                 "the request without a wait fails with: {error}"
             );
+
             for node in cluster.voters() {
                 let members = cluster.node_of(node).members().count();
                 assert!(members == NODES - 1, "{node} lists {members} others");
             }
         }
+
         cluster.release(second, grant.id)?;
         cluster.await_cleanup(KEY, SOON)
     });

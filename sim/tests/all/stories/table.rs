@@ -33,7 +33,8 @@ fn page(
 
 /// Requests all pages of a listing.
 fn list(cluster: &mut Stage, node: NodeIndex, filter: &LockFilter) -> StepResult<Vec<LockRow>> {
-    let (mut rows, mut after) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut after = None;
     loop {
         let page = page(cluster, node, filter.clone(), after)?;
         rows.extend(page.rows);
@@ -59,13 +60,18 @@ fn crash_leader(cluster: &mut Stage) -> StepResult {
 #[test]
 fn waiter_gets_lock_with_its_own_ttl() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
-        let (long, short) = (secs(30), secs(4));
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
+        let long = secs(30);
+        let short = secs(4);
+
         let first = cluster.acquire(a, request().ttl(long))?;
         let waiter = cluster.queue(b, request().ttl(short))?;
         cluster.run_for(secs(5));
+
         cluster.release(a, first.id)?;
         let own = cluster.await_grant(b, waiter, SOON)?;
+
         // A grant from the queue has a short lease, so the holder renews it at once.
         cluster.run_for(secs(10));
         let remaining = cluster.lease_end(own).saturating_since(cluster.now());
@@ -73,13 +79,16 @@ fn waiter_gets_lock_with_its_own_ttl() {
             cluster.is_held(own) && remaining <= short,
             "the lease of {own:?} lasts for another {remaining:?}"
         );
+
         let rows = list(cluster, leader, &LockFilter::new().key(KEY))?;
         let ttls: Vec<_> = rows.iter().map(|row| row.ttl_ms).collect();
         assert!(ttls == [4_000], "the listing has leases of {ttls:?} ms");
+
         let next = cluster.queue(leader, request().ttl(short))?;
         cluster.kill(b, secs(1));
         let bound = cluster.lease(short) + ms(1_300);
         cluster.await_grant(leader, next, bound)?;
+
         cluster.release(leader, next)?;
         cluster.await_cleanup(KEY, SOON)
     });
@@ -97,7 +106,8 @@ fn row_summary(row: &LockRow) -> (bool, Vec<(String, String)>) {
 #[test]
 fn metadata_stays_when_holder_and_leader_change() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
         let expected_row = |is_holder: bool, name: &str| {
             let pairs = [("name", name), ("why", "maintenance of π")];
             let pairs = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -108,8 +118,10 @@ fn metadata_stays_when_holder_and_leader_change() {
                 .metadata("name", name)
                 .metadata("why", "maintenance of π")
         };
+
         let first = cluster.acquire(a, request("alpha"))?;
         let waiter = cluster.queue(b, request("beta"))?;
+
         let check = |cluster: &mut Stage,
                      requester: NodeIndex,
                      expected: &[(bool, Vec<(String, String)>)]|
@@ -122,6 +134,7 @@ fn metadata_stays_when_holder_and_leader_change() {
             );
             Ok(())
         };
+
         for node in [leader, a, b] {
             check(
                 cluster,
@@ -129,11 +142,14 @@ fn metadata_stays_when_holder_and_leader_change() {
                 &[expected_row(true, "alpha"), expected_row(false, "beta")],
             )?;
         }
+
         cluster.release(a, first.id)?;
         cluster.await_grant(b, waiter, SOON)?;
         check(cluster, a, &[expected_row(true, "beta")])?;
+
         crash_leader(cluster)?;
         check(cluster, a, &[expected_row(true, "beta")])?;
+
         cluster.release(b, waiter)?;
         cluster.await_cleanup(KEY, secs(2))
     });
@@ -145,13 +161,16 @@ fn metadata_stays_when_holder_and_leader_change() {
 fn tokens_are_unique_and_rise_while_leaders_crash() {
     run(QUORUM, |cluster| {
         const ROUNDS: u64 = 40;
-        let (mut all, mut highest) = (BTreeSet::new(), 0);
+        let mut all = BTreeSet::new();
+        let mut highest = 0;
+
         for round in 0..ROUNDS {
             if round % 10 == 9 {
                 crash_leader(cluster)?;
                 cluster.run_for(secs(4));
                 cluster.settle()?;
             }
+
             let mut pending = Vec::new();
             for node in cluster.voters() {
                 let requests = [
@@ -165,6 +184,7 @@ fn tokens_are_unique_and_rise_while_leaders_crash() {
                 }
             }
             cluster.run_for(SOON);
+
             let granted: Vec<_> = pending
                 .iter()
                 .filter_map(|&(node, id)| cluster.grant(node, id))
@@ -176,6 +196,7 @@ fn tokens_are_unique_and_rise_while_leaders_crash() {
                 "{} requests were granted",
                 granted.len()
             );
+
             for grant in &granted {
                 assert!(
                     all.insert(grant.token),
@@ -187,6 +208,7 @@ fn tokens_are_unique_and_rise_while_leaders_crash() {
                 );
             }
             highest = granted.iter().map(|grant| grant.token).max().unwrap_or(highest);
+
             for &(node, id) in &pending {
                 if cluster.failure(node, id).is_none() {
                     cluster.release(node, id)?;
@@ -205,7 +227,9 @@ fn tokens_are_unique_and_rise_while_leaders_crash() {
 #[test]
 fn listing_has_locks_that_match_its_filter() {
     run(QUORUM, |cluster| {
-        let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let leader = cluster.leader()?;
+        let [a, b] = cluster.followers()?;
+
         let held = [
             (a, "jobs/1", "worker-1", 20),
             (a, "jobs/2", "worker-2", 20),
@@ -218,11 +242,10 @@ fn listing_has_locks_that_match_its_filter() {
             cluster.acquire(node, request.metadata("name", name))?;
         }
         cluster.queue(b, LockRequest::new("jobs/1").wait(secs(30)).ttl(secs(20)))?;
+
         let filter = LockFilter::new;
-        let (all, waits) = (
-            ["jobs", "jobs/1", "jobs/1", "jobs/10", "jobs/2", "mail"],
-            ["jobs/1"],
-        );
+        let all = ["jobs", "jobs/1", "jobs/1", "jobs/10", "jobs/2", "mail"];
+        let waits = ["jobs/1"];
         let cases: [(LockFilter, &[&str]); 17] = [
             (filter(), &all),
             (filter().key("*"), &all),
@@ -245,6 +268,7 @@ fn listing_has_locks_that_match_its_filter() {
             (filter().metadata("names", "*"), &[]),
             (filter().expires_within(secs(3)), &["jobs"]),
         ];
+
         for (filter, expected) in cases {
             let rows = list(cluster, leader, &filter)?;
             let keys: Vec<&str> = rows.iter().map(|row| &*row.key).collect();
@@ -253,6 +277,7 @@ fn listing_has_locks_that_match_its_filter() {
                 "{filter:?} matches {keys:?}, expected {expected:?}"
             );
         }
+
         for node in [a, b] {
             let ids = cluster
                 .lock_events(node)
@@ -265,6 +290,7 @@ fn listing_has_locks_that_match_its_filter() {
                 cluster.release(node, id)?;
             }
         }
+
         cluster.wait_until("the waiter gets the lock", SOON, |cluster| {
             let granted = |(_, event): &(_, LockEvent)| matches!(event, LockEvent::Granted { .. });
             cluster
@@ -295,6 +321,7 @@ fn pages_list_each_lock_once_while_table_changes() {
         const LOCKS: usize = 300;
         let [a, b] = cluster.followers()?;
         let key = |nth: usize| format!("lock {nth:04}");
+
         let mut stable = Vec::new();
         // Every second key is held during the whole listing.
         for nth in (0..LOCKS).step_by(2) {
@@ -306,6 +333,8 @@ fn pages_list_each_lock_once_while_table_changes() {
         cluster.wait_until("all locks are granted", secs(5), |cluster| {
             cluster.lock_events(a).len() >= count
         })?;
+
+        // The keys in between are acquired and released from one page to the next.
         let mut moving = BTreeMap::new();
         let mut toggle_locks = |cluster: &mut Stage, page: usize| -> StepResult {
             for nth in (1..LOCKS).step_by(2).filter(|nth| nth / 2 % 3 == page % 3) {
@@ -318,7 +347,10 @@ fn pages_list_each_lock_once_while_table_changes() {
             cluster.run_for(SOON);
             Ok(())
         };
-        let (mut keys, mut after, mut count) = (Vec::new(), None, 0);
+
+        let mut keys = Vec::new();
+        let mut after = None;
+        let mut count = 0;
         loop {
             toggle_locks(cluster, count)?;
             if count == 2 {
@@ -332,17 +364,20 @@ fn pages_list_each_lock_once_while_table_changes() {
                 break;
             }
         }
+
         assert!(count > 4, "there are only {count} pages");
         assert!(
             keys.is_sorted_by(|a, b| a < b),
             "the keys are out of order or repeated: {keys:?}"
         );
+
         let listed: BTreeSet<_> = keys.into_iter().collect();
         let missing = (0..LOCKS).step_by(2).map(key).find(|key| !listed.contains(key));
         assert!(
             missing.is_none(),
             "{missing:?} was held all the time, but is not listed"
         );
+
         for id in stable {
             cluster.release(a, id)?;
         }

@@ -43,8 +43,10 @@ fn service_with_restored_dump_takes_no_part_and_both_sides_say_why() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_serving(seed, 3);
         let kept = hold(&mut sim, nodes[1]);
+
         let staging = start_stranger(&mut sim, Difference::CopiedRecord);
         sim.run_for(MAX_TTL * 4);
+
         assert!(
             knows_nobody(&sim, staging) && !sim.node_of(staging).is_settled(),
             "seed {seed}"
@@ -95,10 +97,12 @@ fn other_service_counts_for_nothing_when_it_gets_address_of_member() {
         for after in [ms(100), secs(8)] {
             let (mut sim, nodes) = start_serving(seed, 2);
             let kept = hold(&mut sim, nodes[0]);
+
             sim.crash(nodes[1]);
             sim.run_for(after);
             let other = start_stranger(&mut sim, Difference::Record);
             assert_eq!(sim.addr(other), sim.addr(nodes[1]));
+
             sim.run_for(MAX_TTL * 2);
             assert!(
                 knows_nobody(&sim, other) && sim.is_held(kept),
@@ -142,12 +146,14 @@ fn lock_has_one_holder_when_new_replica_has_copy() {
             let (mut sim, old) = start_serving(seed, count);
             let request = LockRequest::new("the lock").wait(FOR_EVER);
             let kept = sim.acquire(old[0], request.clone()).unwrap();
+
             // The copy is younger than one write, so the new replica joins.
             let record = sim.record().map(str::to_owned);
             assert!(sim.run_until(secs(4), |sim| sim.record() != record.as_deref()));
             fail_witness(&mut sim, count, WitnessFault::Copy, FOR_EVER);
             let new = start(&mut sim, 1)[0];
             let waiting = sim.request_lock(new, request).unwrap();
+
             sim.run_for(secs(45));
             assert!(
                 sim.is_whole() && !seats(&sim).contains(&new),
@@ -189,17 +195,21 @@ fn lock_has_one_holder_when_failover_of_witness_loses_writes() {
         for how in [WitnessFault::Error, WitnessFault::Silent] {
             let (mut sim, _) = start_serving(seed, 2);
             let [leader, standby] = seats(&sim).try_into().unwrap();
+
             let request = LockRequest::new("the lock").wait(FOR_EVER);
             let first = sim.acquire(leader, request.clone()).unwrap();
             let waiting = sim.queue(standby, request).unwrap();
+
             // A record that the standby has not read yet would begin its wait again in any case.
             let record = |sim: &Stage, node| sim.node_of(node).locks().witness().record().cloned();
             assert!(sim.run_until(secs(10), |sim| record(sim, leader) == record(sim, standby)));
+
             let [old_zone, new_zone] = [leader, standby].map(|node| sim.host(node).0);
             sim.partition(&[leader], &[standby]);
             fail_witness(&mut sim, old_zone, how, FOR_EVER);
             fail_witness(&mut sim, old_zone, WitnessFault::Copy, secs(18));
             fail_witness(&mut sim, new_zone, how, secs(30));
+
             sim.run_for(secs(40));
             assert!(sim.is_held(first), "seed {seed}, {how:?}");
             sim.await_grant(standby, waiting, secs(35)).unwrap();
@@ -213,7 +223,8 @@ fn takeover_begins_its_wait_again_only_twice_when_witness_fails_every_five_secon
     for seed in SEEDS {
         let (mut sim, old) = start_serving(seed, 1);
         sim.crash(old[0]);
-        let (new, began) = (start(&mut sim, 1)[0], sim.now());
+        let new = start(&mut sim, 1)[0];
+        let began = sim.now();
         while !sim.run_until(secs(5), |sim| sim.replica(new).group().is_some()) {
             assert!(sim.now() - began < MAX_TTL * 2, "seed {seed}");
             sim.inject(witness_away(WitnessFault::Error), ms(1_100));
@@ -230,11 +241,13 @@ fn standby_does_not_promote_itself_when_its_record_is_behind() {
         let (mut sim, _) = start_serving(seed, 2);
         let [leader, standby] = seats(&sim).try_into().unwrap();
         hold(&mut sim, leader);
+
         let host = sim.host(standby).0;
         fail_witness(&mut sim, host, WitnessFault::Copy, FOR_EVER);
         // The standby hears of one more write, and reads again.
         let record = sim.record().map(str::to_owned);
         assert!(sim.run_until(secs(4), |sim| sim.record() != record.as_deref()));
+
         assert!(
             sim.run_until(secs(3), |sim| sim
                 .node_of(leader)
@@ -243,6 +256,7 @@ fn standby_does_not_promote_itself_when_its_record_is_behind() {
                 .lacks_standby),
             "seed {seed}"
         );
+
         sim.partition(&[leader], &[standby]);
         sim.run_for(secs(20));
         assert_eq!(sim.node_of(standby).stats().promotions, 0, "seed {seed}");
@@ -270,15 +284,19 @@ fn replica_with_another_record_takes_over_after_goodbyes_and_never_after_silence
         fail_witness(&mut sim, 2, WitnessFault::Copy, FOR_EVER);
         let old = sim.join_all(2, replica());
         sim.run_for(TAKEOVER_BOUND);
+
         let new = sim.join(replica());
         sim.run_for(MAX_TTL * 2);
         assert!(problem(&sim, new).is_some_and(|it| it.to_string().contains("different records")));
+
         sim.with(old[0], |cx| cx.leave());
         sim.run_for(secs(5));
-        match says_goodbye {
-            true => sim.with(old[1], |cx| cx.leave()),
-            false => sim.partition(&[old[1]], &[new]),
+        if says_goodbye {
+            sim.with(old[1], |cx| cx.leave());
+        } else {
+            sim.partition(&[old[1]], &[new]);
         }
+
         let has_taken_over = sim.run_until(MAX_TTL * 3, |sim| {
             sim.node_of(new).stats().groups_bootstrapped > 0
         });

@@ -82,12 +82,15 @@ fn clean_stop_of_all_forgets_no_run() {
                 let observer = sim.join(replica().role(Role::Observer));
                 hold(&mut sim, observer);
             }
+
             succeed(&mut sim, nodes[count - 1], "job", 1);
             sim.run_for(secs(1));
             let failure = Attempt::new(due(2), RunOutcome::Failed { retry: false });
             write(&mut sim, nodes[count - 1], "job", Some(failure));
+
             leave(&mut sim, &nodes);
             sim.run_for(secs(15));
+
             let node = replace_all(&mut sim);
             let (_, state) = read(&mut sim, node, "job");
             let found = (state.succeeded, state.finished);
@@ -108,14 +111,17 @@ fn crash_of_all_forgets_no_run_or_removal_of_more_than_a_second_ago() {
         for key in ["kept", "removed"] {
             succeed(&mut sim, node, key, 1);
         }
+
         sim.run_for(ms(1_100));
         write(&mut sim, node, "removed", None);
         sim.run_for(ms(1_100));
+
         // This group never reads a record, so its table stays empty while it writes.
         let node = replace_all(&mut sim);
         hold(&mut sim, node);
         sim.run_for(MAX_TTL);
         let node = replace_all(&mut sim);
+
         assert_eq!(
             read(&mut sim, node, "kept").1.finished,
             Some(due(1)),
@@ -142,12 +148,15 @@ fn promotion_keeps_the_runs() {
 fn runs_cause_one_write_a_second_which_keeps_the_standby() {
     let mut sim = start(1, 2);
     let leader = seats(&sim)[0];
-    let (before, began, standby) = (writes(&sim, leader), sim.now(), record(&sim).standby);
+    let before = writes(&sim, leader);
+    let began = sim.now();
+    let standby = record(&sim).standby;
     for run in 0..500 {
         succeed(&mut sim, leader, "job", run);
         assert!(standby.is_some() && record(&sim).standby == standby);
     }
-    let (count, seconds) = (writes(&sim, leader) - before, (sim.now() - began).as_secs());
+    let count = writes(&sim, leader) - before;
+    let seconds = (sim.now() - began).as_secs();
     assert!(
         (seconds - 1..=seconds + 1).contains(&count),
         "{count} in {seconds} s"
@@ -165,12 +174,14 @@ fn slow_witness_gets_only_routine_writes() {
     succeed(&mut sim, leader, "job", 0);
     sim.inject(witness_away(WitnessFault::Slow), secs(600));
     sim.run_for(secs(10));
-    let (before, began) = (writes(&sim, leader), sim.now());
+    let before = writes(&sim, leader);
+    let began = sim.now();
     for run in 1..300 {
         succeed(&mut sim, leader, "job", run);
         sim.run_for(ms(200));
     }
-    let (count, seconds) = (writes(&sim, leader) - before, (sim.now() - began).as_secs());
+    let count = writes(&sim, leader) - before;
+    let seconds = (sim.now() - began).as_secs();
     assert!(count <= seconds / 3 + 3, "{count} in {seconds} s");
 }
 
@@ -184,13 +195,16 @@ fn job_that_does_not_fit_is_reported_and_can_run_again() {
             .filter(|(_, event)| *event == Event::Cluster(ClusterEvent::WitnessFull))
             .count()
     };
+
     for job in 0..100 {
         succeed(&mut sim, leader, &format!("{job:020}"), job);
         assert!(job >= 50 || warnings(&sim) == 0, "{job}");
     }
+
     sim.run_for(secs(2));
     assert_eq!(warnings(&sim), 1);
     assert!(sim.node_of(leader).status(sim.now()).consensus.is_witness_full);
+
     let node = replace_all(&mut sim);
     assert_eq!(
         read(&mut sim, node, &format!("{:020}", 50)).1.finished,

@@ -145,9 +145,11 @@ fn no_lock_is_lost_when_only_new_replica_reaches_witness() {
         let (mut sim, _) = start_serving(seed, 3);
         let old = seats(&sim);
         let kept = hold(&mut sim, old[2]);
+
         let hosts = HostSet::of(old[1..].iter().map(|&node| sim.host(node).0));
         let how = WitnessFault::Error;
         sim.inject(FaultKind::Witness { hosts, how }, secs(200));
+
         for &node in &old[..2] {
             leave(&mut sim, &[node]);
             assert!(
@@ -160,6 +162,7 @@ fn no_lock_is_lost_when_only_new_replica_reaches_witness() {
                 "seed {seed}"
             );
         }
+
         sim.run_for(MAX_TTL * 2);
         assert!(sim.is_held(kept), "seed {seed}");
     }
@@ -191,6 +194,7 @@ fn first_wait_goes_on_when_all_replicas_are_restarted() {
                 leave(&mut sim, &nodes);
                 assert!(sim.run_until(ms(500), |sim| sim.apps().count() == 0));
             }
+
             let nodes = start(&mut sim, count);
             time_until_locks(&mut sim, &nodes);
             let waited = sim.now() - began;
@@ -249,7 +253,9 @@ fn seed_with_other_url_is_quarantined() {
 #[test]
 fn path_that_loses_large_datagrams_is_reported_at_both_ends_while_it_does() {
     let mut sim = Stage::new(1);
-    let (from, to, bytes) = (HostSet::of([0]), HostSet::of([1]), 1_199);
+    let from = HostSet::of([0]);
+    let to = HostSet::of([1]);
+    let bytes = 1_199;
     let nodes = start(&mut sim, 3);
     sim.inject(FaultKind::Mtu { from, to, bytes }, secs(20));
     let reported = |sim: &Stage| [0, 1, 2].map(|it| sim.node_of(nodes[it]).status(sim.now()).narrow_paths);

@@ -47,7 +47,8 @@ fn survivor_keeps_its_lock_when_either_of_two_replicas_crashes() {
         for (victim, bound) in [(0, SILENT_LEADER), (1, SILENT_STANDBY)] {
             let (mut sim, nodes) = start_two(seed);
             let survivor = nodes[1 - victim];
-            let (kept, dead) = (hold(&mut sim, survivor), hold(&mut sim, nodes[victim]));
+            let kept = hold(&mut sim, survivor);
+            let dead = hold(&mut sim, nodes[victim]);
             sim.crash(nodes[victim]);
             let pause = longest_pause(&mut sim, survivor);
             assert!(pause < bound, "seed {seed}, {victim}: {pause:?}");
@@ -70,7 +71,8 @@ fn all_nodes_report_whether_a_standby_is_named() {
     };
     assert!(reported(&mut sim, &[nodes[0], nodes[1], observer], true));
     // A standby that cannot read the record covers no crash.
-    let (hosts, how) = (hosts(&sim, nodes[1]), WitnessFault::Error);
+    let hosts = hosts(&sim, nodes[1]);
+    let how = WitnessFault::Error;
     sim.inject(FaultKind::Witness { hosts, how }, secs(16));
     assert!(reported(&mut sim, &[nodes[0], nodes[1], observer], false));
     assert!(reported(&mut sim, &[nodes[0], nodes[1], observer], true));
@@ -113,11 +115,15 @@ fn leader_goes_on_alone_when_two_replicas_are_cut_off_from_each_other() {
     for seed in SEEDS {
         for cuts in [&[(0, 1), (1, 0)][..], &[(0, 1)], &[(1, 0)]] {
             let (mut sim, nodes) = start_two(seed);
-            let (kept, term) = (hold(&mut sim, nodes[0]), sim.replica(nodes[0]).term());
+            let kept = hold(&mut sim, nodes[0]);
+            let term = sim.replica(nodes[0]).term();
+
             for &(from, to) in cuts {
-                let (from, to) = (hosts(&sim, nodes[from]), hosts(&sim, nodes[to]));
+                let from = hosts(&sim, nodes[from]);
+                let to = hosts(&sim, nodes[to]);
                 sim.inject(FaultKind::OneWay { from, to }, secs(70));
             }
+
             let pause = longest_pause(&mut sim, nodes[0]);
             assert!(pause < SILENT_STANDBY, "seed {seed}, {cuts:?}: {pause:?}");
             assert_kept(&mut sim, kept, seed);
@@ -137,7 +143,9 @@ fn standby_goes_on_when_leader_hears_neither_it_nor_witness() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_two(seed);
         let kept = hold(&mut sim, nodes[1]);
-        let (leader, other) = (hosts(&sim, nodes[0]), hosts(&sim, nodes[1]));
+
+        let leader = hosts(&sim, nodes[0]);
+        let other = hosts(&sim, nodes[1]);
         sim.inject(
             FaultKind::OneWay {
                 from: other,
@@ -152,6 +160,7 @@ fn standby_goes_on_when_leader_hears_neither_it_nor_witness() {
             },
             secs(100),
         );
+
         assert_kept(&mut sim, kept, seed);
         assert_eq!(
             promotions(&sim, nodes[1]),
@@ -166,16 +175,20 @@ fn standby_goes_on_when_leader_hears_neither_it_nor_witness() {
 fn leader_goes_on_alone_while_standby_answers_late() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_two(seed);
-        let (from, to) = (hosts(&sim, nodes[1]), HostSet::ALL);
+
+        let from = hosts(&sim, nodes[1]);
+        let to = HostSet::ALL;
         let frame = FrameType::named("append-reply").unwrap();
         // The delay grows in steps, so that no gap between two replies is long.
         for by in [ms(200), ms(400), ms(600), ms(800)] {
             sim.inject(FaultKind::DelayFrames { from, to, frame, by }, secs(100));
             sim.run_for(secs(1));
         }
+
         for _ in 0..8 {
             assert!(longest_pause(&mut sim, nodes[0]) < ms(50), "seed {seed}");
         }
+
         sim.heal();
         assert!(
             sim.run_until(secs(10), |sim| standby(sim).is_some()),
@@ -195,19 +208,23 @@ fn replica_is_standby_again_when_it_loses_its_seat_after_a_stale_read() {
             let record = sim.node_of(nodes[1]).locks().witness().record();
             record.is_some_and(|record| record.group.is_none())
         };
+
         let end = sim.now() + secs(10);
         while !is_misled(&sim) && sim.now() < end {
             let how = WitnessFault::Stale;
             sim.inject(FaultKind::Witness { hosts: from, how }, ms(100));
             sim.run_for(ms(100));
         }
+
         sim.inject(FaultKind::OneWay { from, to }, secs(1));
         sim.run_for(secs(1));
         assert_eq!(standby(&sim), None, "seed {seed}");
         misled += u32::from(is_misled(&sim));
+
         sim.run_for(secs(10));
         assert_eq!(standby(&sim), Some(nodes[1]), "seed {seed}");
     }
+
     assert!(misled > 0, "no last read was stale");
 }
 
@@ -251,22 +268,26 @@ fn no_lock_is_lost_in_rollout_of_two_replicas() {
             let (mut sim, nodes) = start_two(seed);
             let observer = sim.join(replica().role(Role::Observer));
             let kept = hold(&mut sim, observer);
+
             for old in [nodes[first], nodes[1 - first]] {
                 if has_surge {
                     let new = sim.join(replica());
                     assert!(sim.run_until(secs(5), |sim| sim.node_of(new).is_settled()));
                 }
+
                 leave(&mut sim, &[old]);
                 let pause = longest_pause(&mut sim, observer);
                 assert!(
                     pause < PAUSE_BOUND && !sim.is_running(old),
                     "seed {seed}: {pause:?}"
                 );
+
                 if !has_surge {
                     let new = sim.join(replica());
                     assert!(sim.run_until(secs(5), |sim| sim.node_of(new).is_settled()));
                 }
             }
+
             assert_kept(&mut sim, kept, seed);
             assert!(standby(&sim).is_some(), "seed {seed}");
         }
@@ -279,11 +300,13 @@ fn bad_link_costs_few_pauses_and_no_lock() {
         let (mut sim, nodes) = start_two(seed);
         let grants = nodes.map(|node| hold(&mut sim, node));
         let before = sim.node_of(nodes[0]).stats().witness_writes;
+
         for _ in 0..120 {
             let left = hosts(&sim, nodes[0]);
             sim.inject(FaultKind::Split { left }, secs(1));
             sim.run_for(secs(5));
         }
+
         assert!(grants.iter().all(|&grant| sim.is_held(grant)), "seed {seed}");
         let is_emptied = |(_, event): &&(_, Event)| {
             matches!(
@@ -306,7 +329,8 @@ fn healthy_replica_keeps_its_lock_when_other_replica_keeps_crashing() {
     for seed in SEEDS {
         for position in [0, 1] {
             let (mut sim, nodes) = start_two(seed);
-            let (kept, mut crashing) = (hold(&mut sim, nodes[1 - position]), nodes[position]);
+            let kept = hold(&mut sim, nodes[1 - position]);
+            let mut crashing = nodes[position];
             for number in 0..120 {
                 sim.crash(crashing);
                 sim.run_for(ms(200));
@@ -384,7 +408,8 @@ fn next_start_needs_no_wait_when_standby_leaves_just_after_crash_of_leader() {
             sim.run_until(secs(11), |sim| sim.apps().count() == 0),
             "seed {seed}"
         );
-        let (began, next) = (sim.now(), sim.join(replica()));
+        let began = sim.now();
+        let next = sim.join(replica());
         let waited = hold(&mut sim, next).at - began;
         assert!(waited < secs(5), "seed {seed}: {waited:?}");
     }
@@ -409,9 +434,12 @@ fn three_replicas_keep_locks_in_rollout_when_witness_is_away() {
     for seed in SEEDS {
         let mut sim = start(seed, 3);
         let observer = sim.join(replica().role(Role::Observer));
-        let (kept, old) = (hold(&mut sim, observer), seats(&sim));
+        let kept = hold(&mut sim, observer);
+        let old = seats(&sim);
+
         sim.inject(witness_away(WitnessFault::Error), secs(20));
         sim.run_for(secs(4));
+
         for node in old {
             leave(&mut sim, &[node]);
             assert!(
@@ -422,6 +450,7 @@ fn three_replicas_keep_locks_in_rollout_when_witness_is_away() {
             sim.run_for(secs(3));
             assert_eq!(seats(&sim).len(), 3, "seed {seed}");
         }
+
         assert_kept(&mut sim, kept, seed);
     }
 }

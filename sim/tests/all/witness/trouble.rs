@@ -25,7 +25,8 @@ fn hold_everywhere(sim: &mut Stage) -> Vec<Grant> {
 
 /// Runs for this time, and returns the least that was left of any of these leases.
 fn shortest_lease(sim: &mut Stage, grants: &[Grant], duration: Duration) -> Duration {
-    let (end, mut shortest) = (sim.now() + duration, Duration::MAX);
+    let end = sim.now() + duration;
+    let mut shortest = Duration::MAX;
     while sim.now() < end {
         sim.run_for(ms(100));
         for &grant in grants {
@@ -48,7 +49,9 @@ fn no_lock_is_lost_when_each_request_takes_5_seconds() {
     for seed in SEEDS {
         for (count, slow) in [(1, 1), (3, 1), (3, 3)] {
             let mut sim = start(seed, count);
-            let (nodes, grants) = (seats(&sim), hold_everywhere(&mut sim));
+            let nodes = seats(&sim);
+            let grants = hold_everywhere(&mut sim);
+
             witness_fails_for(&mut sim, &nodes[..slow], WitnessFault::Delayed, secs(400));
             assert!(
                 shortest_lease(&mut sim, &grants, secs(300)) > NOTICE,
@@ -88,8 +91,10 @@ fn holder_knows_when_its_lock_ends_when_witness_fails() {
         let mut sim = start(seed, 3);
         let holder = seats(&sim)[1];
         let grant = hold(&mut sim, holder);
+
         sim.inject(witness_away(how), secs(100));
         sim.run_for(MAX_TTL / 2);
+
         let problem = problem(&sim, holder);
         let Some(ConsensusProblem::WitnessFails {
             locks_lost_in: Some(forecast),
@@ -98,6 +103,7 @@ fn holder_knows_when_its_lock_ends_when_witness_fails() {
         else {
             panic!("{how:?}: {problem:?}");
         };
+
         let began = sim.now();
         assert!(sim.run_until(MAX_TTL, |sim| !sim.is_held(grant)), "{how:?}");
         let lasted = sim.now() - began;
@@ -216,7 +222,8 @@ fn leader_hands_over_when_only_it_cannot_write() {
                 WitnessFault::LostAnswers,
             ] {
                 let mut sim = start(seed, count);
-                let (leader, grants) = (sim.leader().unwrap(), hold_everywhere(&mut sim));
+                let leader = sim.leader().unwrap();
+                let grants = hold_everywhere(&mut sim);
                 witness_fails_for(&mut sim, &[leader], how, secs(100));
                 let shortest = shortest_lease(&mut sim, &grants, secs(90));
                 assert!(shortest > NOTICE, "seed {seed}, {count}, {how:?}: {shortest:?}");
@@ -308,6 +315,7 @@ fn all_replicas_report_outage_when_only_writes_fail() {
         let mut sim = start(seed, 9);
         sim.inject(witness_away(how), secs(1000));
         sim.run_for(secs(10));
+
         for second in 0..100 {
             sim.run_for(secs(1));
             for node in sim.voters() {
@@ -336,16 +344,20 @@ fn calls_of_300_replicas_stay_bounded_when_witness_fails() {
         (false, Role::Observer, 30),
     ] {
         let mut sim = Stage::new(1);
+
         // Observers alone find no other member, even if the witness works.
         if role == Role::Eligible {
             sim.inject(witness_away(WitnessFault::Error), secs(1000));
         }
+
         for _ in 0..300 {
-            match has_seeds {
-                true => sim.join(replica()),
-                false => sim.start(replica().role(role)),
-            };
+            if has_seeds {
+                sim.join(replica());
+            } else {
+                sim.start(replica().role(role));
+            }
         }
+
         sim.run_for(secs(45));
         let before = calls(&sim);
         sim.run_for(secs(30));
@@ -385,6 +397,7 @@ fn replica_recovers_when_it_wrongly_suspects_another_record() {
         let mut sim = start(seed, 2);
         let observer = sim.join(replica().role(Role::Observer));
         sim.run_for(secs(5));
+
         let host = sim.world().process(observer).host;
         sim.inject(FaultKind::Freeze { host }, secs(150));
         // The member keeps the sighting of the least age. A busy leader sends it one that no later sighting beats.
@@ -392,14 +405,18 @@ fn replica_recovers_when_it_wrongly_suspects_another_record() {
         longest_pause(&mut sim, leader);
         sim.inject(FaultKind::DeleteRecord, secs(3));
         sim.run_for(secs(4));
+
         let new = sim.join(replica());
         let suspects =
             |sim: &Stage| problem(sim, new).is_some_and(|it| it.to_string().contains("different records"));
         assert!(sim.run_until(secs(80), suspects), "seed {seed}");
+
         // The other replicas take over, while the new replica still hears the old news.
-        let (from, to) = (HostSet::of([host.0]), HostSet::of([0, 1]));
+        let from = HostSet::of([host.0]);
+        let to = HostSet::of([0, 1]);
         sim.inject(FaultKind::OneWay { from, to }, secs(60));
         sim.run_for(secs(100));
+
         let reason = sim.events(new).iter().find_map(|(_, event)| match event {
             Event::Cluster(ClusterEvent::GroupAbandoned { reason, .. }) => Some(*reason),
             _ => None,
