@@ -1,11 +1,13 @@
 //! Cluster membership: joining and leaving, failure detection, gossip, and reconnecting to failed members.
 //!
-//! The session layer reports open and closed sessions with [`Membership::peer_up`] and [`Membership::peer_down`]. A
-//! session alone makes no member. A process becomes a member when its JOIN or a record from another member arrives. It
-//! stops being a member when it leaves, fails or is quarantined, or when another process answers at its address.
+//! The session layer reports sessions as they open and close, through [`Membership::peer_up`] and
+//! [`Membership::peer_down`]. A session alone does not make a process a member: that happens when its JOIN
+//! arrives, or a record about it from another member. It stops being a member when it leaves, fails or is
+//! quarantined, or when another process answers at its address.
 //!
-//! [`Membership`] owns the parts and passes frames and timers to them. Only `Membership` changes the table of members
-//! (`join.rs`, `merge.rs`). The parts read the table through a [`Scope`], and return what they have found out.
+//! [`Membership`] owns the protocol's components and dispatches frames and timers to them. Only `Membership`
+//! modifies the member table (`join.rs`, `merge.rs`). The components read the table through a [`Scope`] and
+//! return their findings.
 
 mod contact;
 mod details;
@@ -40,17 +42,18 @@ use detector::Detector;
 use exchange::Exchanges;
 use full_size::FullSize;
 use gossip::Gossip;
-use heal::Lost;
+use heal::LostMembers;
 use leave::Leave;
 use peers::Peers;
 pub(crate) use scope::Dial;
-use scope::{Scope, Timer};
+use scope::{Scope, Timer, Timing};
 use table::MemberTable;
 
-/// Delay beyond which timers are late. This node may have been paused, so silence does not count against others.
+/// How overdue a timer must be to count as late. This node may then have been paused, so the silence of other
+/// members is not held against them.
 const LATE: Duration = Duration::from_millis(100);
 
-/// Origin of a record.
+/// Where a record came from.
 #[derive(Clone, Copy, Debug)]
 enum Source {
     /// Gossip from this peer.
@@ -80,17 +83,18 @@ pub(crate) struct Membership {
     gossip: Gossip,
     exchanges: Exchanges,
     details: MissingDetails,
-    lost: Lost,
+    lost: LostMembers,
     full_size: FullSize,
     leave: Leave,
-    /// Processes in quarantine. The session layer limits their number.
+    /// Quarantined processes. The session layer limits their number.
     quarantined: BTreeSet<NodeId>,
     timers: Timers<Timer>,
     rng: Rng,
     dials: VecDeque<Dial>,
 }
 
-/// Builds the [`Scope`] of a call to a part. It is a macro because it borrows single fields.
+/// Builds the [`Scope`] for a call into a component. This is a macro because it has to borrow individual
+/// fields.
 macro_rules! lend {
     ($this:ident, $cx:ident) => {
         &mut Scope::new(
@@ -113,7 +117,7 @@ impl Membership {
             gossip: Gossip::default(),
             exchanges: Exchanges::default(),
             details: MissingDetails::default(),
-            lost: Lost::default(),
+            lost: LostMembers::default(),
             full_size: FullSize::default(),
             leave: Leave::NotStarted,
             quarantined: BTreeSet::new(),
@@ -134,14 +138,12 @@ impl Membership {
         if self.has_left() || from == self.table.me() {
             return Ok(());
         }
+
         self.check_isolation(cx);
+
         let scope = lend!(self, cx);
         match kind {
-            kind::HEARTBEAT if self.full_size.handle_heartbeat(scope, from, body) => {}
-            kind::HEARTBEAT => {
-                let verdict = self.detector.handle_heartbeat(scope, from, body)?;
-                self.apply_verdict(cx, verdict);
-            }
+            kind::HEARTBEAT => self.handle_heartbeat(cx, from, body)?,
             kind::GOSSIP => self.merge_records(cx, Reader::new(body), Source::Gossip(from))?,
             kind::PROBE_REQUEST => self.detector.handle_probe_request(scope, from, body)?,
             kind::PROBE_RESULT => self.detector.handle_probe_result(scope, from, body)?,
@@ -157,13 +159,30 @@ impl Membership {
         Ok(())
     }
 
+    fn handle_heartbeat(&mut self, cx: &mut Context<'_>, from: NodeId, body: &[u8]) -> Result<(), BadFrame> {
+        let scope = lend!(self, cx);
+
+        // Full-size probes share the HEARTBEAT frame, but are of no interest to the failure detector.
+        let was_full_size = self.full_size.handle_heartbeat(scope, from, body);
+        if was_full_size {
+            return Ok(());
+        }
+
+        let verdict = self.detector.handle_heartbeat(scope, from, body)?;
+        self.apply_verdict(cx, verdict);
+        Ok(())
+    }
+
     fn handle_digest(&mut self, cx: &mut Context<'_>, from: NodeId, body: &[u8]) -> Result<(), BadFrame> {
         let scope = lend!(self, cx);
         let Some(page) = self.exchanges.handle_digest(scope, &self.peers, from, body)? else {
             return Ok(());
         };
+
         let is_news = page.is_news;
         let result = self.merge_records(cx, page.records, Source::Digest { from, is_news });
+
+        // The page has already been acknowledged, so it completes the exchange even if it is malformed.
         if page.is_last {
             self.exchanges.end_pull(lend!(self, cx), from);
         }
@@ -180,24 +199,33 @@ impl Membership {
         let Some(due) = self.timers.next().filter(|&due| due <= cx.now) else {
             return;
         };
-        let late = cx.now - due > LATE;
-        if late {
+
+        let timing = if cx.now - due > LATE {
+            Timing::Late
+        } else {
+            Timing::OnTime
+        };
+        if timing == Timing::Late {
             debug!("membership", late_by = ?(cx.now - due), "a timer fired late");
             cx.stats.late_timeouts += 1;
             self.detector.handle_late_timers(lend!(self, cx));
         }
         self.check_isolation(cx);
-        // The number of iterations is fixed in advance. Timers that are armed again for the same instant wait for the
-        // next call, so that the work of one call is bounded.
+
+        // Fix the number of iterations up front to bound the work of one call. Timers that are re-armed for
+        // the same instant wait for the next call.
         for _ in 0..self.timers.len() {
             let Some(timer) = self.timers.pop_due(cx.now) else {
                 break;
             };
-            self.handle_timer(cx, timer, late);
+            self.handle_timer(cx, timer, timing);
         }
-        // This needs no timer of its own, because heartbeats or probes wake each node that has members.
+
+        // Full-size probes need no timer of their own: heartbeats or probes regularly wake any node that has
+        // members.
         if !self.leave.has_started() {
-            let (now, config) = (cx.now, cx.config);
+            let now = cx.now;
+            let config = cx.config;
             let answers = |id| {
                 let contact = self.detector.contact(id);
                 self.peers.contains(id) && contact.is_some_and(|contact| contact.is_responsive(now, config))
@@ -206,7 +234,7 @@ impl Membership {
         }
     }
 
-    fn handle_timer(&mut self, cx: &mut Context<'_>, timer: Timer, late: bool) {
+    fn handle_timer(&mut self, cx: &mut Context<'_>, timer: Timer, timing: Timing) {
         let scope = lend!(self, cx);
         let mut verdict = None;
         match timer {
@@ -227,29 +255,35 @@ impl Membership {
             Timer::Leave => self.leave.handle_timeout(scope),
             Timer::Details => self.details.handle_timeout(scope),
             Timer::Join(id) => self.peers.join_due(scope, id),
-            Timer::Departure(id) => verdict = self.detector.departure_due(scope, id, late),
+            Timer::Departure(id) => verdict = self.detector.departure_due(scope, id, timing),
             Timer::Partner(id) => verdict = self.detector.partner_due(scope, id),
-            Timer::Probe(id) => verdict = self.detector.probe_due(scope, &mut self.peers, id, late),
-            Timer::Suspicion(id) => verdict = self.detector.suspicion_due(scope, id, late),
+            Timer::Probe(id) => verdict = self.detector.probe_due(scope, &mut self.peers, id, timing),
+            Timer::Suspicion(id) => verdict = self.detector.suspicion_due(scope, id, timing),
             Timer::Indirect(id) => self.detector.indirect_due(scope, id),
             Timer::Pull(id) => self.exchanges.pull_due(scope, id),
             Timer::Push(id) => self.exchanges.push_due(scope, id),
         }
+
         self.apply_verdict(cx, verdict);
     }
 
     fn send_gossip(&mut self, cx: &mut Context<'_>) {
         let count = self.peers.ids().len().min(cx.config.tuning.gossip_fanout.into());
-        if count > 0 {
-            self.check_addr(cx);
-            self.sample_peers(cx, count);
-            let sample = &self.peers.ids()[..count];
-            self.gossip.send_round(lend!(self, cx), sample);
+        if count == 0 {
+            return;
         }
+
+        self.check_addr(cx);
+
+        self.sample_peers(cx, count);
+        let sample = &self.peers.ids()[..count];
+        self.gossip.send_round(lend!(self, cx), sample);
     }
 
-    /// Moves a random sample of peers to the front. In a large cluster it prefers peers with a recent heartbeat.
-    /// Otherwise the seeds, which have sessions with all new members, would be in most samples.
+    /// Moves a random sample of peers to the front of the peer list.
+    ///
+    /// In a large cluster, peers with a recent heartbeat are preferred. Otherwise most samples would include
+    /// the seeds, which have a session with every new member.
     fn sample_peers(&mut self, cx: &Context<'_>, count: usize) {
         let heard_at = |id| self.detector.contact(id)?.heard_at();
         let is_recent = |at| cx.now - at < cx.config.tuning.heartbeat_timeout;
@@ -257,7 +291,8 @@ impl Membership {
         self.peers.sample(&mut self.rng, count, suitable);
     }
 
-    /// Sends the heartbeats now if they are nearly due, because datagrams to partners are about to leave anyway.
+    /// Sends the heartbeats early if they are nearly due, so that they can share datagrams that are about to
+    /// be sent to the partners anyway.
     pub(crate) fn expedite_heartbeats(&mut self, cx: &mut Context<'_>) {
         let soon = cx.now..cx.now + cx.config.tuning.heartbeat_interval / 5;
         let due = self.timers.get(Timer::Heartbeat);
@@ -266,20 +301,25 @@ impl Membership {
         }
     }
 
-    /// Returns the addresses of the members whose path loses datagrams of full size.
+    /// Returns the addresses of the members whose path drops full-size datagrams.
     pub(crate) fn narrow_paths(&self) -> impl Iterator<Item = SocketAddr> {
-        let members = self.full_size.narrow_paths().filter_map(|id| self.get(id));
-        members.map(|member| member.addr)
+        self.full_size
+            .narrow_paths()
+            .filter_map(|id| self.get(id))
+            .map(|member| member.addr)
     }
 
-    /// Probes a member at once, and asks the `helpers` to do the same. A missing answer has no effect on the member.
+    /// Probes a member immediately and asks the `helpers` to do the same. The member is not penalised if it
+    /// does not answer.
     pub(crate) fn probe_now(&mut self, cx: &mut Context<'_>, id: NodeId, helpers: &[NodeId]) {
         self.detector.probe_now(lend!(self, cx), id, helpers);
     }
 
-    /// Starts to leave. The acknowledgement of `leader` is required. Calling it again has no effect.
+    /// Starts leaving the cluster, which requires an acknowledgement from `leader`. Further calls have no
+    /// effect.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>, leader: Option<NodeId>) {
-        let (cx, partners) = (lend!(self, cx), self.detector.partners());
+        let cx = lend!(self, cx);
+        let partners = self.detector.partners();
         self.leave.start(cx, &mut self.peers, partners, leader);
     }
 
@@ -293,7 +333,8 @@ impl Membership {
         self.dials.pop_front()
     }
 
-    /// Returns the recipients of heartbeats and probes since the last call. Further frames to them cost no datagram.
+    /// Returns the recipients of heartbeats and probes since the last call. More frames can be sent to them
+    /// without an extra datagram.
     pub(crate) fn take_recipients(&mut self) -> impl Iterator<Item = NodeId> {
         core::iter::from_fn(|| self.detector.pop_recipient())
     }
@@ -328,7 +369,8 @@ impl Membership {
         self.table.voters().len()
     }
 
-    /// Returns how many peers have not sent all records yet, because their JOIN or their exchange is unfinished.
+    /// Returns the number of peers whose records are still outstanding, because their JOIN or their exchange
+    /// is unfinished.
     pub(crate) fn pending_exchanges(&self) -> usize {
         self.peers.awaited() + self.exchanges.pending()
     }
@@ -353,12 +395,14 @@ impl Membership {
     }
 
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        let (members, tombstones) = (config.tuning.max_members, config.tuning.max_tombstones);
+        let members = config.tuning.max_members;
+        let tombstones = config.tuning.max_tombstones;
         usage.row("members", self.table.len(), members);
         usage.row("tombstones", self.table.tombstones().ids().count(), tombstones);
         usage.row("news", self.gossip.len(), Gossip::capacity(config));
         usage.row("wanted details", self.details.len(), members);
         usage.row("actions", self.dials.len(), scope::MAX_DIALS);
+
         self.lost.usage(usage);
         self.exchanges.usage(usage);
         self.detector.usage(usage);

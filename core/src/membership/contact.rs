@@ -5,9 +5,9 @@ use crate::base::{Config, Duration, Instant, NodeId};
 use crate::wire::{Wire as _, kind, wire};
 use alloc::vec::Vec;
 
-/// Number of probes per member whose echoes are accepted. The echo of an older probe proves too little.
+/// Number of recent probes per member whose echoes are accepted. An echo of an older probe proves too little.
 const PROBES_KEPT: usize = 8;
-/// HEARTBEAT flag: the receiver answers at once.
+/// HEARTBEAT flag: asks the receiver to answer immediately.
 pub(super) const FLAG_ECHO: u8 = 1;
 
 /// The number of a probe, or of a request for indirect probes. It wraps around.
@@ -29,7 +29,8 @@ impl ProbeNumber {
 /// Numbers and sends all HEARTBEAT frames.
 #[derive(Debug, Default)]
 pub(super) struct Prober {
-    /// All members share one sequence, so that an old echo never matches after a member was removed and added again.
+    /// The last number used. All members share one sequence, so that an old echo cannot match after a member
+    /// has been removed and added again.
     last: ProbeNumber,
     /// Recipients of the frames that were just queued.
     recipients: Vec<NodeId>,
@@ -41,7 +42,7 @@ impl Prober {
         self.last
     }
 
-    /// Sends a probe, which also echoes the newest probe of its recipient.
+    /// Sends a probe, which also echoes the newest probe received from its recipient.
     pub(super) fn probe(
         &mut self,
         cx: &mut Scope<'_>,
@@ -51,6 +52,7 @@ impl Prober {
     ) -> ProbeNumber {
         let number = self.next_number();
         contact.record_probe(cx.now, number);
+
         cx.send(to, kind::HEARTBEAT, |buf| {
             (number, contact.received, flags).put(buf)
         });
@@ -71,6 +73,17 @@ impl Prober {
     pub(super) fn pop_recipient(&mut self) -> Option<NodeId> {
         self.recipients.pop()
     }
+
+    pub(super) fn clear_recipients(&mut self) {
+        self.recipients.clear();
+    }
+}
+
+/// A probe that this node has sent.
+#[derive(Clone, Copy, Debug, Default)]
+struct SentProbe {
+    number: ProbeNumber,
+    sent_at: Instant,
 }
 
 /// An accepted echo.
@@ -83,41 +96,43 @@ struct Echo {
 
 /// Probes to one member and their echoes.
 ///
-/// With many members, this data is never in the CPU cache. So the fields that every heartbeat uses come first.
+/// In a large cluster this data is never in the CPU cache, so the fields that every heartbeat touches come
+/// first.
 #[derive(Debug, Default)]
 #[repr(C)]
 pub(super) struct Contact {
     /// The next entry of `sent` to overwrite.
     next: usize,
-    /// The newest echo of the member.
+    /// The member's newest echo.
     echo: Option<Echo>,
     /// Newest probe number received from the member.
     received: ProbeNumber,
-    /// Whether the silence was reset because timers ran late. The next answer allows that again.
+    /// Whether the silence was reset because timers ran late. That is allowed once between two answers.
     extended: bool,
-    /// When the last handshake or heartbeat of the member arrived. Either proves that the member has a session.
+    /// When the member's last handshake or heartbeat arrived. Either proves that the member has a session.
     heard_at: Option<Instant>,
     /// Silence before this time does not count against a direct partner.
     reset_at: Instant,
-    /// When a helper last reported an answer of the member.
+    /// When a helper last reported an answer from the member.
     indirect_answer_at: Option<Instant>,
-    /// Newest probes and when they were sent, as a ring buffer.
-    sent: [(ProbeNumber, Instant); PROBES_KEPT],
+    /// Ring buffer of the most recent probes.
+    sent: [SentProbe; PROBES_KEPT],
 }
 
 impl Contact {
-    /// Counts the silence of a new direct partner from `now`.
+    /// Starts measuring a new direct partner's silence from `now`.
     pub(super) const fn reset(&mut self, now: Instant) {
         self.reset_at = now;
         self.extended = false;
     }
 
-    /// Counts the silence from `now`, because timers ran late. Returns `false`, and changes nothing, if the member has
-    /// not answered since the last extension.
+    /// Restarts the silence at `now` because timers ran late. Returns `false` and changes nothing if the
+    /// member has not answered since the last extension.
     pub(super) const fn extend(&mut self, now: Instant) -> bool {
         if self.extended {
             return false;
         }
+
         self.reset_at = now;
         self.extended = true;
         true
@@ -125,11 +140,11 @@ impl Contact {
 
     const fn record_probe(&mut self, now: Instant, number: ProbeNumber) {
         // `next` stays below the length of the array.
-        self.sent[self.next] = (number, now);
+        self.sent[self.next] = SentProbe { number, sent_at: now };
         self.next = (self.next + 1) % PROBES_KEPT;
     }
 
-    /// Records a heartbeat of the member, or with [`ProbeNumber::NONE`] a handshake.
+    /// Records a heartbeat from the member, or a handshake if `number` is [`ProbeNumber::NONE`].
     pub(super) fn hear(&mut self, now: Instant, number: ProbeNumber) {
         self.heard_at = Some(now);
         if number != ProbeNumber::NONE
@@ -141,20 +156,23 @@ impl Contact {
 
     /// Handles an echo. Returns whether it is new evidence of life.
     ///
-    /// The echo must name a probe that was sent to this member within `horizon`, and that is newer than all echoed
-    /// before. This excludes replayed, invented and long-delayed echoes.
+    /// The echo must name a probe that was sent to this member within `horizon` and is newer than any probe
+    /// echoed so far. This rules out replayed, invented and long-delayed echoes.
     pub(super) fn accept_echo(&mut self, now: Instant, number: ProbeNumber, horizon: Duration) -> bool {
         if number == ProbeNumber::NONE || self.echo.is_some_and(|last| !number.is_after(last.number)) {
             return false;
         }
-        let Some(&(_, probe_sent_at)) = self.sent.iter().find(|&&(sent, _)| sent == number) else {
+        let Some(probe) = self.sent.iter().find(|probe| probe.number == number) else {
             return false;
         };
+        let probe_sent_at = probe.sent_at;
+
         self.extended = false;
         if now - probe_sent_at > horizon {
             // The echo may have waited because this node was paused. It proves neither life nor silence.
             return false;
         }
+
         self.echo = Some(Echo {
             number,
             probe_sent_at,
@@ -193,10 +211,11 @@ impl Contact {
         self.indirect_answer_at > self.echo_received_at()
     }
 
-    /// Returns when the silence of a direct partner began.
+    /// Returns when a direct partner's silence began.
     ///
-    /// It begins when the last echo arrived, not when its probe was sent. The partner sends the echo with its next
-    /// heartbeat, up to an interval later, and one lost datagram must not cause a suspicion.
+    /// The silence counts from the arrival of the last echo, not from when its probe was sent. A partner
+    /// piggybacks the echo on its next heartbeat, up to an interval later, and a single lost datagram must
+    /// not cause a suspicion.
     pub(super) fn silent_since(&self) -> Instant {
         self.answered_at().unwrap_or_default().max(self.reset_at)
     }
@@ -212,8 +231,8 @@ impl Contact {
         self.is_overdue(self.echo_received_at(), now, config)
     }
 
-    /// Returns whether the member may have lost its session, because two of its heartbeats are missing. A missing echo
-    /// alone does not prove that: it may be lost or late.
+    /// Returns whether the member may have lost its session, because two of its heartbeats are missing. A
+    /// missing echo alone is not enough, since it may just be lost or late.
     pub(super) fn may_have_lost_session(&self, now: Instant, config: &Config) -> bool {
         self.is_overdue(self.heard_at, now, config)
     }
@@ -238,11 +257,13 @@ mod tests {
         for (ms, number) in [(0, 5), (500, 6), (1000, 7)] {
             contact.record_probe(at(ms), ProbeNumber(number));
         }
+
         assert!(!echo(&mut contact, 1001, 0), "zero is not a valid probe number");
         assert!(!echo(&mut contact, 1001, 8), "never sent");
         assert!(echo(&mut contact, 1001, 6));
         assert!(!echo(&mut contact, 1002, 6), "a replay");
         assert!(!echo(&mut contact, 1002, 5), "older than the last");
+
         contact.extended = true;
         assert!(!echo(&mut contact, 4001, 7), "delayed beyond the horizon");
         assert!(
@@ -251,6 +272,7 @@ mod tests {
         );
         assert_eq!(contact.echoed_probe_sent_at(), Some(at(500)));
         assert_eq!(contact.echo_received_at(), Some(at(1001)));
+
         for number in 8..16 {
             contact.record_probe(at(4100), ProbeNumber(number));
         }

@@ -1,4 +1,5 @@
-//! Requests the names and metadata of members that were learnt by gossip, because gossip records do not contain them.
+//! Fetches the names and metadata of members that were learnt through gossip, whose records do not include
+//! them.
 
 use super::scope::{Scope, Timer};
 use super::table::Entry;
@@ -14,13 +15,13 @@ const PER_REQUEST: usize = 16;
 const PER_PASS: usize = 64;
 /// Minimum time between two passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
-/// Time until the details of a member are requested for the second time. Doubles with each request, up to 16 s.
+/// Delay before a member's details are requested again. It doubles with each request, up to 16 s.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(16));
-/// Number of the first request that goes to the member itself. Earlier requests go to the member that sent its record:
-/// at the start, a thousand members that all ask each other would open a million sessions.
+/// The first attempt that goes to the member itself. Earlier attempts go to whoever sent its record: at
+/// startup, a thousand members all asking each other would open a million sessions.
 const FIRST_DIRECT: u8 = 5;
 
-/// The version of the name and metadata of a process.
+/// The version of a process's name and metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DetailsVersion(pub(super) u32);
 
@@ -28,11 +29,11 @@ wire! { struct DetailsVersion { 0 } }
 
 impl DetailsVersion {
     pub(super) const NONE: Self = Self(0);
-    /// The version of this node, whose name and metadata do not change while it runs.
+    /// This node's version. Its name and metadata do not change while it runs.
     pub(super) const OWN: Self = Self(1);
 }
 
-/// Name and metadata of a process. In a frame, other fields may lie between the version and the name.
+/// A process's name and metadata. In a frame, other fields may lie between the version and the name.
 pub(super) struct Details<'a> {
     pub(super) version: DetailsVersion,
     pub(super) name: &'a str,
@@ -51,18 +52,22 @@ impl<'a> Details<'a> {
     pub(super) fn read(reader: &mut Reader<'a>, version: DetailsVersion) -> Option<Self> {
         let name = core::str::from_utf8(reader.short_bytes()?).ok()?;
         let metadata = reader.long_bytes()?;
-        let fits = name.len() <= MAX_NAME && metadata.len() <= MAX_METADATA;
-        fits.then_some(Self {
+        if name.len() > MAX_NAME || metadata.len() > MAX_METADATA {
+            return None;
+        }
+
+        Some(Self {
             version,
             name,
             metadata,
         })
     }
 
-    /// Writes name and metadata.
+    /// Writes the name and metadata.
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
-        // The validation of the config and `read` limit both.
+        // Config validation and `read` enforce both limits.
         debug_assert!(self.name.len() <= MAX_NAME && self.metadata.len() <= MAX_METADATA);
+
         buf.push(self.name.len() as u8);
         buf.extend_from_slice(self.name.as_bytes());
         (self.metadata.len() as u16).put(buf);
@@ -74,21 +79,29 @@ impl<'a> Details<'a> {
 pub(super) fn handle_request(cx: &mut Scope<'_>, from: NodeId, body: &[u8]) -> Result<(), BadFrame> {
     let mut reader = Reader::new(body);
     let count = usize::from(reader.u8().ok_or(BadFrame)?);
+
     let mut frame = Vec::with_capacity(MAX_FRAME_BODY);
     for _ in 0..count.min(PER_REQUEST) {
         let id = reader.node_id().ok_or(BadFrame)?;
-        let own = (id == cx.table.me()).then(|| Details::own(cx.config));
-        let Some(details) = own.or_else(|| cx.table.get(id)?.details()) else {
+        let details = if id == cx.table.me() {
+            Some(Details::own(cx.config))
+        } else {
+            cx.table.get(id).and_then(Entry::details)
+        };
+        let Some(details) = details else {
             continue;
         };
+
         let start = frame.len();
         (id, details.version).put(&mut frame);
         details.put(&mut frame);
         if frame.len() > MAX_FRAME_BODY - FRAME_HEADER_LEN {
-            // An entry has at most 599 bytes. So the earlier entries fit into this frame, and this one into the next.
+            // An entry has at most 599 bytes, so the earlier entries fit into this frame and this one fits
+            // into the next.
             cx.send(from, kind::DETAILS, |buf| buf.extend(frame.drain(..start)));
         }
     }
+
     if !frame.is_empty() {
         cx.send(from, kind::DETAILS, |buf| buf.extend_from_slice(&frame));
     }
@@ -112,7 +125,7 @@ pub(super) struct MissingDetails {
 }
 
 impl MissingDetails {
-    /// Requests the details of a member in the next pass if they are outdated, at first from `source`.
+    /// Schedules a request for a member's details if they are outdated. The first attempts go to `source`.
     pub(super) fn request(&mut self, cx: &mut Scope<'_>, id: NodeId, source: NodeId) {
         if cx.table.get(id).is_some_and(Entry::lacks_details) && !self.by_id.contains_key(&id) {
             self.by_id.insert(id, Missing { source, tries: 0 });
@@ -132,6 +145,7 @@ impl MissingDetails {
 
     /// Sends the requests that are due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
+        // Group the wanted members by the peer that will be asked about them.
         let mut batches: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
         for _ in 0..PER_PASS {
             let Some(id) = self.due.pop_due(cx.now) else { break };
@@ -139,20 +153,26 @@ impl MissingDetails {
             let Some(Missing { source, tries }) = self.by_id.get_mut(&id) else {
                 continue;
             };
+
             self.due.set(id, cx.now + RETRY.delay_after(u32::from(*tries)));
             *tries = tries.saturating_add(1);
+
             let to = if *tries < FIRST_DIRECT { *source } else { id };
             batches.entry(to).or_default().push(id);
         }
         debug_assert_eq!(self.by_id.len(), self.due.len());
+
         for (to, ids) in batches {
             for ids in ids.chunks(PER_REQUEST) {
                 cx.send(to, kind::DETAILS_REQUEST, |buf| {
                     buf.push(ids.len() as u8);
-                    ids.iter().for_each(|id| id.put(buf));
+                    for id in ids {
+                        id.put(buf);
+                    }
                 });
             }
         }
+
         if let Some(at) = self.due.next() {
             cx.timers.set(Timer::Details, at.max(cx.now + PASS_INTERVAL));
         }

@@ -1,8 +1,9 @@
 //! The failure detector: heartbeats between direct partners, and SWIM with Lifeguard for all other members.
 //!
-//! The first 24 voters by id are direct partners of each other. They exchange echoed heartbeats each interval, so that
-//! consensus has first-hand information. In a small cluster, these are all nodes. Other members are covered by probes
-//! of their neighbours, whose load per node does not depend on the size of the cluster (SWIM, sections 3 and 4.3).
+//! The first 24 voters by id are each other's direct partners. They exchange echoed heartbeats every
+//! interval, so that consensus has first-hand information. In a small cluster, that covers all nodes. Any
+//! other member is probed by its neighbours, so the load per node does not depend on the cluster size (SWIM,
+//! sections 3 and 4.3).
 
 #[cfg(test)]
 mod tests;
@@ -11,20 +12,20 @@ use super::contact::{Contact, FLAG_ECHO, ProbeNumber, Prober};
 use super::indirect::{FLAG_ALIVE, HelpRequest, IndirectProbes, MAX_INDIRECT, Requester};
 use super::neighbours::Neighbours;
 use super::peers::Peers;
-use super::scope::{Scope, Timer};
+use super::scope::{Scope, Timer, Timing};
 use super::suspicion::{Health, Suspicion};
 use crate::base::{Config, IdMap, Instant, NodeId, SMALL_CLUSTER, Usage};
 use crate::outbox::BadFrame;
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 
-/// Maximum number of voters that are direct partners of each other. Each partner costs all others two datagrams per
-/// interval, and SWIM is nearly as fast.
+/// Maximum number of voters that are each other's direct partners. Each partner costs every other partner two
+/// datagrams per interval, and SWIM is nearly as fast.
 const PARTNERS: usize = SMALL_CLUSTER;
 /// Number of members probed in each protocol period.
 const TARGETS: usize = 3;
 
-/// A finding of the detector about a member.
+/// The detector's conclusion about a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Suspect(NodeId),
@@ -35,10 +36,10 @@ pub(super) enum Verdict {
     Unknown(NodeId),
 }
 
-/// How a member is checked at present.
+/// How a member is currently being checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Check {
-    /// The member waits for its turn to be probed.
+    /// The member is waiting for its turn to be probed.
     #[default]
     Idle,
     /// A SWIM probe is in progress.
@@ -56,7 +57,7 @@ enum Check {
     },
 }
 
-/// The state of the detector for one member. The fields that every heartbeat uses come first.
+/// The detector's state for one member. The fields that every heartbeat touches come first.
 #[derive(Debug, Default)]
 #[repr(C)]
 struct Watch {
@@ -75,22 +76,23 @@ impl Watch {
         matches!(self.check, Check::Partner { .. })
     }
 
-    /// Requests indirect probes, because the member does not answer.
+    /// Requests indirect probes of a member that is not answering.
     fn request_help(&mut self, cx: &mut Scope<'_>, peers: &mut Peers, prober: &mut Prober, id: NodeId) {
-        // If only one side still has the session, the side that receives nothing dials. The other side must not dial
-        // for every lost echo.
+        // If only one side still has the session, the side that receives nothing must dial. The other side
+        // must not dial for every lost echo.
         if self.contact.may_have_lost_session(cx.now, cx.config)
             && let Some(member) = cx.table.member(id)
         {
             cx.dial(member.addr, Some(id));
         }
+
         self.help = HelpRequest::send(cx, peers, prober.next_number(), id);
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Detector {
-    /// One entry for each member of the table.
+    /// One entry for each member in the table.
     watches: IdMap<NodeId, Watch>,
     /// Direct partners, sorted by id.
     partners: Vec<NodeId>,
@@ -98,7 +100,7 @@ pub(super) struct Detector {
     prober: Prober,
     indirect: IndirectProbes,
     health: Health,
-    /// When the newest echo arrived. An echo proves that another node receives the datagrams of this node.
+    /// When the newest echo arrived. An echo proves that this node's datagrams reach another node.
     last_echo: Instant,
 }
 
@@ -140,9 +142,10 @@ impl Detector {
         now - self.last_echo > config.isolation()
     }
 
-    /// Starts over after all members were removed. Only the health and the sequence of probe numbers stay.
+    /// Starts over after all members have been removed, keeping only the health and the sequence of probe
+    /// numbers.
     pub(super) fn restart(&mut self, cx: &mut Scope<'_>) {
-        while self.pop_recipient().is_some() {}
+        self.prober.clear_recipients();
         *self = Self {
             prober: core::mem::take(&mut self.prober),
             health: self.health,
@@ -151,13 +154,13 @@ impl Detector {
         self.choose_partners(cx);
     }
 
-    /// Starts to watch a member that was added to the table.
+    /// Starts watching a member that was added to the table.
     pub(super) fn add(&mut self, cx: &mut Scope<'_>, id: NodeId) {
         self.watches.insert(id, Watch::default());
         self.choose_partners(cx);
     }
 
-    /// Adds a member to the order of probes, unless it is a direct partner.
+    /// Adds a member to the probe order, unless it is a direct partner.
     pub(super) fn schedule_probes(&mut self, cx: &mut Scope<'_>, id: NodeId) {
         if !self.is_partner(id) {
             self.neighbours.add(cx, id);
@@ -172,14 +175,18 @@ impl Detector {
         }
     }
 
-    /// Selects the direct partners after a change of the set of members.
+    /// Selects the direct partners after the set of members has changed.
     pub(super) fn choose_partners(&mut self, cx: &mut Scope<'_>) {
         debug_assert_eq!(self.watches.len(), cx.table.len());
+
+        // This node has partners only if it is one of the first voters itself.
         let first = cx.table.voters().iter().copied().take(PARTNERS);
         let mut chosen = Vec::new();
         if first.clone().any(|id| id == cx.table.me()) {
             chosen.extend(first.filter(|&id| id != cx.table.me()));
         }
+
+        // Former partners that are still members go back to being probed.
         for id in core::mem::take(&mut self.partners) {
             if chosen.binary_search(&id).is_err()
                 && let Some(watch) = self.watches.get_mut(&id)
@@ -190,8 +197,12 @@ impl Detector {
                 self.neighbours.add(cx, id);
             }
         }
+
+        // New partners switch from probes to heartbeats, and start with a full timeout.
         for &id in &chosen {
-            if let Some(watch) = self.watches.get_mut(&id).filter(|watch| !watch.is_partner()) {
+            if let Some(watch) = self.watches.get_mut(&id)
+                && !watch.is_partner()
+            {
                 watch.check = Check::Partner { suspected: false };
                 watch.contact.reset(cx.now);
                 cx.timers.clear(Timer::Probe(id));
@@ -200,14 +211,24 @@ impl Detector {
             }
         }
         self.partners = chosen;
-        // A random phase: nodes that start at the same time would otherwise send their heartbeats at the same time.
+
+        self.update_periodic_timers(cx);
+    }
+
+    /// Runs the heartbeat timer while there are direct partners, and the probe timer while there are other
+    /// members.
+    ///
+    /// Both start at a random phase, so that nodes that start together do not all send at the same time.
+    fn update_periodic_timers(&self, cx: &mut Scope<'_>) {
         let interval = cx.config.tuning.heartbeat_interval;
+
         if self.partners.is_empty() {
             cx.timers.clear(Timer::Heartbeat);
         } else if cx.timers.get(Timer::Heartbeat).is_none() {
             let phase = cx.rng.duration_below(interval);
             cx.arm(Timer::Heartbeat, phase / 4);
         }
+
         if cx.table.len() == self.partners.len() {
             cx.timers.clear(Timer::Period);
         } else if cx.timers.get(Timer::Period).is_none() {
@@ -216,75 +237,93 @@ impl Detector {
         }
     }
 
-    /// Sends a heartbeat to each direct partner. One timer serves all of them, which is cheaper than one for each.
+    /// Sends a heartbeat to each direct partner. One timer serves all of them, which is cheaper than one for
+    /// each.
     pub(super) fn send_heartbeats(&mut self, cx: &mut Scope<'_>, peers: &mut Peers) {
         let interval = cx.config.tuning.heartbeat_interval;
         let mut missing = 0;
+
         for &id in &self.partners {
             debug_assert!(self.is_partner(id));
             let Some(watch) = self.watches.get_mut(&id) else {
                 continue;
             };
+
             self.prober.probe(cx, id, &mut watch.contact, 0);
             if cx.table.is_suspect(id) {
                 cx.notify(id);
             }
-            // Each echo moves the deadline. The timer is armed only if the deadline may come before the next pass,
-            // which jitter only makes earlier.
+
+            // Every echo moves the deadline, so only arm the timer if the deadline may come before the next
+            // pass. Jitter can only make that pass earlier.
             let deadline = watch.contact.silent_since() + cx.config.tuning.suspect_timeout;
             if deadline <= cx.now + interval {
                 cx.timers.set_if_unset(Timer::Partner(id), deadline);
             }
+
             if watch.contact.misses_echoes(cx.now, cx.config) {
                 missing += 1;
                 watch.request_help(cx, peers, &mut self.prober, id);
             }
         }
+
         if missing == 0 {
             self.health.improve();
         } else if missing > 1 && missing == self.partners.len() {
             // This node is more likely to be faulty than all of its partners.
             self.health.worsen();
         }
+
         let jitter = cx.rng.duration_below(interval / 16);
         cx.arm(Timer::Heartbeat, interval - jitter);
     }
 
-    /// Handles the deadline of a direct partner. The partner may have answered since the timer was armed.
+    /// Handles a direct partner's deadline. The partner may have answered since the timer was armed.
     pub(super) fn partner_due(&mut self, cx: &mut Scope<'_>, id: NodeId) -> Option<Verdict> {
         let watch = self.watches.get_mut(&id)?;
         debug_assert!(watch.is_partner());
+
         let silent_since = watch.contact.silent_since();
         let suspect_at = silent_since + cx.config.tuning.suspect_timeout;
         let fail_at = silent_since + cx.config.tuning.heartbeat_timeout;
         if cx.now >= fail_at {
             return Some(Verdict::Failed(id));
         }
+
         let suspected = cx.now >= suspect_at;
         let before = core::mem::replace(&mut watch.check, Check::Partner { suspected });
         if suspected {
             cx.timers.set(Timer::Partner(id), fail_at);
-            return (before != watch.check).then_some(Verdict::Suspect(id));
+            // Report each period of silence only once.
+            if before == watch.check {
+                return None;
+            }
+            return Some(Verdict::Suspect(id));
         }
-        // The partner has answered. If its new deadline comes after the next heartbeats, their pass arms the timer.
-        if cx
-            .timers
-            .get(Timer::Heartbeat)
-            .is_none_or(|pass| suspect_at <= pass)
-        {
+
+        // The partner has answered. If its new deadline comes after the next heartbeat pass, that pass will
+        // arm the timer.
+        let next_pass = cx.timers.get(Timer::Heartbeat);
+        if next_pass.is_none_or(|pass| suspect_at <= pass) {
             cx.timers.set(Timer::Partner(id), suspect_at);
         }
         None
     }
 
-    /// Starts a protocol period: probes the next neighbours.
+    /// Starts a protocol period by probing the next neighbours.
     pub(super) fn begin_period(&mut self, cx: &mut Scope<'_>) {
         cx.arm(Timer::Period, cx.config.tuning.heartbeat_interval);
+
         let mut targets = TARGETS.min(cx.table.len() - self.partners.len());
         let mut began_round = false;
         while targets > 0 {
             match self.neighbours.advance() {
-                Some(id) => targets -= usize::from(self.probe(cx, id)),
+                Some(id) => {
+                    let was_sent = self.probe(cx, id);
+                    if was_sent {
+                        targets -= 1;
+                    }
+                }
                 // A whole round has passed in this call, so all neighbours are being probed.
                 None if began_round => break,
                 None => {
@@ -295,20 +334,26 @@ impl Detector {
         }
     }
 
-    /// Probes a member, unless it has a probe already or is a direct partner. Returns whether a probe was sent.
+    /// Probes a member, unless it is a direct partner or a probe is already in flight. Returns whether a
+    /// probe was sent.
     fn probe(&mut self, cx: &mut Scope<'_>, id: NodeId) -> bool {
-        let watch = self.watches.get_mut(&id);
-        let Some(watch) = watch.filter(|watch| watch.check == Check::Idle) else {
+        let Some(watch) = self.watches.get_mut(&id) else {
             return false;
         };
+        if watch.check != Check::Idle {
+            return false;
+        }
+
+        let number = self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO);
         watch.check = Check::Probe {
-            number: self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO),
+            number,
             indirect: false,
             extended: false,
         };
         if cx.table.is_suspect(id) {
             cx.notify(id);
         }
+
         let timeout = self.health.scale(cx.config.tuning.probe_timeout);
         cx.arm(Timer::Probe(id), timeout);
         true
@@ -319,6 +364,7 @@ impl Detector {
         let Some(watch) = self.watches.get_mut(&id) else {
             return;
         };
+
         let number = self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO);
         for &helper in helpers.iter().filter(|helper| self.watches.contains_key(helper)) {
             cx.send(helper, kind::PROBE_REQUEST, |buf| (number, id).put(buf));
@@ -331,7 +377,7 @@ impl Detector {
         cx: &mut Scope<'_>,
         peers: &mut Peers,
         id: NodeId,
-        late: bool,
+        timing: Timing,
     ) -> Option<Verdict> {
         let watch = self.watches.get_mut(&id)?;
         let Check::Probe {
@@ -340,10 +386,15 @@ impl Detector {
         else {
             return None;
         };
+
+        // Indirect probes get the rest of the protocol period, but no less time than a direct probe.
         let direct_timeout = cx.config.tuning.probe_timeout;
         let rest = cx.config.tuning.heartbeat_interval.saturating_sub(direct_timeout);
         let indirect_timeout = rest.max(direct_timeout);
-        if late && !*extended {
+
+        // If this node was paused, the answer may be waiting in the socket. Repeat the current wait, but only
+        // once.
+        if timing == Timing::Late && !*extended {
             *extended = true;
             let timeout = if *indirect {
                 indirect_timeout
@@ -353,21 +404,26 @@ impl Detector {
             cx.arm(Timer::Probe(id), self.health.scale(timeout));
             return None;
         }
+
         if !*indirect {
             *indirect = true;
             watch.request_help(cx, peers, &mut self.prober, id);
             cx.arm(Timer::Probe(id), self.health.scale(indirect_timeout));
             return None;
         }
+
+        // The indirect probes have failed too.
         watch.check = Check::Idle;
-        // A helper that sends not even a nack points to a fault of this node (Lifeguard, section IV-A).
-        if watch.help.take().is_none_or(|help| help.has_silent_helper()) {
+        let help = watch.help.take();
+
+        // A helper that does not even send a nack points to a fault in this node (Lifeguard, section IV-A).
+        if help.is_none_or(|help| help.has_silent_helper()) {
             self.health.worsen();
         }
         Some(Verdict::Suspect(id))
     }
 
-    /// Counts a handshake as a sign of life. Otherwise, the detector could dial the member again at once.
+    /// Counts a handshake as a sign of life, so that the detector does not immediately dial the member again.
     pub(super) fn handle_handshake(&mut self, now: Instant, id: NodeId) {
         if let Some(watch) = self.watches.get_mut(&id) {
             watch.contact.hear(now, ProbeNumber::NONE);
@@ -386,14 +442,20 @@ impl Detector {
             self.prober.echo(cx, from, number);
             return Ok(Some(Verdict::Unknown(from)));
         };
+
+        // A partner's probe is normally echoed by the next heartbeat. Other members get no regular
+        // heartbeats.
         watch.contact.hear(cx.now, number);
         if flags & FLAG_ECHO != 0 || !watch.is_partner() {
             self.prober.echo(cx, from, number);
         }
+
         let horizon = cx.config.tuning.heartbeat_timeout;
         if !watch.contact.accept_echo(cx.now, echo, horizon) {
             return Ok(None);
         }
+
+        // The member is alive, which settles any check that was waiting for this echo.
         self.last_echo = cx.now;
         watch.help = None;
         match watch.check {
@@ -408,6 +470,8 @@ impl Detector {
             }
             Check::Idle | Check::Probe { .. } | Check::Partner { .. } => {}
         }
+
+        // Other members may have asked this node to probe the sender.
         self.indirect.handle_echo(cx, from, echo);
         Ok(None)
     }
@@ -420,12 +484,17 @@ impl Detector {
         body: &[u8],
     ) -> Result<(), BadFrame> {
         let (request, target) = <(ProbeNumber, NodeId)>::decode(body).ok_or(BadFrame)?;
-        let requester = Requester(from, request);
+        let requester = Requester {
+            id: from,
+            number: request,
+        };
+
         match self.watches.get_mut(&target) {
             Some(watch) if self.indirect.len() < MAX_INDIRECT => {
                 let number = self.prober.probe(cx, target, &mut watch.contact, FLAG_ECHO);
                 self.indirect.add(cx, requester, target, number);
             }
+            // The target is unknown, or too many probes are in flight: send a nack right away.
             _ => requester.answer(cx, target, 0),
         }
         Ok(())
@@ -443,25 +512,37 @@ impl Detector {
         body: &[u8],
     ) -> Result<(), BadFrame> {
         let (number, target, flags) = <(ProbeNumber, NodeId, u8)>::decode(body).ok_or(BadFrame)?;
-        if let Some(watch) = self.watches.get_mut(&target)
-            && watch.help.as_mut().is_some_and(|help| help.accept(from, number))
-            && flags & FLAG_ALIVE != 0
-        {
-            watch.contact.record_indirect_answer(cx.now);
-            if !watch.is_partner() {
-                watch.check = Check::Idle;
-                cx.timers.clear(Timer::Probe(target));
-            }
+        let Some(watch) = self.watches.get_mut(&target) else {
+            return Ok(());
+        };
+        let Some(help) = &mut watch.help else {
+            return Ok(());
+        };
+
+        // Record nacks too: they show that this node can reach the helper.
+        let is_accepted = help.accept(from, number);
+        if !is_accepted || flags & FLAG_ALIVE == 0 {
+            return Ok(());
+        }
+
+        watch.contact.record_indirect_answer(cx.now);
+        if !watch.is_partner() {
+            watch.check = Check::Idle;
+            cx.timers.clear(Timer::Probe(target));
         }
         Ok(())
     }
 
-    /// Starts a new suspicion if the table shows the member as suspected and it is not a direct partner. Otherwise
-    /// ends its suspicion.
+    /// Starts a new suspicion if the table shows the member as suspected and it is not a direct partner.
+    /// Otherwise ends its suspicion.
     pub(super) fn update_suspicion(&mut self, cx: &mut Scope<'_>, id: NodeId) {
-        let (Some(watch), Some(entry)) = (self.watches.get_mut(&id), cx.table.get(id)) else {
+        let Some(watch) = self.watches.get_mut(&id) else {
             return;
         };
+        let Some(entry) = cx.table.get(id) else {
+            return;
+        };
+
         if cx.table.is_suspect(id) && !watch.is_partner() {
             let suspicion = Suspicion::new(cx.now, entry.record().accuser, cx.config, cx.table.len() + 1);
             watch.suspicion = Some(suspicion);
@@ -475,25 +556,38 @@ impl Detector {
 
     /// Adds an accuser to a suspicion. Returns whether the accuser is new, which shortens the timeout.
     pub(super) fn confirm(&mut self, cx: &mut Scope<'_>, id: NodeId, accuser: NodeId) -> bool {
-        if let Some(watch) = self.watches.get_mut(&id)
-            && let Some(suspicion) = &mut watch.suspicion
-            && suspicion.confirm(accuser)
-        {
+        let Some(watch) = self.watches.get_mut(&id) else {
+            return false;
+        };
+        let Some(suspicion) = &mut watch.suspicion else {
+            return false;
+        };
+
+        let is_new = suspicion.confirm(accuser);
+        if is_new {
             debug_assert!(cx.table.is_suspect(id));
             cx.timers
                 .set(Timer::Suspicion(id), suspicion.deadline(self.health));
-            return true;
         }
-        false
+        is_new
     }
 
     /// Handles a suspicion that was not refuted in time.
-    pub(super) fn suspicion_due(&mut self, cx: &mut Scope<'_>, id: NodeId, late: bool) -> Option<Verdict> {
+    pub(super) fn suspicion_due(
+        &mut self,
+        cx: &mut Scope<'_>,
+        id: NodeId,
+        timing: Timing,
+    ) -> Option<Verdict> {
         let watch = self.watches.get_mut(&id)?;
         let suspicion = watch.suspicion.as_mut()?;
-        if !suspicion.renew(cx.now, watch.contact.answered_at(), late) {
+
+        let is_renewed = suspicion.renew(cx.now, watch.contact.answered_at(), timing);
+        if !is_renewed {
             return Some(Verdict::Failed(id));
         }
+
+        // Give the member another chance to refute the suspicion.
         cx.timers
             .set(Timer::Suspicion(id), suspicion.deadline(self.health));
         cx.notify(id);
@@ -502,14 +596,17 @@ impl Detector {
 
     /// Handles a report by another member that member `id` has left.
     ///
-    /// A LEAVE from the member itself takes effect at once. The report does so only after a silence of
-    /// `suspect_timeout`.
+    /// A LEAVE from the member itself takes effect immediately, but a second-hand report only after the
+    /// member has been silent for `suspect_timeout`.
     pub(super) fn check_departure(&mut self, cx: &mut Scope<'_>, id: NodeId) {
-        let watch = self.watches.get_mut(&id);
-        let Some(watch) = watch.filter(|watch| watch.leave_report.is_none()) else {
+        let Some(watch) = self.watches.get_mut(&id) else {
             return;
         };
+        if watch.leave_report.is_some() {
+            return;
+        }
         watch.leave_report = Some(cx.now);
+
         let timeout = cx.config.tuning.suspect_timeout;
         match watch.contact.echo_received_at() {
             Some(at) if cx.now < at + timeout => cx.timers.set(Timer::Departure(id), at + timeout),
@@ -521,21 +618,27 @@ impl Detector {
         }
     }
 
-    /// Decides whether a reported departure takes effect. The member had time to answer.
-    pub(super) fn departure_due(&mut self, cx: &mut Scope<'_>, id: NodeId, late: bool) -> Option<Verdict> {
+    /// Decides whether a reported departure takes effect, now that the member has had time to answer.
+    pub(super) fn departure_due(
+        &mut self,
+        cx: &mut Scope<'_>,
+        id: NodeId,
+        timing: Timing,
+    ) -> Option<Verdict> {
         let watch = self.watches.get_mut(&id)?;
         let timeout = cx.config.tuning.suspect_timeout;
         let is_responsive = watch.contact.is_responsive(cx.now, cx.config);
-        // A leaving member answers probes until its LEAVE is acknowledged, for at most `leave_timeout`. So an answer to
-        // a probe that was sent after that time refutes the report.
+
+        // A leaving member keeps answering probes until its LEAVE is acknowledged, for at most
+        // `leave_timeout`. An answer to a probe sent after that time therefore refutes the report.
         let gone_at = watch.leave_report? + cx.config.tuning.leave_timeout;
         if is_responsive && watch.contact.echoed_probe_sent_at() >= Some(gone_at) {
             watch.leave_report = None;
-        } else if late {
+        } else if timing == Timing::Late {
             cx.arm(Timer::Departure(id), timeout);
         } else if is_responsive {
-            cx.timers
-                .set(Timer::Departure(id), watch.contact.echo_received_at()? + timeout);
+            let last_echo = watch.contact.echo_received_at()?;
+            cx.timers.set(Timer::Departure(id), last_echo + timeout);
         } else {
             return Some(Verdict::Left(id));
         }
@@ -547,17 +650,20 @@ impl Detector {
         self.health.worsen();
     }
 
-    /// Extends the deadlines of all direct partners after timers ran late, because this node may have missed their
-    /// heartbeats. Each partner gets one extension until it answers. Probes and suspicions are extended by their own
-    /// timers.
+    /// Extends every direct partner's deadline after timers ran late, because this node may have missed their
+    /// heartbeats.
+    ///
+    /// Each partner gets only one extension until it answers. Probes and suspicions are extended when their
+    /// own timers fire.
     pub(super) fn handle_late_timers(&mut self, cx: &mut Scope<'_>) {
         self.health.worsen();
+
         for &id in &self.partners {
-            if self
-                .watches
-                .get_mut(&id)
-                .is_some_and(|watch| watch.contact.extend(cx.now))
-            {
+            let Some(watch) = self.watches.get_mut(&id) else {
+                continue;
+            };
+            let is_extended = watch.contact.extend(cx.now);
+            if is_extended {
                 cx.arm(Timer::Partner(id), cx.config.tuning.suspect_timeout);
             }
         }

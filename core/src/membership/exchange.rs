@@ -1,5 +1,5 @@
-//! Anti-entropy: a full exchange of records between two members. Each requests all records of the other and receives
-//! them in acknowledged pages. Gossip carries only recent changes.
+//! Anti-entropy: a full exchange of records between two members. Each requests all records of the other and
+//! receives them in acknowledged pages. Gossip carries only recent changes.
 
 use super::peers::Peers;
 use super::record::{NO_ADDR, RECORDS_PER_FRAME, is_reachable, put_records};
@@ -12,11 +12,11 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
-/// Bytes of a DIGEST before its records: flags, exchange, page, pages, count.
+/// Size of a DIGEST's header, in bytes: flags, exchange, page, pages, count.
 pub(super) const PAGE_HEAD: usize = 1 + 4 + 2 + 2 + 1;
 /// Maximum number of exchanges in progress, in each direction.
 const MAX_EXCHANGES: usize = 4;
-/// Maximum number of peers that wait for an exchange.
+/// Maximum number of peers queued for an exchange.
 const MAX_QUEUED: usize = 256;
 /// Maximum number of unacknowledged pages per peer.
 const MAX_UNACKNOWLEDGED: usize = 8;
@@ -26,8 +26,8 @@ const PUSH_RETRY: Duration = Duration::from_millis(400);
 
 /// DIGEST flag: a request for pages, not a page.
 const FLAG_REQUEST: u8 = 1;
-/// DIGEST_ACK flag: not an acknowledgement, but the refusal of a busy peer. The address and the id of
-/// another member follow.
+/// DIGEST_ACK flag: the frame is a busy peer's refusal, not an acknowledgement. Another member's address and
+/// id follow.
 const FLAG_BUSY: u8 = 1;
 
 /// The number of an exchange, chosen by the member that requests the records.
@@ -36,25 +36,37 @@ struct ExchangeId(u32);
 
 wire! { struct ExchangeId { 0 } }
 
+/// The member that a busy peer suggests asking instead.
+#[derive(Clone, Copy, Debug)]
+struct Referral {
+    /// [`NO_ADDR`] if the peer has no one to suggest.
+    addr: SocketAddr,
+    id: NodeId,
+}
+
+wire! { struct Referral { addr, id } }
+
 /// A page that has arrived for the first time.
 pub(super) struct Page<'a> {
     pub(super) records: Reader<'a>,
     /// Whether this node has other members, for which the records may be new.
     pub(super) is_news: bool,
-    /// Whether no page is missing now. The caller merges the records, and then calls [`Exchanges::end_pull`].
+    /// Whether this was the last missing page. If so, the caller merges the records and then calls
+    /// [`Exchanges::end_pull`].
     pub(super) is_last: bool,
 }
 
-/// An exchange that receives the records of a peer.
+/// An exchange that receives a peer's records.
 #[derive(Debug, Default)]
 struct Pull {
     exchange: ExchangeId,
     is_news: bool,
     /// Requests sent since the last page arrived.
     tries: u32,
-    /// Whether a busy peer redirected this node to this peer. Further redirects are ignored: they could form a loop.
+    /// Whether a busy peer redirected this node to this peer. Further redirects are ignored: they could form
+    /// a loop.
     redirected: bool,
-    /// Address of another member, named by the busy peer and dialled now.
+    /// The address of the member that the busy peer suggested, while it is being dialled.
     alternative: Option<SocketAddr>,
     pages: u16,
     missing: u16,
@@ -66,14 +78,18 @@ impl Pull {
     /// Records the arrival of one of `pages` pages. Returns `false` for a duplicate.
     fn receive(&mut self, page: u16, pages: u16) -> bool {
         debug_assert!(page < pages);
+
+        // The first page to arrive reveals how many there are.
         if self.pages != pages {
             self.pages = pages;
             self.missing = pages;
             self.received = alloc::vec![0; usize::from(pages).div_ceil(64)];
         }
         self.tries = 0;
+
         // `page` is below `pages`, and `received` has a bit for each page.
-        let (word, bit) = (&mut self.received[usize::from(page / 64)], 1 << (page % 64));
+        let word = &mut self.received[usize::from(page / 64)];
+        let bit = 1 << (page % 64);
         let is_new = *word & bit == 0;
         *word |= bit;
         self.missing -= u16::from(is_new);
@@ -120,6 +136,7 @@ impl Push {
         for (slot, &id) in records.iter_mut().zip(ids) {
             *slot = cx.table.record(cx.now, id);
         }
+
         cx.send(peer, kind::DIGEST, |buf| {
             (0_u8, self.exchange, page, self.pages).put(buf);
             put_records(buf, &records);
@@ -127,8 +144,10 @@ impl Push {
     }
 }
 
-/// Arms the next exchange with a random member, after `wait` in a small cluster. In a large cluster it comes later: an
-/// exchange costs more there, and gossip has more paths.
+/// Schedules the next exchange with a random member.
+///
+/// A small cluster waits for `wait`. A large one waits longer, because an exchange costs more there and
+/// gossip has more paths.
 pub(super) fn arm_compare(cx: &mut Scope<'_>, wait: Duration) {
     let factor = ceil_log2(cx.table.len() + 1).saturating_sub(4).max(1);
     cx.timers.set_if_unset(Timer::Compare, cx.now + wait * factor);
@@ -138,7 +157,7 @@ pub(super) fn arm_compare(cx: &mut Scope<'_>, wait: Duration) {
 #[derive(Debug, Default)]
 pub(super) struct Exchanges {
     pulls: BTreeMap<NodeId, Pull>,
-    /// Peers whose records are requested when another exchange has ended.
+    /// Peers whose records will be requested when another exchange ends.
     queued: VecDeque<NodeId>,
     pushes: BTreeMap<NodeId, Push>,
     last_id: ExchangeId,
@@ -157,18 +176,21 @@ impl Exchanges {
         self.pulls.len() + self.queued.len()
     }
 
-    /// Requests all records of a peer, now or when an earlier exchange has ended.
+    /// Requests all of a peer's records, either now or when an earlier exchange ends.
     pub(super) fn pull(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
         if self.pulls.contains_key(&peer) || self.queued.contains(&peer) {
             return;
         }
+
         if self.pulls.len() >= MAX_EXCHANGES {
-            // A peer beyond this limit is skipped: one of the exchanges before it brings all members.
+            // A peer beyond this limit can be skipped, because one of the exchanges ahead of it will bring
+            // all members.
             if self.queued.len() < MAX_QUEUED {
                 self.queued.push_back(peer);
             }
             return;
         }
+
         self.last_id = ExchangeId(self.last_id.0.wrapping_add(1));
         let pull = Pull {
             exchange: self.last_id,
@@ -179,16 +201,17 @@ impl Exchanges {
         self.pull_due(cx, peer);
     }
 
-    /// Starts an exchange with the first member among `peers`. If both have the same records, they exchange only a
-    /// hash.
+    /// Starts an exchange with the first member among `peers`. If both have the same records, they exchange
+    /// only a hash.
     ///
-    /// Gossip about a change is sent a few times and then dropped. Without this exchange, two members that missed the
+    /// A change is gossiped a few times and then dropped. Without this exchange, two members that missed the
     /// gossip about each other would never meet (Demers et al., "Epidemic Algorithms for Replicated Database
     /// Maintenance", PODC 1987: rumours need anti-entropy as a backup).
     pub(super) fn compare(&mut self, cx: &mut Scope<'_>, peers: &[NodeId]) {
         if let Some(&peer) = peers.iter().find(|&&id| cx.table.contains(id)) {
             self.pull(cx, peer);
         }
+
         let wait = cx.jittered(cx.config.tuning.heal_interval);
         arm_compare(cx, wait);
     }
@@ -199,25 +222,31 @@ impl Exchanges {
             return;
         };
         if pull.tries == TRIES {
-            return self.end_pull(cx, peer);
+            self.end_pull(cx, peer);
+            return;
         }
+
         pull.tries += 1;
         let request = (FLAG_REQUEST, pull.exchange, cx.table.digest());
         cx.send(peer, kind::DIGEST, |buf| request.put(buf));
+
         let wait = cx.jittered(PULL_RETRY);
         cx.arm(Timer::Pull(peer), wait);
     }
 
+    /// Ends the exchange that receives a peer's records, and starts the next one in the queue.
     pub(super) fn end_pull(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
-        if self.pulls.remove(&peer).is_some() {
-            cx.timers.clear(Timer::Pull(peer));
-            if let Some(next) = self.queued.pop_front() {
-                self.pull(cx, next);
-            }
+        if self.pulls.remove(&peer).is_none() {
+            return;
+        }
+        cx.timers.clear(Timer::Pull(peer));
+
+        if let Some(next) = self.queued.pop_front() {
+            self.pull(cx, next);
         }
     }
 
-    /// Continues an exchange at the new `peer` if a busy peer named its address.
+    /// Moves an exchange to the newly connected `peer` if a busy peer suggested its address.
     pub(super) fn peer_up(&mut self, cx: &mut Scope<'_>, peer: NodeId, addr: SocketAddr) {
         if let Some((&busy, _)) = self.pulls.iter().find(|(_, pull)| pull.alternative == Some(addr)) {
             self.redirect(cx, busy, peer);
@@ -232,14 +261,15 @@ impl Exchanges {
         self.end_pull(cx, peer);
     }
 
-    /// Drops a redirect to an address that does not answer. The timer of the exchange asks the busy peer again.
+    /// Drops a redirect to an address that does not answer. The exchange's timer will ask the busy peer
+    /// again.
     pub(super) fn dial_failed(&mut self, addr: SocketAddr) {
         for pull in self.pulls.values_mut() {
             pull.alternative.take_if(|alternative| *alternative == addr);
         }
     }
 
-    /// Requests the records of another member instead of the records of a busy peer.
+    /// Requests another member's records instead of a busy peer's.
     fn redirect(&mut self, cx: &mut Scope<'_>, busy: NodeId, other: NodeId) {
         self.end_pull(cx, busy);
         self.pull(cx, other);
@@ -259,21 +289,31 @@ impl Exchanges {
         let mut reader = Reader::new(body);
         let (flags, exchange) = <(u8, ExchangeId)>::read(&mut reader).ok_or(BadFrame)?;
         if flags & FLAG_REQUEST != 0 {
-            self.push(cx, peers, from, exchange, reader.u64().ok_or(BadFrame)?);
+            let hash = reader.u64().ok_or(BadFrame)?;
+            self.push(cx, peers, from, exchange, hash);
             return Ok(None);
         }
+
         let (page, pages) = <(u16, u16)>::read(&mut reader).ok_or(BadFrame)?;
         if page >= pages {
             return Err(BadFrame);
         }
-        // Pages of an ended exchange are acknowledged as well, so that the peer stops sending them.
+
+        // Acknowledge the page even if its exchange has ended, so that the peer stops sending it.
         cx.send(from, kind::DIGEST_ACK, |buf| (0_u8, exchange, page).put(buf));
+
         let Some(pull) = self.pulls.get_mut(&from) else {
             return Ok(None);
         };
-        if pull.exchange != exchange || !pull.receive(page, pages) {
+        if pull.exchange != exchange {
             return Ok(None);
         }
+        let is_new = pull.receive(page, pages);
+        if !is_new {
+            return Ok(None);
+        }
+
+        // The exchange is making progress, so postpone the next retry.
         let wait = cx.jittered(PULL_RETRY);
         cx.arm(Timer::Pull(from), wait);
         Ok(Some(Page {
@@ -283,34 +323,26 @@ impl Exchanges {
         }))
     }
 
-    /// Starts to send all records to a peer, or redirects it if too many exchanges are in progress.
+    /// Starts sending all records to a peer, or redirects it if too many exchanges are in progress.
     fn push(&mut self, cx: &mut Scope<'_>, peers: &Peers, peer: NodeId, exchange: ExchangeId, hash: u64) {
-        if self
-            .pushes
-            .get(&peer)
-            .is_some_and(|push| push.exchange == exchange)
-        {
+        // Ignore a retransmitted request. A new request supersedes the exchange in progress.
+        let current = self.pushes.get(&peer);
+        if current.is_some_and(|push| push.exchange == exchange) {
             return;
         }
         self.pushes.remove(&peer);
+
         if hash == cx.table.digest() {
-            // Both have the same records: one empty page ends the exchange.
-            return Push::new(exchange, Vec::new()).send_page(cx, peer, 0);
+            // Both sides have the same records, so one empty page ends the exchange.
+            Push::new(exchange, Vec::new()).send_page(cx, peer, 0);
+            return;
         }
+
         if self.pushes.len() >= MAX_EXCHANGES {
-            let (before, after) = peers
-                .ids()
-                .split_at(cx.rng.below(peers.ids().len() as u64) as usize);
-            let mut others = after.iter().chain(before).filter(|&&id| id != peer);
-            let other = others.find_map(|&id| cx.table.alive(id));
-            let refusal = (
-                FLAG_BUSY,
-                exchange,
-                0_u16,
-                other.map_or((NO_ADDR, peer), |other| (other.addr, other.id)),
-            );
-            return cx.send(peer, kind::DIGEST_ACK, |buf| refusal.put(buf));
+            Self::refuse(cx, peers, peer, exchange);
+            return;
         }
+
         // The peer needs no record about itself: it received its own tombstone when it sent its JOIN.
         let ids = cx.table.ids().chain(cx.table.tombstones().ids());
         let mut push = Push::new(exchange, ids.filter(|&id| id != peer).collect());
@@ -319,16 +351,40 @@ impl Exchanges {
         cx.arm(Timer::Push(peer), PUSH_RETRY);
     }
 
+    /// Tells a peer that this node is busy, and suggests another member to ask.
+    fn refuse(cx: &mut Scope<'_>, peers: &Peers, peer: NodeId, exchange: ExchangeId) {
+        // Start the search at a random peer to spread the load.
+        let start = cx.rng.below(peers.ids().len() as u64) as usize;
+        let (before, after) = peers.ids().split_at(start);
+        let mut others = after.iter().chain(before).filter(|&&id| id != peer);
+        let referral = match others.find_map(|&id| cx.table.alive(id)) {
+            Some(other) => Referral {
+                addr: other.addr,
+                id: other.id,
+            },
+            None => Referral {
+                addr: NO_ADDR,
+                id: peer,
+            },
+        };
+
+        cx.send(peer, kind::DIGEST_ACK, |buf| {
+            (FLAG_BUSY, exchange, 0_u16, referral).put(buf)
+        });
+    }
+
     /// Retransmits all unacknowledged pages.
     pub(super) fn push_due(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
         let Some(push) = self.pushes.get_mut(&peer) else {
             return;
         };
+
         push.tries += 1;
         if push.tries > TRIES {
             self.pushes.remove(&peer);
             return;
         }
+
         for &page in &push.unacknowledged {
             push.send_page(cx, peer, page);
         }
@@ -345,16 +401,19 @@ impl Exchanges {
         let mut reader = Reader::new(body);
         let (flags, exchange, page) = <(u8, ExchangeId, u16)>::read(&mut reader).ok_or(BadFrame)?;
         if flags & FLAG_BUSY != 0 {
-            let alternative = Wire::read(&mut reader).ok_or(BadFrame)?;
-            self.handle_busy(cx, peers, from, exchange, alternative);
-        } else if let Some(push) = self
-            .pushes
-            .get_mut(&from)
-            .filter(|push| push.exchange == exchange)
+            let referral = Referral::read(&mut reader).ok_or(BadFrame)?;
+            self.handle_busy(cx, peers, from, exchange, referral);
+            return Ok(());
+        }
+
+        if let Some(push) = self.pushes.get_mut(&from)
+            && push.exchange == exchange
         {
             push.tries = 0;
             push.unacknowledged.retain(|&sent| sent != page);
             push.send_next_pages(cx, from);
+
+            // Nothing is in flight even after refilling the window, so the peer has every page.
             if push.unacknowledged.is_empty() {
                 self.pushes.remove(&from);
                 cx.timers.clear(Timer::Push(from));
@@ -363,28 +422,33 @@ impl Exchanges {
         Ok(())
     }
 
-    /// Handles the refusal of a busy peer, which names another member.
+    /// Handles a busy peer's refusal.
     fn handle_busy(
         &mut self,
         cx: &mut Scope<'_>,
         peers: &Peers,
         from: NodeId,
         exchange: ExchangeId,
-        (addr, id): (SocketAddr, NodeId),
+        referral: Referral,
     ) {
         let Some(pull) = self.pulls.get_mut(&from).filter(|pull| pull.exchange == exchange) else {
             return;
         };
-        // A refusal is also an answer. As long as answers arrive, the timer repeats the request.
+
+        // A refusal is an answer too. The timer keeps retrying the request for as long as answers arrive.
         pull.tries = 0;
+
+        let addr = referral.addr;
         if pull.redirected || !is_reachable(addr) || Some(addr) == cx.table.own_addr() {
             return;
         }
+
         if let Some(id) = peers.at(addr) {
             self.redirect(cx, from, id);
         } else {
+            // `peer_up` moves the exchange once the session is open.
             pull.alternative = Some(addr);
-            cx.dial(addr, Some(id));
+            cx.dial(addr, Some(referral.id));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Gossip: sends each change to a few random peers per round, about 3 log2(n) times in total.
 //!
-//! Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership Protocol", DSN
-//! 2002, section 4.1: infection-style dissemination. Changes that were sent least often come first.
+//! Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership
+//! Protocol", DSN 2002, section 4.1: infection-style dissemination. Changes that were sent least often come
+//! first.
 
 use super::record::{RECORDS_PER_FRAME, put_records};
 use super::scope::{Scope, Timer};
@@ -15,7 +16,8 @@ use core::cmp::Reverse;
 /// Maximum number of frames per peer and round. More than one is needed only for many changes at once.
 const MAX_PAGES: usize = 4;
 
-/// Position in the queue. The process that was sent least often comes first, and among equals the newest change.
+/// A position in the queue. The process that was gossiped least often comes first, and the newest change
+/// breaks ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct GossipRank {
     transmissions: u32,
@@ -25,7 +27,7 @@ struct GossipRank {
 /// Processes whose records are gossiped. Their records are read from the table when they are sent.
 #[derive(Debug, Default)]
 pub(super) struct Gossip {
-    places: BTreeMap<NodeId, GossipRank>,
+    ranks: BTreeMap<NodeId, GossipRank>,
     queue: BTreeMap<GossipRank, NodeId>,
     serial: u64,
 }
@@ -33,42 +35,44 @@ pub(super) struct Gossip {
 impl Gossip {
     /// Returns the maximum length of the queue: all known processes, this node included.
     ///
-    /// Processes whose tombstone was evicted stay in the queue until their turn comes. The limit keeps them from
-    /// accumulating.
+    /// Processes whose tombstone was evicted stay in the queue until their turn comes. The limit keeps them
+    /// from accumulating.
     pub(super) const fn capacity(config: &Config) -> usize {
         config.tuning.max_members + config.tuning.max_tombstones + 1
     }
 
     pub(super) fn len(&self) -> usize {
-        debug_assert_eq!(self.places.len(), self.queue.len());
+        debug_assert_eq!(self.ranks.len(), self.queue.len());
         self.queue.len()
     }
 
-    /// Adds a process after a change of its record. Its number of transmissions starts at 0 again.
+    /// Queues a process whose record has changed, resetting its transmission count.
     pub(super) fn add(&mut self, config: &Config, id: NodeId) {
-        // Makes room for this process: other members lack the newest changes most.
+        // Make room for this process, because the newest changes are the ones that other members are most
+        // likely to lack.
         if self.len() >= Self::capacity(config)
             && let Some((_, last)) = self.queue.pop_last()
         {
-            self.places.remove(&last);
+            self.ranks.remove(&last);
         }
+
         self.remove(id);
         self.serial += 1;
-        let place = GossipRank {
+        let rank = GossipRank {
             transmissions: 0,
             serial: Reverse(self.serial),
         };
-        self.insert(id, place);
+        self.insert(id, rank);
     }
 
-    fn insert(&mut self, id: NodeId, place: GossipRank) {
-        self.places.insert(id, place);
-        self.queue.insert(place, id);
+    fn insert(&mut self, id: NodeId, rank: GossipRank) {
+        self.ranks.insert(id, rank);
+        self.queue.insert(rank, id);
     }
 
     fn remove(&mut self, id: NodeId) {
-        if let Some(place) = self.places.remove(&id) {
-            self.queue.remove(&place);
+        if let Some(rank) = self.ranks.remove(&id) {
+            self.queue.remove(&rank);
         }
     }
 
@@ -80,25 +84,30 @@ impl Gossip {
         }
     }
 
-    /// Sends the first records of the queue to `peers`.
+    /// Sends the records at the front of the queue to `peers`.
     pub(super) fn send_round(&mut self, cx: &mut Scope<'_>, peers: &[NodeId]) {
         let limit = 3 * ceil_log2(cx.table.len() + 2).max(1);
         let first = self.queue.iter().take(RECORDS_PER_FRAME * MAX_PAGES);
-        let batch: Vec<(GossipRank, NodeId)> = first.map(|(&place, &id)| (place, id)).collect();
+        let batch: Vec<(GossipRank, NodeId)> = first.map(|(&rank, &id)| (rank, id)).collect();
+
         for chunk in batch.chunks(RECORDS_PER_FRAME) {
             let mut page = [None; RECORDS_PER_FRAME];
-            for (slot, &(mut place, id)) in page.iter_mut().zip(chunk) {
+            for (slot, &(mut rank, id)) in page.iter_mut().zip(chunk) {
                 *slot = cx.table.record(cx.now, id);
+
+                // Requeue the process unless it has been forgotten or gossiped often enough.
                 self.remove(id);
-                place.transmissions += peers.len() as u32;
-                if slot.is_some() && place.transmissions < limit {
-                    self.insert(id, place);
+                rank.transmissions += peers.len() as u32;
+                if slot.is_some() && rank.transmissions < limit {
+                    self.insert(id, rank);
                 }
             }
+
             for &peer in peers {
                 cx.send(peer, kind::GOSSIP, |buf| put_records(buf, &page));
             }
         }
+
         self.arm(cx);
     }
 }

@@ -1,5 +1,5 @@
-//! Indirect probes (SWIM, section 3.1): a helper probes a target on behalf of another member. The nack of a helper
-//! comes from Lifeguard, section IV-A.
+//! Indirect probes (SWIM, section 3.1): a helper probes a target on behalf of another member. The helper's
+//! nack comes from Lifeguard, section IV-A.
 
 use super::contact::ProbeNumber;
 use super::peers::Peers;
@@ -11,12 +11,12 @@ use alloc::vec::Vec;
 
 /// Maximum number of members that receive a request for an indirect probe.
 const HELPERS: usize = 3;
-/// Maximum number of indirect probes in progress on a helper, for all targets together.
+/// Maximum number of indirect probes that a helper has in flight, across all targets.
 pub(super) const MAX_INDIRECT: usize = 256;
 /// PROBE_RESULT flag: the target answered. Without it, the frame is a nack.
 pub(super) const FLAG_ALIVE: u8 = 1;
 
-/// A request of this node for indirect probes.
+/// A request for indirect probes that this node has sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HelpRequest {
     number: ProbeNumber,
@@ -39,16 +39,27 @@ impl HelpRequest {
         for (slot, helper) in silent.iter_mut().zip(helpers) {
             *slot = Some(helper);
         }
+
         for helper in silent.into_iter().flatten() {
             cx.send(helper, kind::PROBE_REQUEST, |buf| (number, target).put(buf));
         }
-        Some(Self { number, silent }).filter(Self::has_silent_helper)
+
+        let request = Self { number, silent };
+        request.has_silent_helper().then_some(request)
     }
 
-    /// Returns whether a PROBE_RESULT counts: it answers this request, and is the first from its helper.
+    /// Records a PROBE_RESULT. Returns whether it counts: it must answer this request and be its helper's
+    /// first.
     pub(super) fn accept(&mut self, from: NodeId, number: ProbeNumber) -> bool {
-        let mut slots = self.silent.iter_mut();
-        number == self.number && slots.any(|slot| slot.take_if(|helper| *helper == from).is_some())
+        if number != self.number {
+            return false;
+        }
+        let Some(slot) = self.silent.iter_mut().find(|slot| **slot == Some(from)) else {
+            return false;
+        };
+
+        *slot = None;
+        true
     }
 
     pub(super) fn has_silent_helper(&self) -> bool {
@@ -56,14 +67,20 @@ impl HelpRequest {
     }
 }
 
-/// The sender of a PROBE_REQUEST, and the number that it has chosen.
+/// The sender of a PROBE_REQUEST.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Requester(pub(super) NodeId, pub(super) ProbeNumber);
+pub(super) struct Requester {
+    pub(super) id: NodeId,
+    /// The number that the sender chose for its request.
+    pub(super) number: ProbeNumber,
+}
 
 impl Requester {
     /// Sends PROBE_RESULT.
     pub(super) fn answer(self, cx: &mut Scope<'_>, target: NodeId, flags: u8) {
-        cx.send(self.0, kind::PROBE_RESULT, |buf| (self.1, target, flags).put(buf));
+        cx.send(self.id, kind::PROBE_RESULT, |buf| {
+            (self.number, target, flags).put(buf)
+        });
     }
 }
 
@@ -78,7 +95,7 @@ struct IndirectProbe {
 /// The probes that this node has sent as a helper.
 #[derive(Debug, Default)]
 pub(super) struct IndirectProbes {
-    /// The probes of each target, oldest first.
+    /// Each target's probes, oldest first.
     by_target: BTreeMap<NodeId, Vec<IndirectProbe>>,
     count: usize,
 }
@@ -89,7 +106,7 @@ impl IndirectProbes {
         self.count
     }
 
-    /// Waits for the echo of the probe `number`.
+    /// Starts waiting for the echo of probe `number`.
     pub(super) fn add(
         &mut self,
         cx: &mut Scope<'_>,
@@ -98,6 +115,7 @@ impl IndirectProbes {
         number: ProbeNumber,
     ) {
         debug_assert!(self.count < MAX_INDIRECT);
+
         // The nack must arrive before the requester stops waiting.
         let deadline = cx.now + cx.config.tuning.probe_timeout * 4 / 5;
         self.count += 1;
@@ -109,13 +127,14 @@ impl IndirectProbes {
         cx.timers.set_if_unset(Timer::Indirect(target), deadline);
     }
 
-    /// Reports the echo of a target to the members that requested a probe.
+    /// Reports a target's echo to the members that requested a probe.
     pub(super) fn handle_echo(&mut self, cx: &mut Scope<'_>, target: NodeId, echo: ProbeNumber) {
-        if self.by_target.contains_key(&target)
-            && self
-                .finish(cx, target, FLAG_ALIVE, |probe| !probe.number.is_after(echo))
-                .is_none()
-        {
+        if !self.by_target.contains_key(&target) {
+            return;
+        }
+
+        let next_deadline = self.finish(cx, target, FLAG_ALIVE, |probe| !probe.number.is_after(echo));
+        if next_deadline.is_none() {
             cx.timers.clear(Timer::Indirect(target));
         }
     }
@@ -128,7 +147,8 @@ impl IndirectProbes {
         }
     }
 
-    /// Answers and removes the probes of a target that have `ended`. Returns the first deadline of the other probes.
+    /// Answers and removes the target's probes that have `ended`. Returns the earliest deadline of those that
+    /// remain.
     fn finish(
         &mut self,
         cx: &mut Scope<'_>,
@@ -141,6 +161,7 @@ impl IndirectProbes {
             probe.requester.answer(cx, target, flags);
             self.count -= 1;
         }
+
         let next = probes.first().map(|probe| probe.deadline);
         if next.is_none() {
             self.by_target.remove(&target);
@@ -160,13 +181,19 @@ mod tests {
         let mut bench = Bench::with_members(3);
         let (mut probes, mut prober) = (IndirectProbes::default(), Prober::default());
         let numbers = [prober.next_number(), prober.next_number()];
+        let requester = |n| Requester {
+            id: id(n),
+            number: numbers[0],
+        };
+
         bench.call(|cx| {
-            probes.add(cx, Requester(id(1), numbers[0]), id(3), numbers[0]);
-            probes.add(cx, Requester(id(2), numbers[0]), id(3), numbers[1]);
+            probes.add(cx, requester(1), id(3), numbers[0]);
+            probes.add(cx, requester(2), id(3), numbers[1]);
             probes.handle_echo(cx, id(3), numbers[0]);
         });
         bench.advance(secs(1));
         bench.call(|cx| probes.handle_timeout(cx, id(3)));
+
         let result = |flags: u8| (numbers[0], id(3), flags).encode();
         let expected = [(id(1), result(FLAG_ALIVE)), (id(2), result(0))];
         assert_eq!(bench.take_frames(kind::PROBE_RESULT), expected);

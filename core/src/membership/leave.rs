@@ -1,4 +1,4 @@
-//! Sends LEAVE, with which this node announces its departure.
+//! Announces this node's departure with LEAVE frames.
 
 use super::peers::Peers;
 use super::scope::{Scope, Timer};
@@ -11,10 +11,10 @@ const VOTERS: usize = 32;
 /// Maximum number of other members that receive a LEAVE.
 const OTHERS: usize = 3;
 const TRIES: u32 = 3;
-/// Number of acknowledgements that are enough: two members gossip the departure to the others.
+/// Number of acknowledgements to wait for. Two members are enough to gossip the departure to the others.
 const REQUIRED_ACKS: usize = 2;
 
-/// The departure of this node.
+/// The progress of this node's departure.
 #[derive(Debug)]
 pub(super) enum Leave {
     NotStarted,
@@ -23,14 +23,14 @@ pub(super) enum Leave {
     Done,
 }
 
-/// A LEAVE that waits for acknowledgements.
+/// A LEAVE that is waiting for acknowledgements.
 #[derive(Debug)]
 pub(super) struct Announced {
     /// Recipients that have not acknowledged.
     unacknowledged: Vec<NodeId>,
     /// Number of acknowledgements still needed.
     needed: usize,
-    /// The leader, until it has acknowledged. Its acknowledgement is required in any case.
+    /// The leader, until it has acknowledged. Its acknowledgement is always required.
     leader: Option<NodeId>,
     tries: u32,
     until: Instant,
@@ -55,8 +55,9 @@ impl Leave {
 
     /// Sends LEAVE to the leader, up to 32 voters and 3 other members. Calling it again has no effect.
     ///
-    /// The leader must receive the LEAVE from this node itself. Gossip could be slower than a successor at this
-    /// address. This node would then count as failed, and its locks would stay taken until their leases expire.
+    /// The leader must receive the LEAVE directly, because gossip could be slower than a successor at this
+    /// address. This node would then count as failed, and its locks would stay taken until their leases
+    /// expire.
     pub(super) fn start(
         &mut self,
         cx: &mut Scope<'_>,
@@ -67,10 +68,12 @@ impl Leave {
         if self.has_started() {
             return;
         }
+
         let table = cx.table;
         let leader = leader.filter(|&leader| table.contains(leader));
         let mut recipients: Vec<NodeId> = leader.into_iter().collect();
-        // Members with an open session come first: they need no handshake.
+
+        // Prefer members with an open session, because they need no handshake.
         let connected = peers.ids().iter().filter(|id| table.voters().contains(id));
         let voters = partners.iter().chain(connected).chain(table.voters());
         fill(
@@ -78,13 +81,18 @@ impl Leave {
             VOTERS,
             voters.copied().filter(|&id| id != table.me()),
         );
+
+        // Add a few more members, starting with a random choice of the connected ones.
         peers.shuffle(cx.rng);
         let connected = peers.ids().iter().copied().filter(|&id| table.contains(id));
         let limit = recipients.len() + OTHERS;
         fill(&mut recipients, limit, connected.chain(table.ids()));
+
         if recipients.is_empty() {
-            return self.finish(cx);
+            self.finish(cx);
+            return;
         }
+
         *self = Self::Announced(Announced {
             needed: recipients.len().min(REQUIRED_ACKS),
             leader,
@@ -99,8 +107,10 @@ impl Leave {
     pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
         let Self::Announced(leave) = self else { return };
         if cx.now >= leave.until && leave.tries > 0 {
-            return self.finish(cx);
+            self.finish(cx);
+            return;
         }
+
         if leave.tries < TRIES {
             leave.tries += 1;
             let own = cx.table.own_record();
@@ -108,6 +118,7 @@ impl Leave {
                 cx.send(peer, kind::LEAVE, |buf| (own.id, own.incarnation).put(buf));
             }
         }
+
         let next = cx.now + cx.config.tuning.leave_timeout / TRIES;
         cx.timers.set(Timer::Leave, next.min(leave.until));
     }
@@ -117,10 +128,12 @@ impl Leave {
         let Some(place) = leave.unacknowledged.iter().position(|&peer| peer == from) else {
             return;
         };
+
         leave.unacknowledged.swap_remove(place);
         leave.needed = leave.needed.saturating_sub(1);
         leave.leader.take_if(|leader| *leader == from);
         debug_assert!(leave.needed <= leave.unacknowledged.len());
+
         if leave.needed == 0 && leave.leader.is_none() {
             self.finish(cx);
         }

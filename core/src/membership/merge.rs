@@ -1,7 +1,7 @@
-//! Changes the table of members: by records from other members, and by the verdicts of the failure detector.
+//! Updates the member table from other members' records and from the failure detector's verdicts.
 //!
-//! Records from a faulty member may be wrong. A record that cannot be correct is not stored. A record that its subject
-//! can refute has no effect before the subject had time to do so.
+//! Records from a faulty member may be wrong. A record that cannot be correct is not stored, and one that its
+//! subject can refute has no effect until the subject has had time to do so.
 
 use super::details::Details;
 use super::detector::Verdict;
@@ -11,13 +11,13 @@ use super::record::{Incarnation, RECORDS_PER_FRAME, Record, State, put_records};
 use super::table::Entry;
 use super::{Membership, Scope, Source, Timer, lend};
 use crate::base::{DropReason, NodeId};
-use crate::event::{ClusterEvent, Event, LeaveReason};
+use crate::event::{ClusterEvent, LeaveReason};
 use crate::log::debug;
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Reader, Wire, kind};
 
 impl Membership {
-    /// Merges a list of records, which begins with their number. Answers outdated records with newer records.
+    /// Merges a count-prefixed list of records, and answers outdated records with newer ones.
     pub(super) fn merge_records(
         &mut self,
         cx: &mut Context<'_>,
@@ -25,17 +25,23 @@ impl Membership {
         source: Source,
     ) -> Result<(), BadFrame> {
         let count = reader.u8().ok_or(BadFrame)?;
+
         let mut corrections = [None; RECORDS_PER_FRAME];
         let mut free = corrections.iter_mut();
-        let result = (0..count).try_for_each(|_| {
-            let record = Record::read(&mut reader).filter(Record::is_valid);
-            if let Some(newer) = self.merge_record(cx, &record.ok_or(BadFrame)?, source)
+        let mut result = Ok(());
+        for _ in 0..count {
+            let Some(record) = Record::read(&mut reader).filter(Record::is_valid) else {
+                result = Err(BadFrame);
+                break;
+            };
+            if let Some(newer) = self.merge_record(cx, &record, source)
                 && let Some(slot) = free.next()
             {
                 *slot = Some(newer);
             }
-            Ok(())
-        });
+        }
+
+        // Send the corrections found so far even if the rest of the frame is malformed.
         if corrections[0].is_some() {
             cx.send(source.sender(), kind::GOSSIP, |buf| {
                 put_records(buf, &corrections)
@@ -44,7 +50,7 @@ impl Membership {
         result
     }
 
-    /// Merges one record. Returns the record of this node about the same process if the sender's record is outdated.
+    /// Merges one record. If it is outdated, returns this node's record about the same process.
     pub(super) fn merge_record(
         &mut self,
         cx: &mut Context<'_>,
@@ -56,12 +62,13 @@ impl Membership {
             self.merge_own_record(cx, record, source.sender());
             return None;
         }
+
         let known = self.table.record(cx.now, id);
         let is_from_subject = id == source.sender();
         let incarnation = known.map_or(Incarnation(0), |known| known.incarnation);
         if !is_from_subject && !incarnation.can_rise_to(record.incarnation) {
             cx.stats.drop(DropReason::ImplausibleNumber);
-            // The JOIN of the subject contains its true incarnation.
+            // The subject's JOIN contains its true incarnation.
             if self.peers.contains(id) {
                 self.solicit(cx, id);
             } else if record.state.is_live() {
@@ -69,20 +76,30 @@ impl Membership {
             }
             return None;
         }
+
         let is_expired = u64::from(record.age) >= cx.config.tuning.tombstone_timeout.as_secs();
         match known {
             Some(ours) if ours.state.is_live() => return self.merge_member_record(cx, record, source),
             Some(tombstone) if record.rank() <= tombstone.rank() => {
-                return match record.state.is_live() {
-                    true if is_from_subject => self.table.tombstones_mut().get_for_subject(cx.now, id),
-                    true => Some(tombstone),
-                    false => None,
-                };
-            }
-            _ if record.state.is_live() => {
-                if self.is_quarantined(id) || !self.add_member(cx, Entry::new(record)) {
+                // The tombstone stands. The sender needs correcting only if it believes that the process is
+                // live.
+                if !record.state.is_live() {
                     return None;
                 }
+                if is_from_subject {
+                    return self.table.tombstones_mut().get_for_subject(cx.now, id);
+                }
+                return Some(tombstone);
+            }
+            _ if record.state.is_live() => {
+                if self.is_quarantined(id) {
+                    return None;
+                }
+                let was_added = self.add_member(cx, Entry::new(record));
+                if !was_added {
+                    return None;
+                }
+
                 let cx = lend!(self, cx);
                 self.detector.update_suspicion(cx, id);
                 self.details.request(cx, id, source.sender());
@@ -90,13 +107,14 @@ impl Membership {
             None if is_expired => return None,
             _ => self.add_tombstone(cx, *record),
         }
+
         if source.is_news() {
             self.spread(cx, id);
         }
         None
     }
 
-    /// Like `merge_record`, for a record about a process that is a member here.
+    /// Merges a record about a current member. The return value is that of `merge_record`.
     fn merge_member_record(
         &mut self,
         cx: &mut Context<'_>,
@@ -104,27 +122,31 @@ impl Membership {
         source: Source,
     ) -> Option<Record> {
         let id = record.id;
-        if self.table.get_mut(id)?.expect_details(record.details) {
+        let has_newer_details = self.table.get_mut(id)?.expect_details(record.details);
+        if has_newer_details {
             self.details.request(lend!(self, cx), id, source.sender());
         }
+
         let ours = self.table.get(id)?.record();
         if record.rank() < ours.rank() {
             return (record.incarnation < ours.incarnation).then_some(ours);
         }
         if record.rank() == ours.rank() {
+            // The suspicion is already known, but its accuser may be new.
             if record.state == State::Suspect {
                 self.accuse(cx, id, record.accuser);
             }
             return None;
         }
+
         match record.state {
             State::Left if self.may_be_alive(cx, id) => self.detector.check_departure(lend!(self, cx), id),
             State::Left => self.remove_member(cx, id, LeaveReason::Left, record.incarnation),
             State::Failed if self.is_responsive(cx, id) || matches!(source, Source::Digest { .. }) => {
-                // A reported failure only starts a suspicion if this node has recent evidence of life, or if the record
-                // comes from a full exchange. When two halves of a cluster meet again after a partition, each would
-                // otherwise remove its own live members. The subject receives the record and can refute it for all
-                // members. Otherwise, it fails when the suspicion expires.
+                // Downgrade a reported failure to a suspicion if this node has recent evidence of life, or if
+                // the record comes from a full exchange. Otherwise, when two halves of a cluster meet again
+                // after a partition, each would remove its own live members. The subject is sent the record
+                // and can refute it for all members. If it does not, it fails when the suspicion expires.
                 let suspect = Record {
                     state: State::Suspect,
                     accuser: source.sender(),
@@ -149,15 +171,20 @@ impl Membership {
         let own = self.table.own_record();
         if !own.incarnation.can_rise_to(record.incarnation) {
             // The sender may have stored this incarnation. A JOIN corrects it.
-            return self.solicit(cx, from);
+            self.solicit(cx, from);
+            return;
         }
+
         // A departure is final.
         if self.leave.has_started() || record.state == State::Left || record.rank() == own.rank() {
             return;
         }
+
+        // Only a higher incarnation can override a record that outranks this node's own.
         if record.rank() > own.rank() {
             if record.replaced {
-                // Another process answers at that address. Members that have seen this node there may be cut off.
+                // Another process answers at that address. Members that saw this node there may be
+                // partitioned.
                 self.peers.forget_observed(record.addr);
             }
             self.table.raise_incarnation(record.incarnation);
@@ -168,18 +195,21 @@ impl Membership {
                 self.detector.handle_accusation();
             }
         }
+
+        // Either way, the sender's record is now outdated.
         let refutation = self.table.record(cx.now, own.id);
         if let Some(refutation) = refutation {
             refutation.send(cx, from);
         }
+
         if record.state == State::Failed || refutation.is_none() {
-            // The sender dropped name and metadata when it stored the tombstone, and JOIN restores them at once.
-            // Without a known address, JOIN is also the only way to introduce this node.
+            // The sender dropped the name and metadata when it stored the tombstone, and a JOIN restores them
+            // immediately. While this node's address is unknown, a JOIN is also the only way to introduce it.
             self.peers.start_join(lend!(self, cx), from, Purpose::Introduce);
         }
     }
 
-    /// Applies a live record that replaces the stored record of a member.
+    /// Applies a live record that supersedes a member's stored record.
     pub(super) fn update(&mut self, cx: &mut Context<'_>, record: &Record, source: Source) {
         let id = record.id;
         debug_assert!(
@@ -188,18 +218,21 @@ impl Membership {
                 .is_some_and(|ours| record.rank().corrects(ours.record().rank())),
             "the incarnation of a member never falls, unless another member has invented it"
         );
+
         self.table.set_state(record);
         self.detector.update_suspicion(lend!(self, cx), id);
+
         if record.state == State::Alive && self.get(id).is_some_and(|member| member.addr != record.addr) {
             self.table.set_addr(id, record.addr);
             self.emit_update(cx, id);
         }
+
         if source.is_news() {
             self.spread(cx, id);
         }
     }
 
-    /// Handles DETAILS: a list of id, version, name and metadata up to the end of the frame.
+    /// Handles DETAILS, whose entries (id, version, name and metadata) run to the end of the frame.
     pub(super) fn handle_details(
         &mut self,
         cx: &mut Context<'_>,
@@ -213,6 +246,7 @@ impl Membership {
             let Some(entry) = self.table.get_mut(id) else {
                 continue;
             };
+
             let changed = entry.set_details(from, &details);
             if !entry.lacks_details() {
                 self.details.remove(id);
@@ -224,7 +258,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Handles the LEAVE of a member. It is valid only for its sender.
+    /// Handles a LEAVE. A process can announce only its own departure.
     pub(super) fn handle_leave(
         &mut self,
         cx: &mut Context<'_>,
@@ -235,12 +269,15 @@ impl Membership {
         if leaver != from {
             return Err(BadFrame);
         }
+
         cx.send(from, kind::LEAVE_ACK, |_| {});
         if self.table.contains(from) {
             self.remove_member(cx, from, LeaveReason::Left, incarnation);
             return Ok(());
         }
-        // The sender may be a member elsewhere, and its JOIN may still be on the way. So store a tombstone here too.
+
+        // The sender may be a member elsewhere, and its JOIN may still be in flight, so store a tombstone
+        // here too.
         let old = self.table.tombstones().get(cx.now, from);
         if old.is_none_or(|old| old.state != State::Left)
             && let Some(addr) = self.peers.addr(from)
@@ -259,7 +296,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Acts on a verdict of the failure detector, if there is one.
+    /// Acts on the failure detector's verdict, if there is one.
     pub(super) fn apply_verdict(&mut self, cx: &mut Context<'_>, verdict: Option<Verdict>) {
         match verdict {
             None => {}
@@ -272,6 +309,7 @@ impl Membership {
                     "a member does not answer"
                 );
                 cx.stats.suspicions += 1;
+
                 self.accuse(cx, id, self.table.me());
                 Scope::notify(lend!(self, cx), id);
             }
@@ -293,16 +331,22 @@ impl Membership {
     /// Suspects a member, or adds an accuser to its suspicion. The first and each new accuser are gossiped.
     fn accuse(&mut self, cx: &mut Context<'_>, id: NodeId, accuser: NodeId) {
         let is_first = !self.table.is_suspect(id);
-        if (is_first || self.detector.confirm(lend!(self, cx), id, accuser))
-            && let Some(entry) = self.table.get_mut(id)
-        {
-            debug!("membership", peer = %id, %accuser, is_first, "suspecting a member");
-            entry.suspect(accuser);
-            if is_first {
-                self.detector.update_suspicion(lend!(self, cx), id);
+        if !is_first {
+            let is_new_accuser = self.detector.confirm(lend!(self, cx), id, accuser);
+            if !is_new_accuser {
+                return;
             }
-            self.spread(cx, id);
         }
+        let Some(entry) = self.table.get_mut(id) else {
+            return;
+        };
+
+        debug!("membership", peer = %id, %accuser, is_first, "suspecting a member");
+        entry.suspect(accuser);
+        if is_first {
+            self.detector.update_suspicion(lend!(self, cx), id);
+        }
+        self.spread(cx, id);
     }
 
     /// Returns whether a member has answered this node recently.
@@ -311,17 +355,17 @@ impl Membership {
         contact.is_some_and(|contact| contact.is_responsive(cx.now, cx.config))
     }
 
-    /// Returns whether a member has a session with this node or has answered recently. It may then still be alive,
-    /// although another member has reported its departure.
+    /// Returns whether a member has a session with this node or has answered recently. If so, it may still be
+    /// alive even though another member has reported its departure.
     fn may_be_alive(&self, cx: &Context<'_>, id: NodeId) -> bool {
         self.peers.contains(id) || self.is_responsive(cx, id)
     }
 
-    /// Puts a process in quarantine, because it has other settings than this node. It stops being a member, and records
-    /// from other members do not admit it. The removal is not gossiped and leaves no tombstone.
+    /// Quarantines a process whose settings differ from this node's. It stops being a member, and records
+    /// from other members do not readmit it. The removal is not gossiped and leaves no tombstone.
     ///
-    /// An observer without a setting for locks is a member for nodes with any settings. Through such observers, two
-    /// parts of a cluster with different settings can receive records about each other.
+    /// An observer without a lock setting is accepted as a member by nodes with any settings. Through such
+    /// observers, two parts of a cluster with different settings can receive records about each other.
     pub(crate) fn on_quarantine(&mut self, cx: &mut Context<'_>, id: NodeId) {
         self.quarantined.insert(id);
         if self.take_member(cx, id, LeaveReason::Quarantined).is_some() {
@@ -344,6 +388,7 @@ impl Membership {
             cx.stats.drop(DropReason::MembersFull);
             return false;
         }
+
         let id = entry.member().id;
         debug_assert!(
             !self.is_quarantined(id),
@@ -355,16 +400,21 @@ impl Membership {
                 .is_none_or(|tombstone| entry.record().rank().corrects(tombstone.rank())),
             "a departed member returns only in a higher incarnation"
         );
+
         cx.emit(ClusterEvent::MemberJoined(entry.member().clone()));
         self.table.insert(entry);
+
         // Another member may have introduced it, so readiness no longer waits for its own JOIN.
         self.peers.stop_awaiting(id);
         self.lost.remove(id);
+
         let cx = lend!(self, cx);
         arm_compare(cx, cx.config.tuning.heal_interval);
         self.detector.add(cx, id);
-        // A process may become a member by its own JOIN or by gossip, whichever arrives first, and more than once. In
-        // both cases, request all its records: each side has to learn the changes that it missed while they were apart.
+
+        // A process may become a member through its own JOIN or through gossip, whichever arrives first, and
+        // may do so more than once. In either case, request all its records: each side has to learn the
+        // changes that it missed while they were apart.
         if self.peers.contains(id) && !self.leave.has_started() {
             self.exchanges.pull(cx, id);
         }
@@ -373,12 +423,9 @@ impl Membership {
     }
 
     pub(super) fn emit_update(&self, cx: &mut Context<'_>, id: NodeId) {
-        cx.events.extend(
-            self.get(id)
-                .cloned()
-                .map(ClusterEvent::MemberUpdated)
-                .map(Event::Cluster),
-        );
+        if let Some(member) = self.get(id) {
+            cx.emit(ClusterEvent::MemberUpdated(member.clone()));
+        }
     }
 
     /// Removes a member on this node's own evidence.
@@ -387,6 +434,7 @@ impl Membership {
             return;
         };
         self.remove_member(cx, id, reason, record.incarnation);
+
         // If the process is still alive, it receives the tombstone over its open session and joins again.
         if self.peers.contains(id) {
             self.send_tombstone(cx, id);
@@ -421,7 +469,7 @@ impl Membership {
         self.spread(cx, id);
     }
 
-    /// Removes a member from all parts and emits an event. Returns its last record.
+    /// Removes a member from all components and emits an event. Returns its last record.
     pub(super) fn take_member(
         &mut self,
         cx: &mut Context<'_>,
@@ -430,11 +478,13 @@ impl Membership {
     ) -> Option<Record> {
         let entry = self.table.remove(id)?;
         let member = entry.member().clone();
+
         self.detector.remove(lend!(self, cx), id);
         self.details.remove(id);
         if reason == LeaveReason::Failed {
             self.lost.add(lend!(self, cx), id, member.addr);
         }
+
         cx.emit(ClusterEvent::MemberLeft { member, reason });
         Some(entry.record())
     }
@@ -444,8 +494,10 @@ impl Membership {
         if record.state == State::Left {
             self.lost.remove(record.id);
         }
+
         let limit = cx.config.tuning.max_tombstones;
-        for _ in 0..self.table.tombstones_mut().insert(cx.now, record, limit) {
+        let evicted = self.table.tombstones_mut().insert(cx.now, record, limit);
+        for _ in 0..evicted {
             cx.stats.drop(DropReason::TombstoneEvicted);
         }
         self.arm_tombstones();
@@ -465,7 +517,7 @@ impl Membership {
         }
     }
 
-    /// Starts to gossip the record of a process.
+    /// Starts gossiping a process's record.
     pub(super) fn spread(&mut self, cx: &mut Context<'_>, id: NodeId) {
         self.gossip.add(cx.config, id);
         if !self.peers.ids().is_empty() {

@@ -1,9 +1,10 @@
 //! The members that a node probes in a large cluster.
 //!
-//! If each node probed all others in turn, a thousand members would need half a million sessions, and nearly every
-//! probe a handshake. So all members are placed on several rings by hashes of their ids, and a node probes its
-//! successor on each (Suresh et al., "Stable and Consistent Membership at Scale with Rapid", USENIX ATC 2018, section
-//! 4.1). Each member is probed equally often, and a join changes few pairs.
+//! If each node probed all others in turn, a thousand members would need half a million sessions, and nearly
+//! every probe would need a handshake. Instead, the members are placed on several rings by hashing their ids,
+//! and a node probes its successor on each ring (Suresh et al., "Stable and Consistent Membership at Scale
+//! with Rapid", USENIX ATC 2018, section 4.1). Every member is probed equally often, and a join changes only
+//! a few pairs.
 
 use super::scope::Scope;
 use super::table::{MemberTable, member_hash};
@@ -33,21 +34,23 @@ fn select(table: &MemberTable, partners: &[NodeId]) -> Vec<NodeId> {
     if !table.is_large() {
         return others;
     }
+
     let mut neighbours: Vec<NodeId> = successors(table.me(), &others).collect();
     if neighbours.iter().any(|&id| table.is_suspect(id)) {
-        // A failed member no longer probes its own successors.
+        // A failed member no longer probes its own successors, so look past the suspects as well.
         others.retain(|&id| !table.is_suspect(id));
         neighbours.extend(successors(table.me(), &others));
     }
+
     neighbours.sort_unstable();
     neighbours.dedup();
     neighbours
 }
 
-/// The neighbours of this node. Each round probes all of them in a new random order (SWIM, section 4.3).
+/// This node's neighbours. Each round probes all of them in a new random order (SWIM, section 4.3).
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
-    /// The order of the present round. May contain departed members.
+    /// The order of the current round. May contain departed members.
     order: Vec<NodeId>,
     position: usize,
     /// Hash of the members from which `order` was selected. `None` if a member was added since.
@@ -55,12 +58,14 @@ pub(super) struct Neighbours {
 }
 
 impl Neighbours {
-    /// Adds a member at a random position. In a large cluster, the next round decides whether it is a neighbour.
+    /// Adds a member at a random position. In a large cluster, the next round decides whether it is a
+    /// neighbour.
     pub(super) fn add(&mut self, cx: &mut Scope<'_>, id: NodeId) {
         self.selected_from = None;
         if cx.table.is_large() {
             return;
         }
+
         let place = cx.rng.below(self.order.len() as u64 + 1) as usize;
         self.order.insert(place, id);
         if place < self.position {
@@ -82,6 +87,7 @@ impl Neighbours {
             self.order = select(cx.table, partners);
             self.selected_from = hash;
         }
+
         self.position = 0;
         cx.rng.shuffle(&mut self.order);
     }

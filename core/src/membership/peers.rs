@@ -10,7 +10,8 @@ use crate::wire::{Reader, Wire, kind};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
-/// The release that this node names in its JOIN. The test vector must not change with each release.
+/// The release that this node reports in its JOIN. It is fixed in tests, so that the test vector does not
+/// change with each release.
 const RELEASE: &str = if cfg!(test) {
     "1.2.3"
 } else {
@@ -22,8 +23,8 @@ const _: () = assert!(RELEASE.len() <= MAX_RELEASE_BYTES);
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
 const TRIES: u32 = 5;
-/// Number of tries of a JOIN that reports a move: about two minutes. A peer that misses this JOIN may keep announcing
-/// its old address.
+/// Number of attempts for a JOIN that reports a move, about two minutes' worth. A peer that misses this JOIN
+/// may keep announcing its old address.
 const MOVED_TRIES: u32 = 34;
 /// JOIN flag: acknowledges a JOIN.
 const FLAG_ACK: u8 = 1;
@@ -38,43 +39,43 @@ pub(super) enum Purpose {
     ReportMove = 4,
 }
 
-/// A JOIN of this node that is not acknowledged yet.
+/// A JOIN that this node has sent, and that has not been acknowledged yet.
 #[derive(Debug)]
-struct Pending {
+struct PendingJoin {
     number: u32,
     tries: u32,
     purpose: Purpose,
 }
 
-/// A valid JOIN of a peer.
+/// A valid JOIN received from a peer.
 pub(super) struct Join<'a> {
     pub(super) record: Record,
     pub(super) details: Details<'a>,
     /// The release of quorate that the peer runs; empty if the peer names none.
     pub(super) release: &'a str,
-    /// Address of this node as the peer sees it.
+    /// This node's address as the peer sees it.
     pub(super) observed: SocketAddr,
     /// Whether the peer reports that this address is new.
     pub(super) moved: bool,
-    /// Whether the peer requests a JOIN, and none is on its way.
+    /// Whether the peer requests a JOIN and none is in flight.
     pub(super) solicited: bool,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct ConnectedPeer {
     addr: SocketAddr,
     /// Role from the handshake.
     role: Role,
-    /// Address of this node as the peer sees it, if the peer has sent it.
+    /// This node's address as the peer sees it, if the peer has reported it.
     observed: Option<SocketAddr>,
-    join: Option<Pending>,
-    /// Whether readiness still waits for the JOIN of the peer.
+    join: Option<PendingJoin>,
+    /// Whether readiness is still waiting for the peer's JOIN.
     awaited: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    by_id: IdMap<NodeId, Peer>,
+    by_id: IdMap<NodeId, ConnectedPeer>,
     /// The keys of `by_id` in an array, to draw random samples from.
     ids: Vec<NodeId>,
     /// Number of peers that are `awaited`.
@@ -96,8 +97,8 @@ impl Peers {
     }
 
     pub(super) fn at(&self, addr: SocketAddr) -> Option<NodeId> {
-        let found = self.by_id.iter().find(|(_, peer)| peer.addr == addr);
-        found.map(|(&id, _)| id)
+        let (&id, _) = self.by_id.iter().find(|(_, peer)| peer.addr == addr)?;
+        Some(id)
     }
 
     /// Returns the number of peers whose JOIN is needed before this node is ready.
@@ -105,7 +106,8 @@ impl Peers {
         self.awaited
     }
 
-    /// Returns the peers that have sent the address at which they see this node, and that address.
+    /// Returns each peer that has reported the address at which it sees this node, together with that
+    /// address.
     pub(super) fn observations(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         self.by_id
             .iter()
@@ -121,7 +123,7 @@ impl Peers {
         let peer = self.by_id.get_or_insert_with(id, || {
             self.ids.push(id);
             self.awaited += usize::from(!is_member);
-            Peer {
+            ConnectedPeer {
                 addr,
                 role,
                 observed: None,
@@ -138,6 +140,7 @@ impl Peers {
         self.by_id.remove(&id);
         self.ids.retain(|&other| other != id);
         cx.timers.clear(Timer::Join(id));
+
         debug_assert_eq!(self.ids.len(), self.by_id.len());
         debug_assert_eq!(
             self.awaited,
@@ -145,9 +148,10 @@ impl Peers {
         );
     }
 
-    /// Sets the address of a peer, and returns its previous address.
+    /// Sets a peer's address and returns the previous one.
     pub(super) fn set_addr(&mut self, id: NodeId, addr: SocketAddr) -> Option<SocketAddr> {
-        Some(core::mem::replace(&mut self.by_id.get_mut(&id)?.addr, addr))
+        let peer = self.by_id.get_mut(&id)?;
+        Some(core::mem::replace(&mut peer.addr, addr))
     }
 
     /// Forgets that peers have seen this node at `addr`.
@@ -165,10 +169,13 @@ impl Peers {
         }
     }
 
-    /// Lets this node become ready without the JOIN of a peer.
+    /// Lets this node become ready without a peer's JOIN.
     pub(super) fn stop_awaiting(&mut self, id: NodeId) {
-        if let Some(peer) = self.by_id.get_mut(&id) {
-            self.awaited -= usize::from(core::mem::take(&mut peer.awaited));
+        if let Some(peer) = self.by_id.get_mut(&id)
+            && peer.awaited
+        {
+            peer.awaited = false;
+            self.awaited -= 1;
         }
     }
 
@@ -195,14 +202,15 @@ impl Peers {
             if found == count {
                 return;
             }
-            if suitable(self.draw_at(rng, place)) {
+            let candidate = self.draw_at(rng, place);
+            if suitable(candidate) {
                 self.ids.swap(found, place);
                 found += 1;
             }
         }
     }
 
-    /// Returns whether a JOIN to this peer waits for its acknowledgement.
+    /// Returns whether a JOIN to this peer is waiting for its acknowledgement.
     pub(super) fn is_joining(&self, id: NodeId) -> bool {
         self.by_id.get(&id).is_some_and(|peer| peer.join.is_some())
     }
@@ -212,13 +220,21 @@ impl Peers {
         let Some(peer) = self.by_id.get_mut(&id) else {
             return;
         };
-        self.last_join = self.last_join.wrapping_add(1);
-        // The report of a move also introduces this node, and is the only way in which the peer may learn its address.
-        let purpose = match (peer.join.as_ref().map(|pending| pending.purpose), purpose) {
-            (Some(Purpose::ReportMove), Purpose::Introduce) => Purpose::ReportMove,
-            _ => purpose,
+
+        // Don't let a plain introduction replace the report of a move. The report introduces this node too,
+        // and may be the peer's only way to learn its own address.
+        let is_reporting_move = peer
+            .join
+            .as_ref()
+            .is_some_and(|pending| pending.purpose == Purpose::ReportMove);
+        let purpose = if is_reporting_move && purpose == Purpose::Introduce {
+            Purpose::ReportMove
+        } else {
+            purpose
         };
-        peer.join = Some(Pending {
+
+        self.last_join = self.last_join.wrapping_add(1);
+        peer.join = Some(PendingJoin {
             number: self.last_join,
             tries: 0,
             purpose,
@@ -232,26 +248,32 @@ impl Peers {
             return;
         };
         let Some(pending) = &mut peer.join else { return };
+
         let tries = match pending.purpose {
             Purpose::ReportMove => MOVED_TRIES,
             Purpose::Introduce | Purpose::Solicit => TRIES,
         };
         if pending.tries == tries {
             peer.join = None;
-            return self.stop_awaiting(id);
+            self.stop_awaiting(id);
+            return;
         }
         cx.arm(Timer::Join(id), RETRY.delay_after(pending.tries));
         pending.tries += 1;
-        let (own, details) = (cx.table.own_record(), Details::own(cx.config));
-        // In incarnation 0, the JOIN omits an observed address: the receiver sees one itself, and its view is better. A
-        // higher incarnation must always have the address that gossip reports with it. Otherwise, a receiver that has
-        // not noticed a move would gossip the old address with the same incarnation, and neither record could replace
-        // the other.
+
+        let own = cx.table.own_record();
+        let details = Details::own(cx.config);
+
+        // In incarnation 0, the JOIN omits an observed address, because the receiver's own observation is
+        // better. A higher incarnation must always carry the address that gossip reports with it. Otherwise,
+        // a receiver that has not noticed a move would gossip the old address under the same incarnation, and
+        // neither record could supersede the other.
         let claimed = match cx.config.advertise {
             Some(advertised) => advertised,
             None if own.incarnation > Incarnation(0) => own.addr,
             None => NO_ADDR,
         };
+
         cx.send(id, kind::JOIN, |buf| {
             (pending.purpose as u8, pending.number).put(buf);
             (own.incarnation, own.role, own.version, details.version).put(buf);
@@ -275,12 +297,15 @@ impl Peers {
             cx.count_drop(DropReason::StaleFrame);
             return Ok(None);
         };
+
         if flags & FLAG_ACK != 0 {
-            if peer.join.take_if(|pending| pending.number == number).is_some() {
+            if peer.join.as_ref().is_some_and(|pending| pending.number == number) {
+                peer.join = None;
                 cx.timers.clear(Timer::Join(from));
             }
             return Ok(None);
         }
+
         let (incarnation, role, version, details) = Wire::read(&mut reader).ok_or(BadFrame)?;
         let (claimed, observed) = Wire::read(&mut reader).ok_or(BadFrame)?;
         let join = Join {
@@ -302,15 +327,19 @@ impl Peers {
             moved: flags & Purpose::ReportMove as u8 != 0,
             solicited: flags & Purpose::Solicit as u8 != 0 && peer.join.is_none(),
         };
+
         if role != peer.role {
-            // The handshake contained another role.
+            // The JOIN contradicts the role from the handshake.
             return Err(BadFrame);
         }
         self.stop_awaiting(from);
-        // A process that counts as failed here learns that from one datagram, which may be lost. Its JOIN is not
-        // acknowledged, so that it retransmits the JOIN until it has received the tombstone.
+
+        // A process that is considered failed here learns of that from a single datagram, which may be lost.
+        // Withhold the acknowledgement, so that it retransmits its JOIN until it has received the tombstone.
         let tombstone = cx.table.tombstones().get(cx.now, from);
-        if tombstone.is_none_or(|old| old.state != State::Failed || join.record.rank().corrects(old.rank())) {
+        let is_failed = tombstone
+            .is_some_and(|old| old.state == State::Failed && !join.record.rank().corrects(old.rank()));
+        if !is_failed {
             cx.send(from, kind::JOIN, |buf| (FLAG_ACK, number).put(buf));
         }
         Ok(Some(join))

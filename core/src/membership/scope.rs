@@ -1,4 +1,4 @@
-//! The inputs and outputs that a part of the membership protocol borrows for one call.
+//! The inputs and outputs that a component of the membership protocol borrows for one call.
 
 use super::table::MemberTable;
 use crate::base::{Config, DropReason, Duration, Instant, NodeId, Timers};
@@ -9,7 +9,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
-/// Maximum number of dials that wait for the node.
+/// Maximum number of dials queued for the node.
 pub(super) const MAX_DIALS: usize = 64;
 
 /// A request to the node to open a session.
@@ -20,7 +20,7 @@ pub(crate) struct Dial {
     pub(crate) expect: Option<NodeId>,
 }
 
-/// Purpose of a deadline. Of several deadlines at the same instant, the earlier variant fires first.
+/// What to do when a deadline expires. Deadlines at the same instant fire in the order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
     /// Send heartbeats to all direct partners.
@@ -57,13 +57,21 @@ pub(super) enum Timer {
     Push(NodeId),
 }
 
-/// The inputs and outputs of a part. A part can only read the table: it returns changes to `Membership`.
+/// Whether timers fired on time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Timing {
+    OnTime,
+    /// This node may have been paused, so answers may still be waiting in its socket.
+    Late,
+}
+
+/// A component's inputs and outputs. The table is read-only: components return changes to `Membership`.
 pub(super) struct Scope<'a> {
     pub(super) now: Instant,
     pub(super) config: &'a Config,
     pub(super) table: &'a MemberTable,
-    /// Each part arms and clears only its own timers. They share one queue, because the node asks for the earliest
-    /// deadline after every datagram.
+    /// Each component arms and clears only its own timers. They share one queue because the node asks for the
+    /// earliest deadline after every datagram.
     pub(super) timers: &'a mut Timers<Timer>,
     pub(super) rng: &'a mut Rng,
     dials: &'a mut VecDeque<Dial>,
@@ -115,7 +123,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Requests a session. If the queue is full, the dial is dropped: the timer that caused it will request it again.
+    /// Requests a session. If the queue is full, the dial is dropped: the timer that caused it will request
+    /// it again.
     pub(super) fn dial(&mut self, addr: SocketAddr, expect: Option<NodeId>) {
         let dial = Dial { addr, expect };
         if self.dials.len() < MAX_DIALS && !self.dials.contains(&dial) {
@@ -133,7 +142,7 @@ impl<'a> Scope<'a> {
         duration * 3 / 4 + duration * (self.rng.below(512) as u32) / 1024
     }
 
-    /// Drops the timers and dials of all parts, because this node has left.
+    /// Drops every component's timers and dials once this node has left.
     pub(super) fn stop(&mut self) {
         *self.timers = Timers::default();
         self.dials.clear();

@@ -1,17 +1,19 @@
 //! Lifeguard's dynamic suspicion timeout, in integer arithmetic.
 //!
-//! Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection", DSN 2018, section
-//! IV-B. The timeout of a suspicion starts at its maximum and shrinks with each independent confirmation.
+//! Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure Detection", DSN
+//! 2018, section IV-B. The timeout of a suspicion starts at its maximum and shrinks with each independent
+//! confirmation.
 
+use super::scope::Timing;
 use crate::base::{Config, Duration, Instant, NodeId};
 
 /// Number of accusers at which the timeout reaches its minimum.
 const MAX_ACCUSERS: usize = 3;
-/// Maximum of the local health multiplier, which stands for the worst health.
+/// Maximum local health multiplier, which stands for the worst health.
 const MAX_HEALTH: u8 = 8;
 
-/// Progress of the timeout from its maximum (0) to its minimum (1000): log(accusers) / log(needed), in thousandths.
-/// Rows: accusers needed for the minimum, 1 to 3. Columns: present accusers, 1 to 3.
+/// Progress of the timeout from its maximum (0) to its minimum (1000): log(accusers) / log(needed), in
+/// thousandths. Rows: accusers needed for the minimum, 1 to 3. Columns: present accusers, 1 to 3.
 const PROGRESS: [[u32; MAX_ACCUSERS]; MAX_ACCUSERS] = [[1000, 1000, 1000], [0, 1000, 1000], [0, 631, 1000]];
 
 /// Returns the base-2 logarithm, rounded up; 0 for 0 and 1.
@@ -23,16 +25,17 @@ pub(super) const fn ceil_log2(n: usize) -> u32 {
     }
 }
 
-/// Returns the minimum timeout of a suspicion in a cluster of `members`, this node included.
+/// Returns the minimum suspicion timeout in a cluster of `members`, including this node.
 ///
-/// It is `suspect_timeout`, or 0.8 heartbeat intervals (0.4 s by default) for each doubling of the cluster if that is
-/// longer. Gossip needs that long to reach all members and to come back.
+/// This is `suspect_timeout`, or 0.8 heartbeat intervals (0.4 s by default) for each doubling of the cluster
+/// if that is longer. Gossip needs that long to reach all members and come back.
 fn min_timeout(config: &Config, members: usize) -> Duration {
     let gossip_time = config.tuning.heartbeat_interval * 4 / 5 * ceil_log2(members.saturating_add(1));
     config.tuning.suspect_timeout.max(gossip_time)
 }
 
-/// Lifeguard's local health multiplier, from 0 (healthy) to 8. It stretches the timeouts of a node that is slow itself.
+/// Lifeguard's local health multiplier, from 0 (healthy) to 8. It stretches the timeouts of a node that is
+/// slow itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health(u8);
 
@@ -58,12 +61,14 @@ impl Health {
 /// A suspicion and its accusers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspicion {
-    /// When the suspicion began on this node. After a later echo, this node does not declare the member failed.
+    /// When the suspicion began on this node. After a later echo, this node does not declare the member
+    /// failed.
     started_at: Instant,
-    /// Whether the deadline was extended because timers ran late. Reset by the next answer of the subject.
+    /// Whether the deadline was extended because timers ran late. The subject's next answer resets this.
     extended: bool,
     min_timeout: Duration,
-    /// Number of accusers for the minimum timeout. Below `MAX_ACCUSERS` if fewer members can accuse the subject.
+    /// Number of accusers for the minimum timeout. Below `MAX_ACCUSERS` if fewer members can accuse the
+    /// subject.
     needed: usize,
     accusers: [NodeId; MAX_ACCUSERS],
     count: usize,
@@ -82,36 +87,40 @@ impl Suspicion {
         }
     }
 
-    /// Adds an accuser. Returns `false` if it has accused the subject before, or if there were enough accusers already.
+    /// Adds an accuser. Returns `false` if it has accused the subject before, or if there are already enough
+    /// accusers.
     pub(super) fn confirm(&mut self, accuser: NodeId) -> bool {
         if self.count >= self.needed || self.accusers[..self.count].contains(&accuser) {
             return false;
         }
+
         // `count` is below `needed`, which is at most the length of the array.
         self.accusers[self.count] = accuser;
         self.count += 1;
         true
     }
 
-    /// Returns when the subject fails.
+    /// Returns when the subject will be declared failed.
     ///
-    /// The timeout shrinks from twice the minimum to the minimum. Bad local health multiplies it by up to three: a node
-    /// that does not receive answers must not declare others failed.
+    /// The timeout shrinks from twice the minimum to the minimum. Poor local health multiplies it by up to
+    /// three, because a node that is not receiving answers must not declare others failed.
     pub(super) fn deadline(&self, health: Health) -> Instant {
         debug_assert!((1..=self.needed).contains(&self.count));
+
         // Both indices come from numbers between 1 and `MAX_ACCUSERS`.
         let progress = PROGRESS[self.needed - 1][self.count - 1];
         let base = self.min_timeout * 2 - self.min_timeout * progress / 1000;
         self.started_at + base * (4 + u32::from(health.0)) / 4
     }
 
-    /// Handles the deadline. Returns `true` if the suspicion begins again, and `false` if the subject has failed.
+    /// Handles the deadline. Returns `true` if the suspicion restarts, and `false` if the subject has failed.
     ///
-    /// A subject that has answered since the suspicion began is alive: it has only not received the suspicion yet. If
-    /// the timer is `late`, an answer may still wait in the socket. That excuse counts once between two answers.
-    pub(super) fn renew(&mut self, now: Instant, last_answer: Option<Instant>, late: bool) -> bool {
+    /// A subject that has answered since the suspicion began is alive, and just has not heard of the
+    /// suspicion yet. If the timer is late, an answer may still be waiting in the socket. That allowance is
+    /// made once between two answers.
+    pub(super) fn renew(&mut self, now: Instant, last_answer: Option<Instant>, timing: Timing) -> bool {
         let answered = last_answer.is_some_and(|at| at >= self.started_at);
-        let renewed = answered || (late && !self.extended);
+        let renewed = answered || (timing == Timing::Late && !self.extended);
         if renewed {
             self.extended = !answered;
             self.started_at = now;
@@ -135,8 +144,10 @@ mod tests {
         assert_eq!(min_timeout(&config, 3), ms(1500));
         assert_eq!(min_timeout(&config, 100), ms(2800));
         assert_eq!(min_timeout(&config, 1000), ms(4000));
+
         let timeout = |suspicion: Suspicion, health| suspicion.deadline(Health(health)) - Instant::ZERO;
         let mut suspicion = Suspicion::new(Instant::ZERO, id(1), &config, 100);
+
         assert_eq!(timeout(suspicion, 0), ms(5600));
         assert!(!suspicion.confirm(id(1)));
         assert!(suspicion.confirm(id(2)));
@@ -148,7 +159,8 @@ mod tests {
         assert_eq!(timeout(suspicion, 0), ms(2800));
         assert!(!suspicion.confirm(id(4)));
         assert_eq!(timeout(suspicion, 4), ms(5600));
-        // In a cluster of two, no other member can accuse the subject, so the minimum timeout applies at once.
+        // In a cluster of two, no other member can accuse the subject, so the minimum timeout applies at
+        // once.
         assert_eq!(
             timeout(Suspicion::new(Instant::ZERO, id(1), &config, 2), 0),
             ms(1500)

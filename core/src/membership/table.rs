@@ -1,4 +1,4 @@
-//! The records that this node has: its own, those of the members, and the tombstones of departed members.
+//! The records that this node holds: its own, the members', and the tombstones of departed members.
 
 use super::details::{Details, DetailsVersion};
 use super::record::{Incarnation, NO_ADDR, Record, State};
@@ -78,29 +78,36 @@ impl Entry {
         self.accuser = accuser;
     }
 
-    /// Returns name and metadata, if this node has received them.
+    /// Returns the name and metadata, if this node has received them.
     pub(super) fn details(&self) -> Option<Details<'_>> {
-        (self.received_details > DetailsVersion::NONE).then(|| Details {
+        if self.received_details == DetailsVersion::NONE {
+            return None;
+        }
+
+        Some(Details {
             version: self.received_details,
             name: &self.member.name,
             metadata: &self.member.metadata,
         })
     }
 
-    /// Returns whether a newer name and metadata exist than this node has received.
+    /// Returns whether the name and metadata exist in a newer version than this node has received.
     pub(super) fn lacks_details(&self) -> bool {
         self.received_details < self.details
     }
 
-    /// Records that a version of name and metadata exists. Returns whether it is newer than all known versions.
+    /// Records that a version of the name and metadata exists. Returns whether it is newer than all known
+    /// versions.
     pub(super) fn expect_details(&mut self, version: DetailsVersion) -> bool {
         let is_newer = version > self.details;
         self.details = self.details.max(version);
         is_newer
     }
 
-    /// Stores name and metadata that `from` has sent, unless they are outdated. Returns whether they changed. The
-    /// version from the member itself is always the newest.
+    /// Stores the name and metadata that `from` has sent, unless they are outdated. Returns whether they
+    /// changed.
+    ///
+    /// A version from the member itself always counts as the newest.
     pub(super) fn set_details(&mut self, from: NodeId, details: &Details<'_>) -> bool {
         if from == self.member.id {
             self.details = details.version;
@@ -109,6 +116,7 @@ impl Entry {
         }
         self.received_details = details.version;
         self.expect_details(details.version);
+
         let member = &mut self.member;
         let changed = member.name != details.name || member.metadata != details.metadata;
         if changed {
@@ -118,7 +126,7 @@ impl Entry {
         changed
     }
 
-    /// Stores the release that the member has named. Returns whether it changed.
+    /// Stores the release that the member has reported. Returns whether it changed.
     pub(super) fn set_release(&mut self, release: &str) -> bool {
         let changed = self.member.release != release;
         self.member.release = String::from(release);
@@ -126,7 +134,7 @@ impl Entry {
     }
 }
 
-/// All known processes. A process is this node, a member, or has a tombstone, but never two of these.
+/// All known processes. Each is exactly one of: this node, a member, or the subject of a tombstone.
 #[derive(Debug)]
 pub(super) struct MemberTable {
     me: NodeId,
@@ -145,6 +153,11 @@ pub(super) struct MemberTable {
 
 impl MemberTable {
     pub(super) fn new(me: NodeId, config: &Config) -> Self {
+        let mut voters = BTreeSet::new();
+        if config.role == Role::Eligible {
+            voters.insert(me);
+        }
+
         Self {
             me,
             role: config.role,
@@ -152,10 +165,7 @@ impl MemberTable {
             addr: config.advertise.map(canonical),
             live: IdMap::default(),
             by_addr: BTreeMap::new(),
-            voters: (config.role == Role::Eligible)
-                .then_some(me)
-                .into_iter()
-                .collect(),
+            voters,
             tombstones: Tombstones::new(config.tuning.tombstone_timeout),
             hash: 0,
         }
@@ -169,17 +179,17 @@ impl MemberTable {
         self.addr
     }
 
-    /// Sets the address of this node, and returns the previous address.
+    /// Sets this node's address and returns the previous one.
     pub(super) const fn set_own_addr(&mut self, addr: SocketAddr) -> Option<SocketAddr> {
         self.addr.replace(addr)
     }
 
-    /// Raises the incarnation of this node above its present value and above `reported`.
+    /// Raises this node's incarnation above both its current value and `reported`.
     pub(super) fn raise_incarnation(&mut self, reported: Incarnation) {
         self.incarnation = Incarnation(self.incarnation.max(reported).0.saturating_add(1));
     }
 
-    /// Returns the record of this node about itself.
+    /// Returns this node's record about itself.
     pub(super) fn own_record(&self) -> Record {
         Record {
             id: self.me,
@@ -195,12 +205,14 @@ impl MemberTable {
         }
     }
 
-    /// Returns the present record of this node, a member or a departed member.
+    /// Returns the current record of this node, a member or a departed member.
     pub(super) fn record(&self, now: Instant, id: NodeId) -> Option<Record> {
         if id == self.me {
-            // Other members refuse a record without an address. Until it is known, only JOIN introduces this node.
+            // Other members refuse a record without an address. Until it is known, only JOIN introduces this
+            // node.
             return self.addr.map(|_| self.own_record());
         }
+
         let live = self.get(id).map(Entry::record);
         live.or_else(|| self.tombstones.get(now, id))
     }
@@ -283,11 +295,13 @@ impl MemberTable {
         let member = &entry.member;
         let id = member.id;
         debug_assert!(id != self.me && !self.contains(id));
+
         self.by_addr.insert(member.addr, id);
         self.hash ^= member_hash(id, member.incarnation);
         if member.role == Role::Eligible {
             self.voters.insert(id);
         }
+
         self.tombstones.remove(id);
         self.live.insert(id, entry);
     }
@@ -297,20 +311,24 @@ impl MemberTable {
         self.unlist(entry.member.addr, id);
         self.hash ^= member_hash(id, entry.member.incarnation);
         let was_voter = self.voters.remove(&id);
+
         debug_assert_eq!(was_voter, entry.member.role == Role::Eligible);
         debug_assert!(self.len() > 0 || (self.hash == 0 && self.by_addr.is_empty()));
         Some(entry)
     }
 
-    /// Updates the index of addresses after a member has left an address. Members can share an address for a while, and
-    /// the index then has the member that came last.
+    /// Updates the address index after a member has left an address.
+    ///
+    /// Members can share an address for a while, in which case the index points to the one that arrived last.
     fn unlist(&mut self, addr: SocketAddr, id: NodeId) {
-        if self.by_addr.get(&addr) == Some(&id) {
-            let other = self.live.values().find(|entry| entry.member.addr == addr);
-            match other {
-                Some(other) => self.by_addr.insert(addr, other.member.id),
-                None => self.by_addr.remove(&addr),
-            };
+        if self.by_addr.get(&addr) != Some(&id) {
+            return;
+        }
+
+        if let Some(other) = self.live.values().find(|entry| entry.member.addr == addr) {
+            self.by_addr.insert(addr, other.member.id);
+        } else {
+            self.by_addr.remove(&addr);
         }
     }
 
@@ -333,8 +351,8 @@ impl MemberTable {
     }
 }
 
-/// Hashes an id together with a number, such as its incarnation. Equal sets of members have equal combined hashes. A
-/// collision only skips one exchange, and gossip makes up for it.
+/// Hashes an id together with a number, such as its incarnation. Equal sets of members have equal combined
+/// hashes. A collision only skips one exchange, and gossip makes up for it.
 pub(super) fn member_hash(id: NodeId, number: u32) -> u64 {
     let id = u128::from_be_bytes(id.to_bytes());
     let high = scramble((id >> 64) as u64 ^ u64::from(number));

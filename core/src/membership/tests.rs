@@ -188,10 +188,12 @@ fn departure_reaches_all_members_and_is_final() {
     let mut net = Net::new(5, 7);
     net.form();
     let id = net.id(2);
+
     net.with(2, |m, cx| m.leave(cx, None));
     net.run(ms(400));
     assert!(net.membership(2).has_left());
     assert_eq!(net.membership(2).poll_timeout(), None);
+
     for n in [0, 1, 3, 4] {
         assert!(net.membership(n).get(id).is_none());
         assert!(matches!(
@@ -201,6 +203,7 @@ fn departure_reaches_all_members_and_is_final() {
                 ..
             }))
         ));
+
         // A higher incarnation does not bring it back either.
         let ghost = Record {
             incarnation: Incarnation(99),
@@ -393,6 +396,7 @@ fn tombstones_keep_their_age_when_received() {
     net.with(0, |m, cx| {
         m.merge_record(cx, &record, Source::Gossip(from));
     });
+
     net.run(secs(599));
     assert_eq!(
         net.with(0, |m, cx| m
@@ -403,6 +407,7 @@ fn tombstones_keep_their_age_when_received() {
             .age),
         3599
     );
+
     net.run(secs(2));
     assert!(
         net.with(0, |m, cx| m.table.tombstones().get(cx.now, record.id))

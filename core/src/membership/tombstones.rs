@@ -37,13 +37,17 @@ impl Tombstones {
         let Some(rest) = self.lifetime.checked_sub(Duration::from_secs(record.age.into())) else {
             return 0;
         };
+
         let next_send = now;
         self.by_id.insert(record.id, Tombstone { record, next_send });
         self.expiry.set(record.id, now + rest);
+
+        // Over the limit, evict the tombstones that would expire first.
         let mut evicted = 0;
-        while self.by_id.len() > limit
-            && let Some(oldest) = self.expiry.pop_due(Instant::FAR_FUTURE)
-        {
+        while self.by_id.len() > limit {
+            let Some(oldest) = self.expiry.pop_due(Instant::FAR_FUTURE) else {
+                break;
+            };
             self.by_id.remove(&oldest);
             evicted += 1;
         }
@@ -57,16 +61,16 @@ impl Tombstones {
 
     /// Drops the tombstones of failed members. Members that left stay recorded.
     pub(super) fn remove_failed(&mut self) {
-        self.by_id.retain(|&id, tombstone| {
-            let keep = tombstone.record.state == State::Left;
-            if !keep {
+        for (&id, tombstone) in &self.by_id {
+            if tombstone.record.state != State::Left {
                 self.expiry.clear(id);
             }
-            keep
-        });
+        }
+        self.by_id
+            .retain(|_, tombstone| tombstone.record.state == State::Left);
     }
 
-    /// Returns the tombstone of a process, with its present age.
+    /// Returns a process's tombstone, with its current age.
     pub(super) fn get(&self, now: Instant, id: NodeId) -> Option<Record> {
         let record = self.by_id.get(&id)?.record;
         let age = self.lifetime.saturating_sub(self.expiry.get(id)? - now);
@@ -74,13 +78,14 @@ impl Tombstones {
         Some(Record { age, ..record })
     }
 
-    /// Returns the tombstone to send to its subject, at most once per `SEND_INTERVAL`. A subject that cannot refute it
-    /// would answer each copy with more than one datagram.
+    /// Returns the tombstone to send to its subject, at most once per `SEND_INTERVAL`. A subject that cannot
+    /// refute it would answer each copy with more than one datagram.
     pub(super) fn get_for_subject(&mut self, now: Instant, id: NodeId) -> Option<Record> {
         let tombstone = self.by_id.get_mut(&id)?;
         if now < tombstone.next_send {
             return None;
         }
+
         tombstone.next_send = now + SEND_INTERVAL;
         self.get(now, id)
     }

@@ -45,14 +45,21 @@ fn late_suspicion_is_extended_again_after_answer() {
     let member = id(40);
     bench.suspect(member);
     bench.call(|cx| detector.update_suspicion(cx, member));
-    assert_eq!(bench.call(|cx| detector.suspicion_due(cx, member, true)), None);
+    assert_eq!(
+        bench.call(|cx| detector.suspicion_due(cx, member, Timing::Late)),
+        None
+    );
     probe_and_echo(&mut bench, &mut detector, member);
-    let mut due_after = |wait, late| {
+    let mut due_after = |wait, timing| {
         bench.advance(wait);
-        bench.call(|cx| detector.suspicion_due(cx, member, late))
+        bench.call(|cx| detector.suspicion_due(cx, member, timing))
     };
-    assert_eq!(due_after(secs(1), false), None, "the member has answered");
-    assert_eq!(due_after(secs(60), true), None, "no reply could arrive");
+    assert_eq!(
+        due_after(secs(1), Timing::OnTime),
+        None,
+        "the member has answered"
+    );
+    assert_eq!(due_after(secs(60), Timing::Late), None, "no reply could arrive");
     // The timer is late for the second time since the last reply.
-    assert_eq!(due_after(secs(60), true), Some(Verdict::Failed(member)));
+    assert_eq!(due_after(secs(60), Timing::Late), Some(Verdict::Failed(member)));
 }

@@ -9,6 +9,7 @@ fn crash_is_detected_in_time() {
     net.form();
     let crashed = net.id(4);
     net.crash(4);
+
     net.run(ms(2600));
     assert!((0..4).any(|n| {
         net.membership(n)
@@ -19,6 +20,7 @@ fn crash_is_detected_in_time() {
         (0..4).all(|n| net.membership(n).eligible_present() == 5),
         "suspects count"
     );
+
     net.run(ms(1400));
     for n in 0..4 {
         assert!(net.membership(n).get(crashed).is_none());
@@ -62,7 +64,8 @@ fn late_timers_fail_no_member() {
         let mut net = Net::new(size, 10);
         net.form();
         let before = net.membership(0).members().count();
-        // Node 0 is paused: it receives nothing and runs no timers. After the pause, it runs its timers first.
+        // Node 0 is paused: it receives nothing and runs no timers. After the pause, it runs its timers
+        // first.
         net.pause(0, secs(2));
         net.run(secs(2));
         net.resume(0);
@@ -136,8 +139,8 @@ fn silent_member_is_not_dialled_for_every_heartbeat() {
     let before = net.dials;
     net.loss = 1000;
     net.run(ms(2_500));
-    // The member is dialled after a silence of two heartbeat intervals and a `probe_timeout`. The node notices that at
-    // the third heartbeat, and then at the third one after each dial.
+    // The member is dialled after a silence of two heartbeat intervals and a `probe_timeout`. The node
+    // notices that at the third heartbeat, and then at the third one after each dial.
     let dials = net.dials - before;
     assert!((1..=2).contains(&dials), "{dials}");
 }

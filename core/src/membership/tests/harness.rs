@@ -29,7 +29,8 @@ struct Host {
     wakeup_at: Instant,
 }
 
-/// A datagram in flight: sender, receiver and bytes. The ids distinguish a restarted process from its predecessor.
+/// A datagram in flight: sender, receiver and bytes. The ids distinguish a restarted process from its
+/// predecessor.
 type Datagram = (usize, NodeId, usize, NodeId, Vec<u8>);
 
 pub(super) struct Net {
@@ -197,6 +198,7 @@ impl Net {
                 self.dial(n, addr, expect);
                 continue;
             }
+
             let Some(peer) = self.hosts[n].outbox.next_peer() else {
                 break;
             };
@@ -210,11 +212,13 @@ impl Net {
                 self.hosts[n].outbox.discard(peer);
                 continue;
             }
+
             let mut datagram = Vec::new();
             self.hosts[n]
                 .outbox
                 .fill(peer, &mut FrameWriter::new(&mut datagram, MAX_DATAGRAM - 30));
             self.bytes += datagram.len() + 30;
+
             if let Some(to) = self.hosts.iter().position(|host| host.id == peer)
                 && !datagram.is_empty()
                 && self.can_reach(n, to)
@@ -226,6 +230,7 @@ impl Net {
                     .insert((at, self.serial), (n, self.hosts[n].id, to, peer, datagram));
             }
         }
+
         self.rearm(n);
     }
 
@@ -250,6 +255,7 @@ impl Net {
                 break;
             };
             self.now = self.now.max(next);
+
             if datagram == Some(next) {
                 let (_, (from, from_id, to, to_id, bytes)) = self.in_flight.pop_first().unwrap();
                 if self.hosts[to].id == to_id && self.can_reach(from, to) && !self.hosts[to].paused {
@@ -265,6 +271,7 @@ impl Net {
                 self.with(n, |m, cx| m.handle_timeout(cx));
             }
         }
+
         self.now = end;
     }
 

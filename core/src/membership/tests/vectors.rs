@@ -1,4 +1,5 @@
-//! Test vectors for the membership frames in `docs/design/wire.md`. A process sends them in answer to frames from others.
+//! Test vectors for the membership frames in `docs/design/wire.md`. A process sends them in answer to frames
+//! from others.
 
 use super::*;
 use crate::base::Stats;
@@ -94,7 +95,8 @@ impl LoneNode {
     }
 }
 
-/// Returns the body of a JOIN with number 9 and the address `n`. All other fields have the simplest valid values.
+/// Returns the body of a JOIN with number 9 and the address `n`. All other fields have the simplest valid
+/// values.
 fn join(n: u8) -> Vec<u8> {
     let mut body = vec![0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1];
     (addr(n), addr(1)).put(&mut body);
@@ -140,7 +142,7 @@ fn membership_frames_match_vectors() {
 
     a.receive(B, kind::HEARTBEAT, &[0, 0, 0, 7, 0, 0, 0, 0, 1]);
     vectors.push(("membership.heartbeat_echo", a.take_frame(kind::HEARTBEAT)));
-    a.with(|m, cx| m.handle_timer(cx, Timer::Heartbeat, false));
+    a.with(|m, cx| m.handle_timer(cx, Timer::Heartbeat, Timing::OnTime));
     vectors.push(("membership.heartbeat", a.take_frame(kind::HEARTBEAT)));
 
     let request = [&[0, 0, 0, 5][..], &C.to_bytes()].concat();
