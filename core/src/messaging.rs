@@ -1,22 +1,24 @@
 //! Messages and requests between members. Each arrives at most once, and both sides use bounded memory.
 //!
-//! **Calls.** A message or request for one receiver is a *call*. It waits for room in the window of its topic
-//! (`windows`), is sent, and ends with an answer or an error (`calls`). The receiver remembers each call until its answer
-//! has arrived (`delivered`). A broadcast is one call for each receiver, so a slow receiver delays no other.
+//! **Calls.** A *call* is a message or request for one receiver. It waits for room in its topic's window
+//! (`windows`), is sent, and completes with an answer or an error (`calls`). The receiver remembers each call
+//! until its answer has arrived (`delivered`). A broadcast is one call per receiver, so a slow receiver does
+//! not delay the others.
 //!
-//! **Streams.** A subscription is a request whose answer can follow a *stream* of values (`streams`). Its call ends with the
-//! first value.
+//! **Streams.** A subscription is a request whose answer can be preceded by a *stream* of values (`streams`).
+//! Its call ends with the first value.
 //!
-//! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has three lanes: an ordered
-//! lane for calls, an unordered lane for answers, and an ordered lane for values.
-//! A message is split into fragments. Each fragment has a sequence
-//! number in its lane. The receiver acknowledges it cumulatively and selectively, and the sender retransmits it if it is
-//! lost (after SCTP, RFC 9260). If the sender gives a message up, it sends the number below which the receiver need not
-//! wait (RFC 3758).
+//! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has three
+//! lanes: an ordered lane for calls, an unordered lane for answers, and an ordered lane for values.
 //!
-//! The receiver draws a random *epoch* when it creates its state for a sender, and every fragment names it. If the
-//! receiver has lost this state, it reports the epoch as stale. The sender then fails the calls that it had sent
-//! completely, and does not retransmit them. So no request runs twice.
+//! A message is split into fragments, each with a sequence number in its lane. The receiver acknowledges
+//! fragments cumulatively and selectively, and the sender retransmits lost ones (modelled on SCTP, RFC 9260).
+//! When the sender abandons a message, it sends the sequence number below which the receiver need not wait
+//! (RFC 3758).
+//!
+//! The receiver draws a random *epoch* when it creates its state for a sender, and every fragment carries
+//! that epoch. If the receiver has lost this state, it reports the epoch as stale. The sender then fails the
+//! calls that it had sent completely instead of retransmitting them, so no request runs twice.
 
 mod broadcasts;
 mod calls;
@@ -36,9 +38,7 @@ use crate::base::{
     ACK_DELAY, Config, DeliveryError, Duration, Instant, NodeId, SendRefusal, Stats, Timers, Usage, earliest,
 };
 use crate::crypto::Rng;
-use crate::event::{
-    ClusterEvent, Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, ReplyTo, Target,
-};
+use crate::event::{Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, ReplyTo, Target};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::FrameWriter;
 use alloc::boxed::Box;
@@ -47,35 +47,35 @@ use alloc::format;
 use alloc::vec::Vec;
 use broadcasts::{Broadcast, Broadcasts};
 use bytes::Bytes;
-use core::mem;
+use calls::Submission;
 use core::net::SocketAddr;
-use frame::{CallResult, encode_answer};
+use frame::{CallResult, STATUS_OK, encode_answer};
 use numbers::Generation;
 use outcomes::{Outcomes, Receivers, finish};
 use peer::{Common, Peer};
 use windows::MAX_QUEUED;
 
-/// Length of the receive window in fragments. It holds the default of `window_bytes`.
+/// Length of the receive window, in fragments. It is large enough for the default `window_bytes`.
 const RECEIVE_WINDOW: usize = 1024;
 /// Time after which a peer without a session is dialled again, if there is still something to send to it.
 const REDIAL_AFTER: Duration = Duration::from_millis(500);
-/// Number of received fragments after which an acknowledgement is sent at once.
+/// Number of received fragments after which an acknowledgement is sent immediately.
 const ACK_EVERY: u32 = 16;
-/// Maximum time for which a node waits for the confirmations of its leave notices, and until its last answers have arrived.
+/// How long a leaving node waits for its leave notices to be confirmed and its last answers to arrive.
 const NOTICE_TIME: Duration = Duration::from_secs(1);
 
-/// Bounds that follow from the config.
+/// Limits derived from the config.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     peers: usize,
     max_message: usize,
-    /// The send window: messages and bytes in flight to a peer. They also bound the unread messages of a peer.
+    /// The send window: messages and bytes in flight to a peer. These also limit a peer's unread messages.
     window_messages: usize,
     window_bytes: usize,
-    /// The bytes in the window of one topic for one peer, and the bytes of the unacknowledged values of one stream.
+    /// Maximum bytes in one topic's window for one peer, and in one stream's unacknowledged values.
     topic_bytes: usize,
-    /// The bytes of the unacknowledged answers to all peers. Beyond that, each peer still has room for `window_bytes`.
-    /// The values of all streams have the same limit.
+    /// Maximum bytes of unacknowledged answers across all peers. Beyond that, each peer still has room for
+    /// `window_bytes`. The same limit applies to the values of all streams.
     answer_bytes: usize,
 }
 
@@ -93,41 +93,57 @@ impl Limits {
     }
 }
 
-/// A peer, and whether it is in the lists of [`Messaging`].
+/// A peer, and which of [`Messaging`]'s queues it is in.
 #[derive(Debug)]
-struct Entry {
+struct PeerEntry {
     peer: Peer,
+    /// Whether the peer is in `ready`.
     is_ready: bool,
+    /// Whether the peer is in `unread`.
     has_messages: bool,
 }
 
-/// All messaging of a node. It has state only for this node and for members.
+/// A member that has failed and may return.
+#[derive(Debug)]
+struct AbsentMember {
+    id: NodeId,
+    /// The number of the last broadcast that it did not miss.
+    last_received: u64,
+}
+
+/// The point at which this node began preparing to leave.
+#[derive(Clone, Copy, Debug)]
+struct LeaveStart {
+    at: Instant,
+    /// The latest message at that time.
+    last_id: MessageId,
+}
+
+/// A node's messaging component. It keeps state only for this node and for members.
 #[derive(Debug)]
 pub(crate) struct Messaging {
     id: NodeId,
     common: Common,
-    peers: BTreeMap<NodeId, Box<Entry>>,
-    /// Peers to which frames have to be sent.
+    peers: BTreeMap<NodeId, Box<PeerEntry>>,
+    /// Peers for which there are frames to send.
     ready: VecDeque<NodeId>,
     /// Peers with messages for the application.
     unread: VecDeque<NodeId>,
-    /// The timer of a peer is never later than its next deadline, but can be earlier.
+    /// A peer's timer is never later than its next deadline, but can be earlier.
     timers: Timers<NodeId>,
     answer_bytes: usize,
     value_bytes: usize,
     broadcasts: Broadcasts,
-    /// Members that failed and may return, in the order of their failure. Each has the number of the last broadcast
-    /// that it did not miss.
-    absent: VecDeque<(NodeId, u64)>,
+    /// Failed members, oldest failure first.
+    absent: VecDeque<AbsentMember>,
     /// Number of the latest broadcast. It starts at 1, so that a lower number exists.
     last_broadcast: u64,
     last_id: MessageId,
-    /// When the node began to prepare its departure, and its latest message at that time.
-    notice: Option<(Instant, MessageId)>,
+    leave_start: Option<LeaveStart>,
 }
 
 impl Messaging {
-    /// Creates the messaging part of a node. `rng` is the random stream for messaging.
+    /// Creates the messaging component. `rng` is the random stream reserved for messaging.
     pub(crate) fn new(id: NodeId, config: &Config, rng: Rng) -> Self {
         Self {
             id,
@@ -148,11 +164,11 @@ impl Messaging {
             absent: VecDeque::new(),
             last_broadcast: 1,
             last_id: MessageId(0),
-            notice: None,
+            leave_start: None,
         }
     }
 
-    /// Changes the state for a peer, which is created if necessary, and updates the lists.
+    /// Runs `act` on a peer's state, creating it if necessary, and then updates the totals, queues and timer.
     fn with_peer<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -160,18 +176,21 @@ impl Messaging {
         act: impl FnOnce(&mut Peer, &mut Context<'_>, &mut Common) -> T,
     ) -> T {
         let entry = self.peers.entry(id).or_insert_with(|| {
-            Box::new(Entry {
+            Box::new(PeerEntry {
                 peer: Peer::new(id, id == self.id),
                 is_ready: false,
                 has_messages: false,
             })
         });
+
+        // Take the peer's share out of the totals while it may change.
         self.answer_bytes -= entry.peer.answer_bytes();
         self.value_bytes -= entry.peer.streams().bytes();
         let result = act(&mut entry.peer, cx, &mut self.common);
         entry.peer.settle(cx, &mut self.common);
         self.answer_bytes += entry.peer.answer_bytes();
         self.value_bytes += entry.peer.streams().bytes();
+
         if !entry.is_ready && entry.peer.is_ready(&self.common.limits) {
             entry.is_ready = true;
             self.ready.push_back(id);
@@ -181,90 +200,111 @@ impl Messaging {
             self.unread.push_back(id);
         }
         wake_by(&mut self.timers, id, entry.peer.timer());
+
         result
     }
 
-    /// Accepts a message for a member, for this node, or for all. A broadcast departs in `release_broadcasts`.
+    /// Accepts a message for a member, for this node, or for all. A broadcast waits for `release_broadcasts`.
     pub(crate) fn send(
         &mut self,
         cx: &mut Context<'_>,
         to: Target,
         message: NewMessage,
     ) -> Result<MessageId, SendRefusal> {
-        let may_have_key = message.kind.is_request() && matches!(to, Target::Node(_));
-        let (size, max) = (message.size(), self.common.limits.max_message);
-        match (message.topic.len(), message.key.len()) {
-            (len @ (0 | 256..), _) => return Err(SendRefusal::Topic { len }),
-            (_, len @ 1..) if len > NewMessage::MAX_KEY || !may_have_key => {
-                return Err(SendRefusal::Key { len });
-            }
-            _ if message.kind == MessageKind::Subscription && !may_have_key => {
-                return Err(SendRefusal::SubscriptionForAll);
-            }
-            _ if size > max => return Err(SendRefusal::TooLarge { size, max }),
-            _ => {}
-        }
+        self.validate(to, &message)?;
+
         self.last_id.0 += 1;
         let id = self.last_id;
         let deadline = message.deadline.unwrap_or(cx.now + cx.config.message_timeout);
+
         if let Target::Node(to) = to {
             self.common.outcomes.expect(cx, id, Receivers::One(to));
-            self.with_peer(cx, to, |peer, cx, common| {
-                peer.submit(cx, common, id, message, deadline, false)
-            });
-        } else if self.broadcasts.len() < MAX_QUEUED {
-            let includes_self = to == Target::All;
-            self.broadcasts.push(
+            let submission = Submission {
                 id,
-                Broadcast {
-                    message,
-                    deadline,
-                    includes_self,
-                },
-            );
+                message,
+                deadline,
+                is_broadcast: false,
+            };
+            self.with_peer(cx, to, |peer, cx, common| peer.submit(cx, common, submission));
+        } else if self.broadcasts.len() < MAX_QUEUED {
+            let broadcast = Broadcast {
+                message,
+                deadline,
+                includes_self: to == Target::All,
+            };
+            self.broadcasts.push(id, broadcast);
         } else {
             refuse_broadcast(cx, id, DeliveryError::Full);
         }
         Ok(id)
     }
 
+    /// Checks a message against the size limits, and that its kind and key suit its target.
+    fn validate(&self, to: Target, message: &NewMessage) -> Result<(), SendRefusal> {
+        let len = message.topic.len();
+        if len == 0 || len > usize::from(u8::MAX) {
+            return Err(SendRefusal::Topic { len });
+        }
+
+        // Only a request to a single node can have a key or be a subscription.
+        let is_direct_request = message.kind.is_request() && matches!(to, Target::Node(_));
+        let len = message.key.len();
+        if len > NewMessage::MAX_KEY || (len > 0 && !is_direct_request) {
+            return Err(SendRefusal::Key { len });
+        }
+        if message.kind == MessageKind::Subscription && !is_direct_request {
+            return Err(SendRefusal::SubscriptionForAll);
+        }
+
+        let size = message.size();
+        let max = self.common.limits.max_message;
+        if size > max {
+            return Err(SendRefusal::TooLarge { size, max });
+        }
+        Ok(())
+    }
+
     pub(crate) fn has_waiting_broadcasts(&self) -> bool {
         self.broadcasts.len() > 0
     }
 
-    /// Lets the broadcasts depart that can be kept for each of their receivers. A quorum must be present.
+    /// Releases the waiting broadcasts that can be queued for all of their receivers. A quorum must be
+    /// present.
     pub(crate) fn release_broadcasts(&mut self, cx: &mut Context<'_>, members: &[NodeId]) {
-        let own_id = self.id;
-        let receivers = |includes_self: bool| members.iter().copied().chain(includes_self.then_some(own_id));
-        while let Some((id, broadcast)) = self.broadcasts.pop(|broadcast| {
-            let mut entries = receivers(broadcast.includes_self).filter_map(|id| self.peers.get(&id));
-            entries.all(|entry| {
-                entry
-                    .peer
-                    .calls()
-                    .windows()
-                    .can_keep(&self.common.limits, &broadcast.message)
-            })
-        }) {
-            let Broadcast {
-                message,
-                mut deadline,
-                includes_self,
-            } = broadcast;
-            if message.kind == MessageKind::Cast {
-                deadline = Instant::FAR_FUTURE;
-            }
+        while let Some((id, broadcast)) = self.pop_releasable_broadcast(members) {
+            // A cast's deadline applies only until it departs.
+            let deadline = if broadcast.message.kind == MessageKind::Cast {
+                Instant::FAR_FUTURE
+            } else {
+                broadcast.deadline
+            };
+
             self.last_broadcast += 1;
             cx.events.push_back(Event::Departed(id));
-            self.common
-                .outcomes
-                .expect(cx, id, Receivers::Many(receivers(includes_self).count()));
-            for to in receivers(includes_self) {
-                self.with_peer(cx, to, |peer, cx, common| {
-                    peer.submit(cx, common, id, message.clone(), deadline, true)
-                });
+            let count = broadcast.receivers(members, self.id).count();
+            self.common.outcomes.expect(cx, id, Receivers::Many(count));
+
+            for to in broadcast.receivers(members, self.id) {
+                let submission = Submission {
+                    id,
+                    message: broadcast.message.clone(),
+                    deadline,
+                    is_broadcast: true,
+                };
+                self.with_peer(cx, to, |peer, cx, common| peer.submit(cx, common, submission));
             }
         }
+    }
+
+    /// Removes and returns the next broadcast for which every receiver's queue has room.
+    fn pop_releasable_broadcast(&mut self, members: &[NodeId]) -> Option<(MessageId, Broadcast)> {
+        let limits = &self.common.limits;
+        self.broadcasts.pop(|broadcast| {
+            broadcast
+                .receivers(members, self.id)
+                .filter_map(|id| self.peers.get(&id))
+                .all(|entry| entry.peer.calls().windows().can_keep(limits, &broadcast.message))
+        })
     }
 
     /// Cancels a message, as far as that is still possible. No more events follow.
@@ -286,8 +326,10 @@ impl Messaging {
         }
     }
 
-    /// Sends the answer to a delivered message. A reply that is too large, or finds no room, becomes an error. An error
-    /// that finds no room loses its text.
+    /// Sends the answer to a delivered message.
+    ///
+    /// A reply that is too large or finds no room is replaced by an error. An error that finds no room loses
+    /// its text.
     pub(crate) fn answer(&mut self, cx: &mut Context<'_>, to: ReplyTo, answer: CallResult) {
         let Some(entry) = self.peers.get(&to.sender) else {
             return;
@@ -298,29 +340,33 @@ impl Messaging {
             answer_bytes,
             ..
         } = self.common.limits;
+
+        // A peer may always use its own `window_bytes`, even if other peers have exhausted the shared budget.
         let size = answer.as_ref().map_or(0, |reply| reply.len());
         let has_room =
             self.answer_bytes + size <= answer_bytes || entry.peer.answer_bytes() + size <= window_bytes;
         let is_over_budget = self.answer_bytes > answer_bytes.saturating_add(window_bytes)
             && entry.peer.answer_bytes() > window_bytes;
-        let fault = if size > max_message {
-            Some(format!(
-                "it has {size} bytes; the limit is max_message_size = {max_message}"
-            ))
+
+        let answer = if size > max_message {
+            cx.stats.messages_refused += 1;
+            let text = format!("it has {size} bytes; the limit is max_message_size = {max_message}");
+            Err(DeliveryError::BadReply(text))
         } else if size > 0 && !has_room {
-            Some(format!(
+            cx.stats.messages_refused += 1;
+            Err(DeliveryError::BadReply(format!(
                 "{answer_bytes} bytes of replies already wait for the network, which is 64 times window_bytes"
-            ))
+            )))
         } else {
-            None
+            answer
         };
-        cx.stats.messages_refused += u64::from(fault.is_some());
-        let answer = fault.map_or(answer, |text| Err(DeliveryError::BadReply(text)));
-        let (status, mut payload) = encode_answer(answer);
-        if status != 0 && !payload.is_empty() && is_over_budget {
-            payload = Bytes::from_static(b"no room for more answers");
+
+        // Errors are always sent, so their texts must not be allowed to pile up.
+        let mut answer = encode_answer(answer);
+        if answer.status != STATUS_OK && !answer.payload.is_empty() && is_over_budget {
+            answer.payload = Bytes::from_static(b"no room for more answers");
         }
-        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, (status, payload)));
+        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, answer));
     }
 
     /// Sends a value to a subscriber. Returns whether further values can follow.
@@ -329,11 +375,14 @@ impl Messaging {
             .peers
             .get(&to.sender)
             .is_some_and(|entry| entry.peer.takes_values(to));
-        // A plain request takes the value as its reply. A value that is too large becomes an error there.
+
+        // A plain request takes the value as its reply. An oversized value goes the same way, and `answer`
+        // turns it into an error.
         if !takes_values || value.len() > self.common.limits.max_message {
             self.answer(cx, to, Ok(value));
             return false;
         }
+
         let is_open = self.with_peer(cx, to.sender, |peer, cx, common| {
             peer.send_value(cx, common, to, value)
         });
@@ -343,50 +392,67 @@ impl Messaging {
         is_open
     }
 
-    /// Frees an eighth of the room for values, so that the search is rare.
+    /// Aborts streams, largest first, until an eighth of the room for values is free, so that this search is
+    /// rare.
     fn abort_largest_streams(&mut self, cx: &mut Context<'_>) {
         let mut streams = Vec::new();
         for (&peer, entry) in &self.peers {
             streams.extend(entry.peer.streams().sizes().map(|(id, bytes)| (bytes, peer, id)));
         }
         streams.sort_unstable();
-        while self.value_bytes > self.common.limits.answer_bytes / 8 * 7
-            && let Some((_, peer, id)) = streams.pop()
-        {
+
+        let target = self.common.limits.answer_bytes / 8 * 7;
+        for (_, peer, id) in streams.into_iter().rev() {
+            if self.value_bytes <= target {
+                break;
+            }
             self.with_peer(cx, peer, |peer, cx, _| {
                 peer.abort_stream(cx, id, DeliveryError::TooSlow)
             });
         }
     }
 
-    /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait earlier.
+    /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait
+    /// earlier.
     pub(crate) fn prepare_leave(&mut self, cx: &mut Context<'_>, members: &[NodeId]) -> Instant {
-        // A task that goes on with casts does not delay the node.
-        let (began, last_id) = *self.notice.get_or_insert((cx.now, self.last_id));
-        if cx.now < began + NOTICE_TIME {
-            let unconfirmed = members
-                .iter()
-                .filter(|&&id| !self.with_peer(cx, id, |peer, _, _| peer.give_notice()));
-            if unconfirmed.count() > 0 {
-                return began + NOTICE_TIME;
+        let start = *self.leave_start.get_or_insert(LeaveStart {
+            at: cx.now,
+            last_id: self.last_id,
+        });
+
+        let notice_deadline = start.at + NOTICE_TIME;
+        if cx.now < notice_deadline {
+            let mut all_confirmed = true;
+            for &id in members {
+                all_confirmed &= self.with_peer(cx, id, |peer, _, _| peer.give_notice());
+            }
+            if !all_confirmed {
+                return notice_deadline;
             }
         }
-        match self
+
+        // Wait only for casts from before the first call, so that a task that keeps casting cannot hold the
+        // node up.
+        let has_casts = self
             .peers
             .values()
-            .any(|entry| entry.peer.calls().has_casts(last_id))
-        {
-            true => began + cx.config.message_timeout,
-            false => cx.now,
+            .any(|entry| entry.peer.calls().has_casts(start.last_id));
+        if has_casts {
+            start.at + cx.config.message_timeout
+        } else {
+            cx.now
         }
     }
 
-    /// Fails all messages, because this node leaves. The application can still read messages and answer them.
+    /// Fails all outgoing messages because this node is leaving. The application can still read and answer
+    /// incoming ones.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
         while let Some(id) = self.broadcasts.pop_expired(Instant::FAR_FUTURE) {
             refuse_broadcast(cx, id, DeliveryError::Leaving);
         }
-        for id in Vec::from_iter(self.peers.keys().copied()) {
+
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        for id in peers {
             self.with_peer(cx, id, Peer::leave);
         }
     }
@@ -402,22 +468,29 @@ impl Messaging {
             self.value_bytes -= entry.peer.streams().bytes();
             has_missed = entry.peer.close(cx, &mut self.common);
         }
+
+        // A member that did not leave on purpose may return, and must then be told if it has missed anything.
         if reason != LeaveReason::Left {
             // The member that failed first is the least likely to return.
             if self.absent.len() >= self.common.limits.peers {
                 self.absent.pop_front();
             }
-            self.absent
-                .push_back((id, self.last_broadcast - u64::from(has_missed)));
+
+            // After a loss, count the latest broadcast as missed, so that `member_joined` reports it.
+            let last_received = self.last_broadcast - u64::from(has_missed);
+            self.absent.push_back(AbsentMember { id, last_received });
         }
     }
 
-    /// Handles a process that became a member, perhaps again. If it has missed a message, the loss is reported to it.
+    /// Handles a process that became a member, perhaps again. If it has missed a message, the loss is
+    /// reported to it.
     pub(crate) fn member_joined(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let place = self.absent.iter().position(|&(absent, _)| absent == id);
-        if let Some((_, last_received)) = place.and_then(|place| self.absent.remove(place))
-            && last_received < self.last_broadcast
-        {
+        let Some(index) = self.absent.iter().position(|absent| absent.id == id) else {
+            return;
+        };
+
+        let absent = self.absent.remove(index);
+        if absent.is_some_and(|absent| absent.last_received < self.last_broadcast) {
             self.with_peer(cx, id, |peer, _, _| peer.sender_mut().report_loss());
         }
     }
@@ -429,7 +502,7 @@ impl Messaging {
         }
     }
 
-    /// Handles one messaging frame of a member.
+    /// Handles one messaging frame from a member.
     pub(crate) fn handle_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -456,23 +529,20 @@ impl Messaging {
         while let Some(id) = self.timers.pop_due(cx.now) {
             self.with_peer(cx, id, |peer, cx, common| {
                 peer.handle_timeout(cx, common);
-                if let Some(addr) = addr_if_alive(id)
-                    && peer.take_report(cx.now)
-                {
-                    cx.emit(ClusterEvent::MemberUnreachable { id, addr });
+                if let Some(addr) = addr_if_alive(id) {
+                    peer.report_if_unreachable(cx, addr);
                 }
             });
         }
+
+        // With a quorum, a broadcast can only have been waiting for room.
         while let Some(id) = self.broadcasts.pop_expired(cx.now) {
-            refuse_broadcast(
-                cx,
-                id,
-                if has_quorum {
-                    DeliveryError::Full
-                } else {
-                    DeliveryError::NoQuorum
-                },
-            );
+            let error = if has_quorum {
+                DeliveryError::Full
+            } else {
+                DeliveryError::NoQuorum
+            };
+            refuse_broadcast(cx, id, error);
         }
     }
 
@@ -484,34 +554,35 @@ impl Messaging {
             .map(|(&id, _)| id)
     }
 
-    /// Returns the next peer to which frames have to be sent. The caller passes a datagram to `fill`. If the peer has
-    /// no session, the caller calls `retry_later`, opens a session and then calls `link_up`.
+    /// Returns the next peer for which there are frames to send.
+    ///
+    /// The caller then passes a datagram to `fill`. If the peer has no session, the caller instead calls
+    /// `retry_later`, opens a session and calls `link_up`.
     pub(crate) fn next_peer(&mut self) -> Option<NodeId> {
         let id = self.ready.pop_front()?;
         self.peers.get_mut(&id)?.is_ready = false;
         Some(id)
     }
 
-    /// Lists a peer again later, because it has no session. A dial may fail, and `link_up` then never follows.
+    /// Schedules another attempt for a peer that has no session. The dial may fail, in which case `link_up`
+    /// is never called.
     pub(crate) fn retry_later(&mut self, now: Instant, id: NodeId) {
         if let Some(entry) = self.peers.get_mut(&id) {
             entry.peer.sender_mut().on_blocked(now);
-            wake_by(
-                &mut self.timers,
-                id,
-                earliest(entry.peer.timer(), Some(now + REDIAL_AFTER)),
-            );
+            let next = earliest(entry.peer.timer(), Some(now + REDIAL_AFTER));
+            wake_by(&mut self.timers, id, next);
         }
     }
 
-    /// Writes frames for this peer into a datagram. If some do not fit, the peer is listed again.
+    /// Writes this peer's frames into a datagram. If some do not fit, the peer is queued again.
     pub(crate) fn fill(&mut self, now: Instant, stats: &mut Stats, id: NodeId, writer: &mut FrameWriter<'_>) {
         let Some(entry) = self.peers.get_mut(&id) else {
             return;
         };
-        if entry.peer.fill(now, stats, &mut self.common, writer).is_err()
-            && !mem::replace(&mut entry.is_ready, true)
-        {
+
+        let result = entry.peer.fill(now, stats, &mut self.common, writer);
+        if result.is_err() && !entry.is_ready {
+            entry.is_ready = true;
             self.ready.push_back(id);
         }
         wake_by(&mut self.timers, id, entry.peer.timer());
@@ -523,14 +594,17 @@ impl Messaging {
         usage.row("absent members", self.absent.len(), limits.peers);
         usage.row("waiting broadcasts", self.broadcasts.len(), MAX_QUEUED);
         usage.row("bytes of values", self.value_bytes, limits.answer_bytes);
+
+        // For per-peer limits, report the highest value of any peer. An empty peer supplies the names and
+        // limits.
         let mut worst = Peer::new(self.id, true).usage(limits);
         for entry in self.peers.values() {
-            for (row, (_, value, _)) in worst.iter_mut().zip(entry.peer.usage(limits)) {
-                row.1 = row.1.max(value);
+            for (worst_row, row) in worst.iter_mut().zip(entry.peer.usage(limits)) {
+                worst_row.used = worst_row.used.max(row.used);
             }
         }
-        for (name, value, limit) in worst {
-            usage.row(name, value, limit);
+        for row in worst {
+            usage.row(row.name, row.used, row.limit);
         }
     }
 }
@@ -540,8 +614,10 @@ fn refuse_broadcast(cx: &mut Context<'_>, id: MessageId, error: DeliveryError) {
     finish(cx, id, Err(error));
 }
 
-/// Moves the timer of a peer forward to `next`. A timer that is too early stays, and is set again when it fires. That costs
-/// less than moving it with every frame.
+/// Makes sure that a peer's timer fires no later than `next`.
+///
+/// A timer that is too early is left alone and re-armed when it fires, which is cheaper than moving it with
+/// every frame.
 fn wake_by(timers: &mut Timers<NodeId>, id: NodeId, next: Option<Instant>) {
     if let Some(next) = next
         && timers.get(id).is_none_or(|at| next < at)

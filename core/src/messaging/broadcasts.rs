@@ -1,6 +1,6 @@
-//! The broadcasts that have not departed. They wait for a quorum, or until they can be kept for each receiver.
+//! Broadcasts that have not departed yet. They wait for a quorum, and for room in every receiver's queue.
 
-use crate::base::{Instant, Timers};
+use crate::base::{Instant, NodeId, Timers};
 use crate::event::{MessageId, NewMessage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
@@ -12,10 +12,19 @@ pub(super) struct Broadcast {
     pub(super) includes_self: bool,
 }
 
+impl Broadcast {
+    pub(super) fn receivers(&self, members: &[NodeId], own_id: NodeId) -> impl Iterator<Item = NodeId> {
+        members
+            .iter()
+            .copied()
+            .chain(self.includes_self.then_some(own_id))
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
     waiting: BTreeMap<MessageId, Broadcast>,
-    /// The queue of each topic. No set is empty.
+    /// Each topic's queue. None of the sets is empty.
     topics: BTreeMap<Bytes, BTreeSet<MessageId>>,
     deadlines: Timers<MessageId>,
 }
@@ -43,12 +52,15 @@ impl Broadcasts {
 
     /// Removes a broadcast whose deadline is not after `now`, and returns its id.
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<MessageId> {
-        self.deadlines.pop_due(now).inspect(|&id| drop(self.remove(id)))
+        let id = self.deadlines.pop_due(now)?;
+        self.remove(id);
+        Some(id)
     }
 
     pub(super) fn remove(&mut self, id: MessageId) -> Option<Broadcast> {
         let broadcast = self.waiting.remove(&id)?;
         self.deadlines.clear(id);
+
         let queue = self.topics.get_mut(&broadcast.message.topic)?;
         queue.remove(&id);
         if queue.is_empty() {

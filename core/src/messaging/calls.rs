@@ -1,4 +1,4 @@
-//! The messages and requests of this node for one peer, from their submission to their outcome.
+//! This node's messages and requests to one peer, from submission to outcome.
 
 use super::Limits;
 use super::frame::{CallHead, CallResult, Head, LaneId, Timeout};
@@ -13,11 +13,12 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::mem;
 
-/// Time after which an unsent request with a key fails if its peer is silent. Its caller can then look for another holder.
+/// How long an unsent request with a key waits for a silent peer. It then fails, so that its caller can look
+/// for another holder.
 const REROUTE_AFTER: Duration = Duration::from_millis(200);
 
 /// The inputs and outputs of one step.
-pub(super) struct Scope<'a, 'b> {
+pub(super) struct CallScope<'a, 'b> {
     pub(super) cx: &'a mut Context<'b>,
     pub(super) limits: &'a Limits,
     pub(super) outcomes: &'a mut Outcomes,
@@ -25,15 +26,29 @@ pub(super) struct Scope<'a, 'b> {
     pub(super) sender: &'a mut Sender,
 }
 
+/// A message or request that is handed over for one receiver.
+pub(super) struct Submission {
+    pub(super) id: MessageId,
+    pub(super) message: NewMessage,
+    pub(super) deadline: Instant,
+    pub(super) is_broadcast: bool,
+}
+
+/// The facts about a call that decide how [`Calls::end_all`] treats it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallState {
+    pub(super) has_key: bool,
+    /// Whether its last fragment has yet to be sent, so that it cannot have run.
+    pub(super) is_unsent: bool,
+}
+
 #[derive(Debug)]
 enum Stage {
-    /// It waits in front of its window.
-    Queued {
-        key: Bytes,
-        payload: Bytes,
-    },
+    /// The call is waiting for room in its window.
+    Queued { key: Bytes, payload: Bytes },
+    /// The sender has the call, and the peer has not acknowledged it yet.
     InLane(Ticket),
-    /// The peer has acknowledged it, and has not answered.
+    /// The peer has acknowledged the call, but not answered it.
     Arrived,
 }
 
@@ -43,19 +58,19 @@ struct Call {
     kind: MessageKind,
     window: WindowId,
     cost: Cost,
-    /// Its place in the queue of its window, if it had to wait.
-    place: Option<WindowTurn>,
+    /// Its position in its window's queue, if it had to wait.
+    turn: Option<WindowTurn>,
     submitted_at: Instant,
     deadline: Instant,
     stage: Stage,
     is_broadcast: bool,
-    /// Whether a caller learns its outcome.
+    /// Whether a caller is waiting for its outcome.
     is_awaited: bool,
 }
 
 impl Call {
     const fn has_key(&self) -> bool {
-        self.window.1
+        self.window.has_key
     }
 
     fn is_unsent(&self, sender: &Sender) -> bool {
@@ -66,7 +81,7 @@ impl Call {
         }
     }
 
-    /// Returns whether the peer has to learn that it misses this message, or may miss it.
+    /// Returns whether the peer must be told that it has missed this message, or may have.
     fn is_lost(&self, error: &DeliveryError) -> bool {
         let is_request = self.kind.is_request();
         match error {
@@ -89,39 +104,39 @@ impl Call {
 pub(super) struct Calls {
     calls: RisingMap<MessageId, Call>,
     windows: Windows,
-    /// When each call has to be [checked](Self::check) next.
+    /// When each call next has to be [checked](Self::expire_or_reschedule).
     timers: Timers<MessageId>,
-    /// The number of calls that have arrived.
+    /// The number of calls in [`Stage::Arrived`].
     arrived: usize,
 }
 
 impl Calls {
-    pub(super) fn submit(
-        &mut self,
-        scope: &mut Scope<'_, '_>,
-        id: MessageId,
-        message: NewMessage,
-        deadline: Instant,
-        is_broadcast: bool,
-    ) {
+    pub(super) fn submit(&mut self, scope: &mut CallScope<'_, '_>, submission: Submission) {
+        let Submission {
+            id,
+            message,
+            deadline,
+            is_broadcast,
+        } = submission;
         let cost = Cost::of(&message);
-        let NewMessage {
-            kind,
-            topic,
-            key,
-            payload,
-            ..
-        } = message;
-        let window = (topic, !key.is_empty());
-        let queued = self.windows.push(scope.limits, &window, id, &key, cost);
+        let window = WindowId {
+            topic: message.topic,
+            has_key: !message.key.is_empty(),
+        };
+
+        // Start the call right away, unless it has to queue for room in its window.
+        let queued = self.windows.push(scope.limits, &window, id, &message.key, cost);
         let mut call = Call {
-            kind,
+            kind: message.kind,
             window,
             cost,
-            place: queued.map(|(place, _)| place),
+            turn: queued.map(|queued| queued.turn),
             submitted_at: scope.cx.now,
             deadline,
-            stage: Stage::Queued { key, payload },
+            stage: Stage::Queued {
+                key: message.key,
+                payload: message.payload,
+            },
             is_broadcast,
             is_awaited: true,
         };
@@ -129,26 +144,31 @@ impl Calls {
             Self::start(scope, id, &mut call);
         }
         self.calls.insert(id, call);
-        match queued {
-            Some((_, len)) if len > MAX_QUEUED => self.end(scope, id, Err(DeliveryError::Full)),
-            _ => self.check(scope, id),
+
+        if queued.is_some_and(|queued| queued.queue_len > MAX_QUEUED) {
+            self.end(scope, id, Err(DeliveryError::Full));
+        } else {
+            self.expire_or_reschedule(scope, id);
         }
     }
 
-    /// Passes a call to the lane, after it has got room in its window.
-    fn start(scope: &mut Scope<'_, '_>, id: MessageId, call: &mut Call) {
+    /// Passes a call to the lane once it has room in its window.
+    fn start(scope: &mut CallScope<'_, '_>, id: MessageId, call: &mut Call) {
         let Stage::Queued { key, payload } = &mut call.stage else {
             return;
         };
+
         if call.kind == MessageKind::Cast {
-            // Its caller would not learn of a timeout. So the cast keeps its slot until it is queued, and later casts wait.
+            // The caller would never learn of a timeout. Instead, the cast keeps its slot until the receiver
+            // has queued it, and later casts wait.
             call.deadline = Instant::FAR_FUTURE;
             call.is_awaited = false;
             if !call.is_broadcast {
                 scope.outcomes.depart(scope.cx, id);
             }
         }
-        let topic = call.window.0.clone();
+
+        let topic = call.window.topic.clone();
         // `Node::send` has checked both lengths.
         let fields = CallHead {
             id,
@@ -156,61 +176,86 @@ impl Calls {
             topic_len: topic.len() as u8,
             key_len: key.len() as u16,
         };
+        let head = match call.kind {
+            MessageKind::Request => Head::Request(fields),
+            MessageKind::Subscription => Head::Subscribe(fields),
+            MessageKind::Cast | MessageKind::Message => Head::Data(fields),
+        };
+
         let message = Outgoing {
-            head: match call.kind {
-                MessageKind::Request => Head::Request(fields),
-                MessageKind::Subscription => Head::Subscribe(fields),
-                MessageKind::Cast | MessageKind::Message => Head::Data(fields),
-            },
+            head,
             parts: [topic, mem::take(key), mem::take(payload)],
             deadline: call.deadline,
         };
         call.stage = Stage::InLane(scope.sender.push(message));
     }
 
-    /// Starts the calls that have room now. Follows each step, so that no call starts while others are given up.
-    pub(super) fn admit(&mut self, scope: &mut Scope<'_, '_>) {
-        while let admitted = self.windows.admit(scope.limits)
-            && !admitted.is_empty()
-        {
+    /// Starts the calls that now have room.
+    ///
+    /// This runs after each step rather than during it, so that no call starts while others are being
+    /// abandoned.
+    pub(super) fn admit(&mut self, scope: &mut CallScope<'_, '_>) {
+        // An admitted call can fail immediately and so make room for more.
+        loop {
+            let admitted = self.windows.admit(scope.limits);
+            if admitted.is_empty() {
+                return;
+            }
+
             for id in admitted {
                 if let Some(call) = self.calls.get_mut(&id) {
                     Self::start(scope, id, call);
                 }
                 // The queue may have become overloaded since the last check.
-                self.check(scope, id);
+                self.expire_or_reschedule(scope, id);
             }
         }
     }
 
-    /// Ends a call that has waited too long. Otherwise sets its timer.
-    fn check(&mut self, scope: &mut Scope<'_, '_>, id: MessageId) {
-        let (Some(call), now) = (self.calls.get(&id), scope.cx.now) else {
+    /// Fails a call if it has waited too long, and otherwise schedules its next check.
+    fn expire_or_reschedule(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId) {
+        let Some(call) = self.calls.get(&id) else {
             return;
         };
         let Some(shedding) = self.windows.shedding(&call.window) else {
             return;
         };
-        let (is_unsent, is_request) = (call.is_unsent(scope.sender), call.kind.is_request());
+
+        let now = scope.cx.now;
+        let is_unsent = call.is_unsent(scope.sender);
         let is_silent = scope.sender.silent_since().is_some();
-        let mut next_check = (now < call.deadline).then_some(call.deadline);
-        if is_unsent && is_request {
-            next_check = shedding.next_check(now, call.submitted_at, call.deadline);
-        }
-        if is_unsent && call.has_key() {
-            let may_wait = !is_silent || now < call.submitted_at + REROUTE_AFTER;
-            next_check = match may_wait {
-                true => next_check.map(|at| at.min(now + REROUTE_AFTER)),
-                false => None,
-            };
-        }
-        let error = match next_check {
-            Some(at) => return self.timers.set(id, at),
-            None if !is_unsent => DeliveryError::Timeout,
-            None if is_silent || scope.sender.is_opening() => DeliveryError::Unreachable,
-            None => DeliveryError::Full,
+
+        // Shed an unsent request early, while its caller can still be told that it has not run.
+        let mut next_check = if is_unsent && call.kind.is_request() {
+            shedding.next_check(now, call.submitted_at, call.deadline)
+        } else {
+            (now < call.deadline).then_some(call.deadline)
         };
-        if is_request && error != DeliveryError::Unreachable {
+
+        // A key may have moved to another holder, so do not wait long for a silent peer.
+        if is_unsent && call.has_key() {
+            if is_silent && now >= call.submitted_at + REROUTE_AFTER {
+                next_check = None;
+            } else {
+                next_check = next_check.map(|at| at.min(now + REROUTE_AFTER));
+            }
+        }
+
+        if let Some(at) = next_check {
+            self.timers.set(id, at);
+            return;
+        }
+
+        let error = if !is_unsent {
+            DeliveryError::Timeout
+        } else if is_silent || scope.sender.is_opening() {
+            DeliveryError::Unreachable
+        } else {
+            DeliveryError::Full
+        };
+
+        // A broken path is not evidence of overload.
+        if call.kind.is_request() && error != DeliveryError::Unreachable {
             shedding.on_failure(now, call.deadline - call.submitted_at);
         }
         self.end(scope, id, Err(error));
@@ -219,16 +264,17 @@ impl Calls {
     fn remove(&mut self, id: MessageId) -> Option<Call> {
         let call = self.calls.remove(&id)?;
         self.timers.clear(id);
-        self.windows.remove(&call.window, call.place, call.cost);
+        self.windows.remove(&call.window, call.turn, call.cost);
         self.arrived -= usize::from(matches!(call.stage, Stage::Arrived));
         Some(call)
     }
 
-    /// Removes a call, and reports its outcome.
-    fn end(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: CallResult) {
+    /// Removes a call and reports its outcome.
+    fn end(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId, answer: CallResult) {
         let Some(call) = self.remove(id) else {
             return;
         };
+
         if let Err(error) = &answer {
             if call.is_lost(error) {
                 scope.sender.report_loss();
@@ -237,35 +283,37 @@ impl Calls {
             let is_refused = !is_cancelled_request && (call.is_unsent(scope.sender) || !call.is_awaited);
             scope.cx.stats.messages_refused += u64::from(is_refused);
         }
-        // An error such as `Unreachable` is final, because the rest of the message never leaves.
+
+        // Withdraw whatever is left of the message. This is what makes an error such as `Unreachable` final.
         if let Stage::InLane(ticket) = call.stage {
             scope.sender.withdraw(LaneId::Ordered, ticket);
         }
         scope.outcomes.report(scope.cx, id, scope.peer, answer);
     }
 
-    /// Handles the answer of the peer.
-    pub(super) fn on_answer(&mut self, scope: &mut Scope<'_, '_>, id: MessageId, answer: CallResult) {
-        if self
-            .calls
-            .get(&id)
-            .is_none_or(|call| call.is_unsent(scope.sender))
-        {
+    /// Handles the peer's answer.
+    pub(super) fn on_answer(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId, answer: CallResult) {
+        let call = self.calls.get(&id);
+        if call.is_none_or(|call| call.is_unsent(scope.sender)) {
             // The call has timed out, or belongs to an earlier epoch.
-            return scope.cx.stats.drop(DropReason::StaleFrame);
+            scope.cx.stats.drop(DropReason::StaleFrame);
+            return;
         }
-        // The answer can overtake the acknowledgement, which the lane still awaits.
+
+        // The answer can overtake the acknowledgement, which the lane is still waiting for.
         self.on_arrival(id);
         self.end(scope, id, answer);
     }
 
-    /// Removes a subscription without an outcome, because its stream begins. Returns whether a caller waits for that stream.
-    pub(super) fn on_first_value(&mut self, scope: &Scope<'_, '_>, id: MessageId) -> bool {
+    /// Removes a subscription without reporting an outcome, because its stream has begun. Returns whether a
+    /// caller is waiting for that stream.
+    pub(super) fn on_first_value(&mut self, scope: &CallScope<'_, '_>, id: MessageId) -> bool {
         let is_sent_subscription =
             |call: &Call| call.kind == MessageKind::Subscription && !call.is_unsent(scope.sender);
         if !self.calls.get(&id).is_some_and(is_sent_subscription) {
             return false;
         }
+
         self.on_arrival(id);
         self.remove(id).is_some_and(|call| call.is_awaited)
     }
@@ -280,7 +328,7 @@ impl Calls {
         }
     }
 
-    pub(super) fn on_report(&mut self, scope: &mut Scope<'_, '_>, report: Report) {
+    pub(super) fn on_report(&mut self, scope: &mut CallScope<'_, '_>, report: Report) {
         match report {
             Report::Acknowledged(Head::Data(call) | Head::Request(call) | Head::Subscribe(call)) => {
                 self.on_arrival(call.id)
@@ -289,21 +337,29 @@ impl Calls {
                 self.end(scope, call.id, Err(DeliveryError::TooLarge));
             }
             Report::Acknowledged(_) | Report::Refused(_) => {}
-            Report::EpochLost => self.end_all(scope, |_, is_unsent| {
-                (!is_unsent).then_some(DeliveryError::Disconnected)
+            // Unsent calls cannot have run, so they carry on in the next epoch.
+            Report::EpochLost => self.end_all(scope, |call| {
+                (!call.is_unsent).then_some(DeliveryError::Disconnected)
             }),
         }
     }
 
-    /// Handles a call whose caller no longer waits. A call that goes on keeps its room, because it has room at the peer too.
-    pub(super) fn cancel(&mut self, scope: &mut Scope<'_, '_>, id: MessageId) {
+    /// Handles a call whose caller has stopped waiting.
+    ///
+    /// A call that carries on keeps its room in the window, because it still takes up room at the peer.
+    pub(super) fn cancel(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId) {
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
+
+        // A plain message can be taken back only while it is still queued.
         let is_request = call.kind.is_request();
         if !is_request && matches!(call.stage, Stage::Queued { .. }) {
-            return self.end(scope, id, Err(DeliveryError::Full));
+            self.end(scope, id, Err(DeliveryError::Full));
+            return;
         }
+
+        // A request can be taken back until it is completely sent. After that, the peer has to be told.
         call.is_awaited = false;
         if is_request && call.is_unsent(scope.sender) {
             self.end(scope, id, Err(DeliveryError::Full));
@@ -312,22 +368,31 @@ impl Calls {
         }
     }
 
-    /// Ends the calls for which `error_of` returns an error. It gets whether a call has a key, and whether it is unsent.
+    /// Fails every call for which `error_of` returns an error.
     pub(super) fn end_all(
         &mut self,
-        scope: &mut Scope<'_, '_>,
-        error_of: impl Fn(bool, bool) -> Option<DeliveryError>,
+        scope: &mut CallScope<'_, '_>,
+        error_of: impl Fn(CallState) -> Option<DeliveryError>,
     ) {
-        let ended = (self.calls.iter())
-            .filter_map(|(&id, call)| Some((id, error_of(call.has_key(), call.is_unsent(scope.sender))?)));
-        for (id, error) in Vec::from_iter(ended) {
+        let mut failed = Vec::new();
+        for (&id, call) in self.calls.iter() {
+            let state = CallState {
+                has_key: call.has_key(),
+                is_unsent: call.is_unsent(scope.sender),
+            };
+            if let Some(error) = error_of(state) {
+                failed.push((id, error));
+            }
+        }
+
+        for (id, error) in failed {
             self.end(scope, id, Err(error));
         }
     }
 
-    pub(super) fn handle_timeout(&mut self, scope: &mut Scope<'_, '_>) {
+    pub(super) fn handle_timeout(&mut self, scope: &mut CallScope<'_, '_>) {
         while let Some(id) = self.timers.pop_due(scope.cx.now) {
-            self.check(scope, id);
+            self.expire_or_reschedule(scope, id);
         }
     }
 
@@ -344,9 +409,11 @@ impl Calls {
         self.arrived > 0
     }
 
-    /// Returns whether a cast up to this id has departed, and is not queued at the peer.
+    /// Returns whether a cast up to this id has departed, but has not been queued by the peer yet.
     pub(super) fn has_casts(&self, last: MessageId) -> bool {
-        let mut calls = self.calls.iter().take_while(|&(&id, _)| id <= last);
-        calls.any(|(_, call)| call.kind == MessageKind::Cast && call.deadline == Instant::FAR_FUTURE)
+        self.calls
+            .iter()
+            .take_while(|&(&id, _)| id <= last)
+            .any(|(_, call)| call.kind == MessageKind::Cast && call.deadline == Instant::FAR_FUTURE)
     }
 }

@@ -1,21 +1,21 @@
-//! The messages and requests of one peer that the application has got, until their answers are acknowledged or expire.
+//! Tracks a peer's messages and requests from their delivery to the application until their answers are
+//! acknowledged or expire.
 
-use super::frame::{Head, LaneId};
+use super::frame::{EncodedAnswer, LaneId};
 use super::numbers::Ticket;
 use super::sender::{Outgoing, Sender};
-use super::streams::End;
 use super::windows::MAX_OPEN;
 use crate::base::{Instant, RisingMap, Timers};
 use crate::event::{MessageId, ReplyTo};
 
-/// The number at which the node stops reading from a peer. A correct peer stays below it, although it gives its requests
-/// up a little earlier than they expire here.
+/// Number of delivered messages at which the node stops reading from a peer. A correct peer stays below it,
+/// even though it abandons its requests slightly before they expire here.
 pub(super) const MAX_DELIVERED: usize = 2 * MAX_OPEN;
 
 #[derive(Clone, Copy, Debug)]
 enum State {
     Open(ReplyTo),
-    /// An open subscription without a value.
+    /// An open subscription that has no value yet.
     Subscribed(ReplyTo),
     Cancelled(ReplyTo),
     Answered(Ticket),
@@ -32,22 +32,23 @@ impl Delivered {
         self.states.len()
     }
 
-    /// Records a delivery. Returns `false` if the peer has repeated the id of an unfinished message.
+    /// Records a delivery. Returns `false` if the peer has reused the id of an unfinished message.
     pub(super) fn insert(&mut self, to: ReplyTo, is_subscription: bool, deadline: Instant) -> bool {
-        let is_new = !self.states.contains_key(&to.id);
-        if is_new {
-            let state = if is_subscription {
-                State::Subscribed(to)
-            } else {
-                State::Open(to)
-            };
-            self.states.insert(to.id, state);
-            self.deadlines.set(to.id, deadline);
+        if self.states.contains_key(&to.id) {
+            return false;
         }
-        is_new
+
+        let state = if is_subscription {
+            State::Subscribed(to)
+        } else {
+            State::Open(to)
+        };
+        self.states.insert(to.id, state);
+        self.deadlines.set(to.id, deadline);
+        true
     }
 
-    /// Records a cancellation. Returns the request if the application has to learn of it.
+    /// Records a cancellation. Returns the request if the application has to be told.
     pub(super) fn cancel(&mut self, id: MessageId) -> Option<ReplyTo> {
         let state = self.states.get_mut(&id)?;
         let (State::Open(to) | State::Subscribed(to)) = *state else {
@@ -57,16 +58,21 @@ impl Delivered {
         Some(to)
     }
 
-    /// Sends the answer, unless the message has an answer already or has expired.
-    pub(super) fn answer(&mut self, sender: &mut Sender, to: ReplyTo, (status, payload): End) {
+    /// Sends the answer, unless the message has already been answered or has expired.
+    pub(super) fn answer(&mut self, sender: &mut Sender, to: ReplyTo, answer: EncodedAnswer) {
         let Some(state) = self.states.get_mut(&to.id) else {
             return;
         };
-        if matches!(*state, State::Open(open) | State::Subscribed(open) | State::Cancelled(open) if open == to)
-        {
-            *state =
-                State::Answered(sender.push(Outgoing::new(Head::Response { id: to.id, status }, payload)));
+        let (State::Open(open) | State::Subscribed(open) | State::Cancelled(open)) = *state else {
+            return;
+        };
+        // The id may have been delivered again since, in which case this answer is for the earlier delivery.
+        if open != to {
+            return;
         }
+
+        let ticket = sender.push(Outgoing::response(to.id, answer));
+        *state = State::Answered(ticket);
     }
 
     pub(super) fn is_subscription(&self, to: ReplyTo) -> bool {
@@ -82,9 +88,9 @@ impl Delivered {
         is_subscription
     }
 
-    /// Sends the answer of a stream. It never expires, because its subscriber has no deadline.
-    pub(super) fn end_stream(&mut self, sender: &mut Sender, id: MessageId, (status, payload): End) {
-        let ticket = sender.push(Outgoing::new(Head::Response { id, status }, payload));
+    /// Sends a stream's answer. It never expires, because the subscriber has no deadline.
+    pub(super) fn end_stream(&mut self, sender: &mut Sender, id: MessageId, answer: EncodedAnswer) {
+        let ticket = sender.push(Outgoing::response(id, answer));
         self.states.insert(id, State::Answered(ticket));
     }
 

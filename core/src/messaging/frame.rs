@@ -11,14 +11,15 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
-/// Maximum payload of a fragment in bytes. A full fragment leaves room for an acknowledgement in the same datagram.
+/// Maximum payload of a fragment in bytes. A full fragment leaves room for an acknowledgement in the same
+/// datagram.
 pub(super) const MAX_FRAGMENT: usize = 1100;
 /// Maximum number of ranges in one acknowledgement.
 pub(super) const MAX_RANGES: usize = 128;
-/// Maximum length of the text of an error, in bytes.
+/// Maximum length of an error's text, in bytes.
 const MAX_TEXT: usize = 1024;
 
-/// One of the three sequences of a channel.
+/// One of a channel's three sequences of fragments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LaneId {
     /// Messages, requests, cancellations and leave notices, delivered in order.
@@ -47,31 +48,55 @@ wire! { enum LaneId { 0 = Ordered, 1 = Unordered, 2 = Values } }
 /// The result of a message or request at its receiver.
 pub(super) type CallResult = Result<Bytes, DeliveryError>;
 
-/// Returns the status and the payload of an answer.
-pub(super) fn encode_answer(answer: CallResult) -> (u8, Bytes) {
-    let (status, text) = match answer {
-        Ok(reply) => return (0, reply),
-        Err(DeliveryError::NotServed) => (1, String::new()),
-        Err(DeliveryError::Full) => (2, String::new()),
-        Err(DeliveryError::NoHolder) => (3, String::new()),
-        Err(DeliveryError::BadRequest(text)) => (4, text),
-        Err(DeliveryError::StartFailed(text)) => (5, text),
-        Err(DeliveryError::Failed(text)) => (6, text),
-        Err(DeliveryError::Panicked(text)) => (7, text),
-        Err(DeliveryError::BadReply(text)) => (8, text),
-        Err(DeliveryError::TooSlow) => (10, String::new()),
-        Err(DeliveryError::Disconnected) => (11, String::new()),
-        Err(DeliveryError::Moved) => (12, String::new()),
-        // This includes the errors that arise only at a sender.
-        Err(_) => (9, String::new()),
+/// The status of an answer that is not an error.
+pub(super) const STATUS_OK: u8 = 0;
+
+/// A [`CallResult`] in the form in which it is sent.
+#[derive(Debug)]
+pub(super) struct EncodedAnswer {
+    pub(super) status: u8,
+    /// The reply, or the error's text.
+    pub(super) payload: Bytes,
+}
+
+pub(super) fn encode_answer(answer: CallResult) -> EncodedAnswer {
+    let error = match answer {
+        Ok(payload) => {
+            return EncodedAnswer {
+                status: STATUS_OK,
+                payload,
+            };
+        }
+        Err(error) => error,
     };
-    (status, Bytes::copy_from_slice(shorten(text.as_bytes())))
+
+    let (status, text) = match error {
+        DeliveryError::NotServed => (1, String::new()),
+        DeliveryError::Full => (2, String::new()),
+        DeliveryError::NoHolder => (3, String::new()),
+        DeliveryError::BadRequest(text) => (4, text),
+        DeliveryError::StartFailed(text) => (5, text),
+        DeliveryError::Failed(text) => (6, text),
+        DeliveryError::Panicked(text) => (7, text),
+        DeliveryError::BadReply(text) => (8, text),
+        DeliveryError::TooSlow => (10, String::new()),
+        DeliveryError::Disconnected => (11, String::new()),
+        DeliveryError::Moved => (12, String::new()),
+        // This includes the errors that arise only at a sender.
+        _ => (9, String::new()),
+    };
+
+    let payload = Bytes::copy_from_slice(shorten(text.as_bytes()));
+    EncodedAnswer { status, payload }
 }
 
 pub(super) fn decode_answer(status: u8, payload: Bytes) -> CallResult {
+    if status == STATUS_OK {
+        return Ok(payload);
+    }
+
     let text = || String::from_utf8_lossy(shorten(&payload)).into_owned();
     Err(match status {
-        0 => return Ok(payload),
         1 => DeliveryError::NotServed,
         2 => DeliveryError::Full,
         3 => DeliveryError::NoHolder,
@@ -92,7 +117,7 @@ fn shorten(text: &[u8]) -> &[u8] {
     &text[..text.len().min(MAX_TEXT)]
 }
 
-/// How long the sender still waits for the answer, in milliseconds. The highest value stands for no deadline.
+/// How much longer the sender will wait for the answer, in milliseconds. The highest value means no deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Timeout(pub(super) u32);
 
@@ -139,15 +164,15 @@ pub(super) enum Head {
         id: MessageId,
         status: u8,
     },
-    /// The sender no longer waits for this request.
+    /// The sender is no longer waiting for this request.
     Cancel(MessageId),
-    /// The sender is about to leave, or it confirms such a notice of the receiver.
+    /// The sender is about to leave, or confirms such a notice from the receiver.
     LeaveNotice {
         confirms: bool,
     },
 }
 
-// The number of a head is the type of its frame.
+// A head's tag is its frame type.
 wire! { enum Head {
     DATA = Data(call),
     REQUEST = Request(call),
@@ -187,6 +212,7 @@ impl Head {
             Self::Response { .. } | Self::Value { .. } => return true,
             Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
         };
+
         call.topic_len > 0
             && usize::from(call.key_len) <= max_key
             && u32::from(call.topic_len) + u32::from(call.key_len) <= total
@@ -221,24 +247,33 @@ impl<'a> Fragment<'a> {
         let epoch = Epoch::read(&mut reader)?;
         let sequence = Sequence::read(&mut reader)?;
         let [begins, end] = read_flags(&mut reader)?;
-        let mut begin = None;
-        if begins {
+
+        let begin = if begins {
             let head = Head::read_fields(kind, &mut reader)?;
+
+            // Only a message of several fragments announces its size, which must exceed its first fragment.
             let announced = if end { None } else { Some(reader.u32()?) };
             let payload_len = u32::try_from(reader.rest().len()).ok()?;
             if announced.is_some_and(|total| total <= payload_len) {
                 return None;
             }
+
             let total = announced.unwrap_or(payload_len);
             if !head.allows(total) {
                 return None;
             }
-            begin = Some(Begin { head, total });
-        }
+            Some(Begin { head, total })
+        } else {
+            None
+        };
+
+        // Only a single-fragment message may have an empty payload.
         let payload = reader.rest();
-        // Only a message of a single fragment may have an empty payload.
-        let invalid = payload.is_empty() && !(end && begin.is_some());
-        (!invalid).then_some(Self {
+        if payload.is_empty() && !(begins && end) {
+            return None;
+        }
+
+        Some(Self {
             kind,
             epoch,
             sequence,
@@ -253,7 +288,7 @@ impl<'a> Fragment<'a> {
         put_flags([self.begin.is_some(), self.end], out);
         if let Some(Begin { head, total }) = &self.begin {
             head.put_fields(out);
-            // The payload of a single fragment shows the size.
+            // The size of a single-fragment message is that of its payload.
             if !self.end {
                 total.put(out);
             }
@@ -262,8 +297,10 @@ impl<'a> Fragment<'a> {
     }
 }
 
-/// An acknowledgement (RFC 9260, section 3.3.4). Every fragment below `cumulative` is in the application's queue, or
-/// in the message being assembled for it. `ranges` has the fragments that were received behind gaps.
+/// An acknowledgement (RFC 9260, section 3.3.4).
+///
+/// Every fragment below `cumulative` is in the application's queue, or in the message being assembled for it.
+/// `ranges` lists the fragments that were received beyond gaps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ack {
     pub(super) lane: LaneId,
@@ -272,19 +309,31 @@ pub(super) struct Ack {
     pub(super) ranges: Ranges,
 }
 
-/// Fragments received behind gaps, as pairs of a gap and a length.
+/// A run of missing fragments, followed by a run of received ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AckRange {
+    pub(super) gap: u16,
+    pub(super) len: u16,
+}
+
+wire! { struct AckRange { gap, len } }
+
+/// The fragments received beyond gaps. Each range starts where the previous one ends.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(super) struct Ranges(Vec<(u16, u16)>);
+pub(super) struct Ranges(Vec<AckRange>);
 
 impl Ranges {
     /// Appends a range. Returns `false` if there is no room for it.
     pub(super) fn push(&mut self, gap: u16, len: u16) -> bool {
-        let fits = self.0.len() < MAX_RANGES;
-        self.0.extend(fits.then_some((gap, len)));
-        fits
+        if self.0.len() >= MAX_RANGES {
+            return false;
+        }
+
+        self.0.push(AckRange { gap, len });
+        true
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u16, u16)> + '_ {
+    pub(super) fn iter(&self) -> impl Iterator<Item = AckRange> + '_ {
         self.0.iter().copied()
     }
 }
@@ -293,7 +342,9 @@ impl Wire for Ack {
     fn put(&self, out: &mut impl Output) {
         self.lane.put(out);
         (self.epoch, self.cumulative).put(out);
-        self.ranges.iter().for_each(|range| range.put(out));
+        for range in self.ranges.iter() {
+            range.put(out);
+        }
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -303,8 +354,12 @@ impl Wire for Ack {
             cumulative: Sequence::read(reader)?,
             ranges: Ranges::default(),
         };
+
+        // The ranges run to the end of the frame.
         while !reader.is_empty() {
-            if !ack.ranges.push(reader.u16()?, reader.u16()?) {
+            let AckRange { gap, len } = AckRange::read(reader)?;
+            let fits = ack.ranges.push(gap, len);
+            if !fits {
                 return None;
             }
         }
@@ -337,7 +392,8 @@ pub(super) struct Stale {
 
 wire! { struct Stale { epoch } }
 
-/// REFUSED: the message whose first fragment has this number is larger than the receiver's `max_message_size`.
+/// REFUSED: the message whose first fragment has this number is larger than the receiver's
+/// `max_message_size`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Refused {
     pub(super) lane: LaneId,
@@ -357,8 +413,9 @@ pub(super) struct Lost {
 
 wire! { struct Lost { acknowledged, number } }
 
-/// SKIP: the sender gave up the missing fragments below `to` (RFC 3758, FORWARD TSN). A repeated SKIP changes nothing,
-/// and is answered with ACK or STALE. So it also serves as a probe.
+/// SKIP: the sender has abandoned the missing fragments below `to` (RFC 3758, FORWARD TSN).
+///
+/// A repeated SKIP changes nothing but is still answered with ACK or STALE, so it also serves as a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Skip {
     pub(super) lane: LaneId,
@@ -373,8 +430,6 @@ wire! { struct Skip { lane, epoch, to } }
 pub(super) struct NoRoom;
 
 pub(super) fn write_frame(writer: &mut FrameWriter<'_>, kind: u8, body: &impl Wire) -> Result<(), NoRoom> {
-    writer
-        .frame(kind, |buf| body.put(buf))
-        .then_some(())
-        .ok_or(NoRoom)
+    let fits = writer.frame(kind, |buf| body.put(buf));
+    if fits { Ok(()) } else { Err(NoRoom) }
 }

@@ -4,14 +4,14 @@ use crate::event::MessageId;
 use crate::wire::{number, wire};
 use core::ops::{Add, AddAssign};
 
-/// The random number that a receiver gives to its state for one sender. Every fragment names it.
+/// The random number that a receiver assigns to its state for one sender. Every fragment carries it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Epoch(pub(super) u64);
 
 wire! { struct Epoch { 0 } }
 
-/// The number of an OPEN or of a LOST. All channels of a node share one counter, so a later channel to the same peer
-/// continues with higher numbers. The first number is 1.
+/// The number of an OPEN or a LOST, starting at 1. All of a node's channels share one counter, so a later
+/// channel to the same peer continues with higher numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Generation(pub(super) u64);
 
@@ -20,7 +20,7 @@ wire! { struct Generation { 0 } }
 impl Generation {
     pub(super) const NONE: Self = Self(0);
 
-    /// Raises the counter, and returns its new value.
+    /// Increments the counter and returns its new value.
     pub(super) const fn advance(&mut self) -> Self {
         self.0 += 1;
         *self
@@ -34,7 +34,8 @@ pub(super) struct Sequence(pub(super) u64);
 wire! { struct Sequence { 0: number } }
 
 impl Sequence {
-    /// Returns the number of fragments from `base` to this fragment, or `None` if this fragment comes before `base`.
+    /// Returns the number of fragments from `base` to this fragment, or `None` if this fragment comes before
+    /// `base`.
     pub(super) fn offset_from(self, base: Self) -> Option<usize> {
         Some(usize::try_from(self.0.checked_sub(base.0)?).unwrap_or(usize::MAX))
     }
@@ -74,10 +75,11 @@ impl Add<usize> for ValueNumber {
     }
 }
 
-/// The number of a message in its lane, which is never sent. The waiting message with the lowest ticket starts first.
+/// A message's position in its lane. It is never sent to the peer. The waiting message with the lowest ticket
+/// starts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {
-    /// Whether the message carries data of the application. Refusals and other small notices overtake such messages.
+    /// Whether the message carries application data. Refusals and other small notices overtake such messages.
     pub(super) has_data: bool,
     pub(super) number: u64,
 }

@@ -2,30 +2,31 @@
 
 mod streams;
 
-use super::calls::{Calls, Scope};
+use super::calls::{CallScope, CallState, Calls, Submission};
 use super::delivered::{Delivered, MAX_DELIVERED};
 use super::frame::{Ack, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Refused, Skip, Stale};
-use super::frame::{decode_answer, encode_answer};
+use super::frame::{CallHead, EncodedAnswer, decode_answer, encode_answer};
 use super::numbers::{Generation, ValueNumber};
 use super::outcomes::Outcomes;
 use super::receiver::{Arrival, Receiver};
 use super::sender::{Outgoing, Report, Sender};
-use super::streams::{End, MAX_STREAMS, Streams};
+use super::streams::{MAX_STREAMS, Streams};
 use super::windows::MAX_OPEN;
 use super::{Limits, RECEIVE_WINDOW};
-use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, Stats, earliest};
+use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, Stats, UsageRow, earliest};
 use crate::crypto::Rng;
-use crate::event::{ClusterEvent, Message, MessageId, NewMessage, ReplyTo};
+use crate::event::{ClusterEvent, Event, Message, MessageId, ReplyTo};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FrameWriter, Wire as _, kind};
 use alloc::collections::BTreeMap;
 use bytes::Bytes;
-use core::mem;
+use core::net::SocketAddr;
 
-/// Time for which a peer has to be silent before its path is reported. It is longer than the failure detector needs.
+/// How long a peer must be silent before its path is reported. This is longer than the failure detector
+/// needs.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
-/// The state that all peers have in common.
+/// The state shared by all peers.
 #[derive(Debug)]
 pub(super) struct Common {
     pub(super) limits: Limits,
@@ -33,7 +34,7 @@ pub(super) struct Common {
     pub(super) outcomes: Outcomes,
     /// Newest generation of any channel.
     pub(super) generation: Generation,
-    /// The number of messages that the application has got.
+    /// The number of messages delivered to the application.
     pub(super) deliveries: u64,
 }
 
@@ -48,7 +49,7 @@ enum Notice {
 #[derive(Debug)]
 pub(super) struct Peer {
     id: NodeId,
-    /// Whether this is the node itself. Its messages go from its sender straight to the application.
+    /// Whether this is the node itself, whose messages go straight from its sender to the application.
     is_self: bool,
     calls: Calls,
     delivered: Delivered,
@@ -57,9 +58,11 @@ pub(super) struct Peer {
     subscriptions: BTreeMap<MessageId, ValueNumber>,
     sender: Sender,
     receiver: Receiver,
+    /// This node's leave notice to the peer.
     own_notice: Notice,
-    its_notice: Notice,
-    /// Whether the present silence was reported.
+    /// The peer's leave notice to this node.
+    peer_notice: Notice,
+    /// Whether the current silence has been reported.
     is_reported: bool,
 }
 
@@ -75,7 +78,7 @@ impl Peer {
             sender: Sender::new(),
             receiver: Receiver::default(),
             own_notice: Notice::None,
-            its_notice: Notice::None,
+            peer_notice: Notice::None,
             is_reported: false,
         }
     }
@@ -88,7 +91,7 @@ impl Peer {
         &self.streams
     }
 
-    /// Returns the bytes of the unacknowledged answers.
+    /// Returns the size of the unacknowledged answers, in bytes.
     pub(super) const fn answer_bytes(&self) -> usize {
         self.sender.bytes(LaneId::Unordered)
     }
@@ -101,9 +104,9 @@ impl Peer {
         &mut self,
         cx: &mut Context<'_>,
         common: &mut Common,
-        act: impl FnOnce(&mut Calls, &mut Scope<'_, '_>) -> T,
+        act: impl FnOnce(&mut Calls, &mut CallScope<'_, '_>) -> T,
     ) -> T {
-        let mut scope = Scope {
+        let mut scope = CallScope {
             cx,
             limits: &common.limits,
             outcomes: &mut common.outcomes,
@@ -113,58 +116,50 @@ impl Peer {
         act(&mut self.calls, &mut scope)
     }
 
-    pub(super) fn submit(
-        &mut self,
-        cx: &mut Context<'_>,
-        common: &mut Common,
-        id: MessageId,
-        message: NewMessage,
-        deadline: Instant,
-        is_broadcast: bool,
-    ) {
-        if !message.key.is_empty() && self.its_notice != Notice::None {
-            return common
+    pub(super) fn submit(&mut self, cx: &mut Context<'_>, common: &mut Common, submission: Submission) {
+        // A peer that has announced its departure takes no more requests with a key.
+        if !submission.message.key.is_empty() && self.peer_notice != Notice::None {
+            common
                 .outcomes
-                .report(cx, id, self.id, Err(DeliveryError::NoHolder));
+                .report(cx, submission.id, self.id, Err(DeliveryError::NoHolder));
+            return;
         }
-        self.with_calls(cx, common, |calls, scope| {
-            calls.submit(scope, id, message, deadline, is_broadcast)
-        });
+
+        self.with_calls(cx, common, |calls, scope| calls.submit(scope, submission));
     }
 
     /// Cancels a call, or the stream that it has opened.
     pub(super) fn cancel(&mut self, cx: &mut Context<'_>, common: &mut Common, id: MessageId) {
-        if !self.end_subscription(cx, common, id, DeliveryError::Dropped) {
+        let was_streaming = self.end_subscription(cx, common, id, DeliveryError::Dropped);
+        if !was_streaming {
             self.with_calls(cx, common, |calls, scope| calls.cancel(scope, id));
         }
     }
 
-    /// Fails all calls and subscriptions, because this node leaves.
+    /// Fails all calls and subscriptions because this node is leaving.
     pub(super) fn leave(&mut self, cx: &mut Context<'_>, common: &mut Common) {
         self.end_subscriptions(cx, common, &DeliveryError::Leaving);
         self.with_calls(cx, common, |calls, scope| {
-            calls.end_all(scope, |_, _| Some(DeliveryError::Leaving))
+            calls.end_all(scope, |_| Some(DeliveryError::Leaving))
         });
     }
 
-    pub(super) fn answer(&mut self, to: ReplyTo, answer: End) {
+    pub(super) fn answer(&mut self, to: ReplyTo, answer: EncodedAnswer) {
         if self.streams.bytes_if_open(to).is_none() {
             self.delivered.answer(&mut self.sender, to, answer);
-        } else if let Some(end) = self.streams.finish(to.id, answer) {
-            self.delivered.end_stream(&mut self.sender, to.id, end);
+        } else if let Some(answer) = self.streams.finish(to.id, answer) {
+            self.delivered.end_stream(&mut self.sender, to.id, answer);
         }
     }
 
-    fn on_arrival(
-        &mut self,
-        cx: &mut Context<'_>,
-        common: &mut Common,
-        Arrival { head, bytes, .. }: Arrival,
-    ) {
+    /// Handles an answer or a value.
+    fn on_arrival(&mut self, cx: &mut Context<'_>, common: &mut Common, arrival: Arrival) {
+        let Arrival { head, bytes, .. } = arrival;
         match head {
-            Head::Value { id, number } => self.on_value(cx, common, (id, number), bytes),
+            Head::Value { id, number } => self.on_value(cx, common, id, number, bytes),
             Head::Response { id, status } => {
                 let answer = decode_answer(status, bytes);
+                // A subscription whose stream has begun is no longer tracked as a call.
                 match self.subscriptions.remove(&id) {
                     Some(_) => common.outcomes.report(cx, id, self.id, answer),
                     None => self.with_calls(cx, common, |calls, scope| calls.on_answer(scope, id, answer)),
@@ -180,8 +175,8 @@ impl Peer {
                 self.delivered.remove(id);
             }
             Report::Acknowledged(Head::Value { id, number }) => {
-                if let Some(end) = self.streams.on_acknowledged(id, number) {
-                    self.delivered.end_stream(&mut self.sender, id, end);
+                if let Some(answer) = self.streams.on_acknowledged(id, number) {
+                    self.delivered.end_stream(&mut self.sender, id, answer);
                 }
             }
             Report::Refused(Head::Value { id, .. }) => {
@@ -196,25 +191,36 @@ impl Peer {
         }
     }
 
-    /// Passes the results of a step from part to part.
+    /// Propagates the results of a step between the peer's components.
     pub(super) fn settle(&mut self, cx: &mut Context<'_>, common: &mut Common) {
-        // The values and answers of a node for itself arrive at once, and so make room for further values.
+        // A node's values and answers to itself arrive immediately and make room for more values, so repeat
+        // until nothing moves.
         loop {
             if let Some(arrival) = self.next_arrival(cx, &common.limits, LaneId::Unordered) {
                 self.on_arrival(cx, common, arrival);
             } else if let Some(report) = self.sender.next_report() {
                 self.on_report(cx, common, report);
-            } else if !self.streams.fill_lane(&common.limits, &mut self.sender) {
-                break;
+            } else {
+                let has_new_values = self.streams.fill_lane(&common.limits, &mut self.sender);
+                if !has_new_values {
+                    break;
+                }
             }
         }
+
         self.with_calls(cx, common, Calls::admit);
-        if self.its_notice == Notice::Open && !self.calls.windows().has_keys() {
-            self.its_notice = Notice::Confirmed;
+
+        // Confirm the peer's leave notice once no request with a key is outstanding.
+        if self.peer_notice == Notice::Open && !self.calls.windows().has_keys() {
+            self.peer_notice = Notice::Confirmed;
             self.sender
                 .push(Outgoing::new(Head::LeaveNotice { confirms: true }, Bytes::new()));
         }
-        self.is_reported &= self.sender.silent_since().is_some();
+
+        // Once the peer answers again, its next silence gets a report of its own.
+        if self.sender.silent_since().is_none() {
+            self.is_reported = false;
+        }
     }
 
     /// Handles one messaging frame.
@@ -225,7 +231,10 @@ impl Peer {
         kind: u8,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        let (sender, receiver, limits) = (&mut self.sender, &mut self.receiver, &common.limits);
+        let sender = &mut self.sender;
+        let receiver = &mut self.receiver;
+        let limits = &common.limits;
+
         match kind {
             kind::SKIP => receiver.on_skip(limits, cx.stats, Skip::decode_exact(body)?),
             kind::OPEN => receiver.on_open(&mut common.rng, cx.stats, Open::decode_exact(body)?),
@@ -233,105 +242,136 @@ impl Peer {
             kind::OPENED => sender.on_opened(cx.now, cx.stats, Opened::decode_exact(body)?),
             kind::REFUSED => sender.on_refused(cx.stats, Refused::decode_exact(body)?),
             kind::STALE => sender.on_stale(cx.stats, Stale::decode_exact(body)?.epoch),
-            kind::LOST => match Lost::decode_exact(body)? {
-                Lost {
-                    acknowledged: true,
-                    number,
-                } => sender.on_loss_ack(number),
-                Lost { number, .. } if receiver.on_lost(number) => {
-                    cx.emit(ClusterEvent::MessagesLost { from: self.id })
-                }
-                Lost { .. } => {}
-            },
+            kind::LOST => self.on_lost(cx, Lost::decode_exact(body)?),
             _ => receiver.on_fragment(cx.now, limits, cx.stats, &Fragment::decode(kind, body)?),
         }
         Ok(())
     }
 
-    /// Returns the next message of the ordered lane, or else the next answer or value.
+    /// Handles the peer's report of lost messages, or its acknowledgement of such a report.
+    fn on_lost(&mut self, cx: &mut Context<'_>, lost: Lost) {
+        if lost.acknowledged {
+            self.sender.on_loss_ack(lost.number);
+            return;
+        }
+
+        let is_new = self.receiver.on_lost(lost.number);
+        if is_new {
+            cx.emit(ClusterEvent::MessagesLost { from: self.id });
+        }
+    }
+
+    /// Returns the next message if `lane` is the ordered lane, and otherwise the next answer or value.
     fn next_arrival(&mut self, cx: &mut Context<'_>, limits: &Limits, lane: LaneId) -> Option<Arrival> {
+        if self.is_self {
+            return self.next_loopback_arrival(cx.now, lane);
+        }
+
         match lane {
-            _ if self.is_self => {
-                let Outgoing {
-                    head,
-                    parts,
-                    deadline,
-                } = match lane {
-                    LaneId::Ordered => self.sender.take_whole(lane),
-                    _ => self
-                        .sender
-                        .take_whole(LaneId::Values)
-                        .or_else(|| self.sender.take_whole(lane)),
-                }?;
-                let head = head.with_timeout(deadline, cx.now);
-                let bytes = match parts {
-                    [topic, _, payload] if topic.is_empty() => payload,
-                    parts => parts.concat().into(),
-                };
-                Some(Arrival {
-                    head,
-                    bytes,
-                    received_at: cx.now,
-                })
-            }
             LaneId::Ordered => self.receiver.next_message(limits, cx.stats),
             LaneId::Unordered | LaneId::Values => self.receiver.next_answer(),
         }
     }
 
+    /// Takes the next message that this node has sent to itself, bypassing the network.
+    fn next_loopback_arrival(&mut self, now: Instant, lane: LaneId) -> Option<Arrival> {
+        let message = match lane {
+            LaneId::Ordered => self.sender.take_whole(lane)?,
+            LaneId::Unordered | LaneId::Values => self
+                .sender
+                .take_whole(LaneId::Values)
+                .or_else(|| self.sender.take_whole(lane))?,
+        };
+
+        let head = message.head.with_timeout(message.deadline, now);
+        // Only calls have a topic and a key. Everything else can be passed on without a copy.
+        let bytes = match message.parts {
+            [topic, _, payload] if topic.is_empty() => payload,
+            parts => parts.concat().into(),
+        };
+        Some(Arrival {
+            head,
+            bytes,
+            received_at: now,
+        })
+    }
+
     /// Returns whether [`poll_message`](Self::poll_message) has something to read.
     pub(super) fn has_messages(&self) -> bool {
-        let unread = match self.is_self {
-            true => self.sender.len(LaneId::Ordered),
-            false => self.receiver.unread().len(),
+        let unread = if self.is_self {
+            self.sender.len(LaneId::Ordered)
+        } else {
+            self.receiver.unread().len()
         };
         unread > 0 && self.delivered.len() < MAX_DELIVERED
     }
 
-    /// Returns the next message or request for the application, and handles the notices before it.
+    /// Returns the next message or request for the application, handling any notices ahead of it.
     pub(super) fn poll_message(&mut self, cx: &mut Context<'_>, common: &mut Common) -> Option<Message> {
         while self.has_messages() {
-            let Arrival {
-                head,
-                mut bytes,
-                received_at,
-            } = self.next_arrival(cx, &common.limits, LaneId::Ordered)?;
-            let Some(call) = head.call() else {
-                self.handle_notice(cx, common, head);
+            let arrival = self.next_arrival(cx, &common.limits, LaneId::Ordered)?;
+            let Some(call) = arrival.head.call() else {
+                self.handle_notice(cx, common, arrival.head);
                 continue;
             };
-            common.deliveries += 1;
-            let reply_to = ReplyTo {
-                delivery: common.deliveries,
-                sender: self.id,
-                id: call.id,
-            };
-            let deadline = call.timeout.deadline(received_at);
-            let is_subscription = matches!(head, Head::Subscribe(_));
-            if deadline <= cx.now {
-                cx.stats.drop(DropReason::ExpiredRequest);
-            } else if self.streams.contains(call.id)
-                || !self.delivered.insert(reply_to, is_subscription, deadline)
-            {
-                cx.stats.drop(DropReason::DuplicateMessage);
-            } else if is_subscription && self.streams.len() >= MAX_STREAMS {
-                self.answer(reply_to, encode_answer(Err(DeliveryError::Full)));
-            } else {
-                // The decoder has checked both lengths.
-                let topic = bytes.split_to(call.topic_len.into());
-                let key = bytes.split_to(call.key_len.into());
-                let is_request = !matches!(head, Head::Data(_));
-                return Some(Message {
-                    reply_to,
-                    is_request,
-                    topic,
-                    key,
-                    payload: bytes,
-                    deadline,
-                });
+
+            if let Some(message) = self.deliver(cx, common, call, arrival) {
+                return Some(message);
             }
         }
         None
+    }
+
+    /// Records the delivery of a call and returns it as a message, unless it has to be dropped or refused.
+    fn deliver(
+        &mut self,
+        cx: &mut Context<'_>,
+        common: &mut Common,
+        call: CallHead,
+        arrival: Arrival,
+    ) -> Option<Message> {
+        common.deliveries += 1;
+        let reply_to = ReplyTo {
+            delivery: common.deliveries,
+            sender: self.id,
+            id: call.id,
+        };
+
+        let deadline = call.timeout.deadline(arrival.received_at);
+        if deadline <= cx.now {
+            cx.stats.drop(DropReason::ExpiredRequest);
+            return None;
+        }
+
+        // A subscription leaves `delivered` when its stream begins, so its id may be in use in either place.
+        if self.streams.contains(call.id) {
+            cx.stats.drop(DropReason::DuplicateMessage);
+            return None;
+        }
+        let is_subscription = matches!(arrival.head, Head::Subscribe(_));
+        let is_new = self.delivered.insert(reply_to, is_subscription, deadline);
+        if !is_new {
+            cx.stats.drop(DropReason::DuplicateMessage);
+            return None;
+        }
+
+        if is_subscription && self.streams.len() >= MAX_STREAMS {
+            self.answer(reply_to, encode_answer(Err(DeliveryError::Full)));
+            return None;
+        }
+
+        // The decoder has checked both lengths.
+        let mut bytes = arrival.bytes;
+        let topic = bytes.split_to(call.topic_len.into());
+        let key = bytes.split_to(call.key_len.into());
+        Some(Message {
+            reply_to,
+            is_request: !matches!(arrival.head, Head::Data(_)),
+            topic,
+            key,
+            payload: bytes,
+            deadline,
+        })
     }
 
     fn handle_notice(&mut self, cx: &mut Context<'_>, common: &mut Common, head: Head) {
@@ -339,65 +379,74 @@ impl Peer {
             Head::Cancel(id) => {
                 if self.streams.is_unsent(id) {
                     // The subscriber needs an answer to free the room of its call.
-                    self.delivered.end_stream(
-                        &mut self.sender,
-                        id,
-                        encode_answer(Err(DeliveryError::Dropped)),
-                    );
+                    let answer = encode_answer(Err(DeliveryError::Dropped));
+                    self.delivered.end_stream(&mut self.sender, id, answer);
                 }
+
                 let cancelled = self.streams.remove(id).or_else(|| self.delivered.cancel(id));
-                cx.events.extend(cancelled.map(crate::Event::Cancelled));
+                if let Some(request) = cancelled {
+                    cx.events.push_back(Event::Cancelled(request));
+                }
             }
             Head::LeaveNotice { confirms: true } if self.own_notice == Notice::Open => {
                 self.own_notice = Notice::Confirmed
             }
-            Head::LeaveNotice { confirms: false } if self.its_notice == Notice::None => {
-                self.its_notice = Notice::Open;
+            Head::LeaveNotice { confirms: false } if self.peer_notice == Notice::None => {
+                self.peer_notice = Notice::Open;
+
+                // Requests with a key that have not been sent yet can still go to another holder.
                 let error_of =
-                    |has_key, is_unsent| bool::then_some(has_key && is_unsent, DeliveryError::NoHolder);
+                    |call: CallState| (call.has_key && call.is_unsent).then_some(DeliveryError::NoHolder);
                 self.with_calls(cx, common, |calls, scope| calls.end_all(scope, error_of));
             }
             _ => {}
         }
     }
 
-    /// Sends the leave notice, unless it was sent before. Returns whether the peer has confirmed it, and has all answers
-    /// and values.
+    /// Sends the leave notice, unless it has been sent before. Returns whether the peer has confirmed it and
+    /// has received all answers and values.
     pub(super) fn give_notice(&mut self) -> bool {
         if self.own_notice == Notice::None {
             self.own_notice = Notice::Open;
             self.sender
                 .push(Outgoing::new(Head::LeaveNotice { confirms: false }, Bytes::new()));
         }
+
         self.own_notice == Notice::Confirmed
             && self.sender.len(LaneId::Unordered) == 0
             && self.streams.bytes() == 0
     }
 
-    /// Ends all calls because the peer has departed, and drops its unread messages. Returns whether the peer has missed
-    /// a message without learning of it.
+    /// Fails all calls because the peer has departed, and drops its unread messages. Returns whether the peer
+    /// has missed a message without being told.
     pub(super) fn close(mut self, cx: &mut Context<'_>, common: &mut Common) -> bool {
-        let error_of = |_, is_unsent| {
-            Some(if is_unsent {
-                DeliveryError::Unreachable
+        let error_of = |call: CallState| {
+            if call.is_unsent {
+                Some(DeliveryError::Unreachable)
             } else {
-                DeliveryError::Disconnected
-            })
+                Some(DeliveryError::Disconnected)
+            }
         };
         self.with_calls(cx, common, |calls, scope| calls.end_all(scope, error_of));
         self.disconnect_streams(cx, common);
-        let unread = self.receiver.unread().filter_map(|arrival| arrival.head.call());
-        if unread
-            .inspect(|_| cx.stats.drop(DropReason::SenderDeparted))
-            .count()
-            > 0
-        {
+
+        // Notices don't count as lost, because the application never sees them.
+        let unread_calls = self
+            .receiver
+            .unread()
+            .filter(|arrival| arrival.head.call().is_some())
+            .count();
+        for _ in 0..unread_calls {
+            cx.stats.drop(DropReason::SenderDeparted);
+        }
+        if unread_calls > 0 {
             cx.emit(ClusterEvent::MessagesLost { from: self.id });
         }
+
         self.sender.has_unacknowledged_loss()
     }
 
-    /// Returns whether frames have to be sent.
+    /// Returns whether there are frames to send.
     pub(super) fn is_ready(&self, limits: &Limits) -> bool {
         !self.is_self && (self.receiver.is_ready() || self.sender.is_ready(limits))
     }
@@ -409,8 +458,10 @@ impl Peer {
         common: &mut Common,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
-        // The peers in the outbox are not listed by `is_ready`, but they are never this node.
+        // This is also called for peers in the outbox, which bypass `is_ready`, but those are never this
+        // node.
         debug_assert!(!self.is_self);
+
         self.receiver.fill(writer)?;
         self.sender
             .fill(now, stats, &common.limits, &mut common.generation, writer)
@@ -422,7 +473,7 @@ impl Peer {
         earliest(channel, earliest(own, self.delivered.timer()))
     }
 
-    /// Returns whether this node depends on the state of the peer, and so has to probe it.
+    /// Returns whether this node depends on the peer's state, and therefore has to probe it.
     fn is_waiting(&self) -> bool {
         self.calls.awaits_answers() || self.has_streams()
     }
@@ -435,47 +486,52 @@ impl Peer {
         self.check_streams(cx, common);
     }
 
-    /// Returns whether the path to a living peer has to be reported now. The timer of the probes leads here regularly.
-    pub(super) fn take_report(&mut self, now: Instant) -> bool {
-        let is_broken = self
-            .sender
-            .silent_since()
-            .is_some_and(|since| since + REPORT_AFTER <= now);
-        is_broken && !mem::replace(&mut self.is_reported, true)
+    /// Reports a live peer as unreachable if it has been silent for too long, once per silence. The probe
+    /// timer makes sure that this is called regularly.
+    pub(super) fn report_if_unreachable(&mut self, cx: &mut Context<'_>, addr: SocketAddr) {
+        let silent_since = self.sender.silent_since();
+        let is_broken = silent_since.is_some_and(|since| since + REPORT_AFTER <= cx.now);
+        if is_broken && !self.is_reported {
+            self.is_reported = true;
+            cx.emit(ClusterEvent::MemberUnreachable { id: self.id, addr });
+        }
     }
 
     pub(super) const fn is_reported(&self) -> bool {
         self.is_reported
     }
 
-    /// Returns the name, the present value and the limit of each store.
-    pub(super) fn usage(&self, limits: &Limits) -> [(&'static str, usize, usize); 6] {
+    /// Returns the current size and the limit of each of the peer's collections.
+    pub(super) fn usage(&self, limits: &Limits) -> [UsageRow; 6] {
         let Limits {
             window_messages,
             window_bytes,
             max_message,
             ..
         } = *limits;
+        let row = |name, used, limit| UsageRow { name, used, limit };
+
         [
-            ("worst open calls", self.calls.windows().open(), MAX_OPEN),
-            ("worst messages under way", self.sender.started(), window_messages),
-            (
+            row("worst open calls", self.calls.windows().open(), MAX_OPEN),
+            row("worst messages under way", self.sender.started(), window_messages),
+            row(
                 "worst received pieces",
                 self.receiver.stored_items(),
                 3 * RECEIVE_WINDOW + window_messages,
             ),
-            (
+            row(
                 "worst received bytes",
                 self.receiver.stored_bytes(),
                 4 * window_bytes + 2 * max_message,
             ),
-            // A subscription counts as delivered before its first value, and again while its answer travels.
-            (
+            // A subscription counts as delivered before its first value, and again while its answer is in
+            // flight.
+            row(
                 "worst delivered messages",
                 self.delivered.len(),
                 2 * MAX_DELIVERED + MAX_STREAMS,
             ),
-            ("worst streams", self.streams.len(), MAX_STREAMS + MAX_DELIVERED),
+            row("worst streams", self.streams.len(), MAX_STREAMS + MAX_DELIVERED),
         ]
     }
 

@@ -1,7 +1,8 @@
-//! The receiving side of a channel. It assembles fragments into messages, and queues these in order until they are read.
+//! The receiving side of a channel. It assembles fragments into messages, and queues them in order until they
+//! are read.
 //!
-//! While that queue is full, further fragments stay in the receive window and are acknowledged only selectively. So the
-//! send window of the peer stays full, and the peer waits.
+//! While that queue is full, further fragments stay in the receive window and are acknowledged only
+//! selectively. This keeps the peer's send window full, so the peer waits.
 //!
 //! Memory that one peer can make this node use:
 //! - at most `window_bytes` for its queue and the message being assembled for that queue;
@@ -24,7 +25,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
-/// Maximum memory that the announced size of a message reserves before its bytes arrive.
+/// Maximum memory to reserve on the strength of a message's announced size, before its bytes arrive.
 const RESERVE: usize = 64 << 10;
 
 /// One position of the receive window.
@@ -33,33 +34,46 @@ enum Slot {
     Missing,
     /// Consumed out of order.
     Consumed,
-    Buffered {
-        begin: Option<Begin>,
-        end: bool,
-        payload: Bytes,
-        received_at: Instant,
-    },
+    Buffered(BufferedFragment),
+}
+
+/// A fragment that is waiting in the receive window.
+#[derive(Debug)]
+struct BufferedFragment {
+    begin: Option<Begin>,
+    end: bool,
+    payload: Bytes,
+    received_at: Instant,
+}
+
+/// The next fragment in order, which comes either straight from a datagram or from the receive window.
+struct InOrderFragment<'a> {
+    begin: Option<Begin>,
+    end: bool,
+    payload: Payload<'a>,
+    received_at: Instant,
 }
 
 /// A message whose first fragments have arrived.
 #[derive(Debug)]
 struct Assembly {
     begin: Begin,
-    /// When the first fragment arrived. The deadline of a request counts from then.
+    /// When the first fragment arrived. A request's deadline counts from then.
     received_at: Instant,
     bytes: Vec<u8>,
 }
 
+/// When an acknowledgement has to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AckDue {
-    /// With the next datagram to the peer, at this instant at the latest.
+    /// With the next datagram to the peer, but no later than this.
     By(Instant),
     Now,
 }
 
 #[derive(Debug, Default)]
-struct Lane {
-    /// First sequence number that is not consumed. `ring` begins with it.
+struct ReceiveLane {
+    /// The first sequence number that has not been consumed. `ring` starts here.
     base: Sequence,
     ring: VecDeque<Slot>,
     /// Bytes in the slots of `ring`.
@@ -69,19 +83,41 @@ struct Lane {
     assembly: Option<Assembly>,
     ack: Option<AckDue>,
     unacknowledged: u32,
-    /// First fragment of a message that is too large, until the sender is notified. A later one replaces it, because
-    /// the sender retransmits everything that is not acknowledged.
+    /// First fragment of a message that is too large, until the sender is notified. A later one replaces it,
+    /// because the sender retransmits everything that is not acknowledged.
     refused: Option<Sequence>,
 }
 
-impl Lane {
+impl ReceiveLane {
     fn acknowledge_now(&mut self) {
         self.ack = Some(AckDue::Now);
     }
 
+    /// Returns the index in `ring` for a new fragment, or `None` if it is a duplicate or beyond the window.
+    fn vacant_index(&self, stats: &mut Stats, sequence: Sequence) -> Option<usize> {
+        let Some(index) = sequence.offset_from(self.base) else {
+            stats.drop(DropReason::DuplicateMessage);
+            return None;
+        };
+        if index >= RECEIVE_WINDOW {
+            trace!("messaging", index, "ignoring a fragment beyond the window");
+            stats.drop(DropReason::BeyondWindow);
+            return None;
+        }
+        if !matches!(self.ring.get(index), None | Some(Slot::Missing)) {
+            stats.drop(DropReason::DuplicateMessage);
+            return None;
+        }
+
+        Some(index)
+    }
+
+    /// Encodes the receive window as the ranges of a selective acknowledgement.
     fn ranges(&self) -> Ranges {
         let mut ranges = Ranges::default();
-        let (mut gap, mut len) = (0_u16, 0_u16);
+        let mut gap = 0_u16;
+        let mut len = 0_u16;
+
         // The ring has at most `RECEIVE_WINDOW` slots, so the sums fit.
         for slot in &self.ring {
             if !matches!(slot, Slot::Missing) {
@@ -89,12 +125,16 @@ impl Lane {
             } else if len == 0 {
                 gap += 1;
             } else {
-                if !ranges.push(gap, len) {
+                // This missing fragment ends one range and starts the next gap.
+                let fits = ranges.push(gap, len);
+                if !fits {
                     return ranges;
                 }
-                (gap, len) = (1, 0);
+                gap = 1;
+                len = 0;
             }
         }
+
         if len > 0 {
             ranges.push(gap, len);
         }
@@ -116,7 +156,7 @@ pub(super) struct Receiver {
     /// The sender's generation that `epoch` belongs to.
     generation: Generation,
     epoch: Epoch,
-    lanes: [Lane; 3],
+    lanes: [ReceiveLane; 3],
     /// The unread messages of the ordered lane.
     queue: VecDeque<Arrival>,
     queue_bytes: usize,
@@ -124,8 +164,9 @@ pub(super) struct Receiver {
     stale_due: Option<Epoch>,
     /// The answers and values, which are read after each frame.
     answers: VecDeque<Arrival>,
-    /// Number of the newest loss that the sender reported, and the number to acknowledge.
+    /// The number of the newest loss that the sender has reported.
     last_loss: Generation,
+    /// The loss report that has to be acknowledged.
     loss_due: Option<Generation>,
 }
 
@@ -140,12 +181,12 @@ enum Fit {
 }
 
 impl Receiver {
-    /// Records a reported loss. Returns whether it is a new one.
+    /// Records a reported loss. Returns whether it is new.
     pub(super) fn on_lost(&mut self, number: Generation) -> bool {
         self.loss_due = Some(number);
-        let new = number > self.last_loss;
+        let is_new = number > self.last_loss;
         self.last_loss = self.last_loss.max(number);
-        new
+        is_new
     }
 
     pub(super) fn on_open(&mut self, rng: &mut Rng, stats: &mut Stats, open: Open) {
@@ -159,6 +200,8 @@ impl Receiver {
             stats.drop(DropReason::StaleFrame);
             return;
         }
+
+        // A new generation starts a new epoch, whereas a retransmitted OPEN is only answered again.
         if open.generation > self.generation {
             // Complete messages stay in the queue.
             self.generation = open.generation;
@@ -185,39 +228,40 @@ impl Receiver {
             stats.drop(DropReason::StaleFrame);
             return;
         }
+
         let id = LaneId::of(fragment.kind);
         let lane = &mut self.lanes[id as usize];
-        let Some(index) = fragment.sequence.offset_from(lane.base) else {
+        let Some(index) = lane.vacant_index(stats, fragment.sequence) else {
+            // The sender's view of the window may be out of date.
             lane.acknowledge_now();
-            stats.drop(DropReason::DuplicateMessage);
             return;
         };
-        if index >= RECEIVE_WINDOW {
-            lane.acknowledge_now();
-            trace!("messaging", index, "ignoring a fragment beyond the window");
-            stats.drop(DropReason::BeyondWindow);
-            return;
-        }
-        if !matches!(lane.ring.get(index), None | Some(Slot::Missing)) {
-            lane.acknowledge_now();
-            stats.drop(DropReason::DuplicateMessage);
-            return;
-        }
+
         let in_order = index == 0 && lane.ring.is_empty();
         let has_room = lane.buffered_bytes + fragment.payload.len() <= limits.window_bytes;
         let fit = self.fit(limits, fragment.begin);
         let consumed = fit == Fit::Yes && index == 0;
+
         if consumed {
-            let parts = (fragment.begin, fragment.end, Payload::Borrowed(fragment.payload));
-            self.consume(now, stats, id, parts);
+            // The fragment is next in order, so it need not be copied into the receive window.
+            let next = InOrderFragment {
+                begin: fragment.begin,
+                end: fragment.end,
+                payload: Payload::Borrowed(fragment.payload),
+                received_at: now,
+            };
+            self.consume(stats, id, next);
+
             let lane = &mut self.lanes[id as usize];
             lane.ring.pop_front();
             lane.base += 1;
             self.drain(limits, stats, id);
         } else if let Some(begin) = fragment.begin
-            && (id, fragment.end, fit) == (LaneId::Unordered, true, Fit::Yes)
+            && fragment.end
+            && id == LaneId::Unordered
+            && fit == Fit::Yes
         {
-            // An answer of a single fragment need not wait for earlier answers.
+            // A single-fragment answer need not wait for earlier answers.
             let payload = Bytes::copy_from_slice(fragment.payload);
             self.deliver(now, stats, begin.head, payload);
             self.store(id, index, Slot::Consumed);
@@ -230,15 +274,21 @@ impl Receiver {
             stats.drop(DropReason::BeyondWindow);
         } else {
             self.lanes[id as usize].buffered_bytes += fragment.payload.len();
-            let slot = Slot::Buffered {
+            let buffered = BufferedFragment {
                 begin: fragment.begin,
                 end: fragment.end,
                 payload: Bytes::copy_from_slice(fragment.payload),
                 received_at: now,
             };
-            self.store(id, index, slot);
+            self.store(id, index, Slot::Buffered(buffered));
         }
-        stats.busy += u64::from(fit == Fit::Later && index == 0);
+
+        if fit == Fit::Later && index == 0 {
+            stats.busy += 1;
+        }
+
+        // Delay the acknowledgement only while fragments flow in order. The sender needs to hear of a gap or
+        // a stall right away.
         let lane = &mut self.lanes[id as usize];
         lane.unacknowledged = lane.unacknowledged.saturating_add(1);
         let urgent = !(in_order && consumed && lane.ring.is_empty()) || lane.unacknowledged >= ACK_EVERY;
@@ -250,10 +300,11 @@ impl Receiver {
         }
     }
 
-    /// Notifies the sender that a message is too large. The sender gives it up, so that the lane can continue. If the
-    /// message is an answer or a value, the request of this node fails.
+    /// Notifies the sender that a message is too large, so that it abandons the message and the lane can
+    /// continue. If the message is an answer or a value, this node's request fails.
     fn refuse(&mut self, now: Instant, limits: &Limits, lane: LaneId, fragment: &Fragment<'_>) {
         self.lanes[lane as usize].refused = Some(fragment.sequence);
+
         if let Some(Begin {
             head: Head::Response { id, .. } | Head::Value { id, .. },
             total,
@@ -261,11 +312,13 @@ impl Receiver {
         {
             let max = limits.max_message;
             let text = format!("it has {total} bytes; the limit of the caller is max_message_size = {max}");
-            let (status, bytes) = encode_answer(Err(DeliveryError::BadReply(text)));
-            let head = Head::Response { id, status };
+            let answer = encode_answer(Err(DeliveryError::BadReply(text)));
             self.answers.push_back(Arrival {
-                head,
-                bytes,
+                head: Head::Response {
+                    id,
+                    status: answer.status,
+                },
+                bytes: answer.payload,
                 received_at: now,
             });
         }
@@ -285,6 +338,7 @@ impl Receiver {
         let Some(begin) = begin else {
             return Fit::Yes;
         };
+
         let total = usize::try_from(begin.total).unwrap_or(usize::MAX);
         let fields = if begin.head.call().is_some() {
             NewMessage::FIELDS
@@ -294,6 +348,8 @@ impl Receiver {
         if total.saturating_add(fields) > limits.max_message {
             return Fit::Never;
         }
+
+        // Only the ordered lane waits for the application. Answers and values are read after each frame.
         let has_room =
             self.queue.len() < limits.window_messages && self.queue_bytes + total <= limits.window_bytes;
         if has_room || begin.head.lane() != LaneId::Ordered {
@@ -304,51 +360,62 @@ impl Receiver {
     }
 
     /// Consumes the fragment at the base of the lane.
-    fn consume(
-        &mut self,
-        received_at: Instant,
-        stats: &mut Stats,
-        id: LaneId,
-        (begin, end, payload): (Option<Begin>, bool, Payload<'_>),
-    ) {
+    fn consume(&mut self, stats: &mut Stats, id: LaneId, fragment: InOrderFragment<'_>) {
+        let Some(begin) = fragment.begin else {
+            self.continue_assembly(stats, id, &fragment);
+            return;
+        };
+
+        // If the previous message is incomplete, the sender has abandoned it.
         let lane = &mut self.lanes[id as usize];
-        if let Some(begin) = begin {
-            // If the previous message is incomplete, the sender has given it up.
-            lane.assembly = None;
-            if end {
-                self.deliver(received_at, stats, begin.head, payload.into_bytes());
-                return;
-            }
-            let total = usize::try_from(begin.total).unwrap_or(usize::MAX);
-            let mut bytes = Vec::with_capacity(total.min(RESERVE));
-            bytes.extend_from_slice(payload.as_slice());
-            lane.assembly = Some(Assembly {
-                begin,
-                received_at,
-                bytes,
-            });
+        lane.assembly = None;
+
+        if fragment.end {
+            self.deliver(
+                fragment.received_at,
+                stats,
+                begin.head,
+                fragment.payload.into_bytes(),
+            );
             return;
         }
+
+        let total = usize::try_from(begin.total).unwrap_or(usize::MAX);
+        let mut bytes = Vec::with_capacity(total.min(RESERVE));
+        bytes.extend_from_slice(fragment.payload.as_slice());
+        lane.assembly = Some(Assembly {
+            begin,
+            received_at: fragment.received_at,
+            bytes,
+        });
+    }
+
+    /// Appends a fragment to the message being assembled, and delivers the message if it is now complete.
+    fn continue_assembly(&mut self, stats: &mut Stats, id: LaneId, fragment: &InOrderFragment<'_>) {
+        let lane = &mut self.lanes[id as usize];
         let Some(mut assembly) = lane.assembly.take() else {
-            // The rest of a message whose first fragment was lost.
+            // This is the rest of a message whose first fragment was lost.
             stats.drop(DropReason::StaleFrame);
             return;
         };
+
+        // The message must end exactly at its announced size.
+        let payload = fragment.payload.as_slice();
         let total = usize::try_from(assembly.begin.total).unwrap_or(usize::MAX);
-        let len = assembly.bytes.len().saturating_add(payload.as_slice().len());
-        if len > total || end != (len == total) {
+        let len = assembly.bytes.len().saturating_add(payload.len());
+        if len > total || fragment.end != (len == total) {
             stats.drop(DropReason::MalformedFrame);
             return;
         }
-        // Doubles the capacity, but not beyond the size of the message.
+
+        // Double the capacity, but not beyond the size of the message.
         if assembly.bytes.capacity() < len {
             let additional = assembly.bytes.capacity().min(total - assembly.bytes.len());
-            assembly
-                .bytes
-                .reserve_exact(additional.max(payload.as_slice().len()));
+            assembly.bytes.reserve_exact(additional.max(payload.len()));
         }
-        assembly.bytes.extend_from_slice(payload.as_slice());
-        if end {
+        assembly.bytes.extend_from_slice(payload);
+
+        if fragment.end {
             self.deliver(
                 assembly.received_at,
                 stats,
@@ -367,6 +434,7 @@ impl Receiver {
             bytes,
             received_at,
         };
+
         match head.lane() {
             LaneId::Unordered | LaneId::Values => self.answers.push_back(arrival),
             LaneId::Ordered => {
@@ -376,12 +444,13 @@ impl Receiver {
         }
     }
 
-    /// Consumes fragments in order, and skips those that the sender gave up.
+    /// Consumes buffered fragments in order, skipping those that the sender has abandoned.
     fn drain(&mut self, limits: &Limits, stats: &mut Stats, id: LaneId) {
         loop {
             let lane = &mut self.lanes[id as usize];
             match lane.ring.pop_front() {
                 None => {
+                    // The abandoned fragments may extend beyond the ring.
                     if lane.base < lane.skip_to {
                         lane.base = lane.skip_to;
                         lane.assembly = None;
@@ -390,30 +459,28 @@ impl Receiver {
                 }
                 Some(Slot::Missing) if lane.base < lane.skip_to => lane.assembly = None,
                 Some(Slot::Missing) => {
-                    // The ring begins with a gap only if it holds a fragment behind it.
+                    // The ring starts with a gap only if it holds a later fragment.
                     lane.ring.push_front(Slot::Missing);
                     return;
                 }
                 Some(Slot::Consumed) => {}
-                Some(Slot::Buffered {
-                    begin,
-                    end,
-                    payload,
-                    received_at,
-                }) => {
-                    if self.fit(limits, begin) != Fit::Yes {
-                        self.lanes[id as usize].ring.push_front(Slot::Buffered {
-                            begin,
-                            end,
-                            payload,
-                            received_at,
-                        });
+                Some(Slot::Buffered(buffered)) => {
+                    if self.fit(limits, buffered.begin) != Fit::Yes {
+                        self.lanes[id as usize].ring.push_front(Slot::Buffered(buffered));
                         return;
                     }
-                    self.lanes[id as usize].buffered_bytes -= payload.len();
-                    self.consume(received_at, stats, id, (begin, end, Payload::Owned(payload)));
+
+                    self.lanes[id as usize].buffered_bytes -= buffered.payload.len();
+                    let next = InOrderFragment {
+                        begin: buffered.begin,
+                        end: buffered.end,
+                        payload: Payload::Owned(buffered.payload),
+                        received_at: buffered.received_at,
+                    };
+                    self.consume(stats, id, next);
                 }
             }
+
             self.lanes[id as usize].base += 1;
         }
     }
@@ -425,6 +492,7 @@ impl Receiver {
             stats.drop(DropReason::StaleFrame);
             return;
         }
+
         let lane = &mut self.lanes[skip.lane as usize];
         lane.skip_to = lane.skip_to.max(skip.to);
         lane.acknowledge_now();
@@ -439,32 +507,42 @@ impl Receiver {
         self.queue.iter()
     }
 
-    /// Returns the next message of the ordered lane, and consumes the fragments that have waited for its room.
+    /// Returns the ordered lane's next message, and consumes any fragments that were waiting for the room it
+    /// frees.
     pub(super) fn next_message(&mut self, limits: &Limits, stats: &mut Stats) -> Option<Arrival> {
         let arrival = self.queue.pop_front()?;
         self.queue_bytes -= arrival.bytes.len();
         debug_assert!(!self.queue.is_empty() || self.queue_bytes == 0);
+
         let base = self.lanes[LaneId::Ordered as usize].base;
         self.drain(limits, stats, LaneId::Ordered);
         let lane = &mut self.lanes[LaneId::Ordered as usize];
         debug_assert!(!lane.ring.is_empty() || lane.buffered_bytes == 0);
+
+        // The sender may be stalled on a full window, so tell it right away that there is room.
         if lane.base != base {
             lane.acknowledge_now();
         }
         Some(arrival)
     }
 
-    /// Returns whether something has to be sent at once.
+    /// Returns whether something has to be sent immediately.
     pub(super) fn is_ready(&self) -> bool {
         self.opened_due
             || self.stale_due.is_some()
             || self.loss_due.is_some()
-            || (self.lanes.iter()).any(|lane| lane.ack == Some(AckDue::Now) || lane.refused.is_some())
+            || self
+                .lanes
+                .iter()
+                .any(|lane| lane.ack == Some(AckDue::Now) || lane.refused.is_some())
     }
 
     /// Writes all reports to the sender, including delayed acknowledgements.
     pub(super) fn fill(&mut self, writer: &mut FrameWriter<'_>) -> Result<(), NoRoom> {
-        let (generation, epoch) = (self.generation, self.epoch);
+        let generation = self.generation;
+        let epoch = self.epoch;
+
+        // Each report is cleared only after it has been written, so whatever does not fit stays due.
         for (id, lane) in LaneId::ALL.into_iter().zip(&mut self.lanes) {
             if lane.ack.is_some() {
                 let ack = Ack {
@@ -477,38 +555,37 @@ impl Receiver {
                 lane.ack = None;
                 lane.unacknowledged = 0;
             }
+
             if let Some(sequence) = lane.refused {
-                write_frame(
-                    writer,
-                    kind::REFUSED,
-                    &Refused {
-                        lane: id,
-                        epoch,
-                        sequence,
-                    },
-                )?;
+                let refused = Refused {
+                    lane: id,
+                    epoch,
+                    sequence,
+                };
+                write_frame(writer, kind::REFUSED, &refused)?;
                 lane.refused = None;
             }
         }
+
         if self.opened_due {
             write_frame(writer, kind::OPENED, &Opened { generation, epoch })?;
             self.opened_due = false;
         }
+
         if let Some(epoch) = self.stale_due {
             write_frame(writer, kind::STALE, &Stale { epoch })?;
             self.stale_due = None;
         }
+
         if let Some(number) = self.loss_due {
-            write_frame(
-                writer,
-                kind::LOST,
-                &Lost {
-                    acknowledged: true,
-                    number,
-                },
-            )?;
+            let ack = Lost {
+                acknowledged: true,
+                number,
+            };
+            write_frame(writer, kind::LOST, &ack)?;
             self.loss_due = None;
         }
+
         Ok(())
     }
 
@@ -528,18 +605,16 @@ impl Receiver {
         }
     }
 
-    /// Returns the bytes of all unread and incomplete messages.
+    /// Returns the size of all unread and incomplete messages, in bytes.
     pub(super) fn stored_bytes(&self) -> usize {
-        let assembled = |lane: &Lane| {
-            lane.assembly
-                .as_ref()
-                .map_or(0, |assembly| assembly.bytes.capacity())
-        };
-        let lanes = self
-            .lanes
-            .iter()
-            .map(|lane| lane.buffered_bytes + assembled(lane));
-        self.queue_bytes + lanes.sum::<usize>()
+        let mut bytes = self.queue_bytes;
+        for lane in &self.lanes {
+            bytes += lane.buffered_bytes;
+            if let Some(assembly) = &lane.assembly {
+                bytes += assembly.bytes.capacity();
+            }
+        }
+        bytes
     }
 
     /// Returns the number of unread messages and of slots in the receive windows.
@@ -549,7 +624,7 @@ impl Receiver {
     }
 }
 
-/// Payload of a fragment: still in the datagram, or already copied.
+/// A fragment's payload: still in the datagram, or already copied.
 enum Payload<'a> {
     Borrowed(&'a [u8]),
     Owned(Bytes),

@@ -1,5 +1,5 @@
-//! The sending side of a channel. It transmits the messages of all lanes until they are acknowledged or withdrawn, and
-//! knows neither topics nor deadlines.
+//! The sending side of a channel. It transmits the messages of all lanes until they are acknowledged or
+//! withdrawn, and knows nothing about topics or deadlines.
 
 mod contact;
 mod lane;
@@ -7,7 +7,7 @@ mod loss;
 mod outgoing;
 
 use super::Limits;
-use super::frame::{Ack, Head, LaneId, NoRoom, Open, Opened, Refused, Skip, write_frame};
+use super::frame::{Ack, Head, LaneId, NoRoom, Open, Opened, Refused, STATUS_OK, Skip, write_frame};
 use super::numbers::{Epoch, Generation, Ticket};
 use crate::base::{DropReason, Instant, Rtt, Stats, earliest};
 use crate::log::{debug, trace};
@@ -18,14 +18,14 @@ use alloc::vec::Vec;
 use contact::{Contact, MAX_PROBE_INTERVAL};
 use lane::Lane;
 use loss::Loss;
-use outgoing::Messages;
 pub(super) use outgoing::Outgoing;
+use outgoing::{Messages, NextFragment};
 
 /// Whether the receiver has assigned an epoch to this sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Link {
     Closed,
-    /// `sent_at` is the time of the OPEN, unless it was repeated.
+    /// `sent_at` is when the OPEN was sent, or `None` if it has been retransmitted.
     Opening {
         generation: Generation,
         sent_at: Option<Instant>,
@@ -36,19 +36,19 @@ enum Link {
     },
 }
 
-/// A result of the channel.
+/// An event that the sender reports to its owner.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Report {
     /// The peer has the whole message.
     Acknowledged(Head),
     /// The message is larger than the peer accepts.
     Refused(Head),
-    /// The peer has lost its state for this sender. It may have delivered the messages and requests that were sent, and
-    /// will not answer them.
+    /// The peer has lost its state for this sender. It may have delivered the messages and requests that were
+    /// sent, and will not answer them.
     EpochLost,
 }
 
-/// The arrays have one element for each [`LaneId`].
+/// The sending side of a channel. The arrays are indexed by [`LaneId`].
 #[derive(Debug)]
 pub(super) struct Sender {
     link: Link,
@@ -81,9 +81,10 @@ impl Sender {
     /// Queues a message. The caller bounds the number and the size of the messages.
     pub(super) fn push(&mut self, message: Outgoing) -> Ticket {
         let has_data = match message.head {
-            Head::Response { status, .. } => status == 0 && message.len() > 0,
+            Head::Response { status, .. } => status == STATUS_OK && message.len() > 0,
             head => head.call().is_some(),
         };
+
         self.last_ticket += 1;
         let ticket = Ticket {
             has_data,
@@ -93,22 +94,29 @@ impl Sender {
         ticket
     }
 
-    /// Returns whether the last fragment of a message or request has never left. If it is withdrawn now, it never arrives.
+    /// Returns whether the last fragment of a message or request has never been sent. If the message is
+    /// withdrawn now, it will never arrive.
     pub(super) fn is_unsent(&self, ticket: Ticket) -> bool {
         self.messages[LaneId::Ordered as usize].is_unsent(ticket)
     }
 
-    /// Gives up a message, unless it is acknowledged.
+    /// Abandons a message, unless it has already been acknowledged.
     pub(super) fn withdraw(&mut self, lane: LaneId, ticket: Ticket) {
-        if let Some((_, Some(first))) = self.messages[lane as usize].remove(ticket) {
+        // Only a message that has started has fragments in the lane.
+        if let Some(stored) = self.messages[lane as usize].remove(ticket)
+            && let Some(first) = stored.first
+        {
             self.lanes[lane as usize].abandon(ticket, first);
         }
     }
 
-    /// Removes the next message of a lane as if the peer had acknowledged it. The messages of a node to itself take this way.
+    /// Removes a lane's next message as if the peer had acknowledged it. This is how a node's messages to
+    /// itself are delivered.
     pub(super) fn take_whole(&mut self, lane: LaneId) -> Option<Outgoing> {
         let messages = &mut self.messages[lane as usize];
-        let (message, _) = messages.remove(messages.next_fragment()?.0)?;
+        let ticket = messages.next_fragment()?.ticket;
+        let message = messages.remove(ticket)?.message;
+
         self.reports.push_back(Report::Acknowledged(message.head));
         Some(message)
     }
@@ -118,7 +126,7 @@ impl Sender {
         self.messages[lane as usize].len()
     }
 
-    /// Returns the bytes of the unacknowledged messages in a lane.
+    /// Returns the size of the unacknowledged messages in a lane, in bytes.
     pub(super) const fn bytes(&self, lane: LaneId) -> usize {
         self.messages[lane as usize].bytes()
     }
@@ -131,7 +139,7 @@ impl Sender {
         self.contact.silent_since()
     }
 
-    /// Returns whether the sender waits for an epoch.
+    /// Returns whether the sender is waiting for an epoch.
     pub(super) const fn is_opening(&self) -> bool {
         matches!(self.link, Link::Opening { .. })
     }
@@ -156,24 +164,23 @@ impl Sender {
         }
     }
 
-    pub(super) fn on_opened(
-        &mut self,
-        now: Instant,
-        stats: &mut Stats,
-        Opened { generation, epoch }: Opened,
-    ) {
+    pub(super) fn on_opened(&mut self, now: Instant, stats: &mut Stats, opened: Opened) {
+        let Opened { generation, epoch } = opened;
+
         match self.link {
             Link::Opening {
                 generation: own,
                 sent_at,
             } if own == generation => {
+                // After a retransmission it is unclear which OPEN was answered, so there is no sample.
                 if let Some(sent_at) = sent_at {
                     self.rtt.sample(now - sent_at);
                 }
                 self.link = Link::Open { generation, epoch };
                 self.contact.on_answer(now);
             }
-            // Another epoch means that the peer has lost its state, and has created a new state for a late copy of the OPEN.
+            // A different epoch means that the peer has lost its state, and has created a new one for a late
+            // copy of the OPEN.
             Link::Open {
                 generation: own,
                 epoch: known,
@@ -210,22 +217,21 @@ impl Sender {
         self.reports.push_back(Report::EpochLost);
     }
 
-    /// Gives up a message that is larger than the peer accepts.
-    pub(super) fn on_refused(
-        &mut self,
-        stats: &mut Stats,
-        Refused {
+    /// Abandons a message that is larger than the peer accepts.
+    pub(super) fn on_refused(&mut self, stats: &mut Stats, refused: Refused) {
+        let Refused {
             lane,
             epoch,
             sequence,
-        }: Refused,
-    ) {
+        } = refused;
+
+        // The refusal must name the first fragment of a message that is still in flight.
         if self.current_epoch() == Some(epoch)
             && let Some(ticket) = self.lanes[lane as usize].ticket(sequence)
-            && let Some((message, first)) = self.messages[lane as usize].get(ticket)
-            && *first == Some(sequence)
+            && let Some(stored) = self.messages[lane as usize].get(ticket)
+            && stored.first == Some(sequence)
         {
-            self.reports.push_back(Report::Refused(message.head));
+            self.reports.push_back(Report::Refused(stored.message.head));
             self.withdraw(lane, ticket);
         } else {
             stats.drop(DropReason::StaleFrame);
@@ -237,36 +243,36 @@ impl Sender {
             stats.drop(DropReason::StaleFrame);
             return Ok(());
         }
+
         let sample = self.lanes[ack.lane as usize].on_ack(now, &self.rtt, ack, &mut self.completed)?;
         if let Some(rtt) = sample {
             stats.round_trips.record(rtt);
             self.rtt.sample(rtt);
         }
+
         let messages = &mut self.messages[ack.lane as usize];
-        let completed = self
-            .completed
-            .drain(..)
-            .filter_map(|ticket| messages.remove(ticket));
-        self.reports
-            .extend(completed.map(|(message, _)| Report::Acknowledged(message.head)));
+        for ticket in self.completed.drain(..) {
+            if let Some(stored) = messages.remove(ticket) {
+                self.reports.push_back(Report::Acknowledged(stored.message.head));
+            }
+        }
+
         // After a long silence, the next retransmission may be seconds away.
-        if self
-            .silent_since()
-            .is_some_and(|since| since + MAX_PROBE_INTERVAL <= now)
-        {
+        let silent_since = self.silent_since();
+        if silent_since.is_some_and(|since| since + MAX_PROBE_INTERVAL <= now) {
             self.lanes.iter_mut().for_each(Lane::retransmit_all);
         }
         self.contact.on_answer(now);
         Ok(())
     }
 
-    /// Sends everything outstanding at once, because a session with the peer is open again.
+    /// Retransmits everything outstanding immediately, because a session with the peer is open again.
     pub(super) fn link_up(&mut self) {
         self.lanes.iter_mut().for_each(Lane::retransmit_all);
         self.contact.probe_early();
     }
 
-    /// Records that frames cannot leave for lack of a session. That counts as a transmission without an answer.
+    /// Records that frames cannot be sent for lack of a session. This counts as an unanswered transmission.
     pub(super) fn on_blocked(&mut self, now: Instant) {
         if self.contact.is_probe_due() || self.messages.iter().any(|messages| messages.len() > 0) {
             self.contact.on_probe_sent(now, &self.rtt);
@@ -275,27 +281,33 @@ impl Sender {
 
     /// Returns whether `fill` may have something to write.
     pub(super) fn is_ready(&self, limits: &Limits) -> bool {
+        if self.loss.is_due() || self.contact.is_probe_due() {
+            return true;
+        }
+
         let is_lane_ready =
             |&id: &LaneId| self.lanes[id as usize].has_repairs() || self.may_send_new(limits, id);
-        self.loss.is_due()
-            || self.contact.is_probe_due()
-            || match self.link {
-                Link::Closed => self.messages.iter().any(|messages| messages.len() > 0),
-                Link::Opening { .. } => false,
-                Link::Open { .. } => LaneId::ALL.iter().any(is_lane_ready),
-            }
+        match self.link {
+            Link::Closed => self.messages.iter().any(|messages| messages.len() > 0),
+            Link::Opening { .. } => false,
+            Link::Open { .. } => LaneId::ALL.iter().any(is_lane_ready),
+        }
     }
 
-    /// Returns whether a new fragment waits, and both the congestion window and the send window have room for it.
+    /// Returns whether a new fragment is waiting, and both the congestion window and the send window have
+    /// room for it.
     fn may_send_new(&self, limits: &Limits, id: LaneId) -> bool {
         let messages = &self.messages[id as usize];
-        let Some((_, message, bytes)) = messages.next_fragment() else {
+        let Some(NextFragment { message, bytes, .. }) = messages.next_fragment() else {
             return false;
         };
-        let (started, started_bytes) = messages.started();
-        let may_start = started == 0 || started_bytes + message.len() <= limits.window_bytes;
+
+        // An empty send window accepts a message of any size.
+        let started = messages.started();
+        let may_start = started == 0 || messages.started_bytes() + message.len() <= limits.window_bytes;
+
         let is_allowed = match id {
-            // The rest of a started message waits too, so that the message can still be withdrawn.
+            // Hold back even the rest of a started message, so that it can still be withdrawn.
             LaneId::Ordered if self.silent_since().is_some() => false,
             _ if bytes.start > 0 => true,
             LaneId::Ordered => may_start && started < limits.window_messages,
@@ -304,7 +316,8 @@ impl Sender {
         is_allowed && self.lanes[id as usize].has_room()
     }
 
-    /// Writes all frames that can be sent now. `generations` is the source of numbers for new OPEN and LOST frames.
+    /// Writes all frames that can be sent now. New OPEN and LOST frames take their numbers from
+    /// `generations`.
     pub(super) fn fill(
         &mut self,
         now: Instant,
@@ -313,17 +326,22 @@ impl Sender {
         generations: &mut Generation,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
+        // A loss report needs no epoch, so it is sent even while the link is not open.
         self.loss.fill(now, generations, writer)?;
         let Some(epoch) = self.current_epoch() else {
             return self.fill_open(now, limits, generations, writer);
         };
+
+        // A repeated SKIP changes nothing but is always answered, so it serves as the probe.
         if self.contact.is_probe_due() {
             let lane = LaneId::Ordered;
             let to = self.lanes[lane as usize].skip_to();
             write_frame(writer, kind::SKIP, &Skip { lane, epoch, to })?;
             self.contact.on_probe_sent(now, &self.rtt);
         }
-        // Answers go first, because they end work that was already done. Values go last, because they can be a flood.
+
+        // Answers go first, because they complete work that has already been done. Values go last, because
+        // there can be a flood of them.
         for id in [LaneId::Unordered, LaneId::Ordered, LaneId::Values] {
             self.fill_repairs(now, stats, epoch, id, writer)?;
             while self.may_send_new(limits, id) {
@@ -343,17 +361,20 @@ impl Sender {
         if !self.is_ready(limits) {
             return Ok(());
         }
+
+        // A retransmitted OPEN keeps its generation.
         let (generation, sent_at) = match self.link {
             Link::Opening { generation, .. } => (generation, None),
             Link::Closed | Link::Open { .. } => (generations.advance(), Some(now)),
         };
         write_frame(writer, kind::OPEN, &Open { generation })?;
+
         self.link = Link::Opening { generation, sent_at };
         self.contact.on_probe_sent(now, &self.rtt);
         Ok(())
     }
 
-    /// Writes the SKIP and the retransmissions of a lane.
+    /// Writes a lane's SKIP and retransmissions.
     fn fill_repairs(
         &mut self,
         now: Instant,
@@ -368,16 +389,14 @@ impl Sender {
             lane.skip_was_sent(now);
             self.contact.on_sent(now, &self.rtt);
         }
+
         while let Some((sequence, sent)) = lane.peek_lost() {
-            // The fragments of a removed message are never lost, so the message is stored.
-            if let Some((message, _)) = self.messages[id as usize].get(sent.ticket) {
-                message.write(
-                    now,
-                    (epoch, sequence),
-                    sent.offset..sent.offset + sent.len,
-                    writer,
-                )?;
+            // A removed message has no fragments marked as lost, so this lookup succeeds.
+            if let Some(stored) = self.messages[id as usize].get(sent.ticket) {
+                let bytes = sent.offset..sent.offset + sent.len;
+                stored.message.write(now, epoch, sequence, bytes, writer)?;
             }
+
             trace!("messaging", "retransmitting a fragment");
             stats.retransmits += 1;
             lane.lost_retransmitted(now, sequence);
@@ -386,7 +405,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Writes the next new fragment of a lane.
+    /// Writes a lane's next new fragment.
     fn fill_new(
         &mut self,
         now: Instant,
@@ -395,19 +414,31 @@ impl Sender {
         id: LaneId,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
-        let (lane, messages) = (&mut self.lanes[id as usize], &mut self.messages[id as usize]);
-        if let Some((ticket, message, bytes)) = messages.next_fragment() {
-            let sequence = lane.next_sequence();
-            message.write(now, (epoch, sequence), bytes.clone(), writer)?;
-            stats.messages_sent += u64::from(bytes.start == 0);
-            let is_last = messages.on_fragment_sent(ticket, sequence, bytes.end);
-            lane.fragment_sent(now, ticket, bytes.start, bytes.len(), is_last);
-            self.contact.on_sent(now, &self.rtt);
+        let lane = &mut self.lanes[id as usize];
+        let messages = &mut self.messages[id as usize];
+        let Some(NextFragment {
+            ticket,
+            message,
+            bytes,
+        }) = messages.next_fragment()
+        else {
+            return Ok(());
+        };
+
+        let sequence = lane.next_sequence();
+        message.write(now, epoch, sequence, bytes.clone(), writer)?;
+
+        if bytes.start == 0 {
+            stats.messages_sent += 1;
         }
+        let is_last = messages.on_fragment_sent(ticket, sequence, bytes.end);
+        lane.fragment_sent(now, ticket, bytes.start, bytes.len(), is_last);
+        self.contact.on_sent(now, &self.rtt);
         Ok(())
     }
 
-    /// Returns the next timeout. `awaits_answers` is whether a call or a stream is open, although no frame may be in flight.
+    /// Returns the next timeout. `awaits_answers` is whether a call or stream is open, even if no frame is in
+    /// flight.
     pub(super) fn timer(&self, awaits_answers: bool) -> Option<Instant> {
         let lanes = self.lanes.iter().filter_map(|lane| lane.timer(&self.rtt)).min();
         let contact = self.contact.timer(self.is_waiting(awaits_answers));
@@ -429,7 +460,7 @@ impl Sender {
 
     /// Returns the number of messages and requests in flight.
     pub(super) fn started(&self) -> usize {
-        self.messages[LaneId::Ordered as usize].started().0
+        self.messages[LaneId::Ordered as usize].started()
     }
 
     #[cfg(test)]

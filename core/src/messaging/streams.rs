@@ -1,11 +1,12 @@
-//! The streams that this node sends to one peer. A *stream* is the series of values that precedes the answer to a
-//! subscription.
+//! The streams that this node sends to one peer. A *stream* is the series of values that precedes the answer
+//! to a subscription.
 //!
-//! Each stream keeps its values until they are acknowledged. The streams take turns at the lane, so a busy stream delays no
-//! other stream by more than one round trip. The answer travels in another lane, so it is sent only after the last
-//! acknowledgement. If a stream is *aborted*, its answer leaves at once, and its subscriber gets only the first values.
+//! Each stream keeps its values until they are acknowledged. The streams take turns at the lane, so a busy
+//! stream delays the others by at most one round trip. The answer travels in a different lane, so it is sent
+//! only after the last acknowledgement. If a stream is *aborted*, its answer is sent immediately and its
+//! subscriber gets only the first values.
 
-use super::frame::{Head, LaneId};
+use super::frame::{EncodedAnswer, Head, LaneId};
 use super::numbers::ValueNumber;
 use super::sender::{Outgoing, Sender};
 use super::{Limits, RECEIVE_WINDOW};
@@ -16,32 +17,39 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::ops::Bound;
 
-/// A node refuses further subscriptions of a peer while it sends this many streams to that peer.
+/// Maximum number of streams to one peer. At this limit, the peer's further subscriptions are refused.
 pub(super) const MAX_STREAMS: usize = 65_536;
-/// Time within which a value has to be acknowledged, and the interval at which that is checked.
+/// Time within which a value has to be acknowledged.
 const MAX_DELAY: Duration = Duration::from_secs(3);
+/// Interval at which streams are checked against [`MAX_DELAY`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The status and the payload of an answer.
-pub(super) type End = (u8, Bytes);
+#[derive(Debug)]
+struct Value {
+    submitted_at: Instant,
+    payload: Bytes,
+}
 
 #[derive(Debug)]
 struct Stream {
     to: ReplyTo,
-    /// The unacknowledged values, each with the time of its submission. The first of them has the number `first`.
-    values: VecDeque<(Instant, Bytes)>,
+    /// The unacknowledged values, oldest first.
+    values: VecDeque<Value>,
+    /// The number of the first value in `values`.
     first: ValueNumber,
-    /// The number of values that were passed to the lane.
+    /// How many of `values` have been passed to the lane.
     in_lane: usize,
     bytes: usize,
-    end: Option<End>,
+    /// The answer that follows the last value, once the application has given it.
+    answer: Option<EncodedAnswer>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     streams: BTreeMap<MessageId, Stream>,
-    /// The streams with values that are not in the lane, and the stream that had the last turn.
+    /// The streams with values that are not in the lane yet.
     waiting: BTreeSet<MessageId>,
+    /// The stream that had the last turn at the lane.
     last_turn: Option<MessageId>,
     bytes: usize,
     check_at: Option<Instant>,
@@ -56,12 +64,12 @@ impl Streams {
         self.streams.len()
     }
 
-    /// Returns the bytes that all unacknowledged values count.
+    /// Returns the size of all unacknowledged values, including their overhead.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns the id and the bytes of each stream.
+    /// Returns each stream's id and size in bytes.
     pub(super) fn sizes(&self) -> impl Iterator<Item = (MessageId, usize)> {
         self.streams.iter().map(|(&id, stream)| (id, stream.bytes))
     }
@@ -70,17 +78,17 @@ impl Streams {
         self.streams.contains_key(&id)
     }
 
-    /// Returns whether a stream exists, and its first value has not entered the lane.
+    /// Returns whether a stream exists whose first value has not entered the lane yet.
     pub(super) fn is_unsent(&self, id: MessageId) -> bool {
         self.streams
             .get(&id)
             .is_some_and(|stream| stream.first == ValueNumber::FIRST && stream.in_lane == 0)
     }
 
-    /// Returns the bytes of a stream, if it can take further values.
+    /// Returns a stream's size in bytes, if it can take more values.
     pub(super) fn bytes_if_open(&self, to: ReplyTo) -> Option<usize> {
         let stream = self.streams.get(&to.id)?;
-        (stream.to == to && stream.end.is_none()).then_some(stream.bytes)
+        (stream.to == to && stream.answer.is_none()).then_some(stream.bytes)
     }
 
     pub(super) fn open(&mut self, to: ReplyTo) {
@@ -90,7 +98,7 @@ impl Streams {
             first: ValueNumber::FIRST,
             in_lane: 0,
             bytes: 0,
-            end: None,
+            answer: None,
         };
         let earlier = self.streams.insert(to.id, stream);
         debug_assert!(earlier.is_none(), "a repeated id is not delivered");
@@ -100,27 +108,34 @@ impl Streams {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.bytes += cost(&value);
             self.bytes += cost(&value);
-            stream.values.push_back((now, value));
+            stream.values.push_back(Value {
+                submitted_at: now,
+                payload: value,
+            });
             self.waiting.insert(id);
             self.check_at.get_or_insert(now + CHECK_INTERVAL);
         }
     }
 
-    /// Ends a stream after its values. Returns the answer if that can be sent now.
-    pub(super) fn finish(&mut self, id: MessageId, end: End) -> Option<End> {
-        self.streams.get_mut(&id)?.end = Some(end);
-        self.take_end(id)
+    /// Ends a stream after its pending values. Returns the answer if it can be sent right away.
+    pub(super) fn finish(&mut self, id: MessageId, answer: EncodedAnswer) -> Option<EncodedAnswer> {
+        self.streams.get_mut(&id)?.answer = Some(answer);
+        self.take_answer(id)
     }
 
-    fn take_end(&mut self, id: MessageId) -> Option<End> {
+    /// Removes a stream and returns its answer, if it is finished and all its values are acknowledged.
+    fn take_answer(&mut self, id: MessageId) -> Option<EncodedAnswer> {
         let stream = self.streams.get_mut(&id)?;
-        let is_complete = stream.values.is_empty();
-        let end = stream.end.take_if(|_| is_complete)?;
+        if !stream.values.is_empty() {
+            return None;
+        }
+
+        let answer = stream.answer.take()?;
         self.remove(id);
-        Some(end)
+        Some(answer)
     }
 
-    /// Removes a stream. Those of its values that are in the lane still travel.
+    /// Removes a stream. Values that are already in the lane are still sent.
     pub(super) fn remove(&mut self, id: MessageId) -> Option<ReplyTo> {
         let stream = self.streams.remove(&id)?;
         self.waiting.remove(&id);
@@ -129,25 +144,33 @@ impl Streams {
         Some(stream.to)
     }
 
-    /// Passes values to the lane as far as it has room. Returns whether there were any.
+    /// Passes values to the lane while it has room. Returns whether there were any.
     pub(super) fn fill_lane(&mut self, limits: &Limits, sender: &mut Sender) -> bool {
         let before = sender.len(LaneId::Values);
+
         while sender.len(LaneId::Values) < RECEIVE_WINDOW
             && sender.bytes(LaneId::Values) < limits.window_bytes
-            && let Some(id) = self.next_turn()
-            && let Some(stream) = self.streams.get_mut(&id)
-            && let Some((_, value)) = stream.values.get(stream.in_lane)
         {
+            let Some(id) = self.next_turn() else { break };
+            let Some(stream) = self.streams.get_mut(&id) else {
+                break;
+            };
+            let Some(value) = stream.values.get(stream.in_lane) else {
+                break;
+            };
+
             let number = stream.first + stream.in_lane;
-            sender.push(Outgoing::new(Head::Value { id, number }, value.clone()));
+            sender.push(Outgoing::new(Head::Value { id, number }, value.payload.clone()));
             stream.in_lane += 1;
             if stream.in_lane == stream.values.len() {
                 self.waiting.remove(&id);
             }
         }
+
         sender.len(LaneId::Values) > before
     }
 
+    /// Advances to the next waiting stream, in round-robin order.
     fn next_turn(&mut self) -> Option<MessageId> {
         let after = self.last_turn.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.waiting.range((after, Bound::Unbounded)).next();
@@ -155,22 +178,24 @@ impl Streams {
         self.last_turn
     }
 
-    /// Forgets a value. Returns the answer if it was the last value of a finished stream.
-    pub(super) fn on_acknowledged(&mut self, id: MessageId, number: ValueNumber) -> Option<End> {
+    /// Drops an acknowledged value. Returns the answer if that was the last value of a finished stream.
+    pub(super) fn on_acknowledged(&mut self, id: MessageId, number: ValueNumber) -> Option<EncodedAnswer> {
         let stream = self.streams.get_mut(&id)?;
         if stream.first != number || stream.in_lane == 0 {
             return None;
         }
-        let (_, value) = stream.values.pop_front()?;
+
+        let value = stream.values.pop_front()?;
         stream.first = number + 1;
         stream.in_lane -= 1;
-        stream.bytes -= cost(&value);
-        self.bytes -= cost(&value);
+        stream.bytes -= cost(&value.payload);
+        self.bytes -= cost(&value.payload);
+
         if stream.values.is_empty() {
-            // A quiet stream keeps no buffer from an earlier burst.
+            // Don't let a quiet stream hold on to the buffer from an earlier burst.
             stream.values.shrink_to(4);
         }
-        self.take_end(id)
+        self.take_answer(id)
     }
 
     pub(super) const fn timer(&self) -> Option<Instant> {
@@ -182,14 +207,20 @@ impl Streams {
         if self.check_at.is_none_or(|at| now < at) {
             return Vec::new();
         }
-        self.check_at = (self.bytes > 0).then(|| now + CHECK_INTERVAL);
-        let is_late = |stream: &Stream| {
-            stream
-                .values
-                .front()
-                .is_some_and(|&(at, _)| at + MAX_DELAY <= now)
+        self.check_at = if self.bytes > 0 {
+            Some(now + CHECK_INTERVAL)
+        } else {
+            None
         };
-        let late = self.streams.iter().filter(|(_, stream)| is_late(stream));
-        late.map(|(&id, _)| id).collect()
+
+        let is_late = |stream: &Stream| {
+            let oldest = stream.values.front();
+            oldest.is_some_and(|value| value.submitted_at + MAX_DELAY <= now)
+        };
+        self.streams
+            .iter()
+            .filter(|(_, stream)| is_late(stream))
+            .map(|(&id, _)| id)
+            .collect()
     }
 }

@@ -13,6 +13,7 @@ use super::numbers::{Epoch, Sequence};
 use super::*;
 use crate::base::DropReason;
 use crate::crypto::Stream;
+use crate::event::ClusterEvent;
 use crate::outbox::Outbox;
 use crate::wire::{Frames, HEADER_LEN, MAX_DATAGRAM, TAG_LEN, Wire, kind};
 use alloc::vec;
@@ -73,6 +74,7 @@ impl Net {
     fn with(count: usize, config: Config, seed: u64) -> Self {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&seed.to_be_bytes());
+
         let peers = (0..count)
             .map(|index| {
                 bytes[31] = u8::try_from(index).unwrap();
@@ -89,6 +91,7 @@ impl Net {
                 }
             })
             .collect();
+
         Self {
             now: Instant::from_millis(1000),
             config,
@@ -268,6 +271,7 @@ impl Net {
     /// Advances to the next arrival or timer. Returns `false` if there is none until `end`.
     fn step(&mut self, end: Instant) -> bool {
         self.pump();
+
         let arrival = self.in_flight.keys().next().map(|&(at, _)| at);
         let timer = self.peers.iter().filter_map(|p| p.messaging.poll_timeout()).min();
         let Some(next) = [arrival, timer]
@@ -280,6 +284,7 @@ impl Net {
             return false;
         };
         self.now = self.now.max(next);
+
         while let Some(entry) = self.in_flight.first_entry()
             && entry.key().0 <= self.now
         {
@@ -289,6 +294,7 @@ impl Net {
                     .unwrap();
             }
         }
+
         for at in 0..self.peers.len() {
             self.act(at, |m, cx| {
                 m.handle_timeout(cx, true, |_| Some(ADDR));

@@ -1,4 +1,5 @@
-//! Decides when a message may enter the lane to its peer, so that a stalled topic delays no other topic.
+//! Decides when a message may enter the lane to its peer, so that a stalled topic does not delay other
+//! topics.
 //!
 //! Each topic has a window, which limits what the receiver has to keep, and a queue in front of that window:
 //!
@@ -8,8 +9,8 @@
 //! | a request without a key | its bytes | it ends |
 //! | a request with a key | its bytes, in a second window of the topic | it has arrived, so it never waits for a handler |
 //!
-//! A window has at most `window_messages` messages in the lane, so a burst delays another topic by one round trip. The keys
-//! in a queue take turns, as in start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996).
+//! A window has at most `window_messages` messages in the lane, so a burst delays another topic by one round
+//! trip. The keys in a queue take turns, as in start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996).
 
 use super::Limits;
 use crate::base::Shedding;
@@ -21,17 +22,23 @@ use core::mem;
 
 /// Maximum number of messages and casts in one window.
 const SLOTS: usize = 256;
-/// Maximum number of unanswered messages and requests for one peer. It is a constant of the protocol.
+/// Maximum number of unanswered messages and requests for one peer. This is a protocol constant.
 pub(super) const MAX_OPEN: usize = 65_536;
-/// Maximum number of messages in one queue. The async API has a waiting caller for each, except for broadcasts.
+/// Maximum number of messages in one queue. The async API has a waiting caller for each, except for
+/// broadcasts.
 pub(super) const MAX_QUEUED: usize = 1 << 20;
-/// A broadcast departs only if the queue of each receiver has fewer messages.
+/// A broadcast departs only if every receiver's queue holds fewer messages than this.
 const MAX_KEPT: usize = 10_000;
 
-/// The topic of a window, and whether the window is for requests with a key.
-pub(super) type WindowId = (Bytes, bool);
+/// Identifies one of a topic's two windows.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WindowId {
+    pub(super) topic: Bytes,
+    /// Whether this is the window for requests with a key.
+    pub(super) has_key: bool,
+}
 
-/// The room that one message takes.
+/// The room that one message takes up in its window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     slots: usize,
@@ -50,19 +57,40 @@ impl Cost {
     }
 }
 
-/// The place of a message in a queue. Each key has one message in each round.
+/// A message's position in a queue. Each key gets one message per round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WindowTurn {
     round: u64,
     id: MessageId,
 }
 
-/// The messages in front of a window. Those with the same key, or without a key, keep their order.
+/// Where a message that has to wait was queued.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Queued {
+    pub(super) turn: WindowTurn,
+    /// The length of the queue, including this message.
+    pub(super) queue_len: usize,
+}
+
+#[derive(Debug)]
+struct QueuedMessage {
+    key: Bytes,
+    cost: Cost,
+}
+
+/// The queued messages that share a key.
+#[derive(Debug)]
+struct KeyBacklog {
+    count: usize,
+    /// The round of the key's last message.
+    last_round: u64,
+}
+
+/// The messages waiting for room in a window. Those with the same key, or without a key, keep their order.
 #[derive(Debug, Default)]
 struct Queue {
-    messages: BTreeMap<WindowTurn, (Bytes, Cost)>,
-    /// For each key, the number of its messages, and the round of its last message.
-    keys: BTreeMap<Bytes, (usize, u64)>,
+    messages: BTreeMap<WindowTurn, QueuedMessage>,
+    keys: BTreeMap<Bytes, KeyBacklog>,
     bytes: usize,
 }
 
@@ -72,29 +100,43 @@ impl Queue {
     }
 
     fn first(&self) -> Option<(WindowTurn, Cost)> {
-        let (&place, &(_, cost)) = self.messages.first_key_value()?;
-        Some((place, cost))
+        let (&turn, message) = self.messages.first_key_value()?;
+        Some((turn, message.cost))
     }
 
     fn push(&mut self, id: MessageId, key: &Bytes, cost: Cost) -> WindowTurn {
-        let current = self.first().map_or(0, |(place, _)| place.round);
-        let (count, round) = self.keys.entry(key.clone()).or_insert((0, current));
-        *count += 1;
-        *round += 1;
-        let place = WindowTurn { round: *round, id };
-        self.messages.insert(place, (key.clone(), cost));
+        // A new key starts from the current round, so it does not wait behind the backlogs of other keys.
+        let current_round = self.first().map_or(0, |(turn, _)| turn.round);
+        let backlog = self.keys.entry(key.clone()).or_insert(KeyBacklog {
+            count: 0,
+            last_round: current_round,
+        });
+        backlog.count += 1;
+        backlog.last_round += 1;
+
+        let turn = WindowTurn {
+            round: backlog.last_round,
+            id,
+        };
+        let key = key.clone();
+        self.messages.insert(turn, QueuedMessage { key, cost });
         self.bytes += cost.bytes;
-        place
+        turn
     }
 
-    fn remove(&mut self, place: WindowTurn) -> bool {
-        let Some((key, cost)) = self.messages.remove(&place) else {
+    /// Removes a message. Returns whether it was still in the queue.
+    fn remove(&mut self, turn: WindowTurn) -> bool {
+        let Some(message) = self.messages.remove(&turn) else {
             return false;
         };
-        self.bytes -= cost.bytes;
-        match self.keys.get_mut(&key) {
-            Some((count @ 2.., _)) => *count -= 1,
-            _ => drop(self.keys.remove(&key)),
+        self.bytes -= message.cost.bytes;
+
+        if let Some(backlog) = self.keys.get_mut(&message.key)
+            && backlog.count > 1
+        {
+            backlog.count -= 1;
+        } else {
+            self.keys.remove(&message.key);
         }
         true
     }
@@ -103,42 +145,47 @@ impl Queue {
 #[derive(Debug, Default)]
 struct Window {
     queue: Queue,
-    /// The messages that have left the queue and have not ended, and the room that they take.
+    /// The number of messages that have left the queue and are not complete yet.
     open: usize,
+    /// The room that these messages take up.
     taken: Cost,
     shedding: Shedding,
 }
 
 impl Window {
-    /// Takes room for a message if it fits. `all_open` counts the open messages of all windows.
+    /// Reserves room for a message, and returns whether it fit. `all_open` counts the open messages of all
+    /// windows.
     fn take(&mut self, limits: &Limits, all_open: &mut usize, cost: Cost) -> bool {
-        // A window takes at most three quarters of the open messages that the other windows leave.
+        // A window gets at most three quarters of what the other windows leave of `MAX_OPEN`.
         let has_share = self.open < 3 * (MAX_OPEN - *all_open);
+        // An empty window accepts a message of any size.
         let has_bytes = self.taken.bytes == 0 || self.taken.bytes + cost.bytes <= limits.topic_bytes;
         let has_slot = self.taken.slots + cost.slots <= SLOTS && self.taken.in_lane < limits.window_messages;
         let fits = has_share && has_bytes && has_slot;
-        if fits {
-            *all_open += 1;
-            self.open += 1;
-            self.taken.slots += cost.slots;
-            self.taken.bytes += cost.bytes;
-            self.taken.in_lane += cost.in_lane;
+        if !fits {
+            return false;
         }
-        fits
+
+        *all_open += 1;
+        self.open += 1;
+        self.taken.slots += cost.slots;
+        self.taken.bytes += cost.bytes;
+        self.taken.in_lane += cost.in_lane;
+        true
     }
 }
 
-/// The windows of all topics for one peer. Only a window with messages is stored.
+/// One peer's windows for all topics. Only windows with messages are stored.
 #[derive(Debug, Default)]
 pub(super) struct Windows {
     windows: BTreeMap<WindowId, Window>,
-    /// The windows whose queues have messages.
+    /// The windows whose queues are not empty.
     blocked: BTreeSet<WindowId>,
     open: usize,
 }
 
 impl Windows {
-    /// Adds a message to its window. If it has to wait in the queue instead, returns its place and the length of that queue.
+    /// Adds a message to its window. If it has to wait instead, returns where it was queued.
     pub(super) fn push(
         &mut self,
         limits: &Limits,
@@ -146,57 +193,77 @@ impl Windows {
         id: MessageId,
         key: &Bytes,
         cost: Cost,
-    ) -> Option<(WindowTurn, usize)> {
+    ) -> Option<Queued> {
         let window = self.windows.entry(window_id.clone()).or_default();
+
+        // A message must not overtake those that are already waiting, even if it would fit.
         if window.queue.len() == 0 {
-            if window.take(limits, &mut self.open, cost) {
+            let fits = window.take(limits, &mut self.open, cost);
+            if fits {
                 return None;
             }
             self.blocked.insert(window_id.clone());
         }
-        Some((window.queue.push(id, key, cost), window.queue.len()))
+
+        let turn = window.queue.push(id, key, cost);
+        Some(Queued {
+            turn,
+            queue_len: window.queue.len(),
+        })
     }
 
-    /// Moves messages from the queues into their windows as far as these have room, and returns their ids.
+    /// Moves as many messages as fit from the queues into their windows, and returns their ids.
     pub(super) fn admit(&mut self, limits: &Limits) -> Vec<MessageId> {
         let mut admitted = Vec::new();
-        self.blocked.retain(|window_id| {
+        for window_id in &self.blocked {
             let Some(window) = self.windows.get_mut(window_id) else {
-                return false;
+                continue;
             };
-            while let Some((place, cost)) = window.queue.first()
-                && window.take(limits, &mut self.open, cost)
-            {
-                window.queue.remove(place);
-                admitted.push(place.id);
+            while let Some((turn, cost)) = window.queue.first() {
+                let fits = window.take(limits, &mut self.open, cost);
+                if !fits {
+                    break;
+                }
+                window.queue.remove(turn);
+                admitted.push(turn.id);
             }
-            window.queue.len() > 0
+        }
+
+        self.blocked.retain(|window_id| {
+            let window = self.windows.get(window_id);
+            window.is_some_and(|window| window.queue.len() > 0)
         });
         admitted
     }
 
     /// Frees the room that a message needs only until it has arrived, and reduces its cost.
-    pub(super) fn on_arrival(&mut self, window_id @ (_, has_key): &WindowId, cost: &mut Cost) {
+    pub(super) fn on_arrival(&mut self, window_id: &WindowId, cost: &mut Cost) {
         if let Some(window) = self.windows.get_mut(window_id) {
             window.taken.in_lane -= mem::take(&mut cost.in_lane);
-            if *has_key {
+            if window_id.has_key {
                 window.taken.bytes -= mem::take(&mut cost.bytes);
             }
         }
     }
 
-    /// Removes a message from its window, or from the queue if it still has this place there.
-    pub(super) fn remove(&mut self, window_id: &WindowId, place: Option<WindowTurn>, cost: Cost) {
+    /// Removes a message from its window, or from the queue if it is still waiting there for this `turn`.
+    pub(super) fn remove(&mut self, window_id: &WindowId, turn: Option<WindowTurn>, cost: Cost) {
         let Some(window) = self.windows.get_mut(window_id) else {
             return;
         };
-        if !place.is_some_and(|place| window.queue.remove(place)) {
+
+        let was_queued = match turn {
+            Some(turn) => window.queue.remove(turn),
+            None => false,
+        };
+        if !was_queued {
             self.open -= 1;
             window.open -= 1;
             window.taken.slots -= cost.slots;
             window.taken.bytes -= cost.bytes;
             window.taken.in_lane -= cost.in_lane;
         }
+
         if window.open == 0 && window.queue.len() == 0 {
             debug_assert!(window.taken == Cost::default() && window.queue.keys.is_empty());
             self.windows.remove(window_id);
@@ -207,18 +274,22 @@ impl Windows {
         Some(&mut self.windows.get_mut(window_id)?.shedding)
     }
 
-    /// Returns whether a broadcast can be kept for this peer, without a caller that waits with it.
+    /// Returns whether this peer's queue has room for a broadcast, which has no caller waiting with it.
     pub(super) fn can_keep(&self, limits: &Limits, message: &NewMessage) -> bool {
-        self.windows
-            .get(&(message.topic.clone(), false))
-            .is_none_or(|window| {
-                window.queue.len() < MAX_KEPT && window.queue.bytes + message.size() <= limits.topic_bytes
-            })
+        let window_id = WindowId {
+            topic: message.topic.clone(),
+            has_key: false,
+        };
+        let Some(window) = self.windows.get(&window_id) else {
+            return true;
+        };
+
+        window.queue.len() < MAX_KEPT && window.queue.bytes + message.size() <= limits.topic_bytes
     }
 
-    /// Returns whether a request with a key has not ended.
+    /// Returns whether any request with a key is still incomplete.
     pub(super) fn has_keys(&self) -> bool {
-        self.windows.keys().any(|&(_, has_key)| has_key)
+        self.windows.keys().any(|window_id| window_id.has_key)
     }
 
     /// Returns the number of messages and requests in all windows.

@@ -1,7 +1,8 @@
 //! The streams between this node and one peer, in both directions.
 //!
-//! Each side has to learn that the other side has given a stream up. An owner sends the answer, and a subscriber sends a
-//! cancellation. If a side has lost its state instead, the next probe of the other side finds that the epoch is stale.
+//! Each side has to learn when the other abandons a stream: an owner sends the answer, and a subscriber sends
+//! a cancellation. If one side has lost its state instead, the other side's next probe finds that the epoch
+//! is stale.
 
 use super::{Common, Peer};
 use crate::base::{DeliveryError, DropReason, Duration, Instant};
@@ -16,13 +17,14 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::mem;
 
-/// Time for which a peer has to be silent before its streams end. Silence begins about 1 s after its last frame.
+/// How long a peer must be silent before its streams end. Silence begins about 1 s after its last frame.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 impl Peer {
-    // The side of the owner.
+    // The owner's side.
 
-    /// Adds a value to a stream, which its first value opens. Returns whether the stream can take further values.
+    /// Adds a value to a stream, opening the stream if this is its first. Returns whether it can take more
+    /// values.
     pub(in crate::messaging) fn send_value(
         &mut self,
         cx: &mut Context<'_>,
@@ -30,9 +32,11 @@ impl Peer {
         to: ReplyTo,
         value: Bytes,
     ) -> bool {
-        if self.delivered.take_subscription(to) {
+        let is_first = self.delivered.take_subscription(to);
+        if is_first {
             self.streams.open(to);
         }
+
         match self.streams.bytes_if_open(to) {
             Some(bytes) if bytes < common.limits.topic_bytes => self.streams.push(cx.now, to.id, value),
             Some(_) => self.abort_stream(cx, to.id, DeliveryError::TooSlow),
@@ -46,48 +50,59 @@ impl Peer {
         self.streams.bytes_if_open(to).is_some() || self.delivered.is_subscription(to)
     }
 
-    /// Ends a stream without the values that have not left, and tells both its subscriber and the application.
+    /// Ends a stream, discarding its unsent values, and tells both the subscriber and the application.
     pub(in crate::messaging) fn abort_stream(
         &mut self,
         cx: &mut Context<'_>,
         id: MessageId,
         error: DeliveryError,
     ) {
-        if let Some(to) = self.streams.remove(id) {
-            cx.stats.subscribers_too_slow += u64::from(error == DeliveryError::TooSlow);
-            cx.events.push_back(Event::Cancelled(to));
-            self.delivered
-                .end_stream(&mut self.sender, id, encode_answer(Err(error)));
+        let Some(to) = self.streams.remove(id) else {
+            return;
+        };
+
+        if error == DeliveryError::TooSlow {
+            cx.stats.subscribers_too_slow += 1;
         }
+        cx.events.push_back(Event::Cancelled(to));
+        self.delivered
+            .end_stream(&mut self.sender, id, encode_answer(Err(error)));
     }
 
-    // The side of the subscriber.
+    // The subscriber's side.
 
     pub(super) fn on_value(
         &mut self,
         cx: &mut Context<'_>,
         common: &mut Common,
-        (id, number): (MessageId, ValueNumber),
+        id: MessageId,
+        number: ValueNumber,
         value: Bytes,
     ) {
         if number == ValueNumber::FIRST && !self.subscriptions.contains_key(&id) {
-            // The call may have timed out or was cancelled, and the owner may not know that.
-            match self.with_calls(cx, common, |calls, scope| calls.on_first_value(scope, id)) {
-                true => drop(self.subscriptions.insert(id, number)),
-                false => self.send_cancellation(id),
+            let is_awaited = self.with_calls(cx, common, |calls, scope| calls.on_first_value(scope, id));
+            if is_awaited {
+                self.subscriptions.insert(id, number);
+            } else {
+                // The call may have timed out or been cancelled without the owner knowing.
+                self.send_cancellation(id);
             }
         }
+
         match self.subscriptions.get_mut(&id) {
             Some(expected) if *expected == number => {
                 *expected = number + 1;
                 cx.events.push_back(Event::Value { id, value });
             }
-            Some(_) => drop(self.end_subscription(cx, common, id, DeliveryError::Disconnected)),
+            // A value is missing or repeated, so the stream can no longer be trusted.
+            Some(_) => {
+                self.end_subscription(cx, common, id, DeliveryError::Disconnected);
+            }
             None => cx.stats.drop(DropReason::StaleFrame),
         }
     }
 
-    /// Ends a subscription, and tells its owner. Returns `false` if no stream with this id is open.
+    /// Ends a subscription and tells its owner. Returns `false` if no stream with this id is open.
     pub(super) fn end_subscription(
         &mut self,
         cx: &mut Context<'_>,
@@ -104,7 +119,7 @@ impl Peer {
     }
 
     fn send_cancellation(&mut self, id: MessageId) {
-        // Only a faulty peer reaches this limit, with values that nobody has asked for.
+        // Only a faulty peer can hit this limit, by sending values that nobody asked for.
         if self.sender.len(LaneId::Ordered) < 2 * (MAX_DELIVERED + MAX_STREAMS) {
             self.sender.push(Outgoing::new(Head::Cancel(id), Bytes::new()));
         }
@@ -128,20 +143,23 @@ impl Peer {
         }
     }
 
-    /// Ends the streams in both directions, because values or the ends of streams may be lost.
+    /// Ends the streams in both directions, because values or final answers may have been lost.
     pub(super) fn disconnect_streams(&mut self, cx: &mut Context<'_>, common: &mut Common) {
         self.end_subscriptions(cx, common, &DeliveryError::Disconnected);
-        for (id, _) in Vec::from_iter(self.streams.sizes()) {
+
+        let ids: Vec<MessageId> = self.streams.sizes().map(|(id, _)| id).collect();
+        for id in ids {
             self.abort_stream(cx, id, DeliveryError::Disconnected);
         }
     }
 
-    /// Ends the streams that are silent or late. The timer of the probes leads here regularly.
+    /// Ends the streams that are silent or late. The probe timer makes sure that this is called regularly.
     pub(super) fn check_streams(&mut self, cx: &mut Context<'_>, common: &mut Common) {
         let is_too_long = |since: Instant| since + MAX_SILENCE <= cx.now;
         if self.sender.silent_since().is_some_and(is_too_long) {
             self.disconnect_streams(cx, common);
         }
+
         for id in self.streams.find_late(cx.now) {
             let error = match self.sender.silent_since() {
                 Some(_) => DeliveryError::Disconnected,

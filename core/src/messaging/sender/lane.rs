@@ -8,33 +8,36 @@ use crate::outbox::BadFrame;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// Number of later transmissions that are acknowledged before a fragment counts as lost (RFC 9002, section 6.1.1):
-/// the initial value, and the maximum on a path that reorders.
+/// Initial number of later transmissions that must be acknowledged before a fragment counts as lost (RFC
+/// 9002, section 6.1.1).
 const REORDER_THRESHOLD: u64 = 3;
+/// The most that the threshold grows to on a path that reorders.
 const MAX_REORDER_THRESHOLD: u64 = RECEIVE_WINDOW as u64;
+/// Maximum number of consecutive timeouts that count towards the backoff.
+const MAX_BACKOFF: u32 = 16;
 /// Number of fragments that the first timeout retransmits: one datagram of small ones.
 const TAIL_PROBE: usize = 8;
 /// Approximate size of a frame without its payload, in bytes.
 const OVERHEAD: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum FragmentState {
     InFlight,
     Lost,
     Acked,
-    /// Part of a message that was given up; never retransmitted.
+    /// Part of an abandoned message; never retransmitted.
     Dropped,
 }
 
 /// A fragment that was sent and is not cumulatively acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
-    /// The fragment's message, and its place in that message.
+    /// The fragment's message, and its position in that message.
     pub(super) ticket: Ticket,
     pub(super) offset: usize,
     pub(super) len: usize,
     pub(super) last: bool,
-    state: State,
+    state: FragmentState,
     /// Number of its latest transmission.
     ordinal: u64,
     sent_at: Instant,
@@ -47,27 +50,83 @@ impl Sent {
     }
 }
 
+/// One transmission of a fragment.
+#[derive(Clone, Copy, Debug)]
+struct Transmission {
+    /// Counts all transmissions in the lane, including retransmissions.
+    ordinal: u64,
+    sequence: Sequence,
+}
+
+/// What one acknowledgement reveals through the fragments that it newly acknowledges.
+#[derive(Debug, Default)]
+struct NewlyAcked {
+    /// The fragment with the newest transmission, not counting those that were wrongly declared lost.
+    newest: Option<Sent>,
+    /// The latest time at which any of the fragments was transmitted.
+    last_sent_at: Option<Instant>,
+    /// Whether any of the fragments was wrongly declared lost.
+    has_spurious_loss: bool,
+}
+
+impl NewlyAcked {
+    fn record(&mut self, now: Instant, rtt: &Rtt, fragment: &Sent) {
+        self.last_sent_at = self.last_sent_at.max(Some(fragment.sent_at));
+
+        let is_too_early = fragment.retransmitted && now - fragment.sent_at < rtt.shortest();
+        if fragment.state == FragmentState::Lost || is_too_early {
+            // This acknowledges the previous transmission, which was not lost after all (RFC 8985, section
+            // 6.2, step 2). If it counted for the latest one, all transmissions in between would look lost
+            // too, causing more spurious retransmissions.
+            self.has_spurious_loss = true;
+            return;
+        }
+
+        if self.newest.is_none_or(|newest| newest.ordinal < fragment.ordinal) {
+            self.newest = Some(*fragment);
+        }
+    }
+
+    /// Returns the round-trip time that the acknowledgement measures, if any.
+    fn rtt_sample(&self, now: Instant, rtt: &Rtt) -> Option<Duration> {
+        if let Some(newest) = &self.newest
+            && !newest.retransmitted
+        {
+            return Some(now - newest.sent_at);
+        }
+
+        // A retransmitted fragment gives only a lower bound on the round trip. Use it if it exceeds the
+        // estimate: on a path that has become much slower, every fragment times out and there are no other
+        // samples.
+        let lower_bound = now - self.last_sent_at?;
+        (lower_bound > rtt.smoothed()).then_some(lower_bound)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Lane {
-    /// First sequence number that is not cumulatively acknowledged. `fragments` begins with this fragment.
+    /// The first sequence number that is not cumulatively acknowledged. `fragments` starts here.
     base: Sequence,
     fragments: VecDeque<Sent>,
-    /// Transmissions in order, as pairs of ordinal and sequence number. An entry is stale, and is skipped, if its
-    /// fragment was acknowledged, dropped or retransmitted since.
-    transmissions: VecDeque<(u64, Sequence)>,
+    /// Transmissions, oldest first. An entry is stale, and is skipped, if its fragment has since been
+    /// acknowledged, dropped or retransmitted.
+    transmissions: VecDeque<Transmission>,
     /// Sequence numbers to retransmit. Those acknowledged or dropped since are skipped.
     lost: VecDeque<Sequence>,
     /// Each lane has its own congestion window, so that a flood of messages cannot hold back answers.
     congestion: Congestion,
     /// Whether the next retransmission ignores the congestion window, as a probe after a timeout.
     timed_out: bool,
+    /// The number of dropped fragments in `fragments`.
     dropped: usize,
     next_ordinal: u64,
+    /// The newest transmission that has been acknowledged.
     acked_ordinal: u64,
     /// When a fragment was last acknowledged.
     acked_at: Instant,
-    /// Number of later transmissions that are acknowledged before a fragment counts as lost. Doubles after a spurious
-    /// retransmission (RFC 8985, section 6.2, step 4), and halves when only a timeout has detected a loss.
+    /// Number of later transmissions that must be acknowledged before a fragment counts as lost. It doubles
+    /// after a spurious retransmission (RFC 8985, section 6.2, step 4), and halves when it took a timeout to
+    /// detect a loss.
     reorder_threshold: u64,
     backoff: u32,
 
@@ -109,7 +168,7 @@ impl Lane {
         self.fragments.get_mut(sequence.offset_from(self.base)?)
     }
 
-    /// Returns the message of this fragment.
+    /// Returns the ticket of the message that this fragment belongs to.
     pub(super) fn ticket(&self, sequence: Sequence) -> Option<Ticket> {
         self.get(sequence).map(|fragment| fragment.ticket)
     }
@@ -143,14 +202,16 @@ impl Lane {
         last: bool,
     ) {
         let ordinal = self.take_ordinal();
-        self.transmissions.push_back((ordinal, self.next_sequence()));
+        let sequence = self.next_sequence();
+        self.transmissions.push_back(Transmission { ordinal, sequence });
         self.congestion.on_sent(now, len + OVERHEAD);
+
         self.fragments.push_back(Sent {
             ticket,
             offset,
             len,
             last,
-            state: State::InFlight,
+            state: FragmentState::InFlight,
             ordinal,
             sent_at: now,
             retransmitted: false,
@@ -164,13 +225,15 @@ impl Lane {
         let Some(fragment) = self.get_mut(sequence) else {
             return;
         };
+
         fragment.ordinal = ordinal;
         fragment.sent_at = now;
         fragment.retransmitted = true;
-        fragment.state = State::InFlight;
+        fragment.state = FragmentState::InFlight;
+
         let bytes = fragment.bytes();
         self.congestion.on_sent(now, bytes);
-        self.transmissions.push_back((ordinal, sequence));
+        self.transmissions.push_back(Transmission { ordinal, sequence });
         self.trim();
     }
 
@@ -185,11 +248,15 @@ impl Lane {
         if !self.may_transmit() {
             return None;
         }
+
         while let Some(&sequence) = self.lost.front() {
-            match self.get(sequence) {
-                Some(fragment) if fragment.state == State::Lost => return Some((sequence, *fragment)),
-                _ => self.lost.pop_front(),
-            };
+            if let Some(fragment) = self.get(sequence)
+                && fragment.state == FragmentState::Lost
+            {
+                return Some((sequence, *fragment));
+            }
+            // The fragment was acknowledged or dropped while it was waiting.
+            self.lost.pop_front();
         }
         None
     }
@@ -212,94 +279,104 @@ impl Lane {
             // A newer acknowledgement has already arrived.
             return Ok(None);
         }
-        // The newest transmission that this acknowledges, and its time if the fragment was not retransmitted.
-        let mut newest: Option<(u64, Option<Instant>)> = None;
-        let (mut last_sent_at, mut spurious) = (None, false);
-        let mut record = |fragment: &Sent| {
-            last_sent_at = last_sent_at.max(Some(fragment.sent_at));
-            if fragment.state == State::Lost
-                || (fragment.retransmitted && now - fragment.sent_at < rtt.shortest())
-            {
-                // This acknowledges the previous transmission, which was not lost (RFC 8985, section 6.2, step 2). If
-                // it counted for the latest one, all transmissions in between would look lost too, and would cause
-                // more spurious retransmissions.
-                spurious = true;
-                return;
-            }
-            if newest.is_none_or(|(ordinal, _)| ordinal < fragment.ordinal) {
-                newest = Some((
-                    fragment.ordinal,
-                    (!fragment.retransmitted).then_some(fragment.sent_at),
-                ));
-            }
-        };
-        while self.base < ack.cumulative {
-            let Some(fragment) = self.fragments.pop_front() else {
-                break;
-            };
-            self.base += 1;
-            match fragment.state {
-                State::InFlight => {
-                    self.congestion.on_acked(now, fragment.sent_at, fragment.bytes());
-                    record(&fragment);
-                }
-                State::Lost => record(&fragment),
-                State::Acked => {}
-                State::Dropped => {
-                    self.dropped -= 1;
-                    continue;
-                }
-            }
-            if fragment.last {
-                completed.push(fragment.ticket);
-            }
-        }
-        debug_assert_eq!(self.base, ack.cumulative);
-        let mut index = 0_usize;
-        for (gap, len) in ack.ranges.iter() {
-            index += usize::from(gap);
-            for fragment in self.fragments.iter_mut().skip(index).take(usize::from(len)) {
-                match fragment.state {
-                    State::InFlight => self.congestion.on_acked(now, fragment.sent_at, fragment.bytes()),
-                    State::Lost => {}
-                    State::Acked | State::Dropped => continue,
-                }
-                record(fragment);
-                fragment.state = State::Acked;
-            }
-            index += usize::from(len);
-        }
-        if last_sent_at.is_some() {
+
+        let mut acked = NewlyAcked::default();
+        self.ack_cumulative(now, rtt, ack, &mut acked, completed);
+        self.ack_ranges(now, rtt, ack, &mut acked);
+
+        if acked.last_sent_at.is_some() {
             self.acked_at = now;
         }
-        // On a path that has become much faster, each retransmission seems spurious and reveals no other loss. The
-        // backoff stays, so that the next timeout retransmits everything.
-        if newest.is_some() {
+        // On a path that has become much faster, every retransmission looks spurious and reveals no other
+        // loss. Keep the backoff in that case, so that the next timeout retransmits everything.
+        if acked.newest.is_some() {
             self.backoff = 0;
         }
-        if spurious {
+        if acked.has_spurious_loss {
             self.reorder_threshold = (self.reorder_threshold * 2).min(MAX_REORDER_THRESHOLD);
         }
-        // A retransmitted fragment shows only a lower bound of the round trip. That counts if it is above the estimate:
-        // on a path that has become much slower, each fragment times out and there are no other samples.
-        let bound = last_sent_at.filter(|&at| now - at > rtt.smoothed());
-        let sample = newest.and_then(|(_, at)| at).or(bound).map(|at| now - at);
+
+        let sample = acked.rtt_sample(now, rtt);
         if let Some(sample) = sample {
             self.congestion.on_rtt(now, sample);
         }
-        if let Some((ordinal, _)) = newest {
-            self.acked_ordinal = self.acked_ordinal.max(ordinal);
+
+        if let Some(newest) = acked.newest {
+            self.acked_ordinal = self.acked_ordinal.max(newest.ordinal);
             self.detect_loss(now, rtt);
         }
+
         self.trim();
         self.advance_skip();
         Ok(sample)
     }
 
-    /// Marks transmissions as lost if enough later ones were acknowledged, or if one was and they are overdue.
+    /// Removes the fragments below the cumulative acknowledgement, and collects the messages that they
+    /// complete.
+    fn ack_cumulative(
+        &mut self,
+        now: Instant,
+        rtt: &Rtt,
+        ack: &Ack,
+        acked: &mut NewlyAcked,
+        completed: &mut Vec<Ticket>,
+    ) {
+        while self.base < ack.cumulative {
+            let Some(fragment) = self.fragments.pop_front() else {
+                break;
+            };
+            self.base += 1;
+
+            match fragment.state {
+                FragmentState::InFlight => {
+                    self.congestion.on_acked(now, fragment.sent_at, fragment.bytes());
+                    acked.record(now, rtt, &fragment);
+                }
+                FragmentState::Lost => acked.record(now, rtt, &fragment),
+                FragmentState::Acked => {}
+                // The peer has skipped this fragment, so it completes nothing.
+                FragmentState::Dropped => {
+                    self.dropped -= 1;
+                    continue;
+                }
+            }
+
+            if fragment.last {
+                completed.push(fragment.ticket);
+            }
+        }
+        debug_assert_eq!(self.base, ack.cumulative);
+    }
+
+    /// Marks the selectively acknowledged fragments. They stay in the lane until they are cumulatively
+    /// acknowledged.
+    fn ack_ranges(&mut self, now: Instant, rtt: &Rtt, ack: &Ack, acked: &mut NewlyAcked) {
+        let mut index = 0_usize;
+        for range in ack.ranges.iter() {
+            index += usize::from(range.gap);
+            let len = usize::from(range.len);
+
+            for fragment in self.fragments.iter_mut().skip(index).take(len) {
+                match fragment.state {
+                    FragmentState::InFlight => {
+                        self.congestion.on_acked(now, fragment.sent_at, fragment.bytes())
+                    }
+                    FragmentState::Lost => {}
+                    FragmentState::Acked | FragmentState::Dropped => continue,
+                }
+                acked.record(now, rtt, fragment);
+                fragment.state = FragmentState::Acked;
+            }
+            index += len;
+        }
+    }
+
+    /// Marks transmissions as lost if enough later ones were acknowledged, or if one was and they are
+    /// overdue.
     fn detect_loss(&mut self, now: Instant, rtt: &Rtt) {
         self.trim();
-        while let Some(&(ordinal, sequence)) = self.transmissions.front()
+
+        while let Some(&Transmission { ordinal, sequence }) = self.transmissions.front()
             && ordinal < self.acked_ordinal
         {
             let is_overdue = |fragment: &Sent| now - fragment.sent_at >= rtt.timeout(0);
@@ -308,6 +385,7 @@ impl Lane {
             {
                 break;
             }
+
             if let Some(fragment) = self.mark_next_lost() {
                 self.congestion.on_lost(now, fragment.sent_at, fragment.bytes());
             }
@@ -316,11 +394,12 @@ impl Lane {
 
     /// Marks the oldest transmission in flight as lost, and returns its fragment.
     fn mark_next_lost(&mut self) -> Option<Sent> {
-        let (_, sequence) = self.transmissions.pop_front()?;
+        let sequence = self.transmissions.pop_front()?.sequence;
         self.trim();
+
         self.lost.push_back(sequence);
         let fragment = self.get_mut(sequence)?;
-        fragment.state = State::Lost;
+        fragment.state = FragmentState::Lost;
         Some(*fragment)
     }
 
@@ -334,51 +413,62 @@ impl Lane {
         }
     }
 
-    /// Removes stale entries from the front of `transmissions`, because its front determines the next timeout.
+    /// Removes stale entries from the front of `transmissions`, because its front determines the next
+    /// timeout.
     fn trim(&mut self) {
-        while let Some(&(ordinal, sequence)) = self.transmissions.front() {
-            match self.get(sequence) {
-                Some(fragment) if fragment.ordinal == ordinal && fragment.state == State::InFlight => break,
-                _ => self.transmissions.pop_front(),
-            };
+        while let Some(&Transmission { ordinal, sequence }) = self.transmissions.front() {
+            if let Some(fragment) = self.get(sequence)
+                && fragment.ordinal == ordinal
+                && fragment.state == FragmentState::InFlight
+            {
+                break;
+            }
+            self.transmissions.pop_front();
         }
     }
 
-    /// Drops the fragments of a message, beginning with number `first`.
+    /// Drops a message's fragments, starting at sequence number `first`.
     pub(super) fn abandon(&mut self, ticket: Ticket, first: Sequence) {
         let skip = first.offset_from(self.base).unwrap_or(0);
         for fragment in self.fragments.iter_mut().skip(skip) {
+            // A message's fragments are consecutive.
             if fragment.ticket != ticket {
                 break;
             }
+
             match fragment.state {
-                State::InFlight => self.congestion.discard(fragment.bytes()),
-                State::Lost => {}
-                // SKIP also passes acknowledged fragments. The peer discards fragments of an incomplete message.
-                State::Acked | State::Dropped => continue,
+                FragmentState::InFlight => self.congestion.discard(fragment.bytes()),
+                FragmentState::Lost => {}
+                // SKIP also passes over acknowledged fragments, and the peer discards those of an incomplete
+                // message.
+                FragmentState::Acked | FragmentState::Dropped => continue,
             }
-            fragment.state = State::Dropped;
+            fragment.state = FragmentState::Dropped;
             self.dropped += 1;
         }
+
         self.trim();
         self.advance_skip();
     }
 
-    /// Raises `skip_to` past all dropped fragments that no unacknowledged fragment precedes (RFC 3758, section
-    /// 3.5, C1).
+    /// Raises `skip_to` past all dropped fragments that no unacknowledged fragment precedes (RFC 3758,
+    /// section 3.5, C1).
     fn advance_skip(&mut self) {
         debug_assert!(self.dropped <= self.fragments.len() && self.skip_to <= self.next_sequence());
         if self.dropped == 0 {
             return;
         }
+
         let mut skip_to = self.skip_to;
         for (index, fragment) in self.fragments.iter().enumerate() {
             match fragment.state {
-                State::Dropped => skip_to = skip_to.max(self.base + index + 1),
-                State::Acked => {}
-                State::InFlight | State::Lost => break,
+                FragmentState::Dropped => skip_to = skip_to.max(self.base + index + 1),
+                FragmentState::Acked => {}
+                FragmentState::InFlight | FragmentState::Lost => break,
             }
         }
+
+        // A higher number needs a new SKIP.
         if skip_to > self.skip_to {
             self.skip_to = skip_to;
             self.skip_sent_at = None;
@@ -401,9 +491,11 @@ impl Lane {
 
     /// Returns when the oldest transmission in flight times out.
     fn oldest_due(&self, rtt: &Rtt) -> Option<Instant> {
-        let &(ordinal, sequence) = self.transmissions.front()?;
+        let &Transmission { ordinal, sequence } = self.transmissions.front()?;
         let sent_at = self.get(sequence)?.sent_at;
-        // While acknowledgements arrive in order, the fragment may only wait in a queue (RFC 6298, section 5.3).
+
+        // While acknowledgements arrive in order, the fragment may just be waiting in a queue (RFC 6298,
+        // section 5.3).
         let since = if ordinal < self.acked_ordinal {
             sent_at
         } else {
@@ -423,31 +515,37 @@ impl Lane {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant, rtt: &mut Rtt) {
+        // Retransmit an unacknowledged SKIP.
         let timeout = rtt.timeout(self.backoff);
         if self.skip_to > self.base && self.skip_sent_at.is_some_and(|at| at + timeout <= now) {
             self.skip_sent_at = None;
-            self.backoff = (self.backoff + 1).min(16);
+            self.backoff = (self.backoff + 1).min(MAX_BACKOFF);
         }
+
+        // First look for losses that later acknowledgements have revealed, but that fell short of the reorder
+        // threshold.
         if self.oldest_due(rtt).is_some_and(|at| at <= now) {
             self.detect_loss(now, rtt);
             self.reorder_threshold = (self.reorder_threshold / 2).max(REORDER_THRESHOLD);
         }
+
         if self.oldest_due(rtt).is_some_and(|at| at <= now) {
-            // After the end of a burst, no later fragment shows that the last ones were lost. The acknowledgement of
-            // a few retransmitted fragments shows which others are missing. That costs little if the peer was only
-            // slow (RFC 8985, section 7).
+            // At the end of a burst, no later fragment can reveal that the last ones were lost. Retransmit
+            // just a few at first: their acknowledgement shows which others are missing, and they cost little
+            // if the peer was only slow (RFC 8985, section 7).
             let count = if self.backoff == 0 { TAIL_PROBE } else { usize::MAX };
             self.mark_oldest_lost(count);
             self.timed_out = true;
+
             rtt.on_timeout();
             if self.backoff > 0 {
                 self.congestion.restart();
             }
-            self.backoff = (self.backoff + 1).min(16);
+            self.backoff = (self.backoff + 1).min(MAX_BACKOFF);
         }
     }
 
-    /// Sends everything outstanding at once, because the peer is reachable again.
+    /// Retransmits everything outstanding immediately, because the peer is reachable again.
     pub(super) fn retransmit_all(&mut self) {
         self.backoff = 0;
         self.skip_sent_at = None;

@@ -12,7 +12,7 @@ const RESEND_AFTER: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     None,
-    /// Not sent yet, and without a number.
+    /// Not yet sent or numbered.
     New,
     /// Last sent at `sent_at` with this number. `None` means that it has to be sent again.
     Reported {
@@ -48,7 +48,7 @@ impl Loss {
         }
     }
 
-    /// Writes a report that is due. `numbers` is the source of the number for a new report.
+    /// Writes a report if one is due. A new report takes its number from `numbers`.
     pub(super) fn fill(
         &mut self,
         now: Instant,
@@ -63,13 +63,17 @@ impl Loss {
             } => number,
             Self::None | Self::Reported { .. } => return Ok(()),
         };
+
         let lost = Lost {
             acknowledged: false,
             number,
         };
         write_frame(writer, kind::LOST, &lost)?;
-        let sent_at = Some(now);
-        *self = Self::Reported { number, sent_at };
+
+        *self = Self::Reported {
+            number,
+            sent_at: Some(now),
+        };
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
 //! The messages of one lane, from their submission until they are acknowledged.
 
 use crate::base::{Instant, RisingMap, RisingSet};
-use crate::messaging::frame::{Begin, Fragment, Head, MAX_FRAGMENT, NoRoom};
+use crate::event::MessageId;
+use crate::messaging::frame::{Begin, EncodedAnswer, Fragment, Head, MAX_FRAGMENT, NoRoom};
 use crate::messaging::numbers::{Epoch, Sequence, Ticket};
 use crate::wire::{FrameWriter, Tagged as _};
 use alloc::vec::Vec;
@@ -14,7 +15,7 @@ pub(in crate::messaging) struct Outgoing {
     pub(in crate::messaging) head: Head,
     /// The topic, the key and the payload, which are sent as one sequence of bytes.
     pub(in crate::messaging) parts: [Bytes; 3],
-    /// Each transmission of a message or request carries the time until this deadline.
+    /// Each transmission of a message or request carries the time remaining until this deadline.
     pub(in crate::messaging) deadline: Instant,
 }
 
@@ -28,15 +29,22 @@ impl Outgoing {
         }
     }
 
+    /// Creates the answer to the call `id`.
+    pub(in crate::messaging) fn response(id: MessageId, answer: EncodedAnswer) -> Self {
+        let EncodedAnswer { status, payload } = answer;
+        Self::new(Head::Response { id, status }, payload)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.parts.iter().map(Bytes::len).sum()
     }
 
-    /// Writes the fragment with these bytes of the message.
+    /// Writes the fragment that carries this byte range of the message.
     pub(super) fn write(
         &self,
         now: Instant,
-        (epoch, sequence): (Epoch, Sequence),
+        epoch: Epoch,
+        sequence: Sequence,
         bytes: Range<usize>,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
@@ -51,31 +59,60 @@ impl Outgoing {
             end: bytes.end == self.len(),
             payload: &[],
         };
+
+        // Measure the frame first, to avoid copying a payload that does not fit.
         let mut len = bytes.len();
         fields.put(&mut len);
-        let write = |buf: &mut Vec<u8>| {
+        if writer.room().is_none_or(|room| len > room) {
+            return Err(NoRoom);
+        }
+
+        let fits = writer.frame(fields.kind, |buf| {
             fields.put(buf);
+
+            // The range can span the topic, the key and the payload.
             let mut start = 0;
             for part in &self.parts {
                 let within = |offset: usize| offset.saturating_sub(start).min(part.len());
                 buf.extend_from_slice(&part[within(bytes.start)..within(bytes.end)]);
                 start += part.len();
             }
-        };
-        let fits = writer.room().is_some_and(|room| len <= room) && writer.frame(fields.kind, write);
-        fits.then_some(()).ok_or(NoRoom)
+        });
+        if fits { Ok(()) } else { Err(NoRoom) }
     }
 }
 
-/// The messages of one lane. A message *starts* with its first fragment, and is *sent* with its last fragment.
+#[derive(Debug)]
+pub(super) struct StoredMessage {
+    pub(super) message: Outgoing,
+    /// The sequence number of its first fragment, once it has started.
+    pub(super) first: Option<Sequence>,
+}
+
+/// A message that has started, but is not sent yet.
+#[derive(Clone, Copy, Debug)]
+struct Sending {
+    ticket: Ticket,
+    /// The number of bytes sent so far.
+    offset: usize,
+}
+
+/// The next fragment to be transmitted for the first time.
+pub(super) struct NextFragment<'a> {
+    pub(super) ticket: Ticket,
+    pub(super) message: &'a Outgoing,
+    /// The part of the message that the fragment carries.
+    pub(super) bytes: Range<usize>,
+}
+
+/// The messages of one lane. A message *starts* with its first fragment, and is *sent* with its last
+/// fragment.
 #[derive(Debug, Default)]
 pub(super) struct Messages {
-    /// All messages, each with the number of its first fragment once it has started.
-    stored: RisingMap<Ticket, (Outgoing, Option<Sequence>)>,
+    stored: RisingMap<Ticket, StoredMessage>,
     /// The messages that have not started.
     waiting: RisingSet<Ticket>,
-    /// The message that has started and is not sent, and the number of bytes that have left.
-    sending: Option<(Ticket, usize)>,
+    sending: Option<Sending>,
     bytes: usize,
     started_bytes: usize,
 }
@@ -89,66 +126,96 @@ impl Messages {
         self.bytes
     }
 
-    /// Returns the number of started messages, and their bytes.
-    pub(super) fn started(&self) -> (usize, usize) {
-        (self.stored.len() - self.waiting.len(), self.started_bytes)
+    /// Returns the number of started messages.
+    pub(super) fn started(&self) -> usize {
+        self.stored.len() - self.waiting.len()
+    }
+
+    /// Returns the size of the started messages, in bytes.
+    pub(super) const fn started_bytes(&self) -> usize {
+        self.started_bytes
     }
 
     pub(super) fn push(&mut self, ticket: Ticket, message: Outgoing) {
         self.bytes += message.len();
-        self.stored.insert(ticket, (message, None));
+        self.stored.insert(ticket, StoredMessage { message, first: None });
         self.waiting.insert(ticket);
     }
 
-    pub(super) fn get(&self, ticket: Ticket) -> Option<&(Outgoing, Option<Sequence>)> {
+    pub(super) fn get(&self, ticket: Ticket) -> Option<&StoredMessage> {
         self.stored.get(&ticket)
     }
 
-    /// Returns whether a message is stored, and its last fragment has never left.
+    /// Returns whether a message is stored and its last fragment has never been sent.
     pub(super) fn is_unsent(&self, ticket: Ticket) -> bool {
-        let is_waiting = self.get(ticket).is_some_and(|(_, first)| first.is_none());
-        is_waiting || self.sending.is_some_and(|(sending, _)| sending == ticket)
+        let is_waiting = self.get(ticket).is_some_and(|stored| stored.first.is_none());
+        is_waiting || self.sending.is_some_and(|sending| sending.ticket == ticket)
     }
 
-    /// Returns the message of the next new fragment, and the bytes of that fragment.
-    pub(super) fn next_fragment(&self) -> Option<(Ticket, &Outgoing, Range<usize>)> {
-        let (ticket, offset) = self.sending.or_else(|| Some((self.waiting.first()?, 0)))?;
-        let (message, _) = self.get(ticket)?;
-        Some((ticket, message, offset..message.len().min(offset + MAX_FRAGMENT)))
+    /// Returns the next new fragment. A message that has started is finished before another one starts.
+    pub(super) fn next_fragment(&self) -> Option<NextFragment<'_>> {
+        let Sending { ticket, offset } = match self.sending {
+            Some(sending) => sending,
+            None => Sending {
+                ticket: self.waiting.first()?,
+                offset: 0,
+            },
+        };
+
+        let message = &self.get(ticket)?.message;
+        let end = message.len().min(offset + MAX_FRAGMENT);
+        Some(NextFragment {
+            ticket,
+            message,
+            bytes: offset..end,
+        })
     }
 
-    /// Records the transmission of the fragment from `next_fragment`. Returns whether it was the last fragment.
+    /// Records the transmission of the fragment from `next_fragment`. Returns whether it was the last
+    /// fragment.
     pub(super) fn on_fragment_sent(&mut self, ticket: Ticket, sequence: Sequence, end: usize) -> bool {
-        let Some((message, first)) = self.stored.get_mut(&ticket) else {
+        let Some(StoredMessage { message, first }) = self.stored.get_mut(&ticket) else {
             return false;
         };
+
         if first.is_none() {
             *first = Some(sequence);
             self.waiting.remove(&ticket);
             self.started_bytes += message.len();
         }
-        self.sending = (end < message.len()).then_some((ticket, end));
-        self.sending.is_none()
+
+        let is_last = end >= message.len();
+        self.sending = if is_last {
+            None
+        } else {
+            Some(Sending { ticket, offset: end })
+        };
+        is_last
     }
 
-    pub(super) fn remove(&mut self, ticket: Ticket) -> Option<(Outgoing, Option<Sequence>)> {
-        let (message, first) = self.stored.remove(&ticket)?;
-        self.bytes -= message.len();
-        match first {
-            Some(_) => self.started_bytes -= message.len(),
+    pub(super) fn remove(&mut self, ticket: Ticket) -> Option<StoredMessage> {
+        let stored = self.stored.remove(&ticket)?;
+
+        self.bytes -= stored.message.len();
+        match stored.first {
+            Some(_) => self.started_bytes -= stored.message.len(),
             None => self.waiting.remove(&ticket),
         }
-        self.sending.take_if(|(sending, _)| *sending == ticket);
+        self.sending.take_if(|sending| sending.ticket == ticket);
+
         debug_assert!(!self.stored.is_empty() || self.bytes + self.started_bytes == 0);
-        Some((message, first))
+        Some(stored)
     }
 
-    /// Lets the messages start again, for a new epoch. Removes the messages and requests that were sent, because the peer
-    /// may have delivered them. Answers and notices do no harm if they arrive twice, and values have numbers.
+    /// Resets the messages so that they start again in a new epoch.
+    ///
+    /// Messages and requests that were completely sent are removed, because the peer may have delivered them.
+    /// Answers and notices do no harm if they arrive twice, and values are numbered.
     pub(super) fn restart(&mut self) {
-        for ticket in Vec::from_iter(self.stored.keys().copied()) {
+        let tickets: Vec<Ticket> = self.stored.keys().copied().collect();
+        for ticket in tickets {
             let is_unsent = self.is_unsent(ticket);
-            if let Some((message, _)) = self.remove(ticket)
+            if let Some(StoredMessage { message, .. }) = self.remove(ticket)
                 && (is_unsent || message.head.call().is_none())
             {
                 self.push(ticket, message);

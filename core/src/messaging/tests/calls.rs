@@ -210,12 +210,14 @@ fn broken_path_is_reported_once_and_recovers_without_messages() {
             let events = net.peers[0].events.iter().filter(|&event| *event == report);
             (events.count(), net.peers[0].messaging.unreachable().count())
         };
+
         net.loss_permille = 1000;
         net.request(0, 1, 1, vec![], ms(1_000));
         net.run(ms(4_900));
         assert_eq!(reports(&net), (0, 0));
         net.run(ms(1_000));
         assert_eq!(reports(&net), (1, 1));
+
         net.run(ms(20_000));
         net.loss_permille = 0;
         net.run(ms(105));
@@ -231,6 +233,7 @@ fn cancelled_request_is_withdrawn_or_reported_to_its_receiver() {
         net.run(ms(10));
         let unsent = net.request(0, 2, to, named(2), LONG);
         let message = net.send(0, 3, to, named(3), LONG);
+
         for id in [sent, sent, unsent, message] {
             net.act(0, |m, cx| m.cancel(cx, id));
         }
@@ -248,6 +251,7 @@ fn cancelled_request_is_withdrawn_or_reported_to_its_receiver() {
                 .open(),
             1
         );
+
         net.answer(to, 0, Err(DeliveryError::Full));
         net.run(ms(10));
         assert_eq!((net.answers(0), net.sent(0)), (vec![], vec![]));
@@ -268,8 +272,10 @@ fn broadcast_waits_only_when_it_cannot_be_kept_for_a_receiver() {
         );
     }
     net.run(ms(2_000));
+
     let counts = Vec::from_iter(net.peers.iter().map(|peer| peer.received.len()));
     assert_eq!(counts, [10_256, 256, 10_256]);
+
     let is_refusal = |event: &&Event| {
         matches!(
             event,

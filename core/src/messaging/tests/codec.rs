@@ -120,6 +120,7 @@ fn first_fragment_is_malformed_when_its_lengths_do_not_fit() {
             end: true,
             payload: &vec![0; len],
         };
+
         let body = encoded(|buf| fragment.put(buf));
         assert_eq!(
             Fragment::decode(head.tag(), &body).is_ok(),
@@ -132,7 +133,10 @@ fn first_fragment_is_malformed_when_its_lengths_do_not_fit() {
 #[test]
 fn each_status_round_trips_and_texts_are_bounded() {
     for status in 0..12 {
-        let (written, payload) = encode_answer(decode_answer(status, vec![b'x'; 5000].into()));
+        let frame::EncodedAnswer {
+            status: written,
+            payload,
+        } = encode_answer(decode_answer(status, vec![b'x'; 5000].into()));
         let len = match status {
             0 => 5000,
             4..=8 => 1024,
@@ -143,7 +147,7 @@ fn each_status_round_trips_and_texts_are_bounded() {
     assert!(decode_answer(12, Bytes::new()).is_err_and(|error| error.may_have_run()));
     assert_eq!(
         encode_answer(Err(DeliveryError::Failed("x".repeat(5000))))
-            .1
+            .payload
             .len(),
         1024
     );
@@ -178,7 +182,8 @@ fn largest_fragment_leaves_room_for_acknowledgement() {
 /// Compares whole frames: type, length and body.
 #[test]
 fn documented_vectors_match_encoded_frames() {
-    let (epoch, sequence) = (Epoch(0x0102), Sequence(3));
+    let epoch = Epoch(0x0102);
+    let sequence = Sequence(3);
     let whole = |kind, write: &dyn Fn(&mut Vec<u8>)| encoded(|buf| put_frame(buf, kind, write));
     let fragment = |head: Head, total: Option<u32>, payload: &[u8]| {
         let fragment = Fragment {
@@ -198,6 +203,7 @@ fn documented_vectors_match_encoded_frames() {
         );
         whole(fragment.kind, &|buf| fragment.put(buf))
     };
+
     let id = MessageId(9);
     let response = |status| Head::Response { id, status };
     let last = Fragment {
@@ -208,6 +214,7 @@ fn documented_vectors_match_encoded_frames() {
         end: true,
         payload: b"rate",
     };
+
     let mut ranges = Ranges::default();
     assert!(ranges.push(1, 2));
     let ack = |lane, ranges| {
@@ -219,6 +226,7 @@ fn documented_vectors_match_encoded_frames() {
         };
         whole(kind::ACK, &|buf| ack.put(buf))
     };
+
     let skip = Skip {
         lane: LaneId::Ordered,
         epoch,
@@ -228,6 +236,7 @@ fn documented_vectors_match_encoded_frames() {
         acknowledged: false,
         number: Generation(3),
     };
+
     check(
         "messaging",
         &[

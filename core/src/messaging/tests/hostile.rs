@@ -107,10 +107,12 @@ fn memory_stays_bounded_when_flood_is_unread() {
     let mut rng = Rng::new(&[5; 32], Stream::Discovery);
     let payload = [1; 1100];
     let mut base = [0_u64; 2];
+
     for _ in 0..20_000 {
         let reply = rng.below(2) == 0;
         let sequence = base[usize::from(reply)] + rng.below(20);
         base[usize::from(reply)] += u64::from(rng.below(10) == 0);
+
         let head = if reply {
             Head::Response {
                 id: MessageId(1),
@@ -128,6 +130,7 @@ fn memory_stays_bounded_when_flood_is_unread() {
             end: rng.below(3) == 0,
             payload: &payload[..1 + rng.below(1100) as usize],
         };
+
         put(&mut net, &fragment);
         assert!(net.receive_bytes(0, 1) <= bound);
         assert!(net.stored_items(0) <= 2 * RECEIVE_WINDOW + 256 + 1);
@@ -234,7 +237,7 @@ quickcheck! {
         let mut cuts = cuts.into_iter().cycle();
         for _ in 0..40 {
             net.pump();
-            let in_flight = mem::take(&mut net.in_flight);
+            let in_flight = core::mem::take(&mut net.in_flight);
             for (_, (from, to, datagram)) in in_flight {
                 for frame in Frames::new(&datagram) {
                     let cut = usize::from(cuts.next().unwrap_or(3));

@@ -44,7 +44,10 @@ fn refusals_are_reported_when_link_is_bad() {
         let small = Config::default().max_message_size(1000_usize);
         let mut net = Net::with(2, Config::default(), seed);
         net.restart(1, &small);
-        (net.loss_permille, net.repeat_permille, net.jitter) = (200, 100, ms(20));
+        net.loss_permille = 200;
+        net.repeat_permille = 100;
+        net.jitter = ms(20);
+
         for name in 0..20 {
             net.send(
                 0,
@@ -55,6 +58,7 @@ fn refusals_are_reported_when_link_is_bad() {
             );
         }
         net.run(LONG);
+
         let mut sent = net.sent(0);
         sent.sort_by_key(|(name, _)| *name);
         for (name, result) in sent {

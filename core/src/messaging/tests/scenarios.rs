@@ -228,7 +228,8 @@ fn requests_run_once_when_receiver_loses_state() {
     net.request(0, 1, 1, named(1), LONG);
     net.run(ms(50));
     assert_eq!(net.peers[1].received.len(), 1);
-    // The acknowledgement of the second request never arrives. Then the receiver drops its state for the sender.
+    // The acknowledgement of the second request never arrives. Then the receiver drops its state for the
+    // sender.
     net.filter = Some(Box::new(|from, _, _| from == 0));
     net.request(0, 2, 1, named(2), LONG);
     net.run(ms(10));
@@ -427,17 +428,17 @@ fn small_requests_share_datagrams() {
     }
     net.run(ms(20));
     assert_eq!(net.answers(0).len(), 64);
-    // 64 requests of 128 bytes and 64 replies, at least seven of them per datagram, and the frames that open the
-    // channel and acknowledge.
+    // 64 requests of 128 bytes and 64 replies, at least seven of them per datagram, and the frames that open
+    // the channel and acknowledge.
     assert!(net.sequence < 40, "{}", net.sequence);
 }
 
-/// Sends mixed traffic in both directions over a bad link. With `lose_channels`, members also fail and lose their
-/// channels.
+/// Sends mixed traffic in both directions over a bad link. With `lose_channels`, members also fail and lose
+/// their channels.
 ///
-/// Checks that every command has exactly one outcome, that messages arrive in order and at most once, and that
-/// replies belong to their requests. Returns whether each outcome is true: a message has arrived if it succeeded, and
-/// has not arrived if its error says so.
+/// Checks that every command has exactly one outcome, that messages arrive in order and at most once, and
+/// that replies belong to their requests. Returns whether each outcome is true: a message has arrived if it
+/// succeeded, and has not arrived if its error says so.
 fn bad_link(seed: u64, lose_channels: bool) -> bool {
     let mut rng = Rng::new(&[seed as u8; 32], Stream::Discovery);
     let config = Config::default().tune(|tuning| tuning.window_messages(1 + rng.below(50) as usize));
@@ -448,8 +449,9 @@ fn bad_link(seed: u64, lose_channels: bool) -> bool {
     net.latency = Duration::from_micros(rng.below(20_000));
     net.peers[0].echoes = true;
     net.peers[1].echoes = true;
+
     let mut names = 0;
-    let (mut submitted, mut outcomes) = (vec![], BTreeMap::new());
+    let mut submitted = vec![];
     for round in 0..60 {
         for from in 0..2 {
             for _ in 0..rng.below(4) {
@@ -470,15 +472,20 @@ fn bad_link(seed: u64, lose_channels: bool) -> bool {
                 }
             }
         }
+
         if lose_channels && round % 20 == 19 {
-            let (at, other) = (round / 20 % 2, id(1 - round / 20 % 2));
+            let at = round / 20 % 2;
+            let other = id(1 - at);
             net.act(at, |m, cx| m.member_left(cx, other, LeaveReason::Failed));
         }
         net.peers[1].consumes = rng.below(4) > 0;
         net.run(ms(rng.below(60)));
     }
+
     net.peers[1].consumes = true;
     net.run(Duration::from_secs(20));
+
+    let mut outcomes = BTreeMap::new();
     for from in 0..2 {
         for (name, result) in net.sent(from) {
             assert_eq!(outcomes.insert(name, result), None, "one outcome");
@@ -492,6 +499,7 @@ fn bad_link(seed: u64, lose_channels: bool) -> bool {
         assert!(net.peers[from].messaging.common.outcomes.len() == 0);
     }
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), submitted);
+
     let mut arrived = BTreeSet::new();
     for at in 0..2 {
         let names: Vec<u64> = net.payloads(at).iter().map(|p| name_of(p)).collect();
@@ -502,6 +510,7 @@ fn bad_link(seed: u64, lose_channels: bool) -> bool {
             arrived.insert(name);
         }
     }
+
     outcomes.iter().all(|(name, result)| match result {
         Ok(()) => arrived.contains(name),
         Err(error) => error.may_have_run() || !arrived.contains(name),
