@@ -1,7 +1,7 @@
 //! Draws a run as a single HTML page, `run.html`.
 //!
-//! The page contains everything that it needs. Its content security policy forbids it to load anything. All text from
-//! the run, such as names and payloads, is displayed as text and never as markup.
+//! The page is self-contained, and its content security policy forbids it to load anything. All text from the
+//! run, such as names and payloads, is displayed as text and never as markup.
 //!
 //! ```
 //! use quorate_sim::{Duration, Recording, Sim, html};
@@ -19,7 +19,10 @@ mod tests;
 
 use crate::fault::Host;
 use crate::observe::{Fate, Provenance, Violation};
-use crate::recording::{Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update};
+use crate::recording::{
+    Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Process, Recording,
+    RunEvent, Update,
+};
 use crate::world::NodeIndex;
 use quorate_core::{Duration, Role};
 use serde_json::{Value, json};
@@ -54,20 +57,24 @@ pub struct About<'a> {
     pub violations: &'a [Violation],
 }
 
-/// Returns the page. The same recording gives the same page, byte for byte.
+/// Renders the page. The same recording always gives the same page, byte for byte.
 pub fn page(recording: &Recording, about: &About<'_>) -> String {
     let data = escape(&data(recording, about).to_string());
-    let mut page = String::with_capacity(data.len() + 100_000);
-    // The template is split before anything is inserted. So a marker in the data has no effect.
+
+    // Split the template before inserting anything, so that a marker in the data has no effect.
     let (before, rest) = split(VIEWER, "/*STYLE*/");
     let (between, rest) = split(rest, "/*DATA*/");
     let (behind, after) = split(rest, "/*SCRIPT*/");
+
+    let mut page = String::with_capacity(data.len() + 100_000);
     page.push_str(before);
     page.push_str(STYLE);
     page.push_str(between);
     page.push_str(&data);
     page.push_str(behind);
-    SCRIPT.iter().for_each(|part| page.push_str(part));
+    for part in SCRIPT {
+        page.push_str(part);
+    }
     page.push_str(after);
     page
 }
@@ -77,53 +84,36 @@ fn split<'a>(text: &'a str, marker: &str) -> (&'a str, &'a str) {
     text.split_once(marker).unwrap_or((text, ""))
 }
 
-/// Makes JSON safe inside a `script` element: no text can end the element or begin a comment in it. Characters that
-/// some readers treat as a line break are escaped too. In JSON, all these characters occur only inside strings.
+/// Makes JSON safe inside a `script` element: no text can end the element or begin a comment in it.
+/// Characters that some readers treat as a line break are escaped too. In JSON, all these characters occur
+/// only inside strings.
 fn escape(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        match c {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                escaped.push_str(&format!("\\u{:04x}", u32::from(c)))
-            }
-            c => escaped.push(c),
+    for character in json.chars() {
+        if matches!(character, '<' | '>' | '&' | '\u{2028}' | '\u{2029}') {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            escaped.push(character);
         }
     }
     escaped
 }
 
-/// Returns the data of the page, which `html/model.js` reads. Rows of long lists are arrays, to keep the page small.
+/// Returns the page's data, which `html/model.js` reads. Rows of long lists are arrays, to keep the page
+/// small.
 fn data(recording: &Recording, about: &About<'_>) -> Value {
     let violations = about
         .violations
         .iter()
         .map(|violation| json!([time(violation.at), violation.source, violation.message]));
-    let faults = recording.faults.iter().map(|period| {
-        let is_affected = |&host: &usize| period.kind.affects(Host(host));
-        let hosts: Vec<_> = (0..recording.hosts).filter(is_affected).collect();
-        json!([
-            time(period.began),
-            period.ended.map(time),
-            period.kind.to_string(),
-            hosts
-        ])
-    });
+    let faults = recording
+        .faults
+        .iter()
+        .map(|period| fault(period, recording.hosts));
     let pauses = recording
         .pauses
         .iter()
         .map(|pause| json!([pause.node.0, time(pause.from), pause.to.map(time)]));
-    let locks = recording.locks.iter().map(|lock| {
-        // A token can have more digits than a JavaScript number.
-        let token = lock.token.to_string();
-        json!([
-            time(lock.from),
-            lock.to.map(time),
-            lock.node.0,
-            lock.is_local_lease,
-            *lock.key,
-            token
-        ])
-    });
     let waits = recording
         .waits
         .iter()
@@ -132,23 +122,12 @@ fn data(recording: &Recording, about: &About<'_>) -> Value {
         .flights
         .gaps()
         .map(|(from, to)| json!([time(from), time(to)]));
-    let events = recording
-        .events
-        .iter()
-        .chain(recording.traffic.iter())
-        .map(|event| {
-            let node = event.node.map(|node| node.0);
-            json!([
-                time(event.at),
-                node,
-                event.class as u64,
-                *event.label,
-                *event.detail
-            ])
-        });
-    // A program can fail later than the last event that was recorded.
+    let events = recording.events.iter().chain(recording.traffic.iter()).map(event);
+
+    // A program can fail after the last recorded event.
     let violation_times = about.violations.iter().map(|violation| violation.at);
     let end = violation_times.fold(recording.end, Duration::max);
+
     json!({
         "title": about.title,
         "seed": format!("{:#x}", about.seed),
@@ -174,7 +153,7 @@ fn data(recording: &Recording, about: &About<'_>) -> Value {
         "processes": Value::from_iter(recording.processes.iter().map(process)),
         "faults": Value::from_iter(faults),
         "pauses": Value::from_iter(pauses),
-        "locks": Value::from_iter(locks),
+        "locks": Value::from_iter(recording.locks.iter().map(lock)),
         "waits": Value::from_iter(waits),
         "gaps": Value::from_iter(gaps),
         "changes": Value::from_iter(recording.changes.iter().map(change)),
@@ -188,7 +167,8 @@ const fn time(time: Duration) -> u64 {
     time.as_nanos() as u64
 }
 
-/// Names of datagram kinds by their second byte, see `docs/design/wire.md`. The last name is for all other bytes.
+/// Names of datagram kinds by their second byte, see `docs/design/wire.md`. The last name is for all other
+/// bytes.
 const KINDS: [&str; 6] = ["HELLO", "CHALLENGE", "M1", "M2", "sealed", "other"];
 const FATES: [&str; 5] = [
     "arrives",
@@ -204,6 +184,43 @@ const PROVENANCES: [&str; 5] = [
     "recorded and replayed",
     "forged",
 ];
+
+/// Returns the row of a fault, which lists the hosts that it affects.
+fn fault(period: &FaultPeriod, host_count: usize) -> Value {
+    let hosts: Vec<_> = (0..host_count)
+        .filter(|&host| period.kind.affects(Host(host)))
+        .collect();
+    json!([
+        time(period.began),
+        period.ended.map(time),
+        period.kind.to_string(),
+        hosts
+    ])
+}
+
+fn lock(period: &LockPeriod) -> Value {
+    // A token can have more digits than a JavaScript number.
+    let token = period.token.to_string();
+    json!([
+        time(period.from),
+        period.to.map(time),
+        period.node.0,
+        period.is_local_lease,
+        *period.key,
+        token
+    ])
+}
+
+fn event(event: &RunEvent) -> Value {
+    let node = event.node.map(|node| node.0);
+    json!([
+        time(event.at),
+        node,
+        event.class as u64,
+        *event.label,
+        *event.detail
+    ])
+}
 
 fn process((node, process): (&NodeIndex, &Process)) -> Value {
     json!({
@@ -224,15 +241,18 @@ fn process((node, process): (&NodeIndex, &Process)) -> Value {
 
 /// Returns the view before the first recorded change, as changes at the start of the process.
 fn view(node: NodeIndex, process: &Process) -> Vec<Change> {
-    let listed = process.before.listed.iter();
-    let listed = listed.map(|(&subject, &status)| Update::Listed(subject, status));
-    let updates = listed.chain([Update::Quorum(process.before.quorum)]);
+    let updates = process
+        .before
+        .listed
+        .iter()
+        .map(|(&subject, &status)| Update::Listed(subject, status))
+        .chain([Update::Quorum(process.before.quorum)]);
     let at = process.started;
     updates.map(|update| Change { at, node, update }).collect()
 }
 
-/// Returns the time of a change, the process whose view changes, the process that it lists, and the new state. If
-/// both processes are the same, the state is that of the quorum.
+/// Returns the time of a change, the process whose view changes, the process that it lists, and the new
+/// state. If both processes are the same, the state is that of the quorum.
 fn change(change: &Change) -> Value {
     let (subject, state) = match change.update {
         Update::Unlisted(subject) => (subject, 0),
@@ -248,6 +268,8 @@ fn change(change: &Change) -> Value {
 fn flight(flight: &Flight) -> Value {
     let datagram = &flight.datagram;
     let arrival = flight.arrival.as_ref();
+
+    // These are indices into `PROVENANCES` and `FATES`.
     let provenance = match datagram.provenance {
         Provenance::Original => 0,
         Provenance::Duplicate => 1,
@@ -262,6 +284,7 @@ fn flight(flight: &Flight) -> Value {
         Fate::Cut => 3,
         Fate::TooLong => 4,
     };
+
     json!([
         time(flight.sent),
         arrival.map(|arrival| time(arrival.at)),
@@ -286,6 +309,7 @@ fn note(flight: &Flight) -> String {
     let Some(arrival) = flight.arrival.as_ref().filter(|arrival| arrival.node.is_some()) else {
         return String::new();
     };
+
     let mut notes = Vec::new();
     if arrival.received_before {
         notes.push("this process already received a copy".to_owned());
@@ -299,6 +323,7 @@ fn note(flight: &Flight) -> String {
     notes.join("; ")
 }
 
+/// Returns the index into [`KINDS`] for a datagram that starts with these bytes.
 fn kind(head: [u8; 2]) -> u64 {
     match head {
         [0x70 | 0x71 | 0x7f, kind @ 1..=5] => u64::from(kind) - 1,

@@ -15,6 +15,7 @@ use flights::Flights;
 use locks::OpenPeriods;
 use quorate_core::{Config, DropReason, Duration, Event, Stats};
 use std::collections::{BTreeMap, BTreeSet};
+use text::Description;
 
 pub(crate) use data::{
     Arrival, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause, Process,
@@ -24,21 +25,22 @@ pub(crate) use data::{
 /// Records a run: datagrams and their fates, events and commands of processes, their member lists,
 /// locks and faults. [`html::page`](crate::html::page) draws it.
 ///
-/// Memory is bounded. The recording keeps `limit` datagrams: those around the start and the end of each fault, and the
-/// last ones, which lead up to a violation. It keeps the last `limit` items of each other type: messages and their
-/// outcomes, other events, changes of member lists, locks, waits, pauses, and faults. Texts have at most a few hundred
-/// bytes. Items that were removed are counted. All processes are kept, as in the [`World`].
+/// Memory use is bounded. The recording keeps `limit` datagrams: those around the start and end of each
+/// fault, and the last ones, which lead up to a violation. It also keeps the last `limit` items of every
+/// other type: messages and their outcomes, other events, changes to member lists, locks, waits, pauses and
+/// faults. Texts are at most a few hundred bytes long. Evicted items are counted. All processes are kept, as
+/// in the [`World`].
 #[derive(Debug)]
 pub struct Recording {
     pub(crate) processes: BTreeMap<NodeIndex, Process>,
     pub(crate) flights: Flights,
     pub(crate) events: Recent<RunEvent>,
-    /// Messages and their outcomes. They are kept apart from other events, because busy users would displace these.
+    /// Messages and their outcomes. They have their own list so that busy users cannot displace other events.
     pub(crate) traffic: Recent<RunEvent>,
     pub(crate) changes: Recent<Change>,
     pub(crate) faults: Recent<FaultPeriod>,
     pub(crate) pauses: Recent<Pause>,
-    /// Periods in which processes held locks, both by their own local leases and by the tables of their leaders.
+    /// Periods in which processes held locks, according to both their local leases and their leaders' tables.
     pub(crate) locks: Recent<LockPeriod>,
     pub(crate) waits: Recent<Wait>,
     open_periods: OpenPeriods,
@@ -50,8 +52,8 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Creates an empty recording that keeps `limit` items of each type. 20,000 make a page of a few
-    /// megabytes, which a browser draws without effort.
+    /// Creates an empty recording that keeps `limit` items of each type. A limit of 20,000 gives a page of a
+    /// few megabytes, which a browser draws easily.
     pub fn new(limit: usize) -> Self {
         Self {
             processes: BTreeMap::new(),
@@ -75,8 +77,8 @@ impl Recording {
         self.flights.iter().len()
     }
 
-    /// Returns the number of recorded events: messages, commands, starts and ends of processes, and everything else
-    /// except datagrams.
+    /// Returns the number of recorded events: messages, commands, starts and ends of processes, and
+    /// everything else except datagrams.
     pub fn events(&self) -> usize {
         self.events.items.len() + self.traffic.items.len()
     }
@@ -119,6 +121,11 @@ impl Recording {
         });
     }
 
+    fn record_description(&mut self, node: NodeIndex, description: Description) {
+        let Description { class, label, detail } = description;
+        self.record_event(Some(node), class, label, detail);
+    }
+
     fn started(&mut self, world: &World, node: NodeIndex, config: &Config) {
         let process = world.process(node);
         let recorded = Process {
@@ -136,6 +143,7 @@ impl Recording {
             now: View::default(),
             drops: Vec::new(),
         };
+
         let detail = text::started(node, &recorded, config);
         self.processes.insert(node, recorded);
         self.record_event(Some(node), Class::Process, "started", detail);
@@ -146,12 +154,14 @@ impl Recording {
         let Some(process) = self.processes.get_mut(&node) else {
             return;
         };
+
         process.ended = Some(end);
         let label = if process.leaving.is_some() {
             "gone"
         } else {
             "crashed"
         };
+
         self.end_local_leases(node);
         self.end_waits(node);
         self.record_event(Some(node), Class::Process, label, "");
@@ -163,21 +173,22 @@ impl Recording {
             Provenance::Replayed | Provenance::Foreign => None,
             _ => datagram.sender.map(host),
         };
-        let home = host_of(datagram.to).filter(|host| host.0 < world.host_count());
+        let addressed_host = host_of(datagram.to).filter(|host| host.0 < world.host_count());
         let flight = Flight {
             datagram: *datagram,
             from,
-            to: world.process_at(datagram.to).map(host).or(home),
+            to: world.process_at(datagram.to).map(host).or(addressed_host),
             sent: self.end,
             fate,
             arrival: None,
         };
+
         if matches!(fate, Fate::Arrives(_) | Fate::Waits) {
             self.in_transit
                 .insert((datagram.number, self.flights.next_number()));
         }
-        if let Some((number, old)) = self.flights.push(flight) {
-            self.in_transit.remove(&(old.datagram.number, number));
+        if let Some((number, evicted)) = self.flights.push(flight) {
+            self.in_transit.remove(&(evicted.datagram.number, number));
         }
     }
 
@@ -187,7 +198,10 @@ impl Recording {
             .in_transit
             .range((datagram.number, 0)..=(datagram.number, u64::MAX));
         let due = |number: u64| {
-            let flight = self.flights.get(number).filter(|f| f.datagram == *datagram)?;
+            let flight = self
+                .flights
+                .get(number)
+                .filter(|flight| flight.datagram == *datagram)?;
             match flight.fate {
                 Fate::Arrives(at) => Some(at.saturating_since(START)),
                 _ => Some(Duration::MAX),
@@ -197,6 +211,7 @@ impl Recording {
             .filter_map(|&(_, number)| Some((due(number)?, number)))
             .min();
         let Some((_, number)) = first else { return };
+
         self.in_transit.remove(&(datagram.number, number));
         if let Some(flight) = self.flights.get_mut(number) {
             if let Some(node) = arrival.node {
@@ -206,31 +221,39 @@ impl Recording {
         }
     }
 
-    /// Returns the reasons for all drops since the last input of the process was complete.
+    /// Returns the reasons for all drops since the process finished handling its last input.
     fn dropped(&self, world: &World, node: NodeIndex) -> Vec<DropReason> {
-        let (Some(process), Some(now)) = (self.processes.get(&node), world.process(node).node()) else {
+        let Some(process) = self.processes.get(&node) else {
             return Vec::new();
         };
-        let before = |reason| {
-            let counted = process
+        let Some(core_node) = world.process(node).node() else {
+            return Vec::new();
+        };
+
+        let count_before = |reason| {
+            process
                 .drops
                 .iter()
-                .find(|&&(dropped_for, _)| dropped_for == reason);
-            counted.map_or(0, |&(_, count)| count)
+                .find(|&&(dropped_for, _)| dropped_for == reason)
+                .map_or(0, |&(_, count)| count)
         };
-        let increased = now
+        core_node
             .stats()
             .drops()
-            .filter(|&(reason, count)| count > before(reason));
-        increased.map(|(reason, _)| reason).collect()
+            .filter(|&(reason, count)| count > count_before(reason))
+            .map(|(reason, _)| reason)
+            .collect()
     }
 
     /// Records the changes in the view of a process.
     fn record_view(&mut self, world: &World, node: NodeIndex) {
-        let (Some(process), Some(core_node)) = (self.processes.get_mut(&node), world.process(node).node())
-        else {
+        let Some(process) = self.processes.get_mut(&node) else {
             return;
         };
+        let Some(core_node) = world.process(node).node() else {
+            return;
+        };
+
         copy_drops(&mut process.drops, core_node.stats());
         self.set_view(node, View::of(world, core_node));
     }
@@ -242,34 +265,27 @@ impl Recording {
         if view == process.now {
             return;
         }
+
         let old = std::mem::replace(&mut process.now, view.clone());
-        let mut updates = Vec::new();
-        for (&subject, &status) in &view.listed {
-            if old.listed.get(&subject) != Some(&status) {
-                updates.push(Update::Listed(subject, status));
-            }
-        }
-        let removed = old
-            .listed
-            .keys()
-            .filter(|subject| !view.listed.contains_key(subject));
-        updates.extend(removed.map(|&subject| Update::Unlisted(subject)));
-        if old.quorum != view.quorum {
-            updates.push(Update::Quorum(view.quorum));
-        }
-        for update in updates {
-            let at = self.end;
-            if let Some(old) = self.changes.push(Change { at, node, update })
-                && let Some(process) = self.processes.get_mut(&old.node)
+        for update in old.updates_to(&view) {
+            let evicted = self.changes.push(Change {
+                at: self.end,
+                node,
+                update,
+            });
+
+            // Fold an evicted change into the initial view, so that the remaining changes still add up.
+            if let Some(evicted) = evicted
+                && let Some(process) = self.processes.get_mut(&evicted.node)
             {
-                process.before.apply(old.update);
+                process.before.apply(evicted.update);
             }
         }
     }
 
     fn event(&mut self, world: &World, node: NodeIndex, event: &Event) {
-        let (class, label, detail) = text::event(event, |id| self.label_of(world, id));
-        self.record_event(Some(node), class, label, detail);
+        let description = text::event(event, |id| self.label_of(world, id));
+        self.record_description(node, description);
         if let Event::Lock(event) = event {
             self.record_lock_event(node, event);
         }
@@ -288,8 +304,9 @@ impl Recording {
         {
             self.start_wait(node, *id, &request.key);
         }
-        let (class, label, detail) = text::command(command, |id| self.label_of(world, id));
-        self.record_event(Some(node), class, label, detail);
+
+        let description = text::command(command, |id| self.label_of(world, id));
+        self.record_description(node, description);
     }
 
     /// Returns the label of the process with this id, or else the id.
@@ -300,8 +317,11 @@ impl Recording {
     }
 
     fn paused(&mut self, node: NodeIndex) {
-        let (from, to) = (self.end, None);
-        self.pauses.push(Pause { node, from, to });
+        self.pauses.push(Pause {
+            node,
+            from: self.end,
+            to: None,
+        });
         self.record_event(Some(node), Class::Process, "paused", "");
     }
 
@@ -314,13 +334,12 @@ impl Recording {
     }
 
     fn fault_began(&mut self, number: usize, kind: FaultKind) {
-        let (began, ended) = (self.end, None);
         self.record_fault_event(kind, "begins");
         self.faults.push(FaultPeriod {
             number,
             kind,
-            began,
-            ended,
+            began: self.end,
+            ended: None,
         });
     }
 
@@ -334,6 +353,7 @@ impl Recording {
         else {
             return;
         };
+
         period.ended = Some(self.end);
         let kind = period.kind;
         self.record_fault_event(kind, "ends");
@@ -360,6 +380,7 @@ impl Observer for Recording {
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         self.end = world.elapsed();
         self.hosts = world.host_count();
+
         match *sim_event {
             SimEvent::FrameSent { .. } | SimEvent::FrameReceived { .. } => {}
             SimEvent::Started { node, config } => self.started(world, node, config),
@@ -397,8 +418,8 @@ impl Observer for Recording {
             }
             SimEvent::Event { node, event } => self.event(world, node, event),
             SimEvent::Message { node, message } => {
-                let (label, detail) = text::message(message, |id| self.label_of(world, id));
-                self.record_event(Some(node), Class::Message, label, detail);
+                let description = text::message(message, |id| self.label_of(world, id));
+                self.record_description(node, description);
             }
             SimEvent::Command { node, command } => self.command(world, node, command),
             SimEvent::Settled { node } => {
@@ -413,7 +434,8 @@ impl Observer for Recording {
                     record.to_owned(),
                 );
             }
-            // Timers fire and nodes read the witness often, and mostly without a visible effect. A deletion is a fault.
+            // Timers and witness calls are frequent and mostly have no visible effect. A deletion is already
+            // recorded as a fault.
             SimEvent::Woke { .. }
             | SimEvent::WitnessCalled { .. }
             | SimEvent::WitnessAnswered { .. }

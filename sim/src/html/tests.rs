@@ -77,8 +77,10 @@ fn text_of_run_never_becomes_markup() {
     assert!(!data.contains(['<', '>', '&', '\u{2028}', '\u{2029}']));
     assert!(data.ends_with('}'), "the data cannot close its element");
     assert!(data.contains(r#"\u003c/script\u003e\u003cb\u003e\u2028\u003c!--\"\\\u0026'"#));
+
     // One element has the data, and one has the script.
     assert_eq!(page.matches("</script>").count(), 2);
+
     // The script does not use any function that creates markup from text.
     for means in [
         "innerHTML",
@@ -106,6 +108,7 @@ fn same_run_gives_same_page() {
 fn page_has_lock_bands_with_tokens() {
     use crate::app::Recorder;
     use quorate_core::{Event, LockEvent, LockRequest};
+
     let schedule = crate::Schedule {
         cluster_size: 3,
         ..crate::Schedule::calm(5, 3)
@@ -113,7 +116,9 @@ fn page_has_lock_bands_with_tokens() {
     let builder = Sim::builder().schedule(schedule).observer(Recording::new(1_000));
     let mut sim = builder.build_with(|_| Recorder::default());
     sim.run_for(Duration::from_secs(35));
-    let [a, b] = [NodeIndex(0), NodeIndex(1)];
+
+    let a = NodeIndex(0);
+    let b = NodeIndex(1);
     let request = LockRequest::new(NASTY).wait(Duration::from_secs(9));
     let first = sim.with(a, |cx| cx.lock(request.clone())).unwrap();
     sim.run_for(Duration::from_secs(1));
@@ -121,6 +126,7 @@ fn page_has_lock_bands_with_tokens() {
     sim.run_for(Duration::from_secs(1));
     sim.with(a, |cx| cx.unlock(first)).unwrap();
     sim.run_for(Duration::from_secs(1));
+
     let tokens = [a, b].map(|node| {
         let events = sim.events(node).iter();
         let token = events.filter_map(|(_, event)| match event {
@@ -137,7 +143,9 @@ fn page_has_lock_bands_with_tokens() {
             .filter(|period| period.is_local_lease == local);
         periods.cloned().collect::<Vec<_>>()
     };
-    let (local, leader) = (periods(true), periods(false));
+    let local = periods(true);
+    let leader = periods(false);
+
     for periods in [&local, &leader] {
         let holders: Vec<_> = periods.iter().map(|period| (period.node, period.token)).collect();
         assert_eq!(holders, [(a, tokens[0]), (b, tokens[1])]);
@@ -150,8 +158,10 @@ fn page_has_lock_bands_with_tokens() {
         assert!(lag < Duration::from_millis(1), "{leader:?} holds {local:?}");
         assert!(leader.to.is_none() || local.to <= leader.to);
     }
+
     let waits: Vec<_> = recording.waits.iter().map(|wait| (wait.node, wait.to)).collect();
     assert_eq!(waits, [(a, Some(local[0].from)), (b, Some(local[1].from))]);
+
     let page = page(recording, &About::default());
     let (_, periods) = data_of(&page)
         .split_once("\"locks\":[[")
@@ -165,6 +175,7 @@ fn page_has_lock_bands_with_tokens() {
         periods.contains("\\u003c/script"),
         "names of locks are data: {periods}"
     );
+
     // The page contains the code that draws them.
     assert!(
         SCRIPT
@@ -188,7 +199,7 @@ fn run_ends_at_violation_when_last_event_is_earlier() {
 fn labels_are_written_by_one_part_of_script() {
     // Text that is written past `Labels` could cover other labels.
     let writers = SCRIPT.iter().filter(|part| part.contains("fillText("));
-    assert_eq!(Vec::from_iter(writers), [&include_str!("labels.js")]);
+    assert_eq!(writers.collect::<Vec<_>>(), [&include_str!("labels.js")]);
 }
 
 #[test]

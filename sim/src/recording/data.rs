@@ -56,7 +56,7 @@ impl<T> Recent<T> {
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) host: Host,
-    /// Its label: the number of its host, and a letter for each start there, as in `2b`.
+    /// The number of its host, followed by a letter that counts the starts there, as in `2b`.
     pub(crate) label: String,
     /// The name in its config.
     pub(crate) name: String,
@@ -72,7 +72,7 @@ pub(crate) struct Process {
     pub(crate) before: View,
     /// Its current view.
     pub(super) now: View,
-    /// Its drop counters when its last input was complete.
+    /// Its drop counters after it finished handling its last input.
     pub(super) drops: Drops,
 }
 
@@ -102,6 +102,26 @@ impl View {
         }
     }
 
+    /// Returns the updates that turn this view into `new`.
+    pub(super) fn updates_to(&self, new: &Self) -> Vec<Update> {
+        let mut updates = Vec::new();
+        for (&subject, &status) in &new.listed {
+            if self.listed.get(&subject) != Some(&status) {
+                updates.push(Update::Listed(subject, status));
+            }
+        }
+        for &subject in self.listed.keys() {
+            if !new.listed.contains_key(&subject) {
+                updates.push(Update::Unlisted(subject));
+            }
+        }
+
+        if self.quorum != new.quorum {
+            updates.push(Update::Quorum(new.quorum));
+        }
+        updates
+    }
+
     pub(super) fn apply(&mut self, update: Update) {
         match update {
             Update::Listed(subject, status) => {
@@ -115,7 +135,7 @@ impl View {
     }
 }
 
-/// State of a member in the list of another process.
+/// A member's state in another process's member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberStatus {
     Alive,
@@ -160,7 +180,7 @@ pub(crate) struct LockPeriod {
     pub(crate) token: u64,
     /// The holder.
     pub(crate) node: NodeIndex,
-    /// Whether the period is that of the holder's local lease. Otherwise, it comes from the tables of the leaders.
+    /// Whether the period is the holder's local lease. Otherwise it comes from the leaders' tables.
     pub(crate) is_local_lease: bool,
     pub(crate) from: Duration,
     pub(crate) to: Option<Duration>,
@@ -179,7 +199,7 @@ pub(crate) struct Wait {
 #[derive(Debug)]
 pub(crate) struct Flight {
     pub(crate) datagram: Datagram,
-    /// The sending host. `None` is outside of all hosts, where datagrams are replayed and forged.
+    /// The sending host, or `None` for replayed and forged datagrams, which come from outside.
     pub(crate) from: Option<Host>,
     pub(crate) to: Option<Host>,
     pub(crate) sent: Duration,
@@ -251,7 +271,8 @@ impl Flight {
 }
 
 impl Arrival {
-    /// Returns whether the whole datagram was dropped. Reasons after `OtherCluster` concern only a part of it.
+    /// Returns whether the whole datagram was dropped. Reasons after `OtherCluster` concern only a part of
+    /// it.
     fn refused(&self) -> bool {
         self.dropped
             .iter()

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 /// At most `limit` datagrams, numbered from 0 in the order in which they were sent.
 ///
-/// A quarter are the latest ones, because a simulation ends at its first violation. The others are those nearest to the
-/// start or the end of a fault.
+/// A quarter of them are the latest ones, because a simulation ends at its first violation. The rest are
+/// those nearest to the start or end of a fault.
 #[derive(Debug, Default)]
 pub(crate) struct Flights {
     limit: usize,
@@ -21,21 +21,25 @@ pub(crate) struct Flights {
 
 /// Numbers of the first datagrams after the starts and ends of faults, in ascending order.
 #[derive(Debug, Default)]
-struct Marks(VecDeque<u64>);
+struct Marks {
+    numbers: VecDeque<u64>,
+}
 
 impl Marks {
     fn push(&mut self, number: u64) {
-        if self.0.back() != Some(&number) {
-            self.0.push_back(number);
+        if self.numbers.back() != Some(&number) {
+            self.numbers.push_back(number);
         }
     }
 
     /// Returns the number of datagrams up to the nearest mark. `number` must rise from call to call.
     fn distance(&mut self, number: u64) -> u64 {
-        while self.0.get(1).is_some_and(|&mark| mark <= number) {
-            self.0.pop_front();
+        // Keep only the last mark at or before `number`, so that the nearest mark is one of the first two.
+        while self.numbers.get(1).is_some_and(|&mark| mark <= number) {
+            self.numbers.pop_front();
         }
-        let distances = self.0.iter().take(2).map(|mark| mark.abs_diff(number));
+
+        let distances = self.numbers.iter().take(2).map(|mark| mark.abs_diff(number));
         distances.min().unwrap_or(u64::MAX)
     }
 }
@@ -51,11 +55,14 @@ impl Flights {
     /// Adds a datagram. Returns the least important one and its number if the limit is exceeded.
     pub(super) fn push(&mut self, flight: Flight) -> Option<(u64, Flight)> {
         self.items.insert(self.next_number, flight);
+
+        // The datagram that drops out of the latest quarter becomes a candidate for eviction.
         if let Some(number) = self.next_number.checked_sub(self.limit as u64 / 4) {
             let distance = self.faults.distance(number);
             self.removable.push((distance, Reverse(number)));
         }
         self.next_number += 1;
+
         if self.items.len() <= self.limit {
             return None;
         }
@@ -89,10 +96,13 @@ impl Flights {
 
     /// Returns the periods whose datagrams were removed.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = (Duration, Duration)> {
-        let mut previous = (0, Duration::ZERO);
+        let mut expected = 0;
+        let mut last_sent = Duration::ZERO;
         self.items.iter().filter_map(move |(&number, flight)| {
-            let (expected, from) = std::mem::replace(&mut previous, (number + 1, flight.sent));
-            (number != expected).then_some((from, flight.sent))
+            let gap = (number != expected).then_some((last_sent, flight.sent));
+            expected = number + 1;
+            last_sent = flight.sent;
+            gap
         })
     }
 }

@@ -44,12 +44,15 @@ fn count_outcomes(kind: FaultKind, outcome: FlightOutcome) -> usize {
 
 #[test]
 fn latest_items_are_kept_without_faults() {
-    let (mut all, mut few) = (three_members(100_000), three_members(50));
+    let mut all = three_members(100_000);
+    let mut few = three_members(50);
     for sim in [&mut all, &mut few] {
         sim.run_for(secs(10));
     }
     assert_eq!(all.trace_hash(), few.trace_hash());
-    let (all_items, few_items) = (recording(&all), recording(&few));
+
+    let all_items = recording(&all);
+    let few_items = recording(&few);
     assert_eq!(all_items.removed_count(), 0);
     assert_eq!(few_items.datagrams(), 50);
     assert!(
@@ -62,6 +65,7 @@ fn latest_items_are_kept_without_faults() {
         all_items.datagrams() as u64,
         "removed entries were counted"
     );
+
     let numbers = |recording: &Recording| {
         recording
             .flights
@@ -74,6 +78,7 @@ fn latest_items_are_kept_without_faults() {
         "the last entries are kept"
     );
     assert!(few_items.in_transit.len() <= 50);
+
     let fates = |recording: &Recording| recording.flights.iter().map(Flight::outcome).collect::<Vec<_>>();
     assert!(
         fates(all_items).ends_with(&fates(few_items)),
@@ -133,6 +138,7 @@ fn views_are_equal_with_small_limit() {
             secs(8),
         );
         sim.run_for(secs(20));
+
         let mut final_views: BTreeMap<_, _> = recording(&sim)
             .processes
             .iter()
@@ -141,22 +147,27 @@ fn views_are_equal_with_small_limit() {
         for change in recording(&sim).changes.iter() {
             final_views.entry(change.node).or_default().apply(change.update);
         }
+
         for (&node, process) in &recording(&sim).processes {
             assert_eq!(final_views[&node], process.now);
             assert_eq!(process.now.listed.len(), sim.node_of(node).members().count());
         }
         (final_views, recording(&sim).changes.removed_count())
     };
-    let (all, few) = (final_views(10_000), final_views(4));
-    assert_eq!((all.1, all.0), (0, few.0));
-    assert!(few.1 > 4, "suspicions, failures and reunions came and went");
+
+    let (all_views, all_removed) = final_views(10_000);
+    let (few_views, few_removed) = final_views(4);
+    assert_eq!((all_removed, all_views), (0, few_views));
+    assert!(few_removed > 4, "suspicions, failures and reunions came and went");
 }
 
 #[test]
 fn datagram_outcomes_match_faults() {
     let permille = 500;
-    let (from, to) = (ALL, ALL);
+    let from = ALL;
+    let to = ALL;
     let how = Corruption::Flip;
+
     assert!(count_outcomes(FaultKind::Loss { from, to, permille }, FlightOutcome::Lost) > 10);
     assert!(
         count_outcomes(
@@ -244,6 +255,7 @@ fn restarts_and_departures_are_recorded() {
     sim.inject(FaultKind::Leave { host: Host(2) }, secs(2));
     sim.inject(FaultKind::Pause { host: Host(0) }, secs(1));
     sim.run_for(secs(5));
+
     let labels_on = |host| {
         let processes = recording(&sim)
             .processes
@@ -267,6 +279,7 @@ fn restarts_and_departures_are_recorded() {
         labels_on(2),
         [("2a".into(), true, true), ("2b".into(), false, false)]
     );
+
     let labels: Vec<_> = recording(&sim)
         .events
         .iter()
@@ -285,16 +298,18 @@ fn restarts_and_departures_are_recorded() {
     ] {
         assert!(labels.contains(&label), "{label} is not in {labels:?}");
     }
+
     let pauses: Vec<_> = recording(&sim)
         .pauses
         .iter()
-        .map(|p| p.to.map(|to| to - p.from))
+        .map(|pause| pause.to.map(|to| to - pause.from))
         .collect();
     assert_eq!(pauses, [Some(secs(1))]);
+
     let periods: Vec<_> = recording(&sim)
         .faults
         .iter()
-        .map(|b| b.ended.map(|end| end - b.began))
+        .map(|period| period.ended.map(|end| end - period.began))
         .collect();
     assert_eq!(periods, [Some(secs(1)), Some(secs(2)), Some(secs(1))]);
 }
@@ -305,25 +320,30 @@ fn texts_are_short_and_name_processes() {
     let a = sim.start(config());
     let b = sim.start(config().seed(sim.addr(a).to_string()));
     sim.run_for(secs(1));
+
     let payload = vec![0xff; 100_000];
     let to = Target::Node(sim.id(b));
     assert!(sim.with(a, |cx| cx.send(to, payload, None)).is_ok());
     sim.run_for(secs(1));
+
     let find = |label: &str| recording(&sim).traffic.iter().find(|item| item.label == label);
     let sent = find("send to 1a").expect("the command was seen");
     assert!(sent.detail.contains("100000 bytes \"\\xff"), "{}", sent.detail);
     assert!(find("answer of 1a").is_some_and(|item| item.class == Class::Outcome));
     assert!(find("message of 0a").is_some_and(|item| item.node == Some(b)));
     assert!(recording(&sim).events.iter().all(|item| item.detail.len() <= 410));
+
     let long = text::short("é".repeat(1_000));
     assert!(long.len() <= 410 && long.ends_with('…'));
+
     let all = Command::Send {
         to: Target::All,
         message: quorate_core::NewMessage::new(quorate_core::MessageKind::Cast, "t", Bytes::new()),
         result: Err(quorate_core::SendRefusal::Leaving),
     };
-    let (class, label, _) = text::command(&all, |_| unreachable!("all have no name"));
+    let Description { class, label, .. } = text::command(&all, |_| unreachable!("all have no name"));
     assert_eq!((class, label.as_str()), (Class::Failure, "send to all: refused"));
+
     assert_eq!(text::label(Host(3), 25), "3z");
     assert_eq!(text::label(Host(3), 26), "3.27");
 }
@@ -337,9 +357,9 @@ fn label_says_what_happened_when_event_is_rare() {
         token: 7,
         reason: LostReason::Expired,
     };
-    assert_eq!(describe(lost).1, "loses report");
-    assert_eq!(describe(ClusterEvent::Lagged(3)).1, "lagged");
-    let (_, label, detail) = describe(ClusterEvent::WitnessRecovered);
+    assert_eq!(describe(lost).label, "loses report");
+    assert_eq!(describe(ClusterEvent::Lagged(3)).label, "lagged");
+    let Description { label, detail, .. } = describe(ClusterEvent::WitnessRecovered);
     assert_eq!(label, "witness recovered");
     assert_eq!(detail, "the witness works again");
 }
@@ -352,6 +372,6 @@ fn change_of_watched_lock_is_not_trouble() {
         .with(NodeIndex(0), |cx| cx.lock(LockRequest::new("report")))
         .unwrap();
     let changed = Event::Lock(LockEvent::Changed { id });
-    let (class, label, _) = text::event(&changed, |_| unreachable!("no process is named"));
+    let Description { class, label, .. } = text::event(&changed, |_| unreachable!("no process is named"));
     assert_eq!((class, label.as_str()), (Class::Outcome, "watched lock changed"));
 }

@@ -1,4 +1,4 @@
-//! Texts for the events of a recording: a short label, and the details.
+//! Describes the events of a recording with a short label and details.
 
 use super::{Class, Process};
 use crate::fault::Host;
@@ -16,7 +16,21 @@ const MAX_TEXT: usize = 400;
 /// Number of payload bytes in a text.
 const SHOWN_BYTES: usize = 32;
 
-/// Cuts a text that is too long.
+/// How an event is displayed.
+#[derive(Debug)]
+pub(super) struct Description {
+    pub(super) class: Class,
+    pub(super) label: String,
+    pub(super) detail: String,
+}
+
+impl Description {
+    const fn new(class: Class, label: String, detail: String) -> Self {
+        Self { class, label, detail }
+    }
+}
+
+/// Truncates a text that is too long.
 pub(super) fn short(mut text: String) -> String {
     if text.len() > MAX_TEXT {
         let end = (0..=MAX_TEXT).rev().find(|&end| text.is_char_boundary(end));
@@ -26,10 +40,11 @@ pub(super) fn short(mut text: String) -> String {
     text
 }
 
-/// Returns the label of a process that started on a host after `before` others: `2a`, `2b`, ..., `2z`, `2.27`.
+/// Returns the label of a process that started on a host after `before` others: `2a`, `2b`, ..., `2z`,
+/// `2.27`.
 pub(super) fn label(host: Host, before: usize) -> String {
     match u8::try_from(before) {
-        Ok(n @ 0..26) => format!("{}{}", host.0, char::from(b'a' + n)),
+        Ok(letter @ 0..26) => format!("{}{}", host.0, char::from(b'a' + letter)),
         _ => format!("{}.{}", host.0, before + 1),
     }
 }
@@ -44,6 +59,7 @@ pub(super) fn started(node: NodeIndex, process: &Process, config: &Config) -> St
     } else {
         ", not meant to be a member"
     };
+
     format!(
         "process {} on host {}, {role}{stranger}; id {}, address {}, cluster '{}', cluster_size {}",
         node.0,
@@ -70,6 +86,7 @@ fn member(member: &Member) -> String {
         Role::Eligible => "eligible",
         Role::Observer => "observer",
     };
+
     format!(
         "{role}, {state}, incarnation {}, address {}, id {}, name '{}', metadata {}",
         member.incarnation,
@@ -80,24 +97,24 @@ fn member(member: &Member) -> String {
     )
 }
 
-/// Returns the category, the label and the details of an event. `name` returns the label of a process.
-pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
+/// Describes an event. `name` returns the label of a process.
+pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> Description {
     match event {
         Event::Cluster(event) => cluster_event(event, name),
-        Event::LeaveDone => (Class::Process, "has left".into(), String::new()),
+        Event::LeaveDone => Description::new(Class::Process, "has left".into(), String::new()),
         Event::Outcome {
             id,
             from,
             result: Ok(reply),
         } => {
             let detail = format!("{id:?}: {}", payload(reply));
-            (Class::Outcome, format!("answer of {}", name(*from)), detail)
+            Description::new(Class::Outcome, format!("answer of {}", name(*from)), detail)
         }
         Event::Outcome {
             id,
             from,
             result: Err(error),
-        } => (
+        } => Description::new(
             Class::Failure,
             format!("message to {} failed", name(*from)),
             short(format!("{id:?}: {error:?}")),
@@ -105,23 +122,23 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, S
         Event::Finished {
             id,
             result: Err(error),
-        } => (
+        } => Description::new(
             Class::Failure,
             "broadcast failed".into(),
             format!("{id:?}: {error:?}"),
         ),
         Event::Lock(event) => lock_event(event),
-        other => (Class::Outcome, variant_name(other), format!("{other:?}")),
+        other => Description::new(Class::Outcome, variant_name(other), format!("{other:?}")),
     }
 }
 
-fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
+fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> Description {
     match event {
         ClusterEvent::MemberJoined(subject) => {
-            (Class::Joined, format!("+{}", name(subject.id)), member(subject))
+            Description::new(Class::Joined, format!("+{}", name(subject.id)), member(subject))
         }
         ClusterEvent::MemberUpdated(subject) => {
-            (Class::Joined, format!("~{}", name(subject.id)), member(subject))
+            Description::new(Class::Joined, format!("~{}", name(subject.id)), member(subject))
         }
         ClusterEvent::MemberLeft {
             member: subject,
@@ -134,7 +151,7 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
                 LeaveReason::Quarantined => "quarantined",
                 _ => "departed",
             };
-            (
+            Description::new(
                 Class::Left,
                 format!("−{} {text}", name(subject.id)),
                 member(subject),
@@ -143,26 +160,32 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
         ClusterEvent::QuorumChanged { has_quorum, present } => {
             let text = if *has_quorum { "quorum" } else { "no quorum" };
             let detail = format!("{present} live voters known");
-            (Class::Quorum, format!("{text} ({present})"), detail)
+            Description::new(Class::Quorum, format!("{text} ({present})"), detail)
         }
-        ClusterEvent::Ready => (Class::Process, "ready".into(), "all seeds were tried".into()),
-        ClusterEvent::ResolveFailed { host } => (Class::Trouble, "name not resolved".into(), host.clone()),
+        ClusterEvent::Ready => {
+            Description::new(Class::Process, "ready".into(), "all seeds were tried".into())
+        }
+        ClusterEvent::ResolveFailed { host } => {
+            Description::new(Class::Trouble, "name not resolved".into(), host.clone())
+        }
         ClusterEvent::Quarantined { id, addr, reasons } => {
             let reasons: Vec<_> = reasons.iter().map(ToString::to_string).collect();
             let detail = format!("{id} at {addr}: {}", reasons.join("; "));
-            (Class::Trouble, format!("quarantines {}", name(*id)), detail)
+            Description::new(Class::Trouble, format!("quarantines {}", name(*id)), detail)
         }
-        ClusterEvent::QuarantineEnded { id } => (
+        ClusterEvent::QuarantineEnded { id } => Description::new(
             Class::Trouble,
             format!("quarantine of {} ended", name(*id)),
             id.to_string(),
         ),
         ClusterEvent::UnknownKey { addr, key } => {
-            (Class::Trouble, "unknown key".into(), format!("{key:?} at {addr}"))
+            Description::new(Class::Trouble, "unknown key".into(), format!("{key:?} at {addr}"))
         }
-        ClusterEvent::NotReady(reason) => (Class::Trouble, "not ready".into(), reason.to_string()),
+        ClusterEvent::NotReady(reason) => {
+            Description::new(Class::Trouble, "not ready".into(), reason.to_string())
+        }
         ClusterEvent::Rejected { addr, reason } => {
-            (Class::Trouble, "rejected".into(), format!("{reason:?} by {addr}"))
+            Description::new(Class::Trouble, "rejected".into(), format!("{reason:?} by {addr}"))
         }
         ClusterEvent::CoordinatorChanged {
             coordinator: leader,
@@ -172,27 +195,31 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
             let leader =
                 leader.map_or_else(|| "no leader".into(), |leader| format!("leader {}", name(leader)));
             let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
-            (Class::Quorum, leader, format!("term {term}{reason}"))
+            Description::new(Class::Quorum, leader, format!("term {term}{reason}"))
         }
         ClusterEvent::VoterChanged { voter, is_voter } => {
             let verb = if *is_voter { "gets" } else { "loses" };
             let label = format!("{} {verb} a seat", name(voter.node));
-            (Class::Quorum, label, voter.to_string())
+            Description::new(Class::Quorum, label, voter.to_string())
         }
-        ClusterEvent::GroupAbandoned { group, reason } => (
+        ClusterEvent::GroupAbandoned { group, reason } => Description::new(
             Class::Quorum,
             "abandons".into(),
             format!("the group {group}: {reason:?}"),
         ),
         ClusterEvent::ConflictDetected { ours, theirs } => {
-            (Class::Trouble, "conflict".into(), format!("{ours} and {theirs}"))
+            Description::new(Class::Trouble, "conflict".into(), format!("{ours} and {theirs}"))
         }
         ClusterEvent::BootstrapRefused { reason } => {
-            (Class::Trouble, "bootstrap refused".into(), format!("{reason:?}"))
+            Description::new(Class::Trouble, "bootstrap refused".into(), format!("{reason:?}"))
         }
-        ClusterEvent::LockAtRisk { key, .. } => (Class::Trouble, format!("{key} at risk"), event.to_string()),
-        ClusterEvent::LockLost { key, .. } => (Class::Trouble, format!("loses {key}"), event.to_string()),
-        other => (Class::Trouble, variant_name(other), other.to_string()),
+        ClusterEvent::LockAtRisk { key, .. } => {
+            Description::new(Class::Trouble, format!("{key} at risk"), event.to_string())
+        }
+        ClusterEvent::LockLost { key, .. } => {
+            Description::new(Class::Trouble, format!("loses {key}"), event.to_string())
+        }
+        other => Description::new(Class::Trouble, variant_name(other), other.to_string()),
     }
 }
 
@@ -211,17 +238,18 @@ fn variant_name(value: &impl Debug) -> String {
     words
 }
 
-/// Returns the label and the details of a message that an application has taken.
-pub(super) fn message(message: &Message, name: impl Fn(NodeId) -> String) -> (String, String) {
+/// Describes a message that an application has received.
+pub(super) fn message(message: &Message, name: impl Fn(NodeId) -> String) -> Description {
     let text = if message.is_request { "request" } else { "message" };
-    (
+    Description::new(
+        Class::Message,
         format!("{text} of {}", name(message.reply_to.sender())),
         payload(&message.payload),
     )
 }
 
-/// Returns the category, the label and the details of a command.
-pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
+/// Describes a command.
+pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> Description {
     match command {
         Command::Send { to, message, result } => {
             let verb = if message.kind.is_request() {
@@ -233,10 +261,11 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
                 Target::Node(id) => format!("{verb} to {}", name(*id)),
                 Target::All | Target::Others => format!("{verb} to all"),
             };
+
             let content = payload(&message.payload);
             match result {
-                Ok(id) => (Class::Message, label, format!("{id:?}: {content}")),
-                Err(error) => (
+                Ok(id) => Description::new(Class::Message, label, format!("{id:?}: {content}")),
+                Err(error) => Description::new(
                     Class::Failure,
                     format!("{label}: refused"),
                     format!("{error}; {content}"),
@@ -247,51 +276,51 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
             let content = answer
                 .as_ref()
                 .map_or_else(|error| short(format!("{error:?}")), payload);
-            (
+            Description::new(
                 Class::Message,
                 format!("answer to {}", name(to.sender())),
                 format!("{:?}: {content}", to.id()),
             )
         }
-        Command::Value { to, value } => (
+        Command::Value { to, value } => Description::new(
             Class::Message,
             format!("value to {}", name(to.sender())),
             format!("{:?}: {}", to.id(), payload(value)),
         ),
-        Command::Cancel(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
+        Command::Cancel(id) => Description::new(Class::Message, "cancel".into(), format!("{id:?}")),
         Command::Lock { request, result } => lock(request, result),
         Command::Unlock {
             id, result: Ok(()), ..
-        } => (Class::Message, "unlocks".into(), format!("{id:?}")),
+        } => Description::new(Class::Message, "unlocks".into(), format!("{id:?}")),
         Command::Unlock {
             id,
             result: Err(error),
             ..
-        } => (
+        } => Description::new(
             Class::Failure,
             "unlocks: refused".into(),
             format!("{id:?}: {error}"),
         ),
         Command::ReadRun { id, result } => query(format!("reads the last run of {id:?}"), result),
         Command::ListRuns { result } => query("lists the last runs".into(), result),
-        Command::FinishRun { id, result, .. } => (
+        Command::FinishRun { id, result, .. } => Description::new(
             Class::Message,
             "finishes its run".into(),
             format!("{id:?}: {result:?}"),
         ),
         Command::SetLockTtl { id, ttl, result } => match result {
-            Ok(_) => (
+            Ok(_) => Description::new(
                 Class::Message,
                 "changes its ttl".into(),
                 format!("{id:?}: {ttl:?}"),
             ),
-            Err(error) => (
+            Err(error) => Description::new(
                 Class::Failure,
                 "changes its ttl: refused".into(),
                 format!("{id:?}: {ttl:?}: {error}"),
             ),
         },
-        Command::StopRenewing { id, result } => (
+        Command::StopRenewing { id, result } => Description::new(
             Class::Message,
             "stops renewing".into(),
             format!("{id:?}: {result:?}"),
@@ -299,11 +328,11 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
         Command::ListLocks { result, .. } => query("lists locks".into(), result),
         Command::WatchLock { key, result } => query(format!("watches {key}"), result),
         Command::RevokeLock { token, result } => query(format!("revokes token {token}"), result),
-        Command::Leave => (Class::Process, "leaves".into(), "leave requested".into()),
+        Command::Leave => Description::new(Class::Process, "leaves".into(), "leave requested".into()),
     }
 }
 
-fn lock(request: &LockRequest, result: &Result<LockId, LockError>) -> (Class, String, String) {
+fn lock(request: &LockRequest, result: &Result<LockId, LockError>) -> Description {
     let LockRequest {
         key, units, capacity, ..
     } = request;
@@ -311,13 +340,14 @@ fn lock(request: &LockRequest, result: &Result<LockId, LockError>) -> (Class, St
         "{units} of {capacity}, priority {}, wait {:?}, ttl {:?}",
         request.priority, request.wait, request.ttl
     );
+
     match result {
-        Ok(id) => (
+        Ok(id) => Description::new(
             Class::Message,
             format!("requests {key}"),
             format!("{id:?}: {details}"),
         ),
-        Err(error) => (
+        Err(error) => Description::new(
             Class::Failure,
             format!("requests {key}: refused"),
             format!("{error}; {details}"),
@@ -325,14 +355,14 @@ fn lock(request: &LockRequest, result: &Result<LockId, LockError>) -> (Class, St
     }
 }
 
-fn query(label: String, result: &Result<LockId, LockError>) -> (Class, String, String) {
+fn query(label: String, result: &Result<LockId, LockError>) -> Description {
     match result {
-        Ok(id) => (Class::Message, label, format!("{id:?}")),
-        Err(error) => (Class::Failure, format!("{label}: refused"), error.to_string()),
+        Ok(id) => Description::new(Class::Message, label, format!("{id:?}")),
+        Err(error) => Description::new(Class::Failure, format!("{label}: refused"), error.to_string()),
     }
 }
 
-fn lock_event(event: &LockEvent) -> (Class, String, String) {
+fn lock_event(event: &LockEvent) -> Description {
     match event {
         LockEvent::Granted {
             id,
@@ -340,45 +370,51 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             token,
             until,
             ..
-        } => (
+        } => Description::new(
             Class::Outcome,
             format!("holds {key}"),
             format!("{id:?}: token {token}, until {until:?}"),
         ),
-        LockEvent::Renewed { id, until } => (
+        LockEvent::Renewed { id, until } => Description::new(
             Class::Outcome,
             "renewed".into(),
             format!("{id:?}: until {until:?}"),
         ),
-        LockEvent::Failed { id, error } => (Class::Failure, "no lock".into(), format!("{id:?}: {error}")),
-        LockEvent::Suspended { id } => (Class::Trouble, "lock suspended".into(), format!("{id:?}")),
-        LockEvent::AtRisk { id, until } => (
+        LockEvent::Failed { id, error } => {
+            Description::new(Class::Failure, "no lock".into(), format!("{id:?}: {error}"))
+        }
+        LockEvent::Suspended { id } => {
+            Description::new(Class::Trouble, "lock suspended".into(), format!("{id:?}"))
+        }
+        LockEvent::AtRisk { id, until } => Description::new(
             Class::Trouble,
             "lock at risk".into(),
             format!("{id:?}: until {until:?}"),
         ),
-        LockEvent::Stop { id, reason, until } => (
+        LockEvent::Stop { id, reason, until } => Description::new(
             Class::Trouble,
             "has to stop".into(),
             format!("{id:?}: {reason:?}, until {until:?}"),
         ),
-        LockEvent::Lost { id, token, reason } => (
+        LockEvent::Lost { id, token, reason } => Description::new(
             Class::Failure,
             "lock lost".into(),
             format!("{id:?}: token {token}, {reason:?}"),
         ),
-        LockEvent::Released { id } => (Class::Outcome, "released".into(), format!("{id:?}")),
+        LockEvent::Released { id } => Description::new(Class::Outcome, "released".into(), format!("{id:?}")),
         LockEvent::ReleaseConfirmed { id, .. } => {
-            (Class::Outcome, "release confirmed".into(), format!("{id:?}"))
+            Description::new(Class::Outcome, "release confirmed".into(), format!("{id:?}"))
         }
         LockEvent::ReleaseUnconfirmed { id } => {
-            (Class::Trouble, "release not confirmed".into(), format!("{id:?}"))
+            Description::new(Class::Trouble, "release not confirmed".into(), format!("{id:?}"))
         }
-        LockEvent::RunRead { id, state } => (Class::Outcome, "run read".into(), format!("{id:?}: {state:?}")),
+        LockEvent::RunRead { id, state } => {
+            Description::new(Class::Outcome, "run read".into(), format!("{id:?}: {state:?}"))
+        }
         LockEvent::RunsListed { id, runs } => {
-            (Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))
+            Description::new(Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))
         }
-        LockEvent::Listed { id, page } => (
+        LockEvent::Listed { id, page } => Description::new(
             Class::Outcome,
             format!("{} holders and waiters", page.rows.len()),
             format!("{id:?}: next page after {:?}", page.next),
@@ -389,9 +425,11 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             } else {
                 "no such holder"
             };
-            (Class::Outcome, text.into(), format!("{id:?}"))
+            Description::new(Class::Outcome, text.into(), format!("{id:?}"))
         }
-        LockEvent::Changed { id } => (Class::Outcome, "watched lock changed".into(), format!("{id:?}")),
-        other => (Class::Outcome, variant_name(other), format!("{other:?}")),
+        LockEvent::Changed { id } => {
+            Description::new(Class::Outcome, "watched lock changed".into(), format!("{id:?}"))
+        }
+        other => Description::new(Class::Outcome, variant_name(other), format!("{other:?}")),
     }
 }
