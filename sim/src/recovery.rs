@@ -12,14 +12,14 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of bootstraps or elections that fail before one succeeds.
 const TRIALS: u32 = 8;
 
-/// Maximum time for which a replica has to keep up before it gets the second of two seats.
+/// Maximum time that a replica has to keep up before it gets the second of two seats.
 pub(crate) const MAX_PROBATION: Duration = Duration::from_secs(60);
 
 /// Returns the maximum time from the end of the last fault until every member lists all others.
 ///
-/// Failed addresses are dialled again every `heal_interval`, and names are resolved again every `refresh_interval`.
-/// Each attempt can reach a host that has not noticed the failure itself yet (`heartbeat_timeout`). Up to four hosts in
-/// a row must find their missing members.
+/// Failed addresses are redialled every `heal_interval`, and names are re-resolved every `refresh_interval`.
+/// Each attempt can reach a host that has not yet noticed the failure itself (`heartbeat_timeout`). Up to
+/// four hosts in a row must find their missing members.
 pub fn recovery_bound(config: &Config) -> Duration {
     let refresh = config.tuning.refresh_interval.unwrap_or(Duration::ZERO);
     refresh + 4 * config.tuning.heal_interval + 4 * config.tuning.heartbeat_timeout
@@ -30,11 +30,11 @@ pub fn recovery_bound(config: &Config) -> Duration {
 /// It is the sum of these times:
 ///
 /// - All members find each other ([`recovery_bound`]).
-/// - Members abandon a group that has lost its quorum for good after `max_ttl` without contact, and after two heartbeat
-///   timeouts in which enough other voters are ready.
-/// - The last contact to a leader counts for two election timeouts.
-/// - Up to eight bootstraps or elections fail because two candidates compete. Each takes up to twice the election
-///   timeout for each candidate.
+/// - Members abandon a group that has lost its quorum for good after `max_ttl` without contact, and after two
+///   heartbeat timeouts in which enough other voters are ready.
+/// - The last contact with a leader counts for two election timeouts.
+/// - Up to eight bootstraps or elections fail because two candidates compete. Each takes up to twice the
+///   election timeout for each candidate.
 /// - A bootstrap candidate waits for `bootstrap_delay` and `bootstrap_wait`, and a new group for its grace.
 ///   With a witness, the same time passes before a takeover.
 /// - With a witness, a replica keeps up for up to a minute before it gets the second of two seats.
@@ -45,6 +45,7 @@ pub fn group_bound(config: &Config) -> Duration {
         .locks
         .witness_url()
         .map_or(Duration::ZERO, |_| MAX_PROBATION);
+
     recovery_bound(config)
         + probation
         + config.tuning.leave_wait
@@ -70,8 +71,9 @@ pub(crate) fn lock_bound(config: &Config) -> Duration {
     lease + 2 * config.waiter_ttl + config.message_timeout
 }
 
-/// Runs until no process is being replaced, every member lists all others, and a group is open if there are locks.
-/// Unlike [`await_recovery`], it only gives up after its bound, because a program can prevent the recovery.
+/// Runs until no process is being replaced, every member lists all others, and a group is open if there are
+/// locks. Unlike [`await_recovery`], it gives up silently after its bound, because a program can prevent
+/// recovery.
 pub(crate) fn run_until_recovered<A: App>(sim: &mut Sim<A>, config: &Config, stop_timeout: Duration) {
     let end = sim.now() + stop_timeout + group_bound(config);
     while sim.violations().is_empty() && sim.now() < end {
@@ -106,36 +108,42 @@ pub(crate) fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
         .processes()
         .filter(|(_, process)| is_live(process))
         .collect();
+
     let mut errors = Vec::new();
     for &(index, process) in &members {
         let Some(node) = process.node() else {
             continue;
         };
+
         let mut missing: BTreeSet<_> = members.iter().map(|&(other, _)| other).collect();
         missing.remove(&index);
         for member in node.members() {
-            match world.find(member.id) {
-                Some(other) if missing.remove(&other) => {
-                    // After a change of its address, a member stays listed until the others send to the old address.
-                    let addr = world.process(other).addr;
-                    if member.addr != addr {
-                        errors.push(format!("{index} lists {other} at {}, not at {addr}", member.addr));
-                    }
-                }
-                Some(other) => errors.push(format!("{index} lists {other}, which is not a live member")),
-                None => errors.push(format!("{index} lists {}, which never existed", member.id)),
+            let Some(other) = world.find(member.id) else {
+                errors.push(format!("{index} lists {}, which never existed", member.id));
+                continue;
+            };
+            let is_expected = missing.remove(&other);
+            if !is_expected {
+                errors.push(format!("{index} lists {other}, which is not a live member"));
+                continue;
+            }
+
+            // A member whose address has changed stays listed until the others send to the old address.
+            let addr = world.process(other).addr;
+            if member.addr != addr {
+                errors.push(format!("{index} lists {other} at {}, not at {addr}", member.addr));
             }
         }
-        errors.extend(
-            missing
-                .into_iter()
-                .map(|other| format!("{index} does not list {other}")),
-        );
+
+        for other in missing {
+            errors.push(format!("{index} does not list {other}"));
+        }
     }
     errors
 }
 
-/// Returns the living voters if they must have a group: they are enough for a bootstrap, and not too many.
+/// Returns the live voters if they must have a group, that is, if there are enough to bootstrap and not too
+/// many.
 pub(crate) fn voters(world: &World) -> Option<Vec<(NodeIndex, &Process)>> {
     let is_live =
         |process: &Process| process.is_live() && process.member && process.config.role == Role::Eligible;
@@ -143,12 +151,21 @@ pub(crate) fn voters(world: &World) -> Option<Vec<(NodeIndex, &Process)>> {
         .processes()
         .filter(|(_, process)| is_live(process))
         .collect();
-    let config = &voters.first()?.1.config;
+    let (_, first) = voters.first()?;
+    let config = &first.config;
+
     // Without fixed seats, one voter is enough, and there is no maximum.
     let seats = config.locks.fixed_voters();
+    if seats == 0 {
+        return Some(voters);
+    }
+
     let names: BTreeSet<_> = voters.iter().map(|(_, process)| &process.config.name).collect();
     let has_namesakes = config.locks.mode() == LockMode::Voters && names.len() < voters.len();
-    (seats == 0 || ((seats / 2 + 1..=seats).contains(&voters.len()) && !has_namesakes)).then_some(voters)
+    if has_namesakes || !(seats / 2 + 1..=seats).contains(&voters.len()) {
+        return None;
+    }
+    Some(voters)
 }
 
 /// Returns the first requirement of a working group that is not met, if there must be a group.
@@ -161,6 +178,7 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         Ok(current) => current,
         Err(message) => return Some(message),
     };
+
     let leader = voters.iter().find_map(|&(index, process)| {
         let service = process.node()?.locks();
         service.raft().leadership().map(|_| (index, service))
@@ -168,10 +186,12 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
     let Some((leader, service)) = leader else {
         return Some(format!("the group {group} has no leader"));
     };
-    let (replica, config) = (service.raft(), &world.process(leader).config);
+    let replica = service.raft();
+    let config = &world.process(leader).config;
     if !service.has_mandate(world.clock(world.process(leader).host)) {
         return Some(format!("{leader} has no mandate"));
     }
+
     // A node that does not need the witness notices its recovery only after a while.
     let mut nodes = world
         .processes()
@@ -179,9 +199,11 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
     if let Some((index, _)) = nodes.find(|(_, process)| reports_witness(world, process)) {
         return Some(format!("{index} reports that the witness fails"));
     }
+
     if !replica.has_opened() {
         return Some(format!("{leader} has not opened the group {group}"));
     }
+
     let seats = replica.seats()?;
     let seated = |process: &Process| {
         let node = process.node();
@@ -192,23 +214,30 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         // The seat of a departed voter is kept for the next voter.
         seated_count == voters.len()
     } else {
+        // The number of seats is odd, except that a group with a witness can have two.
         let limit = voters.len().min(config.max_voters.into());
         let keeps_two = limit == 2 && config.locks.mode() == LockMode::Witness;
         let target = limit - usize::from(limit.is_multiple_of(2) && !keeps_two);
         seated_count == target && seats.len() == target
     };
-    if is_complete && seats.len() == 2 && config.locks.mode() == LockMode::Witness {
-        let named = sim
+    if !is_complete {
+        let filled = seats.len();
+        let live = voters.len();
+        return Some(format!(
+            "the group {group} has {filled} seats, and {seated_count} of {live} live voters have one"
+        ));
+    }
+
+    if seats.len() == 2 && config.locks.mode() == LockMode::Witness {
+        let standby = sim
             .record()
             .and_then(WitnessRecord::parse)
             .and_then(|record| record.standby);
-        return (named != replica.other_seat())
-            .then(|| format!("the group {group} has two seats, and no standby"));
+        if standby != replica.other_seat() {
+            return Some(format!("the group {group} has two seats, and no standby"));
+        }
     }
-    (!is_complete).then(|| {
-        let (filled, live) = (seats.len(), voters.len());
-        format!("the group {group} has {filled} seats, and {seated_count} of {live} live voters have one")
-    })
+    None
 }
 
 fn reports_witness(world: &World, process: &Process) -> bool {
@@ -218,8 +247,8 @@ fn reports_witness(world: &World, process: &Process) -> bool {
     matches!(problem, Some(ConsensusProblem::WitnessFails { .. }))
 }
 
-/// Returns an error if two groups have leaders. This can happen for a while if there were too many voters, but then one
-/// of the groups must yield.
+/// Returns an error if two groups have leaders. This can happen for a while if there were too many voters,
+/// but then one of the groups must yield.
 fn competing_leaders(world: &World) -> Option<String> {
     let running = world
         .processes()
@@ -229,6 +258,7 @@ fn competing_leaders(world: &World) -> Option<String> {
         replica.leadership()?;
         Some((index, replica.group()?))
     });
+
     let (first, group) = led.next()?;
     let (second, other) = led.find(|&(_, other)| other != group)?;
     Some(format!(
@@ -239,18 +269,19 @@ fn competing_leaders(world: &World) -> Option<String> {
 /// Returns the leader and the group on which all voters agree.
 ///
 /// # Errors
-/// A voter that knows no group or no leader, or another one than the others.
+/// Fails if a voter knows no group or no leader, or disagrees with the other voters.
 pub(crate) fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), String> {
     let Some(voters) = voters(sim.world()) else {
         return Err("there are too few or too many voters".to_owned());
     };
+
     let mut agreed = None;
     for (index, process) in voters {
         let Some(replica) = process.node().map(quorate_core::Node::replica) else {
             continue;
         };
         let Some(group) = replica.group() else {
-            // Without fixed seats, further voters only use the locks of the group.
+            // Without fixed seats, the voters outside the group are only its clients.
             if !replica.rules().has_fixed_seats() {
                 continue;
             }
@@ -259,6 +290,7 @@ pub(crate) fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), S
         let Some(leader) = replica.leader() else {
             return Err(format!("{index} has no leader in the group {group}"));
         };
+
         let own = (leader.node, group);
         let first = *agreed.get_or_insert(own);
         if first != own {
@@ -267,5 +299,6 @@ pub(crate) fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), S
             ));
         }
     }
+
     agreed.ok_or_else(|| "no voter belongs to a group".to_owned())
 }

@@ -25,11 +25,11 @@ use quorate_core::{Config, Duration};
 use quorate_driver::Cluster;
 use std::rc::Rc;
 
-/// Minimum time at the end in which nothing may change.
+/// Minimum length of the final period, in which nothing may change.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// Runs a schedule with the built-in users or the built-in [program](Schedule::program), and with all checkers if
-/// `checkers` is true. A panic counts as a violation.
+/// Runs a schedule with the built-in users or the built-in [program](Schedule::program), and with all
+/// checkers if `checkers` is true. A panic counts as a violation.
 ///
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
@@ -37,7 +37,7 @@ pub fn run(schedule: &Schedule, checkers: bool) -> Report {
     drive_built_in(schedule, checkers, Vec::new()).0
 }
 
-/// As [`run`], with an additional observer, which is returned at the end.
+/// Like [`run`], but with an additional observer, which is returned at the end.
 ///
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
@@ -52,12 +52,14 @@ fn drive_built_in(
 ) -> (Report, Vec<Box<dyn Observer>>) {
     // Only the checkers notice when a run becomes exotic.
     crate::checkers::rules::set_exotic(!checkers);
+
     if !schedule.program {
         let build = |builder: Builder| build_with_users(schedule, builder.checkers(checkers));
         return drive(schedule, observers, build, |sim| {
             run_phases(sim, schedule, |sim, config| check_users(sim, config, schedule))
         });
     }
+
     if schedule.deployments {
         let service = Service::new(schedule);
         let build = |builder: Builder| {
@@ -69,6 +71,7 @@ fn drive_built_in(
             run_phases(sim, schedule, |_, _| {})
         });
     }
+
     let program = Program::new(schedule);
     let build = |builder: Builder| {
         let program = Rc::clone(&program);
@@ -82,11 +85,11 @@ fn drive_built_in(
     })
 }
 
-/// As [`run`], with a program on every host instead of the built-in users. It tests quorate itself, with all faults and
-/// checkers, and without tokio. `make` is called once for each run, and creates the program.
+/// Like [`run`], but with a program on every host instead of the built-in users. This tests quorate itself,
+/// with all faults and checkers, and without tokio. `make` is called once per run to create the program.
 ///
-/// If the seed is a multiple of 16, the schedule is run twice. A difference between the two runs is a violation by
-/// `determinism`.
+/// If the seed is a multiple of 16, the schedule is run twice. Any difference between the two runs is
+/// reported as a `determinism` violation.
 ///
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
@@ -98,11 +101,12 @@ where
     let run = || {
         let program = make();
         let build = |builder: Builder| builder.checkers(true).program(program).build_with(|_| Idle);
-        drive(schedule, Vec::new(), build, |sim| {
+        let (report, _) = drive(schedule, Vec::new(), build, |sim| {
             run_phases(sim, schedule, |_, _| {})
-        })
-        .0
+        });
+        report
     };
+
     let (mut report, difference) = twice::run(schedule.seed, run);
     if let Some(message) = difference {
         let at = report.violation.map_or(report.simulated, |first| first.at);
@@ -114,7 +118,8 @@ where
 
 /// Builds a simulation with the built-in users.
 pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
-    let (workload, until) = (schedule.workload, START + schedule.chaos);
+    let workload = schedule.workload;
+    let until = START + schedule.chaos;
     let load = move |host: Host| {
         if host.0 < MAX_USERS {
             workload
@@ -128,7 +133,9 @@ pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
 impl<A: App> Sim<A> {
     /// Reports the violation of a rule for the calm phase, if there is one.
     fn expect(&mut self, result: Result<(), String>) {
-        result.unwrap_or_else(|message| self.violate("calm", message));
+        if let Err(message) = result {
+            self.violate("calm", message);
+        }
     }
 }
 
@@ -144,34 +151,49 @@ fn run_phases<A: App>(
         // The built-in program shuts some nodes down.
         sim.refresh_all();
     }
+
     let config = sim
         .world()
         .processes()
         .next()
         .map(|(_, process)| process.config.clone())?;
     let recovered = await_recovery(sim, &config)?;
+
     // A fault that delays datagrams lasts until the last one has arrived.
     sim.run_for(sim.longest_flight());
     // A fault may have given later processes another `max_ttl`.
     let configs = sim.world().processes().map(|(_, process)| &process.config);
     sim.run_for(configs.map(detection_bound).max()?);
     await_recovery(sim, &config)?;
+
     check_operations(sim, &config);
+    check_recovery_lasts(sim, &config);
+
+    if sim.violations().is_empty() {
+        sim.finish();
+    }
+    Some(recovered)
+}
+
+/// Checks that the recovered state lasts. Meanwhile, the nodes also clean up what the chaos left behind.
+fn check_recovery_lasts<A: App>(sim: &mut Sim<A>, config: &Config) {
     let group = current_group(sim);
     let commit = groups::leader_commit(sim);
-    // The recovered state must last. In this time, the nodes also remove the remains of the chaos.
-    let end = sim.world().now()
-        + QUIET
-            .max(3 * config.tuning.heartbeat_timeout)
-            .max(lock_bound(&config));
+    let quiet = QUIET
+        .max(3 * config.tuning.heartbeat_timeout)
+        .max(lock_bound(config));
+    let end = sim.world().now() + quiet;
+
     while sim.violations().is_empty() && sim.world().now() < end {
         sim.run_for(CHECK_INTERVAL);
-        let wrong = list_errors(sim)
+
+        let mut wrong = list_errors(sim)
             .into_iter()
             .next()
             .or_else(|| unmet_requirement(sim));
-        let changed = || (current_group(sim) != group).then(|| "the group or its leader changed".to_owned());
-        let wrong = wrong.or_else(changed);
+        if wrong.is_none() && current_group(sim) != group {
+            wrong = Some("the group or its leader changed".to_owned());
+        }
         sim.expect(check!(
             RecoveryLasts,
             wrong.is_none(),
@@ -179,6 +201,8 @@ fn run_phases<A: App>(
             wrong.unwrap_or_default()
         ));
     }
+
+    // By now, every seated voter must know of the entries that were committed before the quiet period.
     let lagging = groups::lagging_voter(sim, commit);
     sim.expect(check!(
         VotersLearnCommits,
@@ -186,37 +210,39 @@ fn run_phases<A: App>(
         "{}",
         lagging.unwrap_or_default()
     ));
-    if sim.violations().is_empty() {
-        sim.finish();
-    }
-    Some(recovered)
 }
 
-/// Returns the maximum time from the end of a fault until the nodes notice that fault. Until then, earlier silence can
-/// still remove a member, and an earlier call to the witness can still time out.
+/// Returns the maximum time from the end of a fault until the nodes notice that fault. Until then, earlier
+/// silence can still remove a member, and an earlier call to the witness can still time out.
 fn detection_bound(config: &Config) -> Duration {
     let silence = config.tuning.heartbeat_timeout;
     if config.locks.witness_url().is_none() {
         return silence;
     }
+
     // docs/design/safety.md gives this timeout. The slowest allowed clock needs a ninth more.
     let call = (config.max_ttl / 3).max(Duration::from_secs(1));
     silence.max(call + call / 9)
 }
 
-/// Runs until every member lists all others, and until a group is open. Returns the time until the lists were correct.
+/// Runs until every member lists all others, and until a group is open. Returns the time until the lists were
+/// correct.
 pub fn await_recovery<A: App>(sim: &mut Sim<A>, config: &Config) -> Option<Duration> {
-    // Without seeds, replicas whose record names no living process meet only at the takeover.
-    let bound = match config.locks.witness_url() {
-        Some(_) if config.seeds.is_empty() => group_bound(config),
-        _ => recovery_bound(config),
+    // Without seeds, replicas whose record names no live process only meet at the takeover.
+    let bound = if config.locks.witness_url().is_some() && config.seeds.is_empty() {
+        group_bound(config)
+    } else {
+        recovery_bound(config)
     };
-    let recovered = recover(sim, bound)?;
+
+    let recovered = await_member_lists(sim, bound)?;
     groups::recover(sim, config);
     Some(recovered)
 }
 
-fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
+/// Runs until every member lists all others, and returns how long that took. Exceeding `bound` is a
+/// violation.
+fn await_member_lists<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
     let healed = sim.world().now();
     while sim.violations().is_empty() {
         let missing = list_errors(sim);
@@ -227,6 +253,7 @@ fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
             "{elapsed:?} after the last fault, {}",
             missing.join("; ")
         ));
+
         if missing.is_empty() {
             return Some(elapsed);
         }
@@ -243,19 +270,21 @@ fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     }
 }
 
-/// Waits until the operations of the built-in program have ended, and lets it check the API.
+/// Waits until the built-in program's operations have completed, then lets it check the API.
 fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
     let mut members = Vec::new();
     if groups::must_grant(sim) {
         members.extend(sim.apps().map(|(index, _)| index));
     }
-    // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
-    // The other checks wait for a few runs of the schedule.
+
+    // Each operation in flight may hold its lock for a few seconds, and a planned run waits for the records
+    // of all members. The other checks wait for a few runs of the schedule.
     let limit = lock_bound(config)
         + Duration::from_secs(10) * members.len() as u32
         + 10 * config.tuning.heartbeat_timeout
         + SHARD_CHECKS
         + Duration::from_secs(30);
+
     for phase in [Phase::Load, Phase::Checks, Phase::End] {
         program.begin(phase);
         let late = || members.iter().find(|&&index| !program.has_finished(index, phase));
@@ -266,10 +295,12 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
             "{:?} does not finish the phase {phase:?}",
             late()
         ));
+
         if phase == Phase::Load {
-            // The leases of departed processes end, and all watches are repeated.
+            // Let the leases of departed processes expire, and let all watches be repeated.
             sim.run_for(lock_bound(config));
         }
+
         for &index in &members {
             let error = program.error(index);
             sim.expect(check!(
@@ -280,7 +311,8 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
             ));
         }
     }
-    // Requests of the chaos can still wait for their handlers.
+
+    // Requests from the chaos may still be waiting for their handlers.
     let busy = |sim: &Sim<Idle>| {
         members
             .iter()
@@ -295,12 +327,14 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
     ));
 }
 
-/// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.
+/// Makes every member request locks and send a message and a request to every other member. All of this must
+/// succeed.
 pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
     let members: Vec<_> = sim.apps().map(|(index, _)| index).collect();
     let lock_time = lock_bound(config);
+
     for (number, &from) in members.iter().enumerate() {
-        // One message to each member has the maximum size. It needs the whole receive window.
+        // Each member receives one message of the maximum size, which needs the whole receive window.
         let next = members[(number + 1) % members.len()];
         for &to in members.iter().filter(|&&to| to != from) {
             let peer = sim.id(to);
@@ -312,6 +346,7 @@ pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
             };
             sim.with_app(from, |users, cx| users.start_trial(cx, peer, size));
         }
+
         if groups::must_grant(sim) {
             sim.with_app(from, |users, cx| {
                 users.lock(cx, config.message_timeout, lock_time);
@@ -321,6 +356,7 @@ pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
             sim.with_app(from, Users::cancel_locks);
         }
     }
+
     await_trials(sim, config, &members);
 }
 
@@ -329,13 +365,19 @@ fn await_trials(sim: &mut Sim<Users>, config: &Config, members: &[NodeIndex]) {
     // Time for two attempts.
     let messages = 2 * config.message_timeout + Duration::from_secs(1);
     let end = sim.world().now() + messages.max(lock_bound(config) + Duration::from_secs(1));
+
     let mut pending = members.to_vec();
     while sim.violations().is_empty() && !pending.is_empty() {
         sim.run_for(CHECK_INTERVAL);
-        pending.retain(|&index| sim.app(index).trials().0 > 0);
-        let failed = members
-            .iter()
-            .find_map(|&index| Some(format!("{index} failed: {}", sim.app(index).trials().1?)));
+        pending.retain(|&index| {
+            let (in_flight, _) = sim.app(index).trials();
+            in_flight > 0
+        });
+
+        let failed = members.iter().find_map(|&index| {
+            let (_, failure) = sim.app(index).trials();
+            Some(format!("{index} failed: {}", failure?))
+        });
         sim.expect(check!(
             OperationsWorkInCalm,
             failed.is_none(),

@@ -9,7 +9,7 @@ use quorate_core::{ConsensusRole, Duration, Replication, Role};
 /// How long a new process may wait for the member list of a seed: see [`quorate_core::ClusterEvent::Ready`].
 const READY_LIMIT: Duration = Duration::from_secs(10);
 
-/// Checks the last events and the status of each member, if there must be a working group.
+/// Checks each member's latest events and status, if there must be a working group.
 pub(super) fn check(sim: &mut Sim<Users>) {
     let wrong = sim.apps().find_map(|(index, _)| {
         let difference = difference(sim, index)?;
@@ -25,8 +25,10 @@ pub(super) fn check(sim: &mut Sim<Users>) {
     }
 }
 
+/// Describes the first way in which a member's view differs from the truth.
 fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
-    let (world, node) = (sim.world(), sim.node_of(index));
+    let world = sim.world();
+    let node = sim.node_of(index);
     let process = world.process(index);
     let (leader, group) = current_group(sim).ok()?;
     let leading = sim.node_of(world.find(leader)?).locks();
@@ -35,6 +37,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         .apps()
         .filter(|&(other, _)| other != index && world.process(other).is_live());
 
+    // First, what the application has learned from its events.
     let known = &sim.app(index).known;
     let truth = Known {
         leader: has_log.then_some(leader),
@@ -50,14 +53,18 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     let status = node.status(world.clock(process.host));
     let own = &status.consensus;
     let seats = leading.raft().seats()?;
-    let role = match (has_log, process.id == leader, seats.contains(own.raft_id)) {
-        (false, ..) => ConsensusRole::None,
-        (_, true, _) => ConsensusRole::Coordinator,
-        (_, _, true) => ConsensusRole::Follower,
-        _ => ConsensusRole::Learner,
+    let role = if !has_log {
+        ConsensusRole::None
+    } else if process.id == leader {
+        ConsensusRole::Coordinator
+    } else if seats.contains(own.raft_id) {
+        ConsensusRole::Follower
+    } else {
+        ConsensusRole::Learner
     };
+
+    // The log must have been compacted. Only a leader may keep more entries, for peers that are catching up.
     let table = node.locks().table();
-    // Only a leader may keep more entries, for peers that catch up.
     let limit = process.config.tuning.log_entries.max(table.locks().len());
     let replica = node.replica();
     let applied = replica
@@ -69,6 +76,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         ));
     }
 
+    // Finally, each part of the status that the node reports.
     let is_true_peer = |peer: &Replication| {
         let is_running = world
             .find(peer.raft_id.node)
@@ -110,8 +118,10 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
             own.announced_coordinator == (!has_log).then_some(leader),
         ),
     ];
-    let (wrong, _) = facts
-        .into_iter()
-        .find(|&(_, is_true)| !is_true && process.is_live())?;
+
+    if !process.is_live() {
+        return None;
+    }
+    let (wrong, _) = facts.into_iter().find(|&(_, is_true)| !is_true)?;
     Some(format!("reports a wrong {wrong}: {own:?}"))
 }

@@ -1,4 +1,5 @@
-//! Requirements after the recovery: there is one open group, and it grants locks to all members that may have them.
+//! Requirements after the recovery: there is one open group, and it grants locks to all members that may have
+//! them.
 
 use crate::app::App;
 use crate::recovery::{CHECK_INTERVAL, group_bound, unmet_requirement, voters};
@@ -11,13 +12,15 @@ pub(super) fn recover<A: App>(sim: &mut Sim<A>, config: &Config) {
     let healed = sim.world().healed().unwrap_or(sim.world().now());
     let bound = group_bound(config);
     while sim.violations().is_empty() {
-        let (unmet, elapsed) = (unmet_requirement(sim), sim.now().saturating_since(healed));
+        let unmet = unmet_requirement(sim);
+        let elapsed = sim.now().saturating_since(healed);
         let message = unmet.as_deref().unwrap_or_default();
         sim.expect(check!(
             GroupOpensInTime,
             unmet.is_none() || elapsed <= bound,
             "{elapsed:?} after the last fault, {message}"
         ));
+
         if unmet.is_none() {
             return;
         }
@@ -30,30 +33,31 @@ pub(super) fn must_grant<A: App>(sim: &Sim<A>) -> bool {
     voters(sim.world()).is_some() && unmet_requirement(sim).is_none()
 }
 
-/// Returns the commit index of the leader, 0 without one.
+/// Returns the leader's commit index, or 0 if there is no leader.
 pub(super) fn leader_commit<A: App>(sim: &Sim<A>) -> Index {
-    let running = sim
-        .world()
+    sim.world()
         .processes()
-        .filter(|(_, process)| process.ended.is_none());
-    let nodes = running.filter_map(|(_, process)| process.node());
-    let leaders = nodes
+        .filter(|(_, process)| process.ended.is_none())
+        .filter_map(|(_, process)| process.node())
         .map(quorate_core::Node::replica)
-        .filter(|replica| replica.leadership().is_some());
-    leaders
+        .filter(|replica| replica.leadership().is_some())
         .map(quorate_core::raft::Replica::commit)
         .max()
         .unwrap_or(0)
 }
 
-/// Returns an error if a live voter with a seat does not know that this entry is committed, if there must be a group.
+/// Describes a live, seated voter that does not know that entry `commit` is committed. Returns `None` if
+/// there is no such voter, or if no group is required.
 pub(super) fn lagging_voter<A: App>(sim: &Sim<A>, commit: Index) -> Option<String> {
     voters(sim.world())?.into_iter().find_map(|(index, process)| {
         let replica = process.node()?.replica();
-        let lags = replica.is_seated() && replica.commit() < commit;
-        lags.then(|| {
-            let known = replica.commit();
-            format!("{index} still knows only {known} of the {commit} entries that were committed")
-        })
+        if !replica.is_seated() || replica.commit() >= commit {
+            return None;
+        }
+
+        let known = replica.commit();
+        Some(format!(
+            "{index} still knows only {known} of the {commit} entries that were committed"
+        ))
     })
 }

@@ -1,8 +1,8 @@
 //! Single faults in a cluster that has recovered.
 //!
-//! During the chaos, other faults excuse almost any delay. Here nothing else is wrong, so locks have to resume within one
-//! generous bound, and the members that the fault spares keep their locks. The table in `sim/tests/all/pauses.rs` has the
-//! tight limits.
+//! During the chaos, other faults excuse almost any delay. Here nothing else is wrong, so locks have to
+//! resume within one generous bound, and the members that the fault spares must keep their locks. The tight
+//! limits are in the table in `sim/tests/all/pauses.rs`.
 
 mod outage;
 
@@ -17,9 +17,9 @@ use crate::workload::Users;
 use crate::world::NodeIndex;
 use quorate_core::{Config, Duration, LockMode};
 
-/// Maximum time for a step that needs no timeout. It is shorter than every timeout of a node.
+/// Maximum time for a step that needs no timeout. It is shorter than all of a node's timeouts.
 const AT_ONCE: Duration = Duration::from_millis(50);
-/// Maximum time until a lost frame is repeated, or a call goes through a relay.
+/// Maximum time until a lost frame is retransmitted, or a call goes through a relay.
 const REPEATED: Duration = Duration::from_millis(1_500);
 /// Interval between two checks. At each check, the next member begins an attempt.
 const STEP: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ const STEP: Duration = Duration::from_millis(100);
 const LASTING: Duration = Duration::from_secs(600);
 const ALL: HostSet = HostSet::ALL;
 
-/// Frames that a new leader or a lock needs. They are repeated until they arrive.
+/// Frames that a new leader or a lock needs. They are retransmitted until they arrive.
 #[rustfmt::skip]
 const REPEATED_FRAMES: &[&str] = &[
     "pre-vote", "pre-vote-reply", "request-vote", "vote", "timeout-now", "announcement", "leave", "leave-ack", "seat",
@@ -62,7 +62,7 @@ enum Kind {
 #[derive(Debug)]
 struct Case {
     faults: Vec<FaultKind>,
-    /// The members that need no service.
+    /// The members that the faults strike, which need not be served.
     victims: HostSet,
     may_change_leader: bool,
     /// Time in which the members begin attempts.
@@ -71,7 +71,7 @@ struct Case {
 
 /// The cluster before the fault.
 struct Cluster {
-    /// The settings of the next process on the host of the leader.
+    /// The settings of the next process on the leader's host.
     config: Config,
     leader: NodeIndex,
     follower: NodeIndex,
@@ -86,11 +86,13 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     if flight > AT_ONCE {
         sim.run_for(flight + REPEATED);
     }
+
     let random = &mut Random::new(schedule.seed, "single fault", number.into());
     let Some(cluster) = Cluster::find(sim, random) else {
         return;
     };
     cluster.inject(sim, random);
+
     let config = &cluster.config;
     sim.heal();
     sim.run_for(detection_bound(config));
@@ -107,10 +109,12 @@ fn pause_bound(config: &Config) -> Duration {
 
 impl Cluster {
     fn find(sim: &Sim<Users>, random: &mut Random) -> Option<Self> {
-        let leader = sim.world().find(current_group(sim).ok()?.0)?;
+        let (leader_id, _) = current_group(sim).ok()?;
+        let leader = sim.world().find(leader_id)?;
         let config = sim.config_of(leader).clone();
         let mut voters = members(sim);
         voters.retain(|&index| sim.node_of(index).replica().is_seated());
+
         let needed = match config.locks.mode() {
             LockMode::BestEffort => return None,
             LockMode::Witness => 2,
@@ -119,6 +123,7 @@ impl Cluster {
         if voters.len() < needed || !groups::must_grant(sim) || !sim.violations().is_empty() {
             return None;
         }
+
         let followers: Vec<_> = voters.iter().copied().filter(|&index| index != leader).collect();
         Some(Self {
             config,
@@ -132,6 +137,7 @@ impl Cluster {
         self.config.locks.mode() == LockMode::Witness
     }
 
+    /// Returns the kinds of single faults that this cluster allows.
     fn kinds(&self, sim: &Sim<Users>) -> Vec<Kind> {
         let mut kinds = vec![
             Kind::LeaderLeaves,
@@ -145,6 +151,7 @@ impl Cluster {
         if self.voters.len() > 2 {
             kinds.push(Kind::LinksAreCut);
         }
+
         let max_ttl = self.config.max_ttl;
         if self.has_witness() && max_ttls(sim).all(|other| other == max_ttl) {
             kinds.push(Kind::WitnessIsLost);
@@ -165,10 +172,12 @@ impl Cluster {
             may_change_leader: host == leader,
             period: 2 * REPEATED,
         };
+
         let case = match random.choose(&self.kinds(sim)) {
             Kind::LeaderLeaves => of_host(leader, FaultKind::Leave { host: leader }),
             Kind::LeaderCrashes => of_host(leader, FaultKind::Crash { host: leader }),
-            // A leader of two that is only cut off goes on alone, because it still reaches the witness.
+            // With two seats, a leader that is merely partitioned carries on alone, because it still reaches
+            // the witness.
             Kind::LeaderIsSilent if self.voters.len() == 2 => {
                 of_host(leader, FaultKind::Pause { host: leader })
             }
@@ -183,13 +192,24 @@ impl Cluster {
             Kind::FollowerIsSilent => of_host(follower, draw_silence(follower, random)),
             Kind::LinksAreCut => self.draw_cuts(leader, random),
             Kind::WitnessIsTroubled => self.draw_witness_trouble(leader, random),
-            Kind::WitnessIsLost => return outage::lose_witness(sim, self, random),
-            Kind::AllRestart => return outage::restart(sim, self, random),
-            Kind::ReceiverIsFull => return self.fill_receiver(sim),
+            // The remaining kinds have their own checks.
+            Kind::WitnessIsLost => {
+                outage::lose_witness(sim, self, random);
+                return;
+            }
+            Kind::AllRestart => {
+                outage::restart(sim, self, random);
+                return;
+            }
+            Kind::ReceiverIsFull => {
+                self.fill_receiver(sim);
+                return;
+            }
         };
         self.check_case(sim, &case, random);
     }
 
+    /// Draws a minority of the voters, and cuts random links from and to each of them.
     fn draw_cuts(&self, leader: Host, random: &mut Random) -> Case {
         let mut others = self.voters.clone();
         let mut victims = Vec::new();
@@ -197,6 +217,7 @@ impl Cluster {
         for _ in 0..(self.voters.len() - 1) / 2 {
             let victim = others.swap_remove(random.below(others.len() as u64) as usize).0;
             victims.push(victim);
+
             let mut some = || HostSet::of(self.voters.iter().map(|host| host.0).filter(|_| random.one_in(2)));
             let one = HostSet::of([victim]);
             faults.push(FaultKind::OneWay {
@@ -208,6 +229,7 @@ impl Cluster {
                 to: one,
             });
         }
+
         Case {
             faults,
             may_change_leader: victims.contains(&leader.0),
@@ -216,19 +238,22 @@ impl Cluster {
         }
     }
 
-    /// A slow witness costs nothing. A leader whose calls fail hands over before its mandate ends.
+    /// Draws a witness fault that must not interrupt locks. A slow witness costs nothing, and a leader whose
+    /// calls fail hands over before its mandate ends.
     fn draw_witness_trouble(&self, leader: Host, random: &mut Random) -> Case {
         let is_slow = random.one_in(2);
-        let fault = match is_slow {
-            true => FaultKind::Witness {
+        let fault = if is_slow {
+            FaultKind::Witness {
                 hosts: ALL,
                 how: WitnessFault::Delayed,
-            },
-            false => FaultKind::Witness {
+            }
+        } else {
+            FaultKind::Witness {
                 hosts: HostSet::of([leader.0]),
                 how: random.choose(WITNESS_FAILURES),
-            },
+            }
         };
+
         Case {
             faults: vec![fault],
             victims: HostSet::NONE,
@@ -237,8 +262,8 @@ impl Cluster {
         }
     }
 
-    /// Injects the faults of a case, and checks the service. Each member that they spare takes a lock before them, for
-    /// [`check_holders`].
+    /// Injects the faults of a case and checks that locks are still served. Each member that the faults spare
+    /// first takes a lock, for [`check_holders`].
     fn check_case(&self, sim: &mut Sim<Users>, case: &Case, random: &mut Random) {
         let mut survivors = members(sim);
         survivors.retain(|&index| !case.victims.contains(host(sim, index)));
@@ -247,15 +272,19 @@ impl Cluster {
         }
         sim.run_for(AT_ONCE);
         let term = highest_term(sim);
+
         // A fault that ends early lets its victim return in the middle of an election or a promotion.
-        let duration = match random.one_in(3) {
-            true => random.scaled_millis(20, 3_000),
-            false => LASTING,
+        let duration = if random.one_in(3) {
+            random.scaled_millis(20, 3_000)
+        } else {
+            LASTING
         };
         let mut description = format!(
             "the only fault {:?}, which lasts for up to {duration:?}",
             case.faults
         );
+
+        // Sometimes hamper the change of leader by also dropping one type of frame.
         if case.may_change_leader && case.victims != HostSet::NONE && random.one_in(3) {
             let name = random.choose(REPEATED_FRAMES);
             let frame = FrameType::of(name);
@@ -269,10 +298,12 @@ impl Cluster {
             );
             description += &format!(" and drops {name} for a second");
         }
+
         for &fault in &case.faults {
             sim.inject(fault, duration);
         }
         self.check_attempts(sim, &survivors, case.period, &description);
+
         sim.heal();
         if matches!(
             case.faults[..],
@@ -280,6 +311,7 @@ impl Cluster {
         ) {
             self.await_seat(sim, &description);
         }
+
         sim.run_for(REPEATED);
         sim.expect(check!(
             LeaderOutlastsFaultOfOthers.unless(case.may_change_leader),
@@ -288,7 +320,8 @@ impl Cluster {
         ));
     }
 
-    /// Lets all survivors begin an attempt now, and then take turns for `period`. Runs until all attempts have ended.
+    /// Lets all survivors begin an attempt now, and then take turns for `period`. Runs until all attempts
+    /// have ended.
     fn check_attempts(
         &self,
         sim: &mut Sim<Users>,
@@ -301,8 +334,10 @@ impl Cluster {
         for &index in survivors {
             sim.with_app(index, |users, cx| users.probe.attempt_with_list(cx));
         }
+
         for &next in survivors.iter().cycle() {
             sim.run_for(STEP);
+
             let mut is_waiting = false;
             for &index in survivors {
                 let since = sim.app(index).probe.open_since();
@@ -314,6 +349,7 @@ impl Cluster {
                     "{index} gets no lock within {bound:?} (error: {error:?}) after {description}"
                 ));
             }
+
             if !sim.violations().is_empty() || (sim.now() >= end && !is_waiting) {
                 return;
             }
@@ -329,6 +365,7 @@ impl Cluster {
         if self.voters.len() == 2 {
             limit += MAX_PROBATION + REPEATED;
         }
+
         let is_back = sim.run_until(limit, |sim| unmet_requirement(sim).is_none());
         sim.expect(check!(
             RestartedVoterGetsSeat,
@@ -338,7 +375,8 @@ impl Cluster {
         ));
     }
 
-    /// Fills the queue of a receiver, and loses its acknowledgements when it reads again. All messages must arrive.
+    /// Fills a receiver's queue, and drops its acknowledgements when it starts reading again. All messages
+    /// must still arrive.
     fn fill_receiver(&self, sim: &mut Sim<Users>) {
         let peer = sim.id(self.follower);
         let pause = Duration::from_millis(500);
@@ -348,10 +386,13 @@ impl Cluster {
             },
             pause,
         );
+
         // Each trial is a message and a request.
         for _ in 0..self.config.tuning.window_messages / 2 + 8 {
             sim.with_app(self.leader, |users, cx| users.start_trial(cx, peer, 0));
         }
+
+        // Drop acknowledgements from just before the receiver resumes until just after.
         sim.run_for(pause - AT_ONCE / 2);
         let frame = FrameType::of("ack");
         sim.inject(
@@ -366,7 +407,7 @@ impl Cluster {
     }
 }
 
-/// Draws a fault after which a living process answers no other member.
+/// Draws a fault that keeps a live process from answering any other member.
 fn draw_silence(host: Host, random: &mut Random) -> FaultKind {
     let one = HostSet::of([host.0]);
     random.choose(&[
@@ -378,7 +419,7 @@ fn draw_silence(host: Host, random: &mut Random) -> FaultKind {
     ])
 }
 
-/// Returns the `max_ttl` of each running process. A process keeps the value that it has started with.
+/// Returns the `max_ttl` of each running process. A process keeps the value that it started with.
 fn max_ttls(sim: &Sim<Users>) -> impl Iterator<Item = Duration> {
     sim.apps()
         .map(|(index, _)| sim.world().process(index).config.max_ttl)
@@ -386,8 +427,10 @@ fn max_ttls(sim: &Sim<Users>) -> impl Iterator<Item = Duration> {
 
 /// Checks that no member has lost the lock that it took before the fault, and releases these locks.
 fn check_holders(sim: &mut Sim<Users>, config: &Config) {
-    // Two thirds of a lease remain when it is renewed. With a witness, the `max_ttl` of each leader limits all leases.
+    // Two thirds of a lease remain when it is renewed. With a witness, each leader's `max_ttl` limits all
+    // leases.
     let is_lease_short = max_ttls(sim).fold(config.max_ttl, Duration::min) < 2 * pause_bound(config);
+
     let mut holders = members(sim);
     holders.retain(|&index| sim.app(index).probe.is_started());
     for index in holders {

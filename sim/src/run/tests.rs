@@ -154,6 +154,7 @@ fn invalid_schedules_are_refused_by_all_functions() {
             "fault 0: the end is 15s",
         ),
     ];
+
     let program = || |_: Cluster, _: Env| async {};
     for (schedule, expected) in wrong {
         let refusals = [
@@ -166,6 +167,7 @@ fn invalid_schedules_are_refused_by_all_functions() {
         for refusal in refusals {
             assert!(refusal.contains(expected), "{refusal}");
         }
+
         // Without hosts, a test starts its own nodes.
         if schedule.hosts > 0 {
             let refusal = panic_of(|| Sim::builder().schedule(schedule).build());

@@ -1,4 +1,4 @@
-//! Single faults that have to stop locks. Locks must return in time.
+//! Single faults that inevitably interrupt locks. Locks must come back in time.
 
 use super::{ALL, AT_ONCE, Cluster, LASTING, REPEATED, WITNESS_FAILURES, host, members};
 use crate::fault::FaultKind;
@@ -11,12 +11,14 @@ use quorate_core::Duration;
 /// Time between the crash of the voters and their restart.
 const DOWNTIME: Duration = Duration::from_millis(25);
 
-/// Lets the witness fail for all members, until all locks are lost. `docs/guide/witnesses.md` has these promises.
+/// Makes the witness fail for all members until all locks are lost, and checks the promises in
+/// `docs/guide/witnesses.md`.
 pub(super) fn lose_witness(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     let max_ttl = cluster.config.max_ttl;
     let holder = cluster.follower;
     sim.with_app(holder, |users, cx| users.probe.start(cx));
     sim.run_for(AT_ONCE);
+
     let how = random.choose(WITNESS_FAILURES);
     sim.inject(FaultKind::Witness { hosts: ALL, how }, LASTING);
     let began = sim.now();
@@ -34,7 +36,8 @@ pub(super) fn lose_witness(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut
         users.probe.stop(cx);
         users.probe.attempt(cx);
     });
-    // The open call times out, and the next call follows after a pause.
+
+    // The call in flight times out, and the next one follows after a pause.
     let timeout = (max_ttl / 3).max(Duration::from_secs(1));
     let bound = timeout + 2 * REPEATED;
     let is_served = sim.run_until(bound, |sim| sim.app(holder).probe.open_since().is_none());
@@ -52,26 +55,31 @@ enum Restart {
     AllCrash,
     /// One voter does not return.
     OneStaysAway,
-    /// One voter goes on, with the log of a group that has ended.
+    /// One voter keeps running, with the log of a group that has ended.
     OneSurvives,
 }
 
 /// Restarts the voters, and waits until a new group is open.
 pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     use Restart::{AllCrash, AllLeave, OneStaysAway, OneSurvives};
+
     let tuning = &cluster.config.tuning;
-    let restart = match cluster.has_witness() {
-        true => random.choose(&[AllLeave, AllCrash]),
-        false => random.choose(&[AllLeave, AllCrash, OneStaysAway, OneSurvives]),
+    let restart = if cluster.has_witness() {
+        random.choose(&[AllLeave, AllCrash])
+    } else {
+        random.choose(&[AllLeave, AllCrash, OneStaysAway, OneSurvives])
     };
+
+    // A new group must form within `bound`, and then open within `grace`.
     let mut bound = tuning.bootstrap_delay + REPEATED;
     if matches!(restart, OneStaysAway | OneSurvives) {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
     }
     if restart == OneSurvives {
-        // The survivor first has to find that its leader is gone.
+        // The survivor first has to notice that its leader is gone.
         bound += 2 * tuning.heartbeat_timeout;
     }
+
     // An earlier leader may have had a higher `max_ttl`.
     let max_ttls = sim.world().processes().map(|(_, process)| process.config.max_ttl);
     let max_ttl = max_ttls.max().unwrap_or_default();
@@ -102,6 +110,7 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
         }
     }
     sim.run_for(DOWNTIME);
+
     let has_leader = |sim: &Sim<Users>, must_be_open: bool| {
         let mut services = sim.apps().map(|(index, _)| sim.node_of(index).locks());
         services.any(|service| service.leases().is_some() && (service.raft().has_opened() || !must_be_open))
@@ -112,6 +121,7 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
         has_group,
         "{bound:?} after the restart {restart:?}, there is no group"
     ));
+
     let is_open = sim.run_until(grace, |sim| has_leader(sim, true));
     sim.expect(check!(
         NewGroupOpensAfterGrace,
@@ -120,13 +130,15 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
     ));
 }
 
-/// Lets all members leave at once, and starts new processes when they have left. Each wait takes at most `limit`.
+/// Lets all members leave at once, and starts new processes when they have left. Each wait takes at most
+/// `limit`.
 fn stop_all(sim: &mut Sim<Users>, cluster: &Cluster, limit: Duration) {
-    // The last leader would not release the record while a process that has crashed before still has a lease.
+    // The last leader would not release the record while a process that crashed earlier still has a lease.
     sim.run_until(limit, |sim| {
         let now = sim.world().clock(host(sim, cluster.leader));
         sim.node_of(cluster.leader).status(now).consensus.locks.held == 0
     });
+
     for index in members(sim) {
         sim.inject(
             FaultKind::Leave {
