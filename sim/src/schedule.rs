@@ -23,54 +23,57 @@ pub use validate::{Invalid, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS};
 /// Cryptography of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Crypto {
-    /// A keyed checksum that accepts and rejects the same datagrams. Opening a session is thousands of times faster.
+    /// A keyed checksum that accepts and rejects the same datagrams. Opening a session is thousands of times
+    /// faster.
     #[default]
     Simulated,
     /// The real cryptography.
     Real,
 }
 
-/// Load by the built-in `Users` of each member. By default there is none.
+/// The load that each member's built-in `Users` generate. By default there is none.
 ///
-/// One message or request in 32 comes with a burst: 50 short messages, or 3 requests of the maximum size. The numbers
-/// here do not include these.
+/// One message or request in 32 comes with a burst of 50 short messages or 3 requests of the maximum size.
+/// The rates here do not include bursts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Workload {
-    /// Messages that each member sends in a minute on average, at most 60,000.
+    /// Average number of messages per member and minute, at most 60,000.
     pub messages: u32,
-    /// Requests that each member sends in a minute on average, at most 60,000.
+    /// Average number of requests per member and minute, at most 60,000.
     pub requests: u32,
-    /// Lock requests of each member in a minute on average, at most 60,000. Unless it is 0, each member also tries a
-    /// planned run about every two seconds.
+    /// Average number of lock requests per member and minute, at most 60,000. Unless it is 0, each member
+    /// also attempts a planned run about every two seconds.
     pub locks: u32,
-    /// Maximum size of a payload in bytes, at most 1 MiB (the default `max_message_size`). Most payloads are far
-    /// smaller.
+    /// Maximum size of a payload in bytes, at most 1 MiB (the default `max_message_size`). Most payloads are
+    /// far smaller.
     pub max_size: u32,
 }
 
 /// Everything that determines a run. The same schedule gives the same run, byte for byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    /// Seed of all random choices of the run that the schedule does not fix.
+    /// The seed for all random choices that the schedule does not fix.
     pub seed: u64,
     /// Number of hosts that run a member from the start, 1 to 64.
     pub hosts: usize,
     /// Number of observers among them, less than `hosts`. The last hosts are the observers.
     pub observers: usize,
-    /// The fixed number of voters, 0 to 15. With 0, the members have a witness or best-effort locks. A size below the
-    /// number of voters breaks the assumption under which groups bootstrap.
+    /// The fixed number of voters, 0 to 15. With 0, the members have a witness or best-effort locks. A size
+    /// below the number of voters breaks the assumption under which groups bootstrap.
     pub cluster_size: u8,
-    /// Whether the members have the setting `voters`, with `cluster_size` names. Observers then take locks too.
+    /// Whether the members use the `voters` setting, with `cluster_size` names. Observers then take locks
+    /// too.
     pub voters: bool,
-    /// Whether the members have a witness. It needs a `cluster_size` of 0. Together with `by_name`, each process starts
-    /// at a new address, as a pod does.
+    /// Whether the members have a witness. It needs a `cluster_size` of 0. Together with `by_name`, each
+    /// process starts at a new address, as a pod does.
     pub witness: bool,
-    /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new group waits about as long before it grants
-    /// locks.
+    /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new group waits about as long before it
+    /// grants locks.
     pub max_ttl: Duration,
     /// Whether all members use the shorter timings of [`Config::local`](quorate_core::Config::local).
     pub fast: bool,
-    /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches them.
+    /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches
+    /// them.
     pub small: bool,
     /// Cryptography of the nodes.
     pub crypto: Crypto,
@@ -78,18 +81,20 @@ pub struct Schedule {
     pub seeds: bool,
     /// Whether the seed is a DNS name. Otherwise, the seeds are the addresses of the first two hosts.
     pub by_name: bool,
-    /// Whether the sender of a datagram to a dead process gets an ICMP error. During the chaos, some of these errors are
-    /// lost or late, and others are forged.
+    /// Whether the sender of a datagram to a dead process gets an ICMP error. During the chaos, some of these
+    /// errors are lost or late, and others are forged.
     pub hints: bool,
     /// Whether `run` gives each host the built-in async program instead of the built-in users. The
     /// program uses the driver, as real applications do.
     pub program: bool,
-    /// Whether that program is a service of entities, which stops cleanly. It must lose nothing, so rolling updates should
-    /// be the only faults.
+    /// Whether that program is an entity service that shuts down cleanly. It must lose nothing, so rolling
+    /// updates should be the only faults.
     pub deployments: bool,
-    /// Number of single faults that the built-in users meet after the recovery, 0 to 100. The seed chooses them.
+    /// Number of single faults to inject after the recovery, 0 to 100, in runs with the built-in users. The
+    /// seed chooses them.
     pub single_faults: u8,
-    /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to recover.
+    /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to
+    /// recover.
     pub chaos: Duration,
     /// The load.
     pub workload: Workload,
@@ -98,8 +103,8 @@ pub struct Schedule {
 }
 
 impl Default for Schedule {
-    /// Three hosts that find each other by a name, for one minute, with best-effort locks, without load or faults. A schedule in text
-    /// form has these values for all settings that it leaves out.
+    /// Returns three hosts that find each other by name and run for one minute, with best-effort locks and no
+    /// load or faults. The text format uses these values for all omitted settings.
     fn default() -> Self {
         Self {
             seed: 0,

@@ -1,4 +1,5 @@
-//! The fields of schedules and faults. Printing, parsing, validation and shrinking all use these descriptions.
+//! The fields of schedules and faults. Printing, parsing, validation and shrinking all use these
+//! descriptions.
 
 use super::{Crypto, MAX_CHAOS, Schedule, time};
 use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet, WitnessFault};
@@ -9,8 +10,9 @@ use std::ops::RangeInclusive;
 
 /// Maximum delay of a datagram, and maximum time that a process needs for one.
 const MAX_DELAY: Duration = Duration::from_secs(60);
-/// Maximum change of a clock: a leap year. The second constant is the same in milliseconds.
+/// Maximum shift of a clock: a leap year.
 const MAX_SHIFT: Duration = Duration::from_millis(MAX_SHIFT_MS as u64);
+/// [`MAX_SHIFT`] in milliseconds.
 const MAX_SHIFT_MS: i64 = 366 * 86_400_000;
 /// Maximum value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(300);
@@ -34,7 +36,8 @@ pub(super) enum Field<'a> {
 /// An integer of any type.
 pub(super) trait Integer {
     fn get(&self) -> i64;
-    /// Has no effect if the type cannot represent the value. It can represent all values that the field allows.
+    /// Sets the value, unless the type cannot represent it. It can represent all values that the field
+    /// allows.
     fn set(&mut self, value: i64);
 }
 
@@ -82,7 +85,7 @@ macro_rules! choices {
 
             fn choose(&mut self, name: &str) -> bool {
                 let choice = Self::ALL.iter().find(|choice| choice.name() == name);
-                choice.map(|&choice| *self = choice).is_some()
+                assign(self, choice.copied())
             }
         })*
     };
@@ -105,7 +108,8 @@ choices! {
     }
 }
 
-// A copy of the record can give a lock two holders, for example if it is new. So only scenarios have the last values.
+// A copy of the record can give a lock two holders, for example if it is new. So the last values are never
+// drawn, and only scenarios use them.
 impl WitnessFault {
     pub(super) const DRAWN: &'static [Self] = Self::ALL.split_at(Self::Copy as usize).0;
 }
@@ -124,8 +128,17 @@ impl Choice for FrameType {
     }
 
     fn choose(&mut self, name: &str) -> bool {
-        Self::named(name).map(|frame| *self = frame).is_some()
+        assign(self, Self::named(name))
     }
+}
+
+/// Stores `value` in `target` if there is one. Returns whether there was.
+fn assign<T>(target: &mut T, value: Option<T>) -> bool {
+    let Some(value) = value else {
+        return false;
+    };
+    *target = value;
+    true
 }
 
 impl Field<'_> {
@@ -162,18 +175,18 @@ impl Field<'_> {
             Self::Number(number, range) => range.contains(&number.get()),
             Self::Time(time, max) => **time <= *max,
             Self::Delay(delay) => match **delay {
-                Delay::Constant(a) | Delay::Exponential(a) | Delay::LongTail(a) => a <= MAX_DELAY,
-                Delay::Uniform(a, b) | Delay::Bursts(a, b) => a <= b && b <= MAX_DELAY,
+                Delay::Constant(time) | Delay::Exponential(time) | Delay::LongTail(time) => time <= MAX_DELAY,
+                Delay::Uniform(low, high) | Delay::Bursts(low, high) => low <= high && high <= MAX_DELAY,
             },
             Self::Host(host) => host.0 < super::MAX_HOSTS,
             Self::Seed(_) | Self::Flag(_) | Self::Choice(_) | Self::Hosts(_) => true,
         }
     }
 
-    /// Sets the field to the value in a text. Returns whether the text has an allowed value.
+    /// Parses `text` into the field. Returns whether it is an allowed value.
     pub(super) fn read(&mut self, text: &str) -> bool {
         let is_valid = match self {
-            Self::Seed(seed) => read_seed(text).map(|value| **seed = value).is_some(),
+            Self::Seed(seed) => assign::<u64>(seed, read_seed(text)),
             Self::Number(number, range) => match text.parse() {
                 Ok(value) if range.contains(&value) => {
                     number.set(value);
@@ -181,30 +194,35 @@ impl Field<'_> {
                 }
                 _ => false,
             },
-            Self::Time(time, _) => parse_duration(text).map(|value| **time = value).is_ok(),
-            Self::Delay(delay) => read_delay(text).map(|value| **delay = value).is_some(),
-            Self::Flag(flag) => text.parse().map(|value| **flag = value).is_ok(),
+            Self::Time(time, _) => assign::<Duration>(time, parse_duration(text).ok()),
+            Self::Delay(delay) => assign::<Delay>(delay, read_delay(text)),
+            Self::Flag(flag) => assign::<bool>(flag, text.parse().ok()),
             Self::Choice(choice) => choice.choose(text),
-            Self::Host(host) => text.parse().map(|value| host.0 = value).is_ok(),
-            Self::Hosts(hosts) => text.parse().map(|value| **hosts = value).is_ok(),
+            Self::Host(host) => assign(&mut host.0, text.parse().ok()),
+            Self::Hosts(hosts) => assign::<HostSet>(hosts, text.parse().ok()),
         };
         is_valid && self.is_allowed()
     }
 
-    /// Makes the value simpler: closer to zero, or with fewer digits. `way` is less than [`Self::WAYS`]. Returns
-    /// whether the value has changed. If it is called again and again, it returns false at some point.
+    /// Moves the value closer to zero, or gives it fewer digits. `way` must be less than [`Self::WAYS`].
+    /// Returns whether the value changed. Repeated calls eventually return false.
     pub(super) fn simplify(&mut self, way: usize) -> bool {
         match (self, way) {
             (Self::Number(number, range), 0) => {
-                let (old, nearest) = (number.get(), 0.clamp(*range.start(), *range.end()));
+                // Halve the distance to the allowed value that is nearest to zero.
+                let old = number.get();
+                let nearest = 0.clamp(*range.start(), *range.end());
                 number.set(nearest + (old - nearest) / 2);
                 number.get() != old
             }
             (Self::Time(time, _), way) => simplify_time(time, way),
             (Self::Delay(delay), way) => match *delay {
                 Delay::Constant(time) => simplify_time(time, way),
-                Delay::Exponential(a) | Delay::LongTail(a) | Delay::Uniform(_, a) | Delay::Bursts(_, a) => {
-                    **delay = Delay::Constant(*a);
+                Delay::Exponential(time)
+                | Delay::LongTail(time)
+                | Delay::Uniform(_, time)
+                | Delay::Bursts(_, time) => {
+                    **delay = Delay::Constant(*time);
                     way == 0
                 }
             },
@@ -217,7 +235,7 @@ impl Field<'_> {
     pub(super) const WAYS: usize = 2;
 }
 
-/// Halves a duration, or rounds it down to two digits.
+/// Halves a duration if `way` is 0, and otherwise rounds it down to two digits. Returns whether it changed.
 pub(super) fn simplify_time(time: &mut Duration, way: usize) -> bool {
     let old = time.as_nanos() as u64;
     let new = match way {
@@ -228,6 +246,7 @@ pub(super) fn simplify_time(time: &mut Duration, way: usize) -> bool {
             old / place * place
         }
     };
+
     *time = Duration::from_nanos(new);
     new != old
 }
@@ -244,15 +263,16 @@ fn read_delay(text: &str) -> Option<Delay> {
     let (shape, times) = text.split_once(':')?;
     let first_time = || parse_duration(times).ok();
     let both_times = || {
-        let (a, b) = times.split_once('-')?;
-        Some((parse_duration(a).ok()?, parse_duration(b).ok()?))
+        let (low, high) = times.split_once('-')?;
+        Some((parse_duration(low).ok()?, parse_duration(high).ok()?))
     };
+
     match shape {
         "constant" => first_time().map(Delay::Constant),
-        "uniform" => both_times().map(|(a, b)| Delay::Uniform(a, b)),
+        "uniform" => both_times().map(|(low, high)| Delay::Uniform(low, high)),
         "exponential" => first_time().map(Delay::Exponential),
         "long-tail" => first_time().map(Delay::LongTail),
-        "bursts" => both_times().map(|(a, b)| Delay::Bursts(a, b)),
+        "bursts" => both_times().map(|(low, high)| Delay::Bursts(low, high)),
         _ => None,
     }
 }
@@ -274,11 +294,11 @@ impl fmt::Display for Field<'_> {
 
 fn write_delay(f: &mut fmt::Formatter<'_>, delay: &Delay) -> fmt::Result {
     match *delay {
-        Delay::Constant(a) => write!(f, "constant:{}", time::write(a)),
-        Delay::Uniform(a, b) => write!(f, "uniform:{}-{}", time::write(a), time::write(b)),
-        Delay::Exponential(a) => write!(f, "exponential:{}", time::write(a)),
-        Delay::LongTail(a) => write!(f, "long-tail:{}", time::write(a)),
-        Delay::Bursts(a, b) => write!(f, "bursts:{}-{}", time::write(a), time::write(b)),
+        Delay::Constant(typical) => write!(f, "constant:{}", time::write(typical)),
+        Delay::Uniform(low, high) => write!(f, "uniform:{}-{}", time::write(low), time::write(high)),
+        Delay::Exponential(typical) => write!(f, "exponential:{}", time::write(typical)),
+        Delay::LongTail(typical) => write!(f, "long-tail:{}", time::write(typical)),
+        Delay::Bursts(low, high) => write!(f, "bursts:{}-{}", time::write(low), time::write(high)),
     }
 }
 
@@ -294,6 +314,7 @@ impl Schedule {
             "observers",
             Field::Number(&mut self.observers, 0..=super::MAX_HOSTS as i64 - 1),
         );
+
         let max = i64::from(quorate_core::MAX_CLUSTER_SIZE);
         visit("cluster_size", Field::Number(&mut self.cluster_size, 0..=max));
         visit("voters", Field::Flag(&mut self.voters));
@@ -305,10 +326,12 @@ impl Schedule {
         visit("seeds", Field::Flag(&mut self.seeds));
         visit("by_name", Field::Flag(&mut self.by_name));
         visit("hints", Field::Flag(&mut self.hints));
+
         visit("program", Field::Flag(&mut self.program));
         visit("deployments", Field::Flag(&mut self.deployments));
         visit("single_faults", Field::Number(&mut self.single_faults, 0..=100));
         visit("chaos", Field::Time(&mut self.chaos, MAX_CHAOS));
+
         visit("messages", Field::Number(&mut self.workload.messages, 0..=60_000));
         visit("requests", Field::Number(&mut self.workload.requests, 0..=60_000));
         visit("locks", Field::Number(&mut self.workload.locks, 0..=60_000));
@@ -326,6 +349,7 @@ impl FaultKind {
         const HOST: Host = Host(0);
         const ZERO: Duration = Duration::ZERO;
         const FRAME: FrameType = FrameType::of("join");
+
         [
             Self::Loss {
                 from: ALL,
@@ -429,19 +453,23 @@ impl FaultKind {
         ]
     }
 
-    /// Returns this fault with other hosts in the places of hosts 0 and 1. These two take the places of the others.
+    /// Returns this fault with `first` and `second` in the roles of hosts 0 and 1, which take over their
+    /// roles in turn.
     pub(crate) fn aimed_at(mut self, first: Host, second: Host) -> Self {
-        let swap = |host, a, b| {
-            if host == a {
-                b
-            } else if host == b {
-                a
+        let swap = |host, left, right| {
+            if host == left {
+                right
+            } else if host == right {
+                left
             } else {
                 host
             }
         };
+
+        // The first swap moves host 1 too if `first` is host 1.
         let one = swap(Host(1), Host(0), first);
         let replace = |host| swap(swap(host, Host(0), first), one, second);
+
         self.each_field(&mut |_, field| match field {
             Field::Host(host) => *host = replace(*host),
             Field::Hosts(hosts) => {
@@ -452,18 +480,24 @@ impl FaultKind {
         self
     }
 
-    /// Returns whether the fault names a host, or the links from it or to it. A fault that names no host affects all.
+    /// Returns whether the fault names this host or its links. A fault that names no host affects all of
+    /// them.
     pub(crate) fn affects(mut self, host: Host) -> bool {
         if matches!(self, Self::Split { .. } | Self::Bridge { .. }) {
             return true;
         }
-        let mut is_named = None;
-        self.each_field(&mut |_, field| match field {
-            Field::Host(named) => *is_named.get_or_insert(false) |= *named == host,
-            Field::Hosts(named) => *is_named.get_or_insert(false) |= named.contains(host),
-            _ => {}
+
+        let mut names_hosts = false;
+        let mut is_named = false;
+        self.each_field(&mut |_, field| {
+            is_named |= match field {
+                Field::Host(named) => *named == host,
+                Field::Hosts(named) => named.contains(host),
+                _ => return,
+            };
+            names_hosts = true;
         });
-        is_named.unwrap_or(true)
+        is_named || !names_hosts
     }
 
     /// Visits every field, in the order of the text format.
@@ -485,6 +519,7 @@ impl FaultKind {
             visit("from", Field::Hosts(from));
             visit("to", Field::Hosts(to));
         }
+
         match self {
             Self::Loss { permille, .. } | Self::Duplicate { permille, .. } => {
                 visit("permille", Field::Number(permille, 0..=1000));

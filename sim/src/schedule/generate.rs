@@ -1,8 +1,8 @@
 //! Draws schedules from seeds.
 //!
-//! This is swarm testing (Groce et al., "Swarm testing", 2012). Each run leaves out each kind of fault with probability
-//! 1/2, because one kind can hide the effects of another. Each purpose has its own stream of random numbers, and so has
-//! each single fault. So leaving one out does not change the others.
+//! This is swarm testing (Groce et al., "Swarm testing", 2012). Each run omits each kind of fault with
+//! probability 1/2, because one kind can hide the effects of another. Every purpose and every individual
+//! fault has its own random stream, so omitting one does not change the others.
 
 mod aimed;
 mod combinations;
@@ -29,17 +29,17 @@ const FEW_KINDS: usize = 4;
 pub struct Draw {
     /// Number of hosts, a range within 1 to 64. Default 2 to 7.
     pub hosts: RangeInclusive<usize>,
-    /// Duration of the faults and the load, at most 24 h. Default 2 minutes. The chaos of a schedule is longer by its
-    /// `max_ttl`, because the first start waits that long for locks.
+    /// Duration of the faults and the load, at most 24 h. Default 2 minutes. The chaos of a schedule is
+    /// longer by its `max_ttl`, because the first start waits that long for locks.
     pub chaos: Duration,
     /// Kinds of faults that may occur. Default all. With 4 kinds or fewer, each occurs more often, and
     /// [exotic](FaultKind::is_exotic) faults can occur in each run.
     pub kinds: Kinds,
-    /// Datagrams per thousand that are lost on all links during the whole chaos, in addition to all faults. At most
-    /// 1,000. Default `None`.
+    /// Datagram loss in permille on all links throughout the chaos, in addition to all faults. At most 1,000.
+    /// Default `None`.
     pub loss: Option<u16>,
-    /// Whether each run has more voters than seats. This breaks the assumption under which groups bootstrap: two groups
-    /// may work at the same time, and nothing is guaranteed between them. Default `false`.
+    /// Whether each run has more voters than seats. This breaks the assumption under which groups bootstrap:
+    /// two groups may work at the same time, and nothing is guaranteed between them. Default `false`.
     pub beyond: bool,
 }
 
@@ -61,41 +61,41 @@ impl Draw {
     /// # Errors
     /// The first field that is out of its range.
     pub fn validate(&self) -> Result<(), Invalid> {
-        let invalid = |field, value: String, allowed: String| {
-            Err(Invalid {
-                fault: None,
-                field,
-                value,
-                allowed,
-            })
-        };
-        let (low, high) = (*self.hosts.start(), *self.hosts.end());
+        let low = *self.hosts.start();
+        let high = *self.hosts.end();
         if low < 1 || low > high || high > MAX_HOSTS {
             let allowed = format!("a range within 1-{MAX_HOSTS}, the smaller number first");
-            return invalid("hosts", format!("{low}-{high}"), allowed);
+            return Err(Invalid::new("hosts", format!("{low}-{high}"), allowed));
         }
+
         if self.chaos > MAX_CHAOS {
-            let time = super::time::write;
-            return invalid("chaos", time(self.chaos), format!("at most {}", time(MAX_CHAOS)));
+            let allowed = format!("at most {}", super::time::write(MAX_CHAOS));
+            return Err(Invalid::new("chaos", super::time::write(self.chaos), allowed));
         }
-        match self.loss {
-            Some(loss) if loss > 1000 => invalid("loss", loss.to_string(), "0 to 1000 permille".to_owned()),
-            _ => Ok(()),
+
+        if let Some(loss) = self.loss
+            && loss > 1000
+        {
+            let allowed = "0 to 1000 permille".to_owned();
+            return Err(Invalid::new("loss", loss.to_string(), allowed));
         }
+        Ok(())
     }
 }
 
 impl Schedule {
-    /// Draws the schedule of a seed. The same seed and options give the same schedule. Options that [`Draw::validate`]
-    /// refuses are changed to the nearest allowed values.
+    /// Draws the schedule for a seed. The same seed and options give the same schedule. Options that
+    /// [`Draw::validate`] rejects are clamped to the nearest allowed values.
     ///
-    /// In two minutes a run has about 50 faults. A fifth of them affect only one type of frame, and a quarter are
-    /// [aimed](Fault::on). Of the others, a run leaves out each kind with probability 1/2. One run in 16 has hardly any
-    /// of them, and one in 16 has several times as many. One in 8 also has crashes of several hosts at the same time.
+    /// In two minutes a run has about 50 faults. A fifth of them affect only one type of frame, and a quarter
+    /// are [aimed](Fault::on). Of the others, a run leaves out each kind with probability 1/2. One run in 16
+    /// has hardly any of them, and one in 16 has several times as many. One in 8 also has crashes of several
+    /// hosts at the same time.
     ///
-    /// Seven runs in eight are *ordinary*. Two thirds of these have a witness, and a platform that scales and replaces
-    /// their members. Of the runs with a witness, half have no seeds, and half begin with two voters. One run in eight is
-    /// *exotic*: it can have [exotic faults](FaultKind::is_exotic), best-effort locks, or more voters than seats.
+    /// Seven runs in eight are *ordinary*. Two thirds of these have a witness, and a platform that scales and
+    /// replaces their members. Of the runs with a witness, half have no seeds, and half begin with two
+    /// voters. One run in eight is *exotic*: it can have [exotic faults](FaultKind::is_exotic), best-effort
+    /// locks, or more voters than seats.
     ///
     /// About one run in 16 has only rolling updates, see [`deployments`](Self::deployments).
     ///
@@ -105,10 +105,12 @@ impl Schedule {
         let is_exotic = options.beyond || one_in(8, "exotic");
         let setting = Setting::draw(seed, is_exotic, options.beyond);
         let witness = setting == Setting::Witness;
-        let (hosts, observers) = draw_hosts(seed, &options.hosts, witness && one_in(2, "two voters"));
+        let has_two_voters = witness && one_in(2, "two voters");
+        let (hosts, observers) = draw_hosts(seed, &options.hosts, has_two_voters);
         let cluster_size = setting.draw_cluster_size(seed, hosts - observers);
         let max_ttl = draw_max_ttl(seed);
         let has_single_faults = options.kinds == Kinds::ALL && !is_exotic;
+
         let mut schedule = Self {
             seed,
             hosts,
@@ -120,9 +122,10 @@ impl Schedule {
             max_ttl,
             fast: one_in(2, "fast"),
             small: one_in(4, "small"),
-            crypto: match one_in(16, "crypto") {
-                true => Crypto::Real,
-                false => Crypto::Simulated,
+            crypto: if one_in(16, "crypto") {
+                Crypto::Real
+            } else {
+                Crypto::Simulated
             },
             seeds: !witness || one_in(2, "seeds"),
             by_name: witness || !one_in(4, "by_name"),
@@ -134,8 +137,10 @@ impl Schedule {
             workload: draw_workload(seed, hosts),
             faults: Vec::new(),
         };
+
         // With fewer voters, each step of a rolling update would end the group.
-        let can_deploy = hosts - observers >= if witness { 2 } else { 3 };
+        let min_voters = if witness { 2 } else { 3 };
+        let can_deploy = hosts - observers >= min_voters;
         if can_deploy && has_single_faults && options.loss.is_none() && one_in(12, "deployments") {
             let deployments = schedule.clone().with_deployments();
             // The chaos can be too short for one rolling update.
@@ -143,19 +148,22 @@ impl Schedule {
                 return deployments;
             }
         }
+
         schedule.faults = schedule.draw_faults(options.kinds);
         if !is_exotic && options.kinds.len() > FEW_KINDS {
             schedule.faults = schedule.faults.into_iter().filter_map(as_ordinary).collect();
         }
         if let Some(permille) = options.loss {
-            let (from, to) = (HostSet::ALL, HostSet::ALL);
-            let permille = permille.min(1000);
-            schedule.faults.push(Fault::new(
-                Duration::ZERO,
-                schedule.chaos,
-                FaultKind::Loss { from, to, permille },
-            ));
+            let loss = FaultKind::Loss {
+                from: HostSet::ALL,
+                to: HostSet::ALL,
+                permille: permille.min(1000),
+            };
+            schedule
+                .faults
+                .push(Fault::new(Duration::ZERO, schedule.chaos, loss));
         }
+
         schedule.faults.sort_by_key(|fault| fault.at);
         schedule
     }
@@ -173,6 +181,7 @@ impl Schedule {
                 .push(Fault::new(at, duration, FaultKind::RollingUpdate));
             at += duration + random.scaled_millis(100, 40_000);
         }
+
         Self {
             program: true,
             deployments: true,
@@ -181,17 +190,25 @@ impl Schedule {
         }
     }
 
-    fn draw_faults(&self, allowed: Kinds) -> Vec<Fault> {
+    /// Draws the kinds of faults that this run has. At least one of them is `allowed`, if any is.
+    fn draw_present_kinds(&self, allowed: Kinds) -> Kinds {
         let mut present = Kinds::NONE;
         for name in FaultKind::NAMES {
             if Random::new(self.seed, name, u64::MAX).one_in(2) {
                 present = present | Kinds::one(name);
             }
         }
+
         if (present & allowed).is_empty() {
-            present = allowed;
+            allowed
+        } else {
+            present
         }
-        // In thousandths.
+    }
+
+    fn draw_faults(&self, allowed: Kinds) -> Vec<Fault> {
+        let present = self.draw_present_kinds(allowed);
+        // The intensity is in thousandths.
         let intensity = match Random::new(self.seed, "intensity", 0).below(16) {
             0 => 50,
             1 => 8000,
@@ -200,22 +217,24 @@ impl Schedule {
         // With few allowed kinds, a run would have too few faults.
         let boost = (2 * FEW_KINDS / allowed.len().clamp(1, 2 * FEW_KINDS)) as u64;
         let moments = self.draw_moments();
+
         let mut faults = combinations::draw(self);
         if self.has_surplus_voters() {
             for fault in combinations::draw_initial_split(self) {
-                if faults.iter().all(|other| !excludes(&fault, other)) {
-                    faults.push(fault);
-                }
+                add_unless_excluded(&mut faults, fault);
             }
         }
+
+        // An action of the platform is added whole or not at all.
         for step in platform::draw(self) {
-            if step
+            let fits = step
                 .iter()
-                .all(|fault| faults.iter().all(|other| !excludes(fault, other)))
-            {
+                .all(|fault| faults.iter().all(|other| !excludes(fault, other)));
+            if fits {
                 faults.extend(step);
             }
         }
+
         // Rare faults that need the most room come first. The others are placed around them.
         for plan in draws::PLANS.iter().filter(|plan| present.contains(plan.name)) {
             for number in 0..self.draw_count(plan, intensity, boost) {
@@ -224,14 +243,12 @@ impl Schedule {
                     continue;
                 };
                 let at = self.draw_start(&mut random, duration, &moments);
-                let fault = Fault::new(at, duration, kind);
-                if faults.iter().all(|other| !excludes(&fault, other)) {
-                    faults.push(fault);
-                }
+                add_unless_excluded(&mut faults, Fault::new(at, duration, kind));
             }
         }
         faults.extend(aimed::draw(self, &faults));
-        // Kinds that are not allowed are removed only here. Otherwise, their place would be free for other faults, and
+
+        // Remove disallowed kinds only now. Otherwise other faults could take their place, and the rest of
         // the schedule would change.
         faults.retain(|fault| allowed.contains(fault.kind.name()));
         faults
@@ -241,7 +258,8 @@ impl Schedule {
         (1..self.hosts - self.observers).contains(&usize::from(self.cluster_size))
     }
 
-    /// Draws moments at which several faults begin together, because these find more bugs than single faults.
+    /// Draws moments at which several faults begin together, because combined faults find more bugs than
+    /// single ones.
     fn draw_moments(&self) -> Vec<Duration> {
         let mut random = Random::new(self.seed, "moments", 0);
         let end = self.chaos.as_millis() as u64;
@@ -256,10 +274,13 @@ impl Schedule {
         } else {
             intensity.min(1000)
         };
-        // `plan.mean` holds for two minutes and is in thousandths, as is `intensity`. The maximum is twice the mean,
-        // because the number is drawn from 0 on.
+
+        // `plan.mean` is per two minutes and, like `intensity`, in thousandths. The maximum is twice the
+        // mean, because the draw starts at 0.
         let max = 2 * plan.mean * intensity * boost * (self.chaos.as_millis() as u64) / 120_000;
         let drawn = random.between(0, max);
+
+        // Round up with a probability equal to the fraction, which preserves the mean.
         let count = drawn / 1_000_000 + u64::from(random.below(1_000_000) < drawn % 1_000_000);
         count.min((MAX_FAULTS / FaultKind::NAMES.len()) as u64 - 1)
     }
@@ -269,6 +290,7 @@ impl Schedule {
         let any_time = random.millis(0, latest.as_millis() as u64);
         let moment = random.choose(moments) + random.millis(0, 500);
         let together = random.one_in(3);
+
         // Some faults exist from the start, so that the cluster has to form under them.
         if random.one_in(16) {
             Duration::ZERO
@@ -280,7 +302,7 @@ impl Schedule {
     }
 }
 
-/// The setting for locks of a run.
+/// How a run configures its locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Setting {
     Witness,
@@ -329,10 +351,12 @@ fn draw_hosts(seed: u64, allowed: &RangeInclusive<usize>, has_two_voters: bool) 
     let mut random = Random::new(seed, "hosts", 0);
     let hosts = random.between(low as u64, high as u64) as usize;
     let has_observers = random.one_in(4);
+
     if has_two_voters && high >= 2 {
         let hosts = if has_observers { hosts.max(2) } else { low.max(2) };
         return (hosts, hosts - 2);
     }
+
     let observers = if has_observers {
         random.between(1, 2) as usize
     } else {
@@ -341,16 +365,18 @@ fn draw_hosts(seed: u64, allowed: &RangeInclusive<usize>, has_two_voters: bool) 
     (hosts, observers.min(hosts - 1))
 }
 
-/// Draws the default in half of the runs. With the short leases of the other runs, more leases and groups end.
+/// Draws `max_ttl`, which is the default in half of the runs. The others have short leases, so more leases
+/// and groups end.
 fn draw_max_ttl(seed: u64) -> Duration {
     let mut random = Random::new(seed, "max_ttl", 0);
-    match random.one_in(2) {
-        true => Schedule::default().max_ttl,
-        false => random.scaled_millis(1_000, 10_000),
+    if random.one_in(2) {
+        Schedule::default().max_ttl
+    } else {
+        random.scaled_millis(1_000, 10_000)
     }
 }
 
-/// Returns the fault as an ordinary run may have it: a drift stays within the limit, and other exotic faults are left out.
+/// Adapts a fault to an ordinary run: a drift is clamped to the limit, and other exotic faults are dropped.
 fn as_ordinary(mut fault: Fault) -> Option<Fault> {
     if let FaultKind::Drift { ppm, .. } = &mut fault.kind {
         *ppm = (*ppm).clamp(-MAX_DRIFT, MAX_DRIFT);
@@ -358,13 +384,14 @@ fn as_ordinary(mut fault: Fault) -> Option<Fault> {
     (!fault.kind.is_exotic()).then_some(fault)
 }
 
-/// Draws the load. Its sum over all hosts is limited, because many short runs find more than a few long ones. The
-/// users reach the limits of a node with their bursts.
+/// Draws the load. Its sum over all hosts is limited, because many short runs find more than a few long ones.
+/// The users reach the limits of a node with their bursts.
 fn draw_workload(seed: u64, hosts: usize) -> Workload {
     let mut random = Random::new(seed, "workload", 0);
     if random.one_in(16) {
         return Workload::default();
     }
+
     let max_size = random.choose(&[64, 256, 1100, 1100, 5000, 5000, 20_000, 100_000, 1 << 20]);
     let max_messages = (20_000_000 / u64::from(max_size)).min(400);
     let mut each = |low, high| random.scale(low, high).div_ceil(hosts as u64) as u32;
@@ -376,30 +403,43 @@ fn draw_workload(seed: u64, hosts: usize) -> Workload {
     }
 }
 
-/// Returns whether two faults cannot exist at the same time.
-fn excludes(a: &Fault, b: &Fault) -> bool {
-    a.at <= b.end() && b.at <= a.end() && (conflict(&a.kind, &b.kind) || conflict(&b.kind, &a.kind))
+/// Adds a fault unless it conflicts with one that is already there.
+fn add_unless_excluded(faults: &mut Vec<Fault>, fault: Fault) {
+    if faults.iter().all(|other| !excludes(&fault, other)) {
+        faults.push(fault);
+    }
 }
 
-fn conflict(a: &FaultKind, b: &FaultKind) -> bool {
+/// Returns whether two faults overlap in time although they cannot coexist.
+fn excludes(first: &Fault, second: &Fault) -> bool {
+    let overlap = first.at <= second.end() && second.at <= first.end();
+    overlap && (conflict(&first.kind, &second.kind) || conflict(&second.kind, &first.kind))
+}
+
+/// Returns whether two kinds of faults cannot coexist. Some pairs are recognised in only one order.
+fn conflict(first: &FaultKind, second: &FaultKind) -> bool {
     use FaultKind as K;
+
     // Only one fault at a time may end or pause a process, or change the rate of a clock.
-    if let (Some(a), Some(b)) = (stopped_hosts(a), stopped_hosts(b)) {
-        return a.hosts(MAX_HOSTS).any(|host| b.contains(host));
+    if let Some(hosts) = stopped_hosts(first)
+        && let Some(others) = stopped_hosts(second)
+    {
+        return hosts.hosts(MAX_HOSTS).any(|host| others.contains(host));
     }
-    match (a, b) {
+
+    match (first, second) {
         // Each step of a rotation must reach all members before the next step. So no member may be paused.
         (K::Rotate, K::Rotate | K::Pause { .. } | K::Freeze { .. }) => true,
         // A blackout sets the wall clocks of the processes that start after it.
         (K::Blackout { .. }, K::Wall { .. }) => true,
         (K::Crowd { .. }, K::Crowd { .. }) | (K::Dns { .. }, K::Dns { .. }) => true,
-        (K::Slow { host: a, .. }, K::Slow { host: b, .. })
-        | (K::Unread { host: a }, K::Unread { host: b })
-        | (K::Wall { host: a, .. }, K::Wall { host: b, .. })
+        (K::Slow { host, .. }, K::Slow { host: other, .. })
+        | (K::Unread { host }, K::Unread { host: other })
+        | (K::Wall { host, .. }, K::Wall { host: other, .. })
         | (
-            K::Drift { host: a, .. } | K::Freeze { host: a },
-            K::Drift { host: b, .. } | K::Freeze { host: b },
-        ) => a == b,
+            K::Drift { host, .. } | K::Freeze { host },
+            K::Drift { host: other, .. } | K::Freeze { host: other },
+        ) => host == other,
         _ => false,
     }
 }

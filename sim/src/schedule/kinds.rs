@@ -87,6 +87,7 @@ impl FromStr for Kinds {
             "none" => return Ok(Self::NONE),
             _ => {}
         }
+
         let mut kinds = Self::NONE;
         for name in text.split(',') {
             let one = Self::one(name);

@@ -1,4 +1,5 @@
-//! Named schedules, written by hand. The files in `sim/scenarios/` also describe their purpose and the expected result.
+//! Named schedules, written by hand. The files in `sim/scenarios/` also describe their purpose and the
+//! expected result.
 
 #[cfg(test)]
 mod tests;
@@ -10,7 +11,7 @@ use super::Schedule;
 pub struct Scenario {
     /// Its name, such as `split-halves`.
     pub name: &'static str,
-    /// Its purpose and the expected result, for people. It has one or more lines, without a line break at the end.
+    /// A description of its purpose and expected result, in one or more lines without a trailing line break.
     pub about: String,
     /// The schedule.
     pub schedule: Schedule,

@@ -1,4 +1,4 @@
-//! Makes schedules smaller that find a bug, so that they still find it.
+//! Shrinks a schedule that finds a bug to a smaller one that still finds it.
 
 #[cfg(test)]
 mod tests;
@@ -17,20 +17,21 @@ pub struct Shrunk {
     pub tried: usize,
 }
 
-/// Searches for a smaller schedule that still fails, and tries at most `budget` schedules. `schedule` itself is assumed
-/// to fail. The result depends only on the arguments.
+/// Searches for a smaller schedule that still fails, and tries at most `budget` schedules. `schedule` itself
+/// is assumed to fail. The result depends only on the arguments.
 ///
-/// Faults are dropped first: all, halves, quarters, down to single ones, as in the delta debugging of Zeller and
-/// Hildebrandt. Then the duration, the cluster, the load and the remaining faults become smaller. With enough budget,
-/// [`Schedule::simpler`] proposes no other failing schedule for the result.
+/// Faults are dropped first: all, halves, quarters, down to single ones, as in the delta debugging of Zeller
+/// and Hildebrandt. Then the duration, the cluster, the load and the remaining faults become smaller. With
+/// enough budget, [`Schedule::simpler`] proposes no other failing schedule for the result.
 ///
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
 pub fn shrink(schedule: Schedule, budget: usize, mut fails: impl FnMut(&Schedule) -> bool) -> Shrunk {
     schedule.expect_valid();
     let mut best = Shrunk { schedule, tried: 0 };
-    // After a success, the search continues at the same step, and tries the earlier steps last. These had no success
-    // just before, and most likely still have none.
+
+    // After a success, resume at the same step and try the earlier steps last. They have just been tried in
+    // vain, and most likely still do not help.
     let mut position = 0;
     'smaller: loop {
         let steps: Vec<Step> = best.schedule.steps().collect();
@@ -42,6 +43,7 @@ pub fn shrink(schedule: Schedule, budget: usize, mut fails: impl FnMut(&Schedule
             if best.tried == budget {
                 return best;
             }
+
             best.tried += 1;
             if fails(&smaller) {
                 best.schedule = smaller;
@@ -79,8 +81,8 @@ enum Step {
 }
 
 impl Schedule {
-    /// Returns schedules that are slightly smaller or simpler than this one, the most promising ones first. All are
-    /// valid. Every chain of such schedules ends.
+    /// Returns schedules that are slightly smaller or simpler than this one, the most promising ones first.
+    /// All are valid. Every chain of such schedules ends.
     ///
     /// # Panics
     /// If this schedule is not valid.
@@ -93,21 +95,24 @@ impl Schedule {
     fn steps(&self) -> impl Iterator<Item = Step> + use<> {
         let faults = self.faults.len();
         let hosts = self.hosts;
+        // Drop all faults, then halves, quarters and so on.
         let chunks = std::iter::successors(Some(faults), |&size| (size > 1).then(|| size.div_ceil(2)))
             .filter(|&size| size > 0)
             .flat_map(move |count| {
-                (0..faults.div_ceil(count)).map(move |i| {
-                    let from = i * count;
+                (0..faults.div_ceil(count)).map(move |chunk| {
+                    let from = chunk * count;
                     let count = count.min(faults - from);
                     Step::Drop { from, count }
                 })
             });
+
         let cluster = (1..hosts)
             .map(Step::Hosts)
             .chain((0..hosts).rev().map(Step::RemoveHost))
             .chain([Step::TrimChaos, Step::HalveChaos])
             .chain(LOAD_REDUCTIONS.iter().copied().map(Step::ReduceLoad))
             .chain(SIMPLER_SETTINGS.iter().copied().map(Step::SimplifySettings));
+
         let fault_steps = (0..faults).flat_map(|fault| {
             // No fault has more than four fields.
             let fields = (0..4)
@@ -117,6 +122,7 @@ impl Schedule {
                 .chain([Step::Round { fault }])
                 .chain(fields)
         });
+
         chunks.chain(cluster).chain(fault_steps)
     }
 
@@ -124,8 +130,14 @@ impl Schedule {
     fn after(&self, step: Step) -> Option<Self> {
         let mut next = self.clone();
         match step {
-            Step::Drop { from, count } => drop(next.faults.drain(from..from + count)),
-            Step::Hosts(count) => (count..self.hosts).rev().for_each(|host| next.remove_host(host)),
+            Step::Drop { from, count } => {
+                next.faults.drain(from..from + count);
+            }
+            Step::Hosts(count) => {
+                for host in (count..self.hosts).rev() {
+                    next.remove_host(host);
+                }
+            }
             Step::RemoveHost(host) => next.remove_host(host),
             Step::TrimChaos => {
                 let last = self.faults.iter().map(Fault::end).max().unwrap_or_default();
@@ -137,8 +149,12 @@ impl Schedule {
             }
             Step::ReduceLoad(reduce) => reduce(&mut next.workload),
             Step::SimplifySettings(simplify) => simplify(&mut next),
-            Step::Shorten { fault, way } => drop(simplify_time(&mut next.faults[fault].duration, way)),
-            Step::Round { fault } => drop(simplify_time(&mut next.faults[fault].at, 1)),
+            Step::Shorten { fault, way } => {
+                simplify_time(&mut next.faults[fault].duration, way);
+            }
+            Step::Round { fault } => {
+                simplify_time(&mut next.faults[fault].at, 1);
+            }
             Step::Field { fault, field, way } => {
                 let mut number = 0;
                 next.faults[fault].kind.each_field(&mut |_, mut value| {
@@ -149,7 +165,11 @@ impl Schedule {
                 });
             }
         }
-        (next != *self && next.validate().is_ok()).then_some(next)
+
+        if next == *self || next.validate().is_err() {
+            return None;
+        }
+        Some(next)
     }
 
     /// Removes a host, and the faults that affect only this host.
@@ -162,6 +182,8 @@ impl Schedule {
             self.cluster_size -= 1;
         }
         self.hosts -= 1;
+
+        // The later hosts move down by one, so renumber them in every fault.
         let hosts = self.hosts;
         let renumber = |index: usize| index - usize::from(index > host);
         self.faults.retain_mut(|fault| {
@@ -183,13 +205,14 @@ impl Schedule {
         });
     }
 
-    /// Ends the chaos at `end`. Faults that last longer are shortened, and faults that begin later are removed.
+    /// Ends the chaos at `end`. Faults that last longer are shortened, and faults that begin later are
+    /// removed.
     fn end_chaos(&mut self, end: Duration) {
         self.chaos = end;
-        self.faults.retain_mut(|fault| {
+        self.faults.retain(|fault| fault.at < end);
+        for fault in &mut self.faults {
             fault.duration = fault.duration.min(end.saturating_sub(fault.at));
-            fault.at < end
-        });
+        }
     }
 }
 

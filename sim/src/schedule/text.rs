@@ -41,7 +41,11 @@ impl fmt::Display for Schedule {
             result = result.and_then(|()| writeln!(f, "{name} {field}"));
         });
         result?;
-        self.faults.iter().try_for_each(|fault| writeln!(f, "{fault}"))
+
+        for fault in &self.faults {
+            writeln!(f, "{fault}")?;
+        }
+        Ok(())
     }
 }
 
@@ -52,10 +56,10 @@ impl fmt::Display for Fault {
             write!(f, " +{}", time::write(self.duration))?;
         }
         write!(f, " {}", self.kind)?;
-        match self.on {
-            Some(frame) => write!(f, " on={}", frame.name()),
-            None => Ok(()),
+        if let Some(frame) = self.on {
+            write!(f, " on={}", frame.name())?;
         }
+        Ok(())
     }
 }
 
@@ -70,10 +74,39 @@ impl fmt::Display for FaultKind {
     }
 }
 
-/// A word and its column.
-type Word<'a> = (usize, &'a str);
-/// The column and the description of an error.
-type PositionedError = (usize, String);
+/// A word of a line, and the column in which it starts.
+#[derive(Clone, Copy, Debug)]
+struct Word<'a> {
+    column: usize,
+    text: &'a str,
+}
+
+impl Word<'_> {
+    /// Returns an error that points at this word.
+    const fn error(self, message: String) -> LineError {
+        LineError {
+            column: self.column,
+            message,
+        }
+    }
+}
+
+/// A [`ParseError`] whose line number is not known yet.
+#[derive(Debug)]
+struct LineError {
+    column: usize,
+    message: String,
+}
+
+impl LineError {
+    fn in_line(self, line: usize) -> ParseError {
+        ParseError {
+            line,
+            column: self.column,
+            message: self.message,
+        }
+    }
+}
 
 /// Splits a line into words, without its comment.
 fn words(line: &str) -> Vec<Word<'_>> {
@@ -81,7 +114,8 @@ fn words(line: &str) -> Vec<Word<'_>> {
     let mut words = Vec::new();
     for word in line.split_whitespace() {
         let offset = word.as_ptr() as usize - line.as_ptr() as usize;
-        words.push((line[..offset].chars().count() + 1, word));
+        let column = line[..offset].chars().count() + 1;
+        words.push(Word { column, text: word });
     }
     words
 }
@@ -91,95 +125,103 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let mut schedule = Self::default();
-        let mut set = Vec::new();
+        let mut given = Vec::new();
         let mut fault_lines = Vec::new();
         let mut last_line = 1;
+
         for (index, line) in text.lines().enumerate() {
-            let error_at = |(column, message)| ParseError {
-                line: index + 1,
-                column,
-                message,
-            };
+            let number = index + 1;
             let words = words(line);
-            let Some(&(column, first)) = words.first() else {
+            let Some((&first, values)) = words.split_first() else {
                 continue;
             };
-            last_line = index + 1;
-            if first.starts_with(|c: char| c.is_ascii_digit()) {
+            last_line = number;
+
+            // A fault starts with its time, and a setting with its name.
+            if first
+                .text
+                .starts_with(|character: char| character.is_ascii_digit())
+            {
                 if schedule.faults.len() == MAX_FAULTS {
-                    return Err(error_at((
-                        column,
-                        format!("a schedule has at most {MAX_FAULTS} faults"),
-                    )));
+                    let message = format!("a schedule has at most {MAX_FAULTS} faults");
+                    return Err(first.error(message).in_line(number));
                 }
-                schedule.faults.push(read_fault(&words).map_err(error_at)?);
-                fault_lines.push(index + 1);
+                let fault = read_fault(&words).map_err(|error| error.in_line(number))?;
+                schedule.faults.push(fault);
+                fault_lines.push(number);
             } else {
-                if set.contains(&first) {
-                    return Err(error_at((column, format!("{first} is given twice"))));
+                if given.contains(&first.text) {
+                    let message = format!("{} is given twice", first.text);
+                    return Err(first.error(message).in_line(number));
                 }
-                schedule.read_line(&words).map_err(error_at)?;
-                set.push(first);
+                schedule
+                    .read_setting(first, values)
+                    .map_err(|error| error.in_line(number))?;
+                given.push(first.text);
             }
         }
-        // If two fields contradict each other, the error is reported for the line of the fault, or else for the last
-        // line.
-        schedule.validate().map_err(|invalid| ParseError {
-            line: invalid.fault.map_or(last_line, |fault| fault_lines[fault]),
-            column: 1,
-            message: super::Invalid {
+
+        // If two fields contradict each other, blame the line of the fault, or else the last line.
+        if let Err(invalid) = schedule.validate() {
+            let line = invalid.fault.map_or(last_line, |fault| fault_lines[fault]);
+            let message = super::Invalid {
                 fault: None,
                 ..invalid
             }
-            .to_string(),
-        })?;
+            .to_string();
+            return Err(ParseError {
+                line,
+                column: 1,
+                message,
+            });
+        }
         Ok(schedule)
     }
 }
 
 impl Schedule {
-    /// Parses a line that is not a fault: a name and a value.
-    fn read_line(&mut self, words: &[Word<'_>]) -> Result<(), PositionedError> {
-        let &[(column, name), ref values @ ..] = words else {
-            return Ok(());
-        };
+    /// Parses a line that is not a fault: the name of a setting, and its value.
+    fn read_setting(&mut self, setting: Word<'_>, values: &[Word<'_>]) -> Result<(), LineError> {
+        let name = setting.text;
         let mut result = None;
         let mut names = Vec::new();
         self.each_field(&mut |known, mut field| {
             names.push(known);
             if known == name {
-                result = Some(read_value(name, &mut field, column, values));
+                result = Some(read_value(name, &mut field, setting.column, values));
             }
         });
+
         result.unwrap_or_else(|| {
             let names = names.join(", ");
             let message = format!(
                 "'{name}' is neither a time, where a fault begins, nor a setting: must be one of {names}"
             );
-            Err((column, message))
+            Err(setting.error(message))
         })
     }
 }
 
+/// Sets a field to the only word in `values`. A missing value is reported at `column`.
 fn read_value(
     name: &str,
     field: &mut Field<'_>,
     column: usize,
     values: &[Word<'_>],
-) -> Result<(), PositionedError> {
+) -> Result<(), LineError> {
     match *values {
-        [] => Err((
-            column,
-            format!("{name} has no value: must be {}", field.allowed()),
-        )),
-        [(column, value)] => {
-            if field.read(value) {
+        [] => {
+            let message = format!("{name} has no value: must be {}", field.allowed());
+            Err(LineError { column, message })
+        }
+        [value] => {
+            if field.read(value.text) {
                 Ok(())
             } else {
-                Err((column, format!("{name} is {value}: must be {}", field.allowed())))
+                Err(value.error(format!("{name} is {}: must be {}", value.text, field.allowed())))
             }
         }
-        [_, (column, extra), ..] => Err((column, format!("{name} has one value; '{extra}' is too much"))),
+        [_, extra, ..] => Err(extra.error(format!("{name} has one value; '{}' is too much", extra.text))),
     }
 }
 
@@ -188,53 +230,75 @@ impl FromStr for Fault {
 
     /// Parses one line. Does not check whether its hosts exist: [`Schedule::validate`] does.
     fn from_str(line: &str) -> Result<Self, ParseError> {
-        read_fault(&words(line)).map_err(|(column, message)| ParseError {
-            line: 1,
-            column,
-            message,
-        })
+        read_fault(&words(line)).map_err(|error| error.in_line(1))
     }
 }
 
-fn read_fault(words: &[Word<'_>]) -> Result<Fault, PositionedError> {
+/// Parses a fault: its start, an optional `+length`, its kind, and `name=value` pairs.
+fn read_fault(words: &[Word<'_>]) -> Result<Fault, LineError> {
     let mut words = words.iter().copied().peekable();
-    let (column, at) = words.next().unwrap_or((1, ""));
-    let at = read_time("the beginning", column, at)?;
+    let start = words.next().unwrap_or(Word { column: 1, text: "" });
+    let at = read_time("the beginning", start)?;
+
     let mut duration = Duration::ZERO;
-    if let Some((column, word)) = words.next_if(|(_, word)| word.starts_with('+')) {
-        duration = read_time("the length", column, &word[1..])?;
+    if let Some(word) = words.next_if(|word| word.text.starts_with('+')) {
+        let text = &word.text[1..];
+        duration = read_time("the length", Word { text, ..word })?;
     }
-    let (kind_column, kind_name) = words.next().unwrap_or((column, ""));
-    let Some(mut kind) = FaultKind::blanks()
-        .into_iter()
-        .find(|kind| kind.name() == kind_name)
-    else {
-        let names = FaultKind::NAMES.join(", ");
-        return Err((
-            kind_column,
-            format!("'{kind_name}' is no kind of fault: must be one of {names}"),
-        ));
-    };
+
+    let kind_word = words.next().unwrap_or(Word { text: "", ..start });
+    let mut kind = read_kind(kind_word)?;
+
     let mut given = Vec::new();
     let mut on = None;
-    for (column, word) in words {
-        let Some((key, value)) = word.split_once('=') else {
-            return Err((
-                column,
-                format!("'{word}' must be a name, '=' and a value, without spaces"),
-            ));
+    for word in words {
+        let Some((key, text)) = word.text.split_once('=') else {
+            let message = format!("'{}' must be a name, '=' and a value, without spaces", word.text);
+            return Err(word.error(message));
         };
         if given.contains(&key) {
-            return Err((column, format!("{key} is given twice")));
+            return Err(word.error(format!("{key} is given twice")));
         }
         given.push(key);
+
+        let value = Word { text, ..word };
         if key == "on" {
+            // Any frame type will do as a placeholder, because the value overwrites it.
             let frame = on.insert(FrameType::of("join"));
-            read_value(key, &mut Field::Choice(frame), column, &[(column, value)])?;
+            read_value(key, &mut Field::Choice(frame), value.column, &[value])?;
         } else {
-            read_field(&mut kind, column, key, value)?;
+            read_field(&mut kind, key, value)?;
         }
     }
+
+    if let Some(message) = missing_field(kind, &given) {
+        return Err(kind_word.error(message));
+    }
+    Ok(Fault {
+        at,
+        duration,
+        kind,
+        on,
+    })
+}
+
+/// Returns the kind of fault with this name, with neutral values in its fields.
+fn read_kind(word: Word<'_>) -> Result<FaultKind, LineError> {
+    let found = FaultKind::blanks()
+        .into_iter()
+        .find(|kind| kind.name() == word.text);
+    found.ok_or_else(|| {
+        let names = FaultKind::NAMES.join(", ");
+        word.error(format!(
+            "'{}' is no kind of fault: must be one of {names}",
+            word.text
+        ))
+    })
+}
+
+/// Describes the first required field that is not among the `given` ones.
+fn missing_field(mut kind: FaultKind, given: &[&str]) -> Option<String> {
+    let kind_name = kind.name();
     let mut missing = None;
     kind.each_field(&mut |name, field| {
         if missing.is_none() && !given.contains(&name) && !field.is_optional(name) {
@@ -244,43 +308,36 @@ fn read_fault(words: &[Word<'_>]) -> Result<Fault, PositionedError> {
             ));
         }
     });
-    match missing {
-        Some(message) => Err((kind_column, message)),
-        None => Ok(Fault {
-            at,
-            duration,
-            kind,
-            on,
-        }),
-    }
+    missing
 }
 
-fn read_time(name: &str, column: usize, text: &str) -> Result<Duration, PositionedError> {
+fn read_time(name: &str, word: Word<'_>) -> Result<Duration, LineError> {
     let mut value = Duration::ZERO;
     read_value(
         name,
         &mut Field::Time(&mut value, super::MAX_CHAOS),
-        column,
-        &[(column, text)],
+        word.column,
+        &[word],
     )?;
     Ok(value)
 }
 
-fn read_field(kind: &mut FaultKind, column: usize, key: &str, value: &str) -> Result<(), PositionedError> {
+fn read_field(kind: &mut FaultKind, key: &str, value: Word<'_>) -> Result<(), LineError> {
     let name = kind.name();
     let mut result = None;
     let mut names = Vec::new();
     kind.each_field(&mut |known, mut field| {
         names.push(known);
         if known == key {
-            result = Some(read_value(key, &mut field, column, &[(column, value)]));
+            result = Some(read_value(key, &mut field, value.column, &[value]));
         }
     });
+
     result.unwrap_or_else(|| {
         let allowed = match names.len() {
             0 => "it has none".to_owned(),
             _ => format!("must be one of {}", names.join(", ")),
         };
-        Err((column, format!("{name} has no '{key}': {allowed}")))
+        Err(value.error(format!("{name} has no '{key}': {allowed}")))
     })
 }

@@ -5,18 +5,21 @@ use quorate_core::Duration;
 /// Units in which durations are printed, in nanoseconds, the longest first.
 const PRINTED: [(&str, u64); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1_000), ("ns", 1)];
 
-/// Writes a duration as an exact decimal number. The unit is the longest in which the number is at least 1, such as
-/// `1.5s`, `200ms` or `50us`.
+/// Formats a duration as an exact decimal number, in the longest unit in which the number is at least 1: for
+/// example `1.5s`, `200ms` or `50us`.
 pub(super) fn write(duration: Duration) -> String {
     let nanos = duration.as_nanos();
     let (unit, size) = PRINTED
         .into_iter()
         .find(|&(_, size)| nanos >= u128::from(size))
         .unwrap_or(PRINTED[0]);
-    let (whole, rest) = (nanos / u128::from(size), nanos % u128::from(size));
+
+    let whole = nanos / u128::from(size);
+    let rest = nanos % u128::from(size);
     if rest == 0 {
         return format!("{whole}{unit}");
     }
+
     let digits = size.ilog10() as usize;
     let fraction = format!("{rest:0digits$}");
     format!("{whole}.{}{unit}", fraction.trim_end_matches('0'))

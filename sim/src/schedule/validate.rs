@@ -18,7 +18,7 @@ pub const MAX_CHAOS: Duration = Duration::from_secs(86_400);
 /// The first invalid value of a [`Schedule`] or of a [`Draw`](crate::Draw).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalid {
-    /// Number of the fault with this value, counted from 0. `None` if the value belongs to no fault.
+    /// The zero-based index of the fault with this value, or `None` if the value belongs to no fault.
     pub fault: Option<usize>,
     /// Name of the field.
     pub field: &'static str,
@@ -26,6 +26,18 @@ pub struct Invalid {
     pub value: String,
     /// The allowed values. The text follows "must be".
     pub allowed: String,
+}
+
+impl Invalid {
+    /// Creates an error that is not attributed to a fault.
+    pub(super) const fn new(field: &'static str, value: String, allowed: String) -> Self {
+        Self {
+            fault: None,
+            field,
+            value,
+            allowed,
+        }
+    }
 }
 
 impl fmt::Display for Invalid {
@@ -43,15 +55,10 @@ impl Schedule {
     /// Checks every field, and the rules between fields.
     ///
     /// # Errors
-    /// The first invalid value, for example a field out of its range, a host that does not exist, or a fault that ends
-    /// after the chaos.
+    /// The first invalid value, for example a field out of its range, a host that does not exist, or a fault
+    /// that ends after the chaos.
     pub fn validate(&self) -> Result<(), Invalid> {
-        let invalid = |field, value: String, allowed: String| Invalid {
-            fault: None,
-            field,
-            value,
-            allowed,
-        };
+        // First check each field by itself, so that the rules below can rely on the ranges.
         let mut first_error = None;
         let mut header = Self {
             faults: Vec::new(),
@@ -59,27 +66,33 @@ impl Schedule {
         };
         header.each_field(&mut |name, field| {
             if first_error.is_none() && !field.is_allowed() {
-                first_error = Some(invalid(name, field.to_string(), field.allowed()));
+                first_error = Some(Invalid::new(name, field.to_string(), field.allowed()));
             }
         });
         if let Some(first_error) = first_error {
             return Err(first_error);
         }
+
         if self.observers >= self.hosts {
             let allowed = format!("0 to {}, fewer than hosts", self.hosts - 1);
-            return Err(invalid("observers", self.observers.to_string(), allowed));
+            return Err(Invalid::new("observers", self.observers.to_string(), allowed));
         }
         if self.max_ttl < MIN_TTL {
-            let (value, allowed) = (super::time::write(self.max_ttl), "at least 1s".to_owned());
-            return Err(invalid("max_ttl", value, allowed));
+            let value = super::time::write(self.max_ttl);
+            return Err(Invalid::new("max_ttl", value, "at least 1s".to_owned()));
         }
         if self.witness && self.cluster_size > 0 {
             let allowed = "0 with a witness".to_owned();
-            return Err(invalid("cluster_size", self.cluster_size.to_string(), allowed));
+            return Err(Invalid::new(
+                "cluster_size",
+                self.cluster_size.to_string(),
+                allowed,
+            ));
         }
+
         if self.faults.len() > MAX_FAULTS {
             let allowed = format!("at most {MAX_FAULTS}");
-            return Err(invalid(
+            return Err(Invalid::new(
                 "the number of faults",
                 self.faults.len().to_string(),
                 allowed,
@@ -94,8 +107,9 @@ impl Schedule {
         Ok(())
     }
 
-    /// Removes the faults that [`Schedule::validate`] refuses. Use it after changes to a drawn schedule: faults
-    /// of removed hosts are refused, and so are faults that end after a shorter chaos. All other fields stay as they are, valid or not.
+    /// Removes the faults that [`Schedule::validate`] rejects, such as faults on removed hosts or faults that
+    /// end after a shortened chaos. Use it after changing a drawn schedule. All other fields stay as they
+    /// are, valid or not.
     ///
     /// ```
     /// use quorate_sim::{Draw, Duration, Schedule};
@@ -130,13 +144,9 @@ impl Schedule {
     fn check(&self, fault: &Fault) -> Result<(), Invalid> {
         let mut first_error = None;
         let mut report = |field, value: String, allowed| {
-            first_error.get_or_insert(Invalid {
-                fault: None,
-                field,
-                value,
-                allowed,
-            });
+            first_error.get_or_insert(Invalid::new(field, value, allowed));
         };
+
         let mut kind = fault.kind;
         kind.each_field(&mut |name, field| {
             let exists = match &field {
@@ -153,6 +163,7 @@ impl Schedule {
                 report(name, field.to_string(), allowed);
             }
         });
+
         if fault.at > self.chaos || fault.duration > self.chaos - fault.at {
             let end = super::time::write(fault.end());
             let allowed = format!(

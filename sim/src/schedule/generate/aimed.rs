@@ -1,8 +1,8 @@
 //! Draws faults that wait for a step of the protocol.
 //!
-//! A fault at a random time almost always meets a cluster at rest. A frame shows the state of its sender (host 0) and
-//! of its recipient (host 1), however rare that state is: a `vote` goes to a candidate, and a `raise` comes from a
-//! holder whose lease is changing.
+//! A fault at a random time almost always meets a cluster at rest. A frame shows the state of its sender
+//! (host 0) and of its recipient (host 1), however rare that state is: a `vote` goes to a candidate, and a
+//! `raise` comes from a holder whose lease is changing.
 
 use crate::fault::{Fault, FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
@@ -19,8 +19,13 @@ const STEPS: &[&str] = &[
     "granted", "queued", "renewed", "stop",
 ];
 
-/// The name of the frame at which faults begin, their duration, and the faults.
-type Aim = (&'static str, Duration, Vec<FaultKind>);
+/// Faults that begin together, triggered by a frame.
+struct Aim {
+    /// The name of the frame.
+    frame: &'static str,
+    duration: Duration,
+    kinds: Vec<FaultKind>,
+}
 
 /// Draws the aimed faults of a run. In two minutes there are on average:
 ///
@@ -37,11 +42,19 @@ pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
     if run.hosts < 2 {
         return faults;
     }
+
     let chaos = run.chaos.as_millis() as u64;
     let election_timeout = if run.fast { 150 } else { 500 };
+    // Adds between 0 and `max` aims for every two minutes of chaos.
     let mut add = |max: u64, draw: &dyn Fn(&mut Random) -> Aim| {
-        for _ in 0..(random.between(0, max * chaos) + 60_000) / 120_000 {
-            let (frame, duration, kinds) = draw(&mut random);
+        let count = (random.between(0, max * chaos) + 60_000) / 120_000;
+        for _ in 0..count {
+            let Aim {
+                frame,
+                duration,
+                kinds,
+            } = draw(&mut random);
+
             // Faults that wait from the start meet the first bootstrap.
             let latest = run.chaos.saturating_sub(duration).as_millis() as u64;
             let at = if random.one_in(8) {
@@ -49,6 +62,7 @@ pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
             } else {
                 random.millis(0, latest)
             };
+
             let on = Some(FrameType::of(frame));
             faults.extend(kinds.into_iter().map(|kind| Fault {
                 at,
@@ -58,44 +72,39 @@ pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
             }));
         }
     };
-    add(4, &|random| {
-        let duration = random.millis(2 * election_timeout, 4 * election_timeout + 2_000);
-        (
-            random.choose(&["append", "entries", "renewed", "granted"]),
-            duration,
-            hold_back(random, run),
-        )
+
+    add(4, &|random| Aim {
+        duration: random.millis(2 * election_timeout, 4 * election_timeout + 2_000),
+        frame: random.choose(&["append", "entries", "renewed", "granted"]),
+        kinds: hold_back(random, run),
     });
-    add(2, &|random| {
-        (
-            "append",
-            random.millis(1_000, 5_000),
-            vec![FaultKind::Leave { host: Host(0) }],
-        )
+    add(2, &|random| Aim {
+        frame: "append",
+        duration: random.millis(1_000, 5_000),
+        kinds: vec![FaultKind::Leave { host: Host(0) }],
     });
-    add(10, &|random| {
-        (
-            random.choose(STEPS),
-            random.scaled_millis(100, 6_000),
-            vec![strike(random)],
-        )
+    add(10, &|random| Aim {
+        frame: random.choose(STEPS),
+        duration: random.scaled_millis(100, 6_000),
+        kinds: vec![strike(random)],
     });
     if run.witness {
-        add(if run.hosts - run.observers == 2 { 12 } else { 4 }, &|random| {
-            (
-                random.choose(&["naming", "unnaming", "promotion", "promotion"]),
-                random.scaled_millis(100, 6_000),
-                strike_at_write(random),
-            )
+        let max = if run.hosts - run.observers == 2 { 12 } else { 4 };
+        add(max, &|random| Aim {
+            frame: random.choose(&["naming", "unnaming", "promotion", "promotion"]),
+            duration: random.scaled_millis(100, 6_000),
+            kinds: strike_at_write(random),
         });
     }
-    for crowd in others
+
+    let crowds = others
         .iter()
-        .filter(|fault| matches!(fault.kind, FaultKind::Crowd { .. }))
-    {
+        .filter(|fault| matches!(fault.kind, FaultKind::Crowd { .. }));
+    for crowd in crowds {
         for _ in 0..3 {
             let at = crowd.at + random.millis(0, crowd.duration.as_millis() as u64);
-            let (duration, kind) = (random.scaled_millis(500, 8_000), strike(&mut random));
+            let duration = random.scaled_millis(500, 8_000);
+            let kind = strike(&mut random);
             faults.push(Fault {
                 at,
                 duration,
@@ -104,6 +113,7 @@ pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
             });
         }
     }
+
     // A paused member would miss a step of a rotation.
     let rotates = others.iter().any(|fault| fault.kind == FaultKind::Rotate);
     faults.retain(|fault| {
@@ -112,18 +122,20 @@ pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
     faults
 }
 
-/// Holds back one direction of the links of host 0, or stops its process. Host 1 may stay in contact with it, so that a
-/// former leader still receives calls.
+/// Holds back one direction of host 0's links, or pauses its process. Host 1 may stay in contact with it, so
+/// that a former leader still receives calls.
 fn hold_back(random: &mut Random, run: &Schedule) -> Vec<FaultKind> {
     let leader = HostSet::of([0]);
-    let others = match run.hosts > 3 && random.one_in(2) {
-        true => HostSet::of(2..run.hosts),
-        false => HostSet::ALL,
+    let others = if run.hosts > 3 && random.one_in(2) {
+        HostSet::of(2..run.hosts)
+    } else {
+        HostSet::ALL
     };
     let inward = FaultKind::Clog {
         from: others,
         to: leader,
     };
+
     match random.below(5) {
         0 | 1 => vec![FaultKind::Clog {
             from: leader,
@@ -143,7 +155,10 @@ fn hold_back(random: &mut Random, run: &Schedule) -> Vec<FaultKind> {
 /// Draws a fault of the sender or the recipient of a frame.
 fn strike(random: &mut Random) -> FaultKind {
     let host = Host(random.below(2) as usize);
-    let (one, other, all) = (HostSet::of([host.0]), HostSet::of([1 - host.0]), HostSet::ALL);
+    let one = HostSet::of([host.0]);
+    let other = HostSet::of([1 - host.0]);
+    let all = HostSet::ALL;
+
     random.choose(&[
         FaultKind::Crash { host },
         FaultKind::Crash { host },

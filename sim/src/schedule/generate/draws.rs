@@ -31,8 +31,8 @@ const fn plan(name: &'static str, mean: u64, kind: fn(&mut Random, &Schedule) ->
     }
 }
 
-/// Creates the plan of a kind that affects the whole cluster for long. Runs with many faults do not have more of it,
-/// because there would be no room for other kinds.
+/// Creates the plan for a kind that affects the whole cluster for a long time. Runs with many faults do not
+/// have more of it, because that would leave no room for other kinds.
 const fn large(name: &'static str, mean: u64, kind: fn(&mut Random, &Schedule) -> FaultKind) -> Plan {
     Plan {
         scales_with_intensity: false,
@@ -40,7 +40,8 @@ const fn large(name: &'static str, mean: u64, kind: fn(&mut Random, &Schedule) -
     }
 }
 
-/// Kinds that need the most room come first. If two faults cannot exist at the same time, the first one stays.
+/// Kinds that need the most room come first. If two faults cannot exist at the same time, the first one
+/// stays.
 pub(super) const PLANS: &[Plan] = &[
     large("rotate", 500, |_, _| FaultKind::Rotate),
     large("rolling-update", 500, |_, _| FaultKind::RollingUpdate),
@@ -51,7 +52,8 @@ pub(super) const PLANS: &[Plan] = &[
             _ => random.scaled_millis(60_000, 86_400_000),
         },
     }),
-    // More members than exchange heartbeats with each other, and than one page of a member list has.
+    // Too many members for all to exchange heartbeats with each other, or to fit on one page of a member
+    // list.
     large("crowd", 250, |random, _| FaultKind::Crowd {
         count: random.between(24, 36) as u16,
     }),
@@ -158,8 +160,8 @@ pub(super) const PLANS: &[Plan] = &[
         elsewhere: random.one_in(3),
         spoofed: random.one_in(3),
     }),
-    // The first host keeps its address. If no process were left at the addresses of the names and seeds, the members
-    // could not find each other again.
+    // The first host keeps its address. If no process were left at the addresses of the names and seeds, the
+    // members could not find each other again.
     plan("rebind", 600, |random, run| FaultKind::Rebind {
         host: Host(random.between(1, (run.hosts as u64).max(2) - 1) as usize),
     }),
@@ -199,9 +201,10 @@ pub(super) const PLANS: &[Plan] = &[
         how: random.choose(DnsFault::ALL),
     }),
     plan("witness", 8000, |random, run| FaultKind::Witness {
-        hosts: match random.one_in(2) {
-            true => HostSet::ALL,
-            false => HostSet::of([random.below(run.hosts as u64) as usize]),
+        hosts: if random.one_in(2) {
+            HostSet::ALL
+        } else {
+            draw_single_host(random, run)
         },
         how: random.choose(WitnessFault::DRAWN),
     }),
@@ -212,10 +215,12 @@ pub(super) const PLANS: &[Plan] = &[
 ];
 
 impl Plan {
-    /// Draws one fault and its duration. Returns `None` if it would have no effect, or would not fit into the chaos.
+    /// Draws one fault and its duration. Returns `None` if it would have no effect, or would not fit into the
+    /// chaos.
     pub(super) fn draw(&self, random: &mut Random, run: &Schedule) -> Option<(Duration, FaultKind)> {
         let duration = draw_duration(random);
         let kind = (self.kind)(random, run);
+
         let duration = match kind {
             FaultKind::Rebind { .. } | FaultKind::Swap { .. } | FaultKind::Jump { .. } => Duration::ZERO,
             FaultKind::Rotate => ROTATION_STEP * 3 + random.millis(0, 12_000),
@@ -227,6 +232,7 @@ impl Plan {
             }
             _ => duration.min(run.chaos),
         };
+
         let has_effect = match kind {
             FaultKind::Witness { .. } | FaultKind::DeleteRecord | FaultKind::MaxTtl { .. } => run.witness,
             // Behind NAT, the record has a wrong address, so the members need seeds.
@@ -241,11 +247,15 @@ impl Plan {
             FaultKind::Ring => run.hosts >= 4,
             _ => true,
         };
-        (has_effect && duration <= run.chaos).then_some((duration, kind))
+
+        if !has_effect || duration > run.chaos {
+            return None;
+        }
+        Some((duration, kind))
     }
 }
 
-/// Draws a duration: very short, about as long as the timeouts of nodes, or longer than all of these.
+/// Draws a duration: very short, about as long as a node's timeouts, or longer than all of them.
 fn draw_duration(random: &mut Random) -> Duration {
     match random.below(8) {
         0 | 1 => random.scaled_millis(20, 1_000),
@@ -268,15 +278,22 @@ fn draw_hosts(random: &mut Random, run: &Schedule) -> HostSet {
     HostSet::of((0..run.hosts).filter(|_| random.one_in(2)))
 }
 
+/// Returns the numbers below `count` in a random order.
+pub(super) fn shuffled(random: &mut Random, count: usize) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..count).collect();
+    for last in (1..count).rev() {
+        order.swap(last, random.below(last as u64 + 1) as usize);
+    }
+    order
+}
+
 /// Draws one side of a split: a single host, half of the hosts, or any set.
 pub(super) fn draw_side(random: &mut Random, run: &Schedule) -> HostSet {
     let any = draw_hosts(random, run);
-    let mut order: Vec<usize> = (0..run.hosts).collect();
-    for i in (1..order.len()).rev() {
-        order.swap(i, random.below(i as u64 + 1) as usize);
-    }
+    let order = shuffled(random, run.hosts);
     let half = HostSet::of(order.iter().copied().take(run.hosts / 2));
     let single = HostSet::of(order.iter().copied().take(1));
+
     match random.below(4) {
         0 | 1 => single,
         2 => half,
@@ -297,11 +314,12 @@ fn draw_path(random: &mut Random, run: &Schedule) -> (HostSet, HostSet) {
     }
 }
 
-/// As [`draw_path`], but mostly all links, because the frames of most types travel on only a few links.
+/// Like [`draw_path`], but mostly returns all links, because most frame types travel on only a few links.
 fn draw_wide_path(random: &mut Random, run: &Schedule) -> (HostSet, HostSet) {
-    match random.one_in(2) {
-        true => (HostSet::ALL, HostSet::ALL),
-        false => draw_path(random, run),
+    if random.one_in(2) {
+        (HostSet::ALL, HostSet::ALL)
+    } else {
+        draw_path(random, run)
     }
 }
 
@@ -322,8 +340,8 @@ fn draw_delay(random: &mut Random) -> Delay {
     }
 }
 
-/// Draws a drift: as small as that of real clocks, anywhere within the allowed 1 %, exactly at this limit, or far
-/// beyond.
+/// Draws a drift: as small as that of real clocks, anywhere within the allowed 1 %, exactly at this limit, or
+/// far beyond.
 fn draw_drift(random: &mut Random) -> i32 {
     let ppm = match random.below(8) {
         0 => random.between(1, 200),

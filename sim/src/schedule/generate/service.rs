@@ -1,7 +1,7 @@
-//! Draws the schedules of [`simulate`](crate::simulate): the settings of the user, only faults under which quorate keeps
-//! its guarantees, and a platform that scales and replaces the replicas.
+//! Draws the schedules for [`simulate`](crate::simulate). They have the user's settings, only faults under
+//! which quorate keeps its guarantees, and a platform that scales and replaces the replicas.
 
-use super::excludes;
+use super::{add_unless_excluded, excludes};
 use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
@@ -9,8 +9,8 @@ use crate::schedule::{Kinds, MAX_CHAOS, MAX_FAULTS, Schedule};
 use quorate_core::{Config, DEFAULT_LOCK_TTL, Duration, LockMode};
 use std::ops::RangeInclusive;
 
-/// Limit of the error of a wall clock, in milliseconds. Two clocks then differ by less than the default `bootstrap_delay`,
-/// so tokens rise even if all replicas restart.
+/// Bound on a wall clock's error, in milliseconds. Two clocks then differ by less than the default
+/// `bootstrap_delay`, so tokens rise even if all replicas restart.
 const MAX_WALL_ERROR: i64 = 100;
 
 /// Maximum duration of a fault in a burst.
@@ -27,7 +27,8 @@ fn warm_up(config: &Config) -> Duration {
     forming + config.tuning.bootstrap_delay + config.max_ttl + drift
 }
 
-/// Returns the smallest number of replicas with which a run may begin and end: all fixed seats are taken if possible.
+/// Returns the smallest number of replicas with which a run may begin and end: all fixed seats are taken if
+/// possible.
 pub(crate) fn min_hosts(config: &Config, replicas: &RangeInclusive<usize>) -> usize {
     config
         .locks
@@ -39,15 +40,16 @@ pub(crate) fn min_hosts(config: &Config, replicas: &RangeInclusive<usize>) -> us
 impl Schedule {
     /// Draws the schedule of a seed for a service with this config.
     ///
-    /// Most bugs in a service only show while it holds a lock. So three runs in four let the cluster recover between
-    /// faults, and seven in eight start with a warm-up, which is added to `chaos`.
+    /// Most bugs in a service only show while it holds a lock. So three runs in four let the cluster recover
+    /// between faults, and seven in eight start with a warm-up, which is added to `chaos`.
     pub(crate) fn draw_for_service(
         seed: u64,
         config: &Config,
         replicas: &RangeInclusive<usize>,
         chaos: Duration,
     ) -> Self {
-        let (min, max) = (min_hosts(config, replicas), *replicas.end());
+        let min = min_hosts(config, replicas);
+        let max = *replicas.end();
         let hosts = Random::new(seed, "hosts", 0).between(min as u64, max as u64) as usize;
 
         let mut random = Random::new(seed, "pace", 0);
@@ -156,13 +158,14 @@ impl Schedule {
         }
     }
 
-    /// Draws a fault that pauses or isolates a lock's holder until its lease has expired. Most bugs in a service need
-    /// such a fault, and the other faults rarely strike a holder for so long.
+    /// Draws a fault that pauses or isolates a lock's holder until its lease has expired. Most bugs in a
+    /// service need such a fault, and the other faults rarely strike a holder for so long.
     fn draw_lost_lease(&self, random: &mut Random, at: Duration, config: &Config) -> Fault {
         let ttl = config.lock_ttl.unwrap_or(DEFAULT_LOCK_TTL).min(config.max_ttl);
         let duration = ttl + random.millis(1_000, 8_000);
 
-        // Host 0 stands for the frame's sender. A holder sends `renew`, unless it is the leader, which sends `append`.
+        // Host 0 stands for the frame's sender. A holder sends `renew`, unless it is the leader, which sends
+        // `append`.
         let any_host = random.below(self.hosts as u64) as usize;
         let (on, host) = random.choose(&[(Some("renew"), 0), (Some("append"), 0), (None, any_host)]);
         let left = HostSet::of([host]);
@@ -197,7 +200,8 @@ impl Schedule {
         faults
     }
 
-    /// Draws a scaling or a rollout. A rollout gives each new replica an extra `settling` time before it stops the next.
+    /// Draws a scaling or a rollout. A rollout gives each new replica an extra `settling` time before it
+    /// stops the next.
     fn draw_action(
         &self,
         random: &mut Random,
@@ -205,10 +209,12 @@ impl Schedule {
         replicas: &RangeInclusive<usize>,
         settling: Duration,
     ) -> Vec<Fault> {
-        let (hosts, spare) = (self.hosts, (replicas.end() - self.hosts) as u64);
+        let hosts = self.hosts;
+        let spare = (replicas.end() - hosts) as u64;
         let length = random.scaled_millis(3_000, 30_000);
         let add = |length, count: u64| Fault::new(at, length, FaultKind::Crowd { count: count as u16 });
         let stop = |at, length, host| Fault::new(at, length, FaultKind::Leave { host: Host(host) });
+
         match random.below(3) {
             0 if spare > 0 => vec![add(length, random.between(1, spare))],
             1 if hosts > *replicas.start() => {
@@ -218,10 +224,13 @@ impl Schedule {
             2 => {
                 let downtime = random.scaled_millis(500, 3_000);
                 let step = 2 * downtime + settling;
-                let rollout = (0..hosts).map(|host| stop(at + step * host as u32, downtime, host));
+                let mut faults = Vec::new();
                 let has_surge = spare > 0 && random.one_in(2);
-                let surge = has_surge.then(|| add(step * hosts as u32, 1));
-                surge.into_iter().chain(rollout).collect()
+                if has_surge {
+                    faults.push(add(step * hosts as u32, 1));
+                }
+                faults.extend((0..hosts).map(|host| stop(at + step * host as u32, downtime, host)));
+                faults
             }
             _ => Vec::new(),
         }
@@ -235,9 +244,7 @@ fn draw_burst(random: &mut Random, at: Duration, pool: &[Fault]) -> Vec<Fault> {
         let mut fault = random.choose(pool);
         fault.at = at + random.millis(0, 2_000);
         fault.duration = fault.duration.min(MAX_BURST);
-        if !burst.iter().any(|other| excludes(&fault, other)) {
-            burst.push(fault);
-        }
+        add_unless_excluded(&mut burst, fault);
     }
     burst
 }
@@ -262,7 +269,8 @@ fn within_guarantees(fault: Fault, config: &Config) -> Option<Fault> {
         K::Jump { .. } | K::Freeze { .. } | K::DeleteRecord => return None,
         // These change the config, or decide in place of the program.
         K::MaxTtl { .. } | K::Rotate | K::Stranger { .. } | K::Unread { .. } => return None,
-        // The platform decides how many replicas run. An aimed stop remains: it is the eviction of one replica.
+        // The platform decides how many replicas run. An aimed stop remains: it is the eviction of one
+        // replica.
         K::Crowd { .. } | K::RollingUpdate => return None,
         K::Leave { .. } if fault.on.is_none() => return None,
         kind => kind,

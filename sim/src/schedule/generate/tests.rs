@@ -62,6 +62,7 @@ fn drawn_schedules_are_valid() {
             ..Draw::default()
         },
     ];
+
     for options in options {
         assert_eq!(options.validate(), Ok(()));
         for seed in 0..300 {
@@ -98,6 +99,7 @@ fn options_out_of_range_are_refused_or_clamped() {
         (3..=3, 86_401, None, "chaos is 86401s: must be at most 86400s"),
         (3..=3, 1, Some(1001), "loss is 1001: must be 0 to 1000 permille"),
     ];
+
     for (hosts, chaos, loss, expected) in bad {
         let draw = Draw {
             hosts,
@@ -152,12 +154,14 @@ fn single_allowed_kind_occurs_often() {
             kinds: name.parse().unwrap(),
             ..Draw::default()
         };
-        let (mut runs_with_fault, mut faults) = (0, 0);
+        let mut runs_with_fault = 0;
+        let mut faults = 0;
         let has_effect = |run: &Schedule| match *name {
             "witness" | "delete-record" | "max-ttl" => run.witness,
             "dns" | "rebind" | "swap" => run.seeds,
             _ => run.hosts > 3,
         };
+
         let schedules = (0..).map(|seed| Schedule::draw(seed, &options));
         for schedule in schedules.filter(has_effect).take(40) {
             assert!(schedule.faults.iter().all(|fault| fault.kind.name() == *name));
@@ -169,6 +173,7 @@ fn single_allowed_kind_occurs_often() {
             "{name} in {runs_with_fault} of 40 runs, {faults} times"
         );
     }
+
     let none = Draw {
         kinds: Kinds::NONE,
         loss: Some(50),
@@ -236,6 +241,7 @@ fn cluster_settings_have_expected_shares() {
         ("no load", |run| run.workload == Workload::default(), 1.0 / 16.0),
         ("the program", |run| run.program, 0.5),
     ];
+
     let runs: Vec<_> = drawn_schedules().collect();
     for (name, matches, expected) in cases {
         let share = share(runs.iter().filter(|run| matches(run)).count());
@@ -307,6 +313,7 @@ fn faults_of_one_process_do_not_overlap() {
             .iter()
             .filter(|fault| fault.on.is_none() && stopped_hosts(&fault.kind).is_some())
             .collect();
+
         for (i, a) in stopping.iter().enumerate() {
             for b in &stopping[..i] {
                 let (Some(hosts), Some(others)) = (stopped_hosts(&a.kind), stopped_hosts(&b.kind)) else {

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 fn scenarios_are_valid_and_described() {
     let mut kinds = BTreeSet::new();
     for scenario in all() {
-        let (name, schedule) = (scenario.name, &scenario.schedule);
+        let name = scenario.name;
+        let schedule = &scenario.schedule;
         assert_eq!(schedule.validate(), Ok(()), "{name}");
         assert_eq!(schedule.to_string().parse().as_ref(), Ok(schedule), "{name}");
         assert!(
@@ -23,7 +24,8 @@ fn scenarios_are_valid_and_described() {
         );
         kinds.extend(schedule.faults.iter().map(|fault| fault.kind.name()));
     }
-    let all = BTreeSet::from_iter(crate::fault::FaultKind::NAMES.iter().copied());
+
+    let all: BTreeSet<_> = crate::fault::FaultKind::NAMES.iter().copied().collect();
     assert_eq!(kinds, all, "every kind has a scenario");
 }
 

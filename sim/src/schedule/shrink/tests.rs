@@ -34,6 +34,7 @@ fn failure_by_two_faults_shrinks_to_these() {
         if !crash_under_loss(&schedule) {
             continue;
         }
+
         shrunk += 1;
         let result = shrink(schedule.clone(), 400, crash_under_loss);
         assert!(crash_under_loss(&result.schedule));
@@ -42,8 +43,10 @@ fn failure_by_two_faults_shrinks_to_these() {
         assert_eq!(names, ["crash", "loss"], "of {}", schedule.seed);
         assert_eq!((result.schedule.hosts, result.schedule.observers), (3, 0));
         assert_eq!(result.schedule.workload, Workload::default());
+
         // Both faults are as short as possible. Half as long, they would be too short, or would not overlap.
-        let (first, second) = (result.schedule.faults[0], result.schedule.faults[1]);
+        let first = result.schedule.faults[0];
+        let second = result.schedule.faults[1];
         for fault in [first, second] {
             let end = fault.at + fault.duration / 2;
             let no_overlap = end <= first.at.max(second.at);
@@ -70,6 +73,7 @@ fn many_faults_shrink_to_few_with_small_budget() {
                 .any(|other| other.kind.name() == fault.kind.name() && other.at == fault.at)
         })
     };
+
     let result = shrink(schedule.clone(), 200, fails);
     println!(
         "{} faults to {} with {} tries",
@@ -77,6 +81,7 @@ fn many_faults_shrink_to_few_with_small_budget() {
         result.schedule.faults.len(),
         result.tried
     );
+
     assert!(
         result.schedule.faults.len() <= 12,
         "{}",

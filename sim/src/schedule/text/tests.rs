@@ -25,6 +25,7 @@ impl Arbitrary for AnySchedule {
         });
         schedule.hosts = hosts;
         schedule.observers = usize::arbitrary(g) % hosts;
+
         for _ in 0..g.size() % 20 {
             let mut kind = *g.choose(&FaultKind::blanks()).unwrap();
             kind.each_field(&mut |_, field| fill(g, field, hosts));
@@ -32,6 +33,7 @@ impl Arbitrary for AnySchedule {
             let duration = time(g, chaos - at);
             schedule.faults.push(Fault::new(at, duration, kind));
         }
+
         if schedule.witness {
             schedule.cluster_size = 0;
         }
@@ -128,6 +130,7 @@ fn schedule_is_parsed_from_text() {
         0.5min +250us delay from=2 to=* delay=uniform:1ms-2.5ms
         20s +1s replay count=3 spoofed=true
     ";
+
     let schedule = parse(text).unwrap();
     assert_eq!(
         schedule.to_string(),
@@ -145,6 +148,7 @@ fn schedule_is_parsed_from_text() {
         ..Workload::default()
     };
     assert_eq!(schedule.workload, workload);
+
     assert_eq!(parse(""), Ok(Schedule::default()));
     assert_eq!(parse("seed 0xffffffffffffffff").unwrap().seed, u64::MAX);
 }
@@ -280,9 +284,11 @@ fn error_has_position_and_allowed_values() {
             "line 1, column 1: max_ttl is 999ms: must be at least 1s",
         ),
     ];
+
     for (text, expected) in cases {
         assert_eq!(parse(text).unwrap_err(), expected, "{text}");
     }
+
     let unknown = parse("\u{e9}t\u{e9} 1\n").unwrap_err();
     assert!(
         unknown.starts_with("line 1, column 1: '\u{e9}t\u{e9}' is neither"),
@@ -315,6 +321,7 @@ fn documentation_lists_all_settings_and_faults() {
     let (example, _) = example.split_once("```").unwrap();
     let schedule = parse(example).unwrap();
     assert_eq!((schedule.seed, schedule.hosts, schedule.faults.len()), (42, 5, 4));
+
     let row = |name: &str| page.lines().find(|line| line.starts_with(&format!("| `{name}`")));
     for mut kind in FaultKind::blanks() {
         let row = row(kind.name()).unwrap_or_else(|| panic!("{kind} has a row"));
@@ -332,6 +339,7 @@ fn documentation_lists_all_settings_and_faults() {
             }
         });
     }
+
     Schedule::default().each_field(&mut |name, _| {
         assert!(
             row(name).is_some() || matches!(name, "requests" | "locks"),
