@@ -7,10 +7,11 @@ pub(crate) mod program;
 mod runs;
 
 use crate::app::{App, Cx};
+use crate::program::Env;
 use crate::random::Random;
 use crate::schedule::Workload;
 use bytes::Bytes;
-use locks::Locks;
+use locks::LockUsers;
 use probe::Probe;
 use quorate_core::{
     ClusterEvent, DeliveryError, Duration, Event, Instant, Message, MessageId, MessageKind, NewMessage,
@@ -19,7 +20,7 @@ use quorate_core::{
 use runs::Runs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Number of hosts that have users. The further members of a large cluster only answer.
+/// Number of hosts that have users. The remaining members of a large cluster only answer.
 pub(crate) const MAX_USERS: usize = 12;
 /// Maximum delay of a late reply, in nanoseconds.
 const MAX_REPLY_DELAY: u64 = 2_000_000_000;
@@ -30,13 +31,14 @@ const BURST_ONE_IN: u64 = 32;
 const BURST: usize = 50;
 /// One message in `TO_DEPARTED_ONE_IN` goes to the member that departed last, if there is one.
 const TO_DEPARTED_ONE_IN: u64 = 16;
-/// Bytes of a message in one fragment. Multiples of it fill the last fragment exactly, which is a special case.
+/// Bytes of a message in one fragment. Multiples of it fill the last fragment exactly, which is a special
+/// case.
 const FRAGMENT: u64 = 1_100;
 /// Most messages are shorter than this, in bytes, and so are all messages of a burst.
 const SHORT: u64 = 400;
 /// Size in bytes of most messages and requests of the trial.
 pub(crate) const TRIAL_SIZE: usize = 2_000;
-/// Bytes that a message counts beside its payload.
+/// Overhead in bytes that counts towards a message's size, besides its payload.
 const FIELDS: usize = 7 + Cx::TOPIC.len();
 /// Size of the header of each payload: the id of its sender, and its number.
 const HEADER: usize = 16 + 8;
@@ -50,14 +52,15 @@ pub struct Users {
     sent: u64,
     next_send: Option<Instant>,
     next_request: Option<Instant>,
-    locks: Locks,
+    locks: LockUsers,
     runs: Runs,
     pub(crate) probe: Probe,
-    /// The last reported leader and quorum, and the members by all reports so far.
+    /// The last reported leader and quorum, and the members according to all events so far.
     pub(crate) known: Known,
     /// The member that departed last.
     departed: Option<NodeId>,
-    delayed_replies: VecDeque<(Instant, ReplyTo, Bytes)>,
+    /// Replies that are held back, in the order in which they are due.
+    delayed_replies: VecDeque<DelayedReply>,
     /// Messages and requests after the chaos that have no outcome yet.
     trial: Trial,
 }
@@ -70,10 +73,31 @@ pub(crate) struct Known {
     pub(crate) members: BTreeSet<NodeId>,
 }
 
-/// Returns a random stream that depends only on the process. So each user draws the same numbers with and without the
-/// other users.
+/// Returns a random stream that depends only on the process. So each user draws the same numbers with and
+/// without the other users.
 fn random_of(cx: &Cx<'_>, purpose: &str) -> Random {
     Random::new(u128::from_be_bytes(cx.id().to_bytes()) as u64, purpose, 0)
+}
+
+/// Reports a failed check of a program as a violation.
+fn report(env: &Env, result: Result<(), String>) {
+    if let Err(message) = result {
+        env.fail(message);
+    }
+}
+
+#[derive(Debug)]
+struct DelayedReply {
+    due: Instant,
+    to: ReplyTo,
+    payload: Bytes,
+}
+
+/// The two kinds of calls that users make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Traffic {
+    Message,
+    Request,
 }
 
 /// Messages and requests that must all succeed.
@@ -86,7 +110,7 @@ struct Trial {
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     peer: NodeId,
-    request: bool,
+    traffic: Traffic,
     size: usize,
     is_retry: bool,
 }
@@ -100,7 +124,7 @@ impl Users {
             sent: 0,
             next_send: None,
             next_request: None,
-            locks: Locks::new(workload.locks),
+            locks: LockUsers::new(workload.locks),
             runs: Runs::new(),
             probe: Probe::default(),
             known: Known::default(),
@@ -118,23 +142,26 @@ impl Users {
 
     /// Sends a message of this size and a request to a member. Both must succeed.
     pub fn start_trial(&mut self, cx: &mut Cx<'_>, peer: NodeId, size: usize) {
-        for (request, size) in [(false, size.saturating_sub(FIELDS)), (true, TRIAL_SIZE)] {
-            let is_retry = false;
-            self.attempt(
-                cx,
-                Attempt {
-                    peer,
-                    request,
-                    size,
-                    is_retry,
-                },
-            );
-        }
+        let message = Attempt {
+            peer,
+            traffic: Traffic::Message,
+            size: size.saturating_sub(FIELDS),
+            is_retry: false,
+        };
+        let request = Attempt {
+            traffic: Traffic::Request,
+            size: TRIAL_SIZE,
+            ..message
+        };
+
+        self.attempt(cx, message);
+        self.attempt(cx, request);
         self.run_due(cx);
     }
 
-    /// Requests two locks, as all other members do, and releases them at once. Both must be granted in time: within
-    /// `fresh` the one that was never used, and within `used` the one that may still be leased to a departed process.
+    /// Requests the same two locks as all other members, and releases them at once. The one that was never
+    /// used must be granted within `fresh`, and the one that may still be leased to a departed process within
+    /// `used`.
     pub fn lock(&mut self, cx: &mut Cx<'_>, fresh: Duration, used: Duration) {
         self.locks.start_trial(cx, fresh, used);
         self.run_due(cx);
@@ -145,19 +172,24 @@ impl Users {
         self.locks.cancel_all(cx);
     }
 
-    /// Reads the record of a job under its lock. The lock must be granted within `wait`, and the read must be answered.
+    /// Reads the record of a job under its lock. The lock must be granted within `wait`, and the read must be
+    /// answered.
     pub(crate) fn read_run(&mut self, cx: &mut Cx<'_>, wait: Duration) {
         self.runs.start_trial(cx, wait);
     }
 
     fn attempt(&mut self, cx: &mut Cx<'_>, attempt: Attempt) {
-        let (to, payload) = (Target::Node(attempt.peer), self.payload(cx, attempt.size));
-        let result = match attempt.request {
-            true => cx.request(to, payload, None),
-            false => cx.send(to, payload, None),
+        let to = Target::Node(attempt.peer);
+        let payload = self.payload(cx, attempt.size);
+        let result = match attempt.traffic {
+            Traffic::Request => cx.request(to, payload, None),
+            Traffic::Message => cx.send(to, payload, None),
         };
+
         match result {
-            Ok(id) => drop(self.trial.attempts.insert(id, attempt)),
+            Ok(id) => {
+                self.trial.attempts.insert(id, attempt);
+            }
             Err(error) => self
                 .trial
                 .failures
@@ -166,8 +198,9 @@ impl Users {
     }
 
     fn failed(&mut self, cx: &mut Cx<'_>, attempt: Attempt, error: &DeliveryError) {
-        // If the peer had declared this member failed, it no longer knows which messages it has received. This member
-        // learns that from the first answer, so the first attempt may have an unknown outcome. The second may not.
+        // If the peer had declared this member failed, it no longer knows which messages it has received.
+        // This member learns that from the first answer, so the first attempt may have an unknown outcome.
+        // The second may not.
         if *error == DeliveryError::Disconnected && !attempt.is_retry {
             self.attempt(
                 cx,
@@ -183,11 +216,14 @@ impl Users {
 
     /// Returns the number of trials without an outcome, and the first failure.
     pub fn trials(&self) -> (usize, Option<&String>) {
-        let trial = &self.trial;
-        let pending = trial.attempts.len();
-        let failure = trial.failures.first().or_else(|| self.locks.failures.first());
-        let pending = pending + self.locks.trials() + usize::from(self.runs.has_trial());
-        (pending, failure.or_else(|| self.runs.failure()))
+        let pending = self.trial.attempts.len() + self.locks.trials() + usize::from(self.runs.has_trial());
+        let failure = self
+            .trial
+            .failures
+            .first()
+            .or_else(|| self.locks.failures.first())
+            .or_else(|| self.runs.failure());
+        (pending, failure)
     }
 
     /// Creates a payload of about this size that differs from all others.
@@ -200,49 +236,58 @@ impl Users {
         bytes.into()
     }
 
-    /// Returns the payload of a message that has the maximum size of the workload.
+    /// Returns the payload length of a message that has the workload's maximum size.
     fn max_payload(&self) -> usize {
         (self.workload.max_size as usize)
             .saturating_sub(FIELDS)
             .max(HEADER + 1)
     }
 
-    fn size(&self, cx: &mut Cx<'_>) -> usize {
+    /// Draws the length of a payload. Most are short.
+    fn draw_size(&self, cx: &mut Cx<'_>) -> usize {
         let max = self.max_payload() as u64;
-        let limit = if cx.random().is_multiple_of(8) {
-            match cx.random() % 4 {
-                0 => return max as usize,
-                1 if max >= FRAGMENT => {
-                    return (FRAGMENT * (1 + cx.random() % (max / FRAGMENT))) as usize - Cx::TOPIC.len();
-                }
-                _ => max,
+        let is_short = !cx.random().is_multiple_of(8);
+        if is_short {
+            return (cx.random() % max.min(SHORT)) as usize;
+        }
+
+        // Favour the edge cases: the maximum size, and sizes that fill the last fragment exactly.
+        match cx.random() % 4 {
+            0 => max as usize,
+            1 if max >= FRAGMENT => {
+                let fragments = 1 + cx.random() % (max / FRAGMENT);
+                (FRAGMENT * fragments) as usize - Cx::TOPIC.len()
             }
-        } else {
-            max.min(SHORT)
-        };
-        (cx.random() % limit) as usize
+            _ => (cx.random() % max) as usize,
+        }
     }
 
-    fn target(&self, cx: &mut Cx<'_>) -> Option<Target> {
+    /// Draws the recipients of a call. Returns `None` if it should go to another member, but there is none.
+    fn draw_target(&self, cx: &mut Cx<'_>) -> Option<Target> {
         if let Some(departed) = self.departed
             && cx.random().is_multiple_of(TO_DEPARTED_ONE_IN)
         {
             return Some(Target::Node(departed));
         }
+
         match cx.random() % 20 {
             0 => return Some(Target::Node(cx.id())),
             1 | 2 => return Some(Target::All),
             3 | 4 => return Some(Target::Others),
             _ => {}
         }
+
         let count = cx.node().members().count() as u64;
-        let nth = (count > 0).then(|| (cx.random() % count) as usize)?;
+        if count == 0 {
+            return None;
+        }
+        let nth = (cx.random() % count) as usize;
         let member = cx.node().members().nth(nth)?.id;
         Some(Target::Node(member))
     }
 
     /// Draws a deadline: mostly the default, sometimes an early or a late one.
-    fn deadline(cx: &mut Cx<'_>) -> Option<Instant> {
+    fn draw_deadline(cx: &mut Cx<'_>) -> Option<Instant> {
         match cx.random() % 8 {
             0 => Some(cx.now() + Duration::from_millis(cx.random() % 500)),
             1 => Some(cx.now() + Duration::from_millis(cx.random() % 20_000)),
@@ -250,24 +295,27 @@ impl Users {
         }
     }
 
-    fn send_random(&mut self, cx: &mut Cx<'_>, request: bool) {
-        let Some(to) = self.target(cx) else {
+    fn send_random(&mut self, cx: &mut Cx<'_>, traffic: Traffic) {
+        let Some(to) = self.draw_target(cx) else {
             return;
         };
         if cx.random().is_multiple_of(BURST_ONE_IN) {
-            self.burst(cx, to, request);
+            self.burst(cx, to, traffic);
         }
-        let size = self.size(cx);
-        let kind = match cx.random() % 2 {
-            _ if request => MessageKind::Request,
-            0 => MessageKind::Message,
-            _ => MessageKind::Cast,
+
+        let size = self.draw_size(cx);
+        let wants_confirmation = cx.random().is_multiple_of(2);
+        let kind = match traffic {
+            Traffic::Request => MessageKind::Request,
+            Traffic::Message if wants_confirmation => MessageKind::Message,
+            Traffic::Message => MessageKind::Cast,
         };
         let mut message = NewMessage::new(kind, Cx::TOPIC, self.payload(cx, size));
-        message.deadline = Self::deadline(cx);
-        if request && matches!(to, Target::Node(_)) && cx.random().is_multiple_of(3) {
+        message.deadline = Self::draw_deadline(cx);
+        if traffic == Traffic::Request && matches!(to, Target::Node(_)) && cx.random().is_multiple_of(3) {
             message.key = vec![b'k'; 1 + (cx.random() % 511) as usize].into();
         }
+
         let cancels = cx.random().is_multiple_of(16);
         // A refusal is a valid result. The checkers follow the calls that were accepted.
         if let Ok(id) = cx.node_mut(|node, now| node.send(now, to, message))
@@ -277,16 +325,17 @@ impl Users {
         }
     }
 
-    /// Sends many short messages at once, or a few requests of the maximum size. Some may be refused, or fill the queue
-    /// of a peer.
-    fn burst(&mut self, cx: &mut Cx<'_>, to: Target, requests: bool) {
-        if requests && matches!(to, Target::Node(_)) {
+    /// Sends many short messages at once, or a few requests of the maximum size. Some may be refused, or fill
+    /// the queue of a peer.
+    fn burst(&mut self, cx: &mut Cx<'_>, to: Target, traffic: Traffic) {
+        if traffic == Traffic::Request && matches!(to, Target::Node(_)) {
             for _ in 0..3 {
                 let payload = self.payload(cx, self.max_payload());
                 let _ = cx.request(to, payload, None);
             }
             return;
         }
+
         for _ in 0..BURST {
             let size = (cx.random() % SHORT) as usize;
             let payload = self.payload(cx, size);
@@ -296,29 +345,37 @@ impl Users {
         }
     }
 
+    /// Does everything that is due, and sets the timer for the next step.
     fn run_due(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now();
-        while self.delayed_replies.front().is_some_and(|(at, ..)| *at <= now) {
-            if let Some((_, to, payload)) = self.delayed_replies.pop_front() {
-                // The caller may have cancelled the request, or may have departed.
-                cx.reply(to, payload);
-            }
+        let due_replies = self
+            .delayed_replies
+            .iter()
+            .take_while(|reply| reply.due <= now)
+            .count();
+        for reply in self.delayed_replies.drain(..due_replies) {
+            // The caller may have cancelled the request, or may have departed.
+            cx.reply(reply.to, reply.payload);
         }
+
         if cx.true_time() < self.until {
             if self.next_send.is_some_and(|at| at <= now) {
-                self.send_random(cx, false);
-                self.next_send = Self::next(cx, self.workload.messages);
+                self.send_random(cx, Traffic::Message);
+                self.next_send = Self::draw_next(cx, self.workload.messages);
             }
             if self.next_request.is_some_and(|at| at <= now) {
-                self.send_random(cx, true);
-                self.next_request = Self::next(cx, self.workload.requests);
+                self.send_random(cx, Traffic::Request);
+                self.next_request = Self::draw_next(cx, self.workload.requests);
             }
         } else {
-            (self.next_send, self.next_request) = (None, None);
+            self.next_send = None;
+            self.next_request = None;
         }
-        self.locks.run_due(cx, cx.true_time() >= self.until);
-        self.runs.run_due(cx, cx.true_time() >= self.until);
-        // Users release their locks when they stop, at the latest.
+
+        self.locks.run_due(cx, self.until);
+        self.runs.run_due(cx, self.until);
+
+        // Wake up at the end of the load, so that the users release their locks by then.
         let left = self.until.saturating_since(cx.true_time());
         let is_busy = self.locks.is_busy() || self.runs.is_busy();
         let release_at = (is_busy && !left.is_zero()).then(|| now + left);
@@ -328,13 +385,13 @@ impl Users {
             self.locks.next_at(),
             self.runs.next_at(),
             release_at,
-            self.delayed_replies.front().map(|(at, ..)| *at),
+            self.delayed_replies.front().map(|reply| reply.due),
         ];
         cx.set_timer(timeouts.into_iter().flatten().min());
     }
 
     /// Draws the time of the next event, with `per_minute` events in a minute on average.
-    fn next(cx: &mut Cx<'_>, per_minute: u32) -> Option<Instant> {
+    fn draw_next(cx: &mut Cx<'_>, per_minute: u32) -> Option<Instant> {
         let mean = 60_000_000_000 / u64::from(per_minute.max(1));
         let after = Duration::from_nanos(cx.random() % (2 * mean));
         (per_minute > 0).then(|| cx.now() + after)
@@ -343,15 +400,18 @@ impl Users {
 
 impl std::fmt::Display for Attempt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = if self.request { "request" } else { "message" };
+        let kind = match self.traffic {
+            Traffic::Request => "request",
+            Traffic::Message => "message",
+        };
         write!(f, "{kind} to {}", self.peer)
     }
 }
 
 impl App for Users {
     fn start(&mut self, cx: &mut Cx<'_>) {
-        self.next_send = Self::next(cx, self.workload.messages);
-        self.next_request = Self::next(cx, self.workload.requests);
+        self.next_send = Self::draw_next(cx, self.workload.messages);
+        self.next_request = Self::draw_next(cx, self.workload.requests);
         self.locks.start(cx);
         if self.workload.locks > 0 {
             self.runs.start(cx);
@@ -362,7 +422,10 @@ impl App for Users {
     fn event(&mut self, cx: &mut Cx<'_>, event: Event) {
         match event {
             Event::Outcome { id, result, .. } => {
-                if let (Some(attempt), Err(error)) = (self.trial.attempts.remove(&id), result) {
+                let attempt = self.trial.attempts.remove(&id);
+                if let Some(attempt) = attempt
+                    && let Err(error) = result
+                {
                     self.failed(cx, attempt, &error);
                 }
             }
@@ -372,7 +435,9 @@ impl App for Users {
                 self.probe.event(cx, &event);
                 self.run_due(cx);
             }
-            Event::Cluster(ClusterEvent::MemberJoined(member)) => _ = self.known.members.insert(member.id),
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => {
+                self.known.members.insert(member.id);
+            }
             Event::Cluster(ClusterEvent::MemberLeft { member, .. }) => {
                 self.known.members.remove(&member.id);
                 self.departed = Some(member.id);
@@ -392,15 +457,24 @@ impl App for Users {
         if !message.is_request {
             return;
         }
+
         let has_stopped = cx.true_time() >= self.until;
         match cx.random() % 10 {
             0..2 if !has_stopped && self.delayed_replies.len() < MAX_DELAYED_REPLIES => {
-                let at = cx.now() + Duration::from_nanos(cx.random() % MAX_REPLY_DELAY);
-                let at = self.delayed_replies.back().map_or(at, |(last, ..)| at.max(*last));
-                self.delayed_replies.push_back((at, to, message.payload));
+                let drawn = cx.now() + Duration::from_nanos(cx.random() % MAX_REPLY_DELAY);
+                // Keep the queue sorted: a reply never overtakes an earlier delayed one.
+                let due = self
+                    .delayed_replies
+                    .back()
+                    .map_or(drawn, |last| drawn.max(last.due));
+                self.delayed_replies.push_back(DelayedReply {
+                    due,
+                    to,
+                    payload: message.payload,
+                });
                 self.run_due(cx);
             }
-            // This request times out.
+            // Let this request time out.
             2 if !has_stopped => {}
             _ => cx.reply(to, message.payload),
         }

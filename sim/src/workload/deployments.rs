@@ -1,5 +1,7 @@
-//! A service of entities for runs whose only faults are rolling updates. It follows the guide, and so must lose nothing.
+//! An entity service for runs whose only faults are rolling updates. It follows the guide, so it must lose
+//! nothing.
 
+use super::report;
 use crate::program::Env;
 use crate::random::Random;
 use crate::schedule::Schedule;
@@ -14,9 +16,10 @@ use std::rc::Rc;
 
 /// The time that a new cluster needs beyond `max_ttl` until every shard has an owner.
 const FIRST_LOCKS_WITHIN: Duration = Duration::from_secs(8);
-/// The limit of a shutdown. The platform kills a process after 30 s.
+/// The time limit for a shutdown. The platform kills a process after 30 s.
 const STOP_WITHIN: Duration = Duration::from_secs(20);
-/// The limit of a caller's pause between two requests. It is short, so that requests are waiting when a shard moves.
+/// The bound on a caller's pause between two requests. It is short, so that requests are waiting when a shard
+/// moves.
 const MAX_PAUSE_MILLIS: u64 = 50;
 
 /// The history of one key.
@@ -30,8 +33,8 @@ struct Counter {
 /// The settings and the database that all processes of a run share.
 #[derive(Debug)]
 pub(crate) struct Service {
-    /// Start of the load, in true time. A request that has spent its timeout waiting for the cluster's first lock could
-    /// expire in its handler, through no fault of a deployment.
+    /// Start of the load, in true time. A request that has spent its timeout waiting for the cluster's first
+    /// lock could expire in its handler, through no fault of a deployment.
     from: Instant,
     /// End of the load, in true time.
     until: Instant,
@@ -58,7 +61,7 @@ impl Drop for Unsaved<'_> {
             "the instance of {:?} is dropped",
             self.key
         );
-        checked.unwrap_or_else(|message| self.env.fail(message));
+        report(self.env, checked);
     }
 }
 
@@ -81,23 +84,26 @@ impl Service {
     pub(crate) async fn run(self: Rc<Self>, cluster: Cluster, env: Env) {
         let stop = env.stop_requested();
         let counters = cluster.byte_topic("counters").entities().shards(self.shards);
-        let (service, owner_env) = (Rc::clone(&self), env.clone());
+        let service = Rc::clone(&self);
+        let owner_env = env.clone();
         let count = move |key, inbox| Rc::clone(&service).count(owner_env.clone(), key, inbox);
         let owner = env.spawn(counters.clone().idle_after(self.idle_after).run(count));
         let callers = [(); 4].map(|()| env.spawn(Rc::clone(&self).call(env.clone(), counters.clone())));
+
         stop.await;
-        // A server also finishes its open requests before its node leaves.
+        // Like a real server, finish the requests in flight before the node leaves.
         for caller in callers {
             caller.await;
         }
         cluster.shutdown_within(STOP_WITHIN).await;
+
         let result = owner.await;
-        check!(
+        let checked = check!(
             LoopEndsOnlyAtShutdown,
             result.is_ok(),
             "the entities end with {result:?}"
-        )
-        .unwrap_or_else(|message| env.fail(message));
+        );
+        report(&env, checked);
     }
 
     /// Sends one request after the other, until the process has to stop.
@@ -113,19 +119,18 @@ impl Service {
                 return;
             }
 
-            let result = counters
-                .request(&(env.random() % self.keys).to_string(), &Bytes::new())
-                .await;
-            check!(
+            let key = (env.random() % self.keys).to_string();
+            let result = counters.request(&key, &Bytes::new()).await;
+            let checked = check!(
                 DeploymentLeavesNoDoubt,
                 !result.as_ref().is_err_and(|error| error.may_have_run()),
                 "a request may have run: {result:?}"
-            )
-            .unwrap_or_else(|message| env.fail(message));
+            );
+            report(&env, checked);
         }
     }
 
-    /// Is one instance, which saves only after its loop.
+    /// Runs one instance, which saves only after its loop.
     async fn count(
         self: Rc<Self>,
         env: Env,
@@ -145,20 +150,25 @@ impl Service {
             change(counter);
             (counter.saved, counter.answered)
         };
+
+        // Load. The previous instance must have saved every request that it answered.
         let (mut count, answered) = update(&|_| {});
-        check!(
+        let checked = check!(
             SavedCounterFitsRequests,
             count == answered,
             "{key:?} has saved {count} of {answered} requests"
-        )
-        .unwrap_or_else(|message| env.fail(message));
+        );
+        report(&env, checked);
         step(self.longest_step).await;
+
         while let Some((request, reply)) = inbox.next().await {
             step(self.longest_step).await;
             count += 1;
             update(&|counter| counter.answered += 1);
             reply.send(request);
         }
+
+        // Save. Dropping the instance before this completes is a violation.
         step(self.longest_step).await;
         update(&|counter| counter.saved = count);
         unsaved.is_saved = true;

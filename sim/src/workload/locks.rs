@@ -1,5 +1,5 @@
-//! Users that request locks, and release them early, late or never. They act in bursts, so that the operations of one
-//! client overlap.
+//! Users that request locks, and release them early, late or never. They act in bursts, so that the
+//! operations of one client overlap.
 
 use crate::app::Cx;
 use crate::checkers::KEY_PATTERNS;
@@ -13,21 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 const MIN_TTL: Duration = Duration::from_secs(1);
 /// Maximum time that a user with a deadline waits, in milliseconds.
 const LONGEST_WAIT: u64 = 20_000;
-/// Time until a trial is repeated if the table of locks was full.
+/// Time until a trial is retried if the lock table was full.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The lock that is used only after the chaos.
 const TRIAL_KEY: &str = "trial";
-/// The numbers of the locks. Each is requested as often as it is listed here, relative to the others. The last two are
-/// quiet: no later change hides a lost report about them.
+/// The numbers of the locks, each listed in proportion to how often it is requested. The last two are quiet,
+/// so that no later change hides a lost report about them.
 const KEYS: &[u8] = &[0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 6];
-/// Locks that are used like elections: each member always holds them or waits for them. So whenever a fault strikes,
-/// some member has a long lease that the other members want.
+/// Locks that are used like elections: each member always holds them or waits for them. So whenever a fault
+/// strikes, some member has a long lease that the other members want.
 const ELECTIONS: [&str; 2] = ["election 0", "election 1"];
 /// Capacity of the semaphore.
 const CAPACITY: u32 = 3;
 /// Number of locks that a member watches.
 const WATCHES: usize = 2;
-/// Maximum number of locks that a user takes at once. It is more than a client releases without an answer.
+/// Maximum number of locks that a user takes at once. It exceeds the number of releases that a client has in
+/// flight.
 const MAX_BATCH: u64 = 600;
 
 /// A step of a user on a lock or a lock request.
@@ -44,7 +45,7 @@ enum Action {
     RequestAgain,
 }
 
-/// The actions between the grant and the release, by their frequency.
+/// The actions between grant and release, each listed in proportion to its frequency.
 const ACTIONS: &[Action] = &[
     Action::SetTtl,
     Action::SetTtl,
@@ -59,7 +60,8 @@ const ACTIONS: &[Action] = &[
 /// The purpose of a lock request.
 #[derive(Clone, Copy, Debug)]
 enum Purpose {
-    /// A lock with a random number. If it `lasts`, the request has no deadline and is not cancelled after the chaos.
+    /// A lock with a random number. If it `lasts`, the request has no deadline and is not cancelled after the
+    /// chaos.
     Random {
         key: u8,
         lasts: bool,
@@ -78,30 +80,59 @@ struct Trial {
     wait: Duration,
 }
 
+/// A request that is in flight, or a lock that is held.
+#[derive(Clone, Copy, Debug)]
+struct OpenLock {
+    purpose: Purpose,
+    /// `None` until the lock is granted.
+    token: Option<u64>,
+}
+
+/// An entry of the agenda. Entries are ordered by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PlannedAction {
+    at: Instant,
+    id: LockId,
+    action: Action,
+}
+
+/// A trial that is waiting to be retried.
+#[derive(Debug)]
+struct Retry {
+    at: Instant,
+    trial: Trial,
+}
+
+/// A request for one page of a list of locks.
+#[derive(Debug)]
+struct Listing {
+    id: LockId,
+    filter: LockFilter,
+}
+
 /// The locks and lock requests of one member's users.
 #[derive(Debug)]
-pub(super) struct Locks {
+pub(super) struct LockUsers {
     /// Lock requests per minute.
     per_minute: u32,
     max_ttl: Duration,
     random: Random,
     /// When the next request is made. `None` if the users have stopped.
     next: Option<Instant>,
-    /// The open requests and the held locks, with their tokens.
-    open: BTreeMap<LockId, (Purpose, Option<u64>)>,
-    agenda: BTreeSet<(Instant, LockId, Action)>,
-    /// The list of which a page was requested last.
-    listing: Option<(LockId, LockFilter)>,
+    open: BTreeMap<LockId, OpenLock>,
+    agenda: BTreeSet<PlannedAction>,
+    /// The latest request for a page.
+    listing: Option<Listing>,
     watches: Vec<LockId>,
     /// The latest request for each lock in `ELECTIONS`.
     campaigns: BTreeMap<&'static str, LockId>,
-    /// Trials that were refused because the lock had too many waiters, and when to retry them.
-    retries: Vec<(Instant, Trial)>,
+    /// Trials that were refused because the lock had too many waiters or the table was full.
+    retries: Vec<Retry>,
     /// Failed trials.
     pub(super) failures: Vec<String>,
 }
 
-impl Locks {
+impl LockUsers {
     pub(super) fn new(per_minute: u32) -> Self {
         Self {
             per_minute,
@@ -148,43 +179,66 @@ impl Locks {
         }
     }
 
-    /// Draws a request. The key decides about its kind: most locks are exclusive, one is also shared, and one a
-    /// semaphore.
+    /// Draws a request. The key determines its kind: most locks are exclusive, one can also be shared, and
+    /// one is a semaphore.
     fn request(&mut self, key: u8) -> LockRequest {
         let name = format!("lock {key}");
         let request = match key {
-            3 if self.random.one_in(3) => LockRequest::new(name),
-            3 => LockRequest::read(name),
+            3 => {
+                if self.random.one_in(3) {
+                    LockRequest::new(name)
+                } else {
+                    LockRequest::read(name)
+                }
+            }
             4 => {
                 let units = 1 + self.random.below(u64::from(CAPACITY)) as u32;
-                // Sometimes, a user assumes another capacity.
+                // Sometimes a user assumes a different capacity.
                 let capacity = CAPACITY + u32::from(self.random.one_in(16));
                 LockRequest::units(name, units, capacity)
             }
             _ => LockRequest::new(name),
         };
+
         let mut request = request.ttl(self.ttl());
         request.is_resumable = self.random.one_in(3);
-        let request = match self.random.below(8) {
-            0..3 => request,
-            3 | 4 => request.wait(self.random.millis(50, 2_000)),
-            5 | 6 => request.wait(self.random.millis(2_000, LONGEST_WAIT / 2)),
-            _ if self.random.one_in(3) => request.wait(Duration::MAX),
-            _ => request.wait(self.random.millis(LONGEST_WAIT / 2, LONGEST_WAIT)),
-        };
-        let request = match self.random.below(8) {
-            0 => request.priority(self.random.below(256) as u8),
-            _ => request,
-        };
-        match self.random.one_in(8) {
-            true => request.metadata("user", "somebody"),
-            false => request,
+
+        if let Some(wait) = self.draw_wait() {
+            request = request.wait(wait);
         }
+        if self.random.one_in(8) {
+            request = request.priority(self.random.below(256) as u8);
+        }
+        if self.random.one_in(8) {
+            request = request.metadata("user", "somebody");
+        }
+        request
+    }
+
+    /// Draws how long a request waits for its lock, or `None` for the default.
+    fn draw_wait(&mut self) -> Option<Duration> {
+        let wait = match self.random.below(8) {
+            0..3 => return None,
+            3 | 4 => self.random.millis(50, 2_000),
+            5 | 6 => self.random.millis(2_000, LONGEST_WAIT / 2),
+            _ => {
+                if self.random.one_in(3) {
+                    Duration::MAX
+                } else {
+                    self.random.millis(LONGEST_WAIT / 2, LONGEST_WAIT)
+                }
+            }
+        };
+        Some(wait)
+    }
+
+    fn schedule(&mut self, at: Instant, id: LockId, action: Action) {
+        self.agenda.insert(PlannedAction { at, id, action });
     }
 
     fn lock(&mut self, cx: &mut Cx<'_>, request: LockRequest, purpose: Purpose) -> Result<LockId, LockError> {
         let id = cx.lock(request)?;
-        self.open.insert(id, (purpose, None));
+        self.open.insert(id, OpenLock { purpose, token: None });
         Ok(id)
     }
 
@@ -192,15 +246,18 @@ impl Locks {
         let request = self.request(key);
         let lasts = request.wait == Some(Duration::MAX);
         // A refusal is a valid result. The checkers follow the calls that were accepted.
-        if let Ok(id) = self.lock(cx, request, Purpose::Random { key, lasts })
-            && self.random.one_in(6)
-        {
+        let Ok(id) = self.lock(cx, request, Purpose::Random { key, lasts }) else {
+            return;
+        };
+
+        // Some users give up early, whether or not the lock has been granted by then.
+        if self.random.one_in(6) {
             let after = if self.random.one_in(2) {
                 self.moment()
             } else {
                 self.random.millis(0, 1_500)
             };
-            self.agenda.insert((cx.now() + after, id, Action::Release));
+            self.schedule(cx.now() + after, id, Action::Release);
         }
     }
 
@@ -214,51 +271,72 @@ impl Locks {
                 } else {
                     self.moment()
                 };
-                self.agenda.insert((at, id, self.random.choose(ACTIONS)));
+                let action = self.random.choose(ACTIONS);
+                self.schedule(at, id, action);
             }
         }
+
         let hold_time = match self.random.below(32) {
+            // A few users forget to release their lock.
             0 => return,
             1..4 => ttl + self.random.millis(0, 2 * ttl.as_millis() as u64),
             4..10 => self.random.millis(500, 3_000),
             10..18 => self.moment(),
             _ => self.random.millis(0, 500),
         };
-        self.agenda.insert((at + hold_time, id, Action::Release));
+        self.schedule(at + hold_time, id, Action::Release);
     }
 
-    /// Does one action. The lock may already be lost, or its request may have failed. So a refusal is a valid result.
+    /// Performs one action. The lock may already be lost, or its request may have failed, so a refusal is a
+    /// valid result.
     fn act(&mut self, cx: &mut Cx<'_>, id: LockId, action: Action) {
-        let Some(&(purpose, token)) = self.open.get(&id) else {
+        let Some(&OpenLock { purpose, token }) = self.open.get(&id) else {
             return;
         };
-        match (action, purpose, token) {
-            (Action::Release, ..) => _ = cx.unlock(id),
-            (Action::SetTtl, ..) => _ = cx.set_lock_ttl(id, self.ttl()),
-            (Action::StopRenewing, ..) => _ = cx.node_mut(|node, now| node.stop_renewing(now, id)),
-            (Action::WithholdRenewals, ..) => {
+
+        match action {
+            Action::Release => {
+                let _ = cx.unlock(id);
+            }
+            Action::SetTtl => {
+                let _ = cx.set_lock_ttl(id, self.ttl());
+            }
+            Action::StopRenewing => {
+                let _ = cx.node_mut(|node, now| node.stop_renewing(now, id));
+            }
+            Action::WithholdRenewals => {
                 let _ = cx.node_mut(|node, now| node.withhold_renewals(now, id));
                 let resume_at = cx.now() + self.random.millis(0, 3_000);
-                self.agenda.insert((resume_at, id, Action::ResumeRenewals));
+                self.schedule(resume_at, id, Action::ResumeRenewals);
             }
-            (Action::ResumeRenewals, ..) => _ = cx.node_mut(|node, now| node.resume_renewals(now, id)),
-            (Action::Revoke, _, Some(token)) => _ = cx.revoke_lock(token),
-            (Action::List, ..) => self.list_some(cx),
-            (Action::RequestAgain, Purpose::Random { key, .. }, _) => self.request_lock(cx, key),
-            _ => {}
+            Action::ResumeRenewals => {
+                let _ = cx.node_mut(|node, now| node.resume_renewals(now, id));
+            }
+            Action::Revoke => {
+                if let Some(token) = token {
+                    let _ = cx.revoke_lock(token);
+                }
+            }
+            Action::List => self.list_some(cx),
+            Action::RequestAgain => {
+                if let Purpose::Random { key, .. } = purpose {
+                    self.request_lock(cx, key);
+                }
+            }
         }
     }
 
     /// Requests each lock in `ELECTIONS` that this member neither holds nor waits for.
     fn campaign(&mut self, cx: &mut Cx<'_>) {
         for key in ELECTIONS {
-            if self
+            let is_open = self
                 .campaigns
                 .get(key)
-                .is_some_and(|id| self.open.contains_key(id))
-            {
+                .is_some_and(|id| self.open.contains_key(id));
+            if is_open {
                 continue;
             }
+
             let request = LockRequest::new(key)
                 .ttl(self.max_ttl)
                 .wait(Duration::from_millis(LONGEST_WAIT));
@@ -273,6 +351,7 @@ impl Locks {
     fn take_batch(&mut self, cx: &mut Cx<'_>) {
         let purpose = Purpose::Batch(cx.now() + self.random.scaled_millis(10, 1_000));
         let least = if self.random.one_in(8) { MAX_BATCH } else { 10 };
+
         for number in 0..self.random.scale(least, MAX_BATCH) {
             let request = LockRequest::new(format!("batch {number}"))
                 .ttl(self.max_ttl)
@@ -280,20 +359,21 @@ impl Locks {
             if let Ok(id) = self.lock(cx, request, purpose)
                 && number == 0
             {
-                self.agenda
-                    .insert((cx.now() + Duration::from_millis(8), id, Action::List));
+                self.schedule(cx.now() + Duration::from_millis(8), id, Action::List);
             }
         }
     }
 
-    /// Watches another lock, in place of the lock that was watched for longest.
+    /// Watches another lock, replacing the oldest watch if there are enough.
     fn watch(&mut self, cx: &mut Cx<'_>) {
         if self.watches.len() == WATCHES {
             let _ = cx.unlock(self.watches.remove(0));
         }
+
         let key = format!("lock {}", self.random.choose(&[0, 3, 5, 5, 6, 6]));
-        self.watches
-            .extend(cx.node_mut(|node, now| node.watch_lock(now, &key)).ok());
+        if let Ok(id) = cx.node_mut(|node, now| node.watch_lock(now, &key)) {
+            self.watches.push(id);
+        }
     }
 
     fn list_some(&mut self, cx: &mut Cx<'_>) {
@@ -311,21 +391,20 @@ impl Locks {
 
     fn list(&mut self, cx: &mut Cx<'_>, filter: LockFilter, after: Option<LockCursor>) {
         let listed = cx.list_locks(filter.clone(), after);
-        self.listing = listed.ok().map(|id| (id, filter));
+        self.listing = listed.ok().map(|id| Listing { id, filter });
     }
 
     /// Sometimes revokes one of the listed locks.
     fn revoke_some(&mut self, cx: &mut Cx<'_>, page: &LockPage) {
-        let row = page
-            .rows
-            .get(self.random.below(2 * page.rows.len() as u64) as usize);
-        if let Some(token) = row.and_then(|row| row.token) {
+        // Half of the indices are past the end.
+        let index = self.random.below(2 * page.rows.len() as u64) as usize;
+        if let Some(token) = page.rows.get(index).and_then(|row| row.token) {
             let _ = cx.revoke_lock(token);
         }
     }
 
-    /// Requests two locks that all members request, and releases them at once. Both must be granted in time. Only the
-    /// second one was used before.
+    /// Requests two locks that all members request, and releases them at once. Both must be granted in time.
+    /// Only the second one was used before.
     pub(super) fn start_trial(&mut self, cx: &mut Cx<'_>, fresh: Duration, used: Duration) {
         for (key, wait) in [(TRIAL_KEY, fresh), ("lock 0", used)] {
             self.attempt(cx, Trial { key, wait });
@@ -339,67 +418,99 @@ impl Locks {
         }
     }
 
-    /// Returns the number of trials without an outcome. After the chaos, each request that is still open is a trial.
+    /// Returns the number of trials without an outcome. After the chaos, each request that is still open is a
+    /// trial.
     pub(super) fn trials(&self) -> usize {
-        let is_trial =
-            |(purpose, _): &&(Purpose, _)| self.next.is_none() || matches!(purpose, Purpose::Trial(_));
+        let is_trial = |open: &&OpenLock| self.next.is_none() || matches!(open.purpose, Purpose::Trial(_));
         self.open.values().filter(is_trial).count() + self.retries.len()
     }
 
     pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
         let now = cx.now();
         match *event {
-            LockEvent::Listed { id, ref page } => {
-                // Users that have stopped do not revoke locks.
-                if self.next.is_some() {
-                    self.revoke_some(cx, page);
-                }
-                if page.next.is_some()
-                    && let Some((_, filter)) = self.listing.take_if(|(listed, _)| *listed == id)
-                {
-                    self.list(cx, filter, page.next.clone());
-                }
-            }
-            LockEvent::Granted { id, token, ttl, .. } => {
-                let Some(open) = self.open.get_mut(&id) else {
+            LockEvent::Listed { id, ref page } => self.on_listed(cx, id, page),
+            LockEvent::Granted { id, token, ttl, .. } => self.on_granted(cx, id, token, ttl),
+            LockEvent::Failed { id, error } => {
+                let Some(trial) = self.close(id) else {
                     return;
                 };
-                open.1 = Some(token);
-                match (open.0, self.next) {
-                    (Purpose::Random { .. }, Some(_)) => self.plan(now, id, ttl),
-                    (Purpose::Hold(time), Some(_)) => {
-                        _ = self.agenda.insert((now + time, id, Action::Release))
-                    }
-                    (Purpose::Batch(at), Some(_)) => _ = self.agenda.insert((at, id, Action::Release)),
-                    _ => self.act(cx, id, Action::Release),
+
+                // Departed waiters keep their places in the queue for a while.
+                if matches!(error, LockError::TooManyWaiters(_) | LockError::TableFull) {
+                    self.retries.push(Retry {
+                        at: now + RETRY_AFTER,
+                        trial,
+                    });
+                } else {
+                    self.failures.push(format!("{}: {error}", trial.key));
                 }
             }
-            LockEvent::Failed { id, error } => match self.open.remove(&id) {
-                // Departed waiters keep their places in the queue for a while.
-                Some((Purpose::Trial(trial), _))
-                    if matches!(error, LockError::TooManyWaiters(_) | LockError::TableFull) =>
-                {
-                    self.retries.push((now + RETRY_AFTER, trial));
+            LockEvent::Stop { id, .. } => {
+                // Most holders stop soon. The others carry on as planned, or until their lease ends.
+                if self.random.one_in(8) {
+                    return;
                 }
-                Some((Purpose::Trial(trial), _)) => self.failures.push(format!("{}: {error}", trial.key)),
-                _ => {}
-            },
-            // Most holders stop soon. The others go on as planned, or until their lease ends.
-            LockEvent::Stop { id, .. } if !self.random.one_in(8) => {
+
                 let after = if self.random.one_in(2) {
                     self.moment()
                 } else {
                     self.random.millis(0, 1_000)
                 };
-                self.agenda.insert((now + after, id, Action::Release));
+                self.schedule(now + after, id, Action::Release);
             }
             LockEvent::Lost { id, reason, .. } => {
-                if let Some((Purpose::Trial(trial), _)) = self.open.remove(&id) {
+                if let Some(trial) = self.close(id) {
                     self.failures.push(format!("{}: lost: {reason:?}", trial.key));
                 }
             }
-            LockEvent::Released { id } => _ = self.open.remove(&id),
+            LockEvent::Released { id } => {
+                self.open.remove(&id);
+            }
             _ => {}
+        }
+    }
+
+    fn on_listed(&mut self, cx: &mut Cx<'_>, id: LockId, page: &LockPage) {
+        // Users that have stopped do not revoke locks.
+        if self.next.is_some() {
+            self.revoke_some(cx, page);
+        }
+
+        // Only the latest list is read to its end.
+        if page.next.is_some()
+            && let Some(listing) = self.listing.take_if(|listing| listing.id == id)
+        {
+            self.list(cx, listing.filter, page.next.clone());
+        }
+    }
+
+    fn on_granted(&mut self, cx: &mut Cx<'_>, id: LockId, token: u64, ttl: Duration) {
+        let Some(open) = self.open.get_mut(&id) else {
+            return;
+        };
+        open.token = Some(token);
+        let purpose = open.purpose;
+
+        // Users that have stopped release every lock at once.
+        if self.next.is_none() {
+            self.act(cx, id, Action::Release);
+            return;
+        }
+
+        let now = cx.now();
+        match purpose {
+            Purpose::Random { .. } => self.plan(now, id, ttl),
+            Purpose::Hold(time) => self.schedule(now + time, id, Action::Release),
+            Purpose::Batch(at) => self.schedule(at, id, Action::Release),
+            Purpose::Trial(_) => self.act(cx, id, Action::Release),
+        }
+    }
+
+    /// Forgets a request or a lock. Returns its trial, if it was one.
+    fn close(&mut self, id: LockId) -> Option<Trial> {
+        match self.open.remove(&id)?.purpose {
+            Purpose::Trial(trial) => Some(trial),
+            _ => None,
         }
     }
 
@@ -407,11 +518,14 @@ impl Locks {
     fn stop(&mut self, cx: &mut Cx<'_>) {
         self.next = None;
         self.agenda.clear();
+
         for (&id, open) in &self.open {
-            if !matches!(
-                open,
-                (Purpose::Trial(_), _) | (Purpose::Random { lasts: true, .. }, None)
-            ) {
+            let stays_open = match open.purpose {
+                Purpose::Trial(_) => true,
+                Purpose::Random { lasts, .. } => lasts && open.token.is_none(),
+                Purpose::Hold(_) | Purpose::Batch(_) => false,
+            };
+            if !stays_open {
                 let _ = cx.unlock(id);
             }
         }
@@ -423,12 +537,13 @@ impl Locks {
         }
     }
 
-    /// Does everything that is due. If `has_stopped` is set, ends the load.
-    pub(super) fn run_due(&mut self, cx: &mut Cx<'_>, has_stopped: bool) {
+    /// Does everything that is due. Ends the load once `stop_at` (true time) is reached.
+    pub(super) fn run_due(&mut self, cx: &mut Cx<'_>, stop_at: Instant) {
         let now = cx.now();
-        if has_stopped && self.next.is_some() {
+        if cx.true_time() >= stop_at && self.next.is_some() {
             self.stop(cx);
         }
+
         if self.next.is_some_and(|at| at <= now) {
             let key = self.random.choose(KEYS);
             self.request_lock(cx, key);
@@ -441,27 +556,26 @@ impl Locks {
             }
             self.next = self.draw_next(now);
         }
-        for (_, trial) in self
-            .retries
-            .extract_if(.., |&mut (at, _)| at <= now)
-            .collect::<Vec<_>>()
-        {
-            self.attempt(cx, trial);
+
+        let due: Vec<_> = self.retries.extract_if(.., |retry| retry.at <= now).collect();
+        for retry in due {
+            self.attempt(cx, retry.trial);
         }
-        while self.agenda.first().is_some_and(|&(at, ..)| at <= now)
-            && let Some((_, id, action)) = self.agenda.pop_first()
+
+        // An action can add further entries that are already due.
+        while let Some(&planned) = self.agenda.first()
+            && planned.at <= now
         {
-            self.act(cx, id, action);
+            self.agenda.pop_first();
+            self.act(cx, planned.id, planned.action);
         }
     }
 
     /// Returns when [`run_due`](Self::run_due) has something to do.
     pub(super) fn next_at(&self) -> Option<Instant> {
-        let retries = self.retries.iter().map(|&(at, _)| at);
-        retries
-            .chain(self.next)
-            .chain(self.agenda.first().map(|&(at, ..)| at))
-            .min()
+        let retries = self.retries.iter().map(|retry| retry.at);
+        let next_action = self.agenda.first().map(|planned| planned.at);
+        retries.chain(self.next).chain(next_action).min()
     }
 
     /// Returns whether the load has not ended.

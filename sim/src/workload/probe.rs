@@ -3,12 +3,13 @@
 use crate::app::Cx;
 use quorate_core::{Duration, Instant, LockError, LockEvent, LockFilter, LockId, LockRequest, LostReason};
 
-/// Holds one lock all the time, and takes another lock again and again. No other member uses these locks.
+/// Holds one lock throughout, and takes another one repeatedly. No other member uses these locks.
 #[derive(Debug, Default)]
 pub(crate) struct Probe {
     held: Option<LockId>,
-    /// The requests of the present attempt, and when it began in true time.
+    /// The outstanding requests of the current attempt.
     open: Vec<LockId>,
+    /// When the current attempt began, in true time.
     began: Instant,
     /// Why a request was refused or has failed.
     error: Option<LockError>,
@@ -17,7 +18,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Takes the lock that stays, with the longest lease, and ends the last measurement.
+    /// Ends the previous measurement, and takes the permanent lock with the longest possible lease.
     pub(crate) fn start(&mut self, cx: &mut Cx<'_>) {
         self.stop(cx);
         let request = LockRequest::new(format!("held {}", cx.id()))
@@ -38,11 +39,13 @@ impl Probe {
         }
     }
 
-    /// Begins an attempt, unless one is open. It requests one lock twice, so that the second grant comes from the queue.
+    /// Begins an attempt, unless one is open. It requests one lock twice, so that the second grant comes from
+    /// the queue.
     pub(crate) fn attempt(&mut self, cx: &mut Cx<'_>) {
         if !self.open.is_empty() {
             return;
         }
+
         self.began = cx.true_time();
         for _ in 0..2 {
             match cx.lock(LockRequest::new(format!("probe {}", cx.id())).wait(Duration::MAX)) {
@@ -54,14 +57,17 @@ impl Probe {
 
     /// Begins an attempt that also lists locks, unless an attempt is open.
     pub(crate) fn attempt_with_list(&mut self, cx: &mut Cx<'_>) {
-        if self.open.is_empty() {
-            self.attempt(cx);
-            self.open
-                .extend(cx.list_locks(LockFilter::new().key("none"), None));
+        if !self.open.is_empty() {
+            return;
+        }
+
+        self.attempt(cx);
+        if let Ok(id) = cx.list_locks(LockFilter::new().key("none"), None) {
+            self.open.push(id);
         }
     }
 
-    /// Returns since when an attempt is open.
+    /// Returns when the current attempt began, if one is in progress.
     pub(crate) fn open_since(&self) -> Option<Instant> {
         (!self.open.is_empty()).then_some(self.began)
     }

@@ -1,7 +1,8 @@
 //! The built-in program: async code that uses the public API through the real driver.
 //!
-//! The checkers see what the node does. This program checks what the driver makes of it. Each process does random
-//! operations during the chaos, and runs the loops of a service beside them. After the recovery, everything has to work.
+//! The checkers see what the node does, and this program checks what the driver makes of it. During the
+//! chaos, each process performs random operations and runs a service's loops alongside them. After the
+//! recovery, everything has to work.
 
 mod calm;
 mod counters;
@@ -30,7 +31,7 @@ use std::rc::Rc;
 
 /// Maximum time of a step after the recovery, when nothing disturbs it.
 const IN_TIME: Duration = Duration::from_millis(100);
-/// Maximum time for which a handler hangs. It is longer than the timeout of each request.
+/// Maximum time that a handler hangs. It is longer than any request's timeout.
 const HANG: Duration = Duration::from_secs(20);
 /// Number of tasks that do random operations in each process.
 const TASKS: u64 = 2;
@@ -100,8 +101,10 @@ impl Program {
 
     /// Records that a process has finished a phase, and waits for the next one.
     async fn finish(&self, env: &Env, phase: Phase) {
-        let process = env.process().map(|process| (process, phase));
-        self.finished.borrow_mut().extend(process);
+        if let Some(process) = env.process() {
+            self.finished.borrow_mut().insert(process, phase);
+        }
+
         if phase == Phase::End {
             // The node would leave if the program ended.
             std::future::pending::<()>().await;
@@ -111,7 +114,8 @@ impl Program {
         }
     }
 
-    /// Takes the time of one step of a handler. During the chaos, one step in `slow_one_in` is slow, and some of those hang.
+    /// Spends the time that one step of a handler takes. During the chaos, one step in `slow_one_in` is slow,
+    /// and some of those hang.
     async fn take_time(&self, env: &Env, slow_one_in: u64, slow: Duration) {
         let left = self.until.saturating_since(env.true_time());
         if !left.is_zero() && env.random().is_multiple_of(slow_one_in) {
@@ -142,34 +146,41 @@ impl Program {
             cluster,
         };
         let user = || first.fork();
+
         env.spawn(user().serve());
         env.spawn(user().serve_large());
+
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
-            let (subscriber, mut loops) = user().subscribe().await;
+            let (observed, mut loops) = user().subscribe().await;
             loops.extend([env.spawn(user().run_shards()), env.spawn(user().run_schedule())]);
             let tasks: Vec<_> = (0..TASKS).map(|_| env.spawn(user().load())).collect();
             for task in tasks {
                 task.await;
             }
             self.finish(&env, Phase::Load).await;
-            match user().check(&subscriber).await {
+
+            match user().check(&observed).await {
                 Ok(()) => env.cover("program checked"),
-                Err(error) => self
-                    .errors
-                    .borrow_mut()
-                    .extend(env.process().zip(Some(error.to_string()))),
+                Err(error) => {
+                    if let Some(process) = env.process() {
+                        self.errors.borrow_mut().insert(process, error.to_string());
+                    }
+                }
             }
             self.finish(&env, Phase::Checks).await;
-            loops.into_iter().for_each(crate::Task::cancel);
+
+            for task in loops {
+                task.cancel();
+            }
             user().check_gauges().await;
         }
         self.finish(&env, Phase::End).await;
     }
 }
 
-/// One task of a process. All tasks share the handles of the election and of the shards for the life of the process,
-/// because these handles remember who has answered the last request.
+/// One task of a process. All tasks share the election and shard handles for the life of the process, because
+/// these handles remember who answered the last request.
 struct User {
     program: Rc<Program>,
     cluster: Cluster,
@@ -183,7 +194,7 @@ struct User {
 }
 
 impl User {
-    /// Returns another task of this process, with random numbers of its own.
+    /// Returns another task of this process, with its own random stream.
     fn fork(&self) -> Self {
         Self {
             program: Rc::clone(&self.program),
@@ -203,11 +214,12 @@ impl User {
     }
 
     fn report(&self, result: Result<(), String>) {
-        result.unwrap_or_else(|message| self.env.fail(message));
+        super::report(&self.env, result);
     }
 
-    /// Does random operations until the chaos ends. Most are dropped after a while, at any point. The others have no
-    /// deadline, and must end after the recovery. Any error is a valid result during the chaos.
+    /// Performs random operations until the chaos ends. Most are dropped after a while, at an arbitrary
+    /// point. The others have no deadline, and must complete after the recovery. Any error is a valid result
+    /// during the chaos.
     async fn load(mut self) {
         let lanes = messages::Lanes::new(&self.program.ledger);
         while self.has_chaos() {
@@ -217,6 +229,7 @@ impl User {
                 3..7 => Duration::MAX,
                 _ => self.random.scaled_millis(10, 10_000),
             };
+
             let env = self.env.clone();
             let operation = async {
                 match self.random.below(42) {
@@ -231,6 +244,7 @@ impl User {
                 }
             };
             env.timeout(limit, operation).await;
+
             let pause = if self.random.one_in(3) {
                 1
             } else {
@@ -241,17 +255,31 @@ impl User {
     }
 
     async fn use_node(&mut self) {
-        let (cluster, time) = (&self.cluster, self.random.scaled_millis(1, 2_000));
+        let cluster = &self.cluster;
+        let time = self.random.scaled_millis(1, 2_000);
         let may_stop = self.env.true_time() + Duration::from_secs(1) + time < self.program.until;
+
         match self.random.below(32) {
             0 if may_stop => cluster.shutdown().await,
             1 if may_stop => cluster.shutdown_within(time).await,
-            2..8 => _ = cluster.refresh_seeds().await,
-            8..14 => _ = cluster.ping_coordinator(time).await,
-            14..20 => _ = cluster.health().await,
-            20..24 => _ = self.env.timeout(time, cluster.wait_for_quorum()).await,
-            24..28 => _ = cluster.list_entities(None, 5).await,
-            _ => _ = self.env.timeout(time, cluster.closed()).await,
+            2..8 => {
+                let _ = cluster.refresh_seeds().await;
+            }
+            8..14 => {
+                let _ = cluster.ping_coordinator(time).await;
+            }
+            14..20 => {
+                let _ = cluster.health().await;
+            }
+            20..24 => {
+                let _ = self.env.timeout(time, cluster.wait_for_quorum()).await;
+            }
+            24..28 => {
+                let _ = cluster.list_entities(None, 5).await;
+            }
+            _ => {
+                let _ = self.env.timeout(time, cluster.closed()).await;
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Users that do planned runs, by the wall clock of their host.
+//! Users that execute planned runs according to their host's wall clock.
 
 use crate::app::Cx;
 use crate::random::Random;
@@ -6,8 +6,10 @@ use quorate_core::{
     Duration, FinishedRun, Instant, LockError, LockEvent, LockId, LockRequest, RunOutcome, RunState, WallTime,
 };
 
-/// The jobs, with their periods in seconds. The daily job has a single run, which each new group could repeat.
+/// The jobs, with their periods in seconds. The daily job has a single run, which each new group could
+/// repeat.
 const JOBS: &[(&str, u64)] = &[("job 0", 5), ("job 1", 60), ("job 2", 86_400)];
+/// The outcomes of runs that do not succeed.
 const SETBACKS: &[RunOutcome] = &[
     RunOutcome::Failed { retry: false },
     RunOutcome::Failed { retry: true },
@@ -59,7 +61,7 @@ impl Runs {
         }
     }
 
-    /// Starts the load, with a random stream of its own.
+    /// Starts the load, with its own random stream.
     pub(super) fn start(&mut self, cx: &Cx<'_>) {
         self.random = super::random_of(cx, "runs");
         self.next = Some(cx.now() + self.random.millis(0, MAX_PAUSE));
@@ -89,8 +91,12 @@ impl Runs {
         request: LockRequest,
         due: Option<WallTime>,
     ) -> Result<(), LockError> {
-        let (lock, step) = (cx.lock(request)?, Step::Lock);
-        self.attempt = Some(Attempt { lock, due, step });
+        let lock = cx.lock(request)?;
+        self.attempt = Some(Attempt {
+            lock,
+            due,
+            step: Step::Lock,
+        });
         Ok(())
     }
 
@@ -111,6 +117,7 @@ impl Runs {
 
     pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
         let Some(attempt) = &mut self.attempt else { return };
+
         match (event, attempt.step.clone()) {
             (
                 &LockEvent::Granted {
@@ -135,38 +142,59 @@ impl Runs {
             }
             (LockEvent::Failed { id, error }, Step::Lock) if *id == attempt.lock => self.fail(cx, error),
             (LockEvent::Failed { id, error }, Step::Read(read, _)) if *id == read => self.fail(cx, error),
-            // Work that has begun goes on after the loss of its lock, as a step that blocks its thread does.
+            // Work that has begun carries on after its lock is lost, like a step that blocks its thread.
             _ => {}
         }
     }
 
-    /// Begins the work if the run may begin. Some users remove a record that lies in the future, and a few remove any
-    /// record.
+    /// Begins the work if the run may begin. Some users remove a record that lies in the future, and a few
+    /// remove any record.
     fn decide(&mut self, cx: &mut Cx<'_>, state: &RunState, mut run: FinishedRun) {
         let Some(attempt) = &mut run.attempt else {
-            return self.cancel(cx);
+            self.cancel(cx);
+            return;
         };
+
         let due = attempt.due;
-        match state.check(due, Duration::MAX) {
-            Err(LockError::RunFinished) if state.finished < Some(due) => {
-                return cx.fail(format!("the run of {due:?} counts as finished with {state:?}"));
-            }
-            Ok(()) if !self.random.one_in(5) => {}
-            // The other half of these attempts ends without a record.
-            Ok(()) if self.random.one_in(2) => attempt.outcome = self.random.choose(SETBACKS),
-            Err(LockError::RunInFuture { .. }) if self.random.one_in(3) => run.attempt = None,
-            Err(LockError::RunFinished) if self.random.one_in(200) => run.attempt = None,
-            _ => return self.cancel(cx),
+        let verdict = state.check(due, Duration::MAX);
+        if matches!(verdict, Err(LockError::RunFinished)) && state.finished < Some(due) {
+            cx.fail(format!("the run of {due:?} counts as finished with {state:?}"));
+            return;
         }
+
+        if verdict.is_err() {
+            let removes_record = match verdict {
+                Err(LockError::RunInFuture { .. }) => self.random.one_in(3),
+                Err(LockError::RunFinished) => self.random.one_in(200),
+                _ => false,
+            };
+            if !removes_record {
+                self.cancel(cx);
+                return;
+            }
+            run.attempt = None;
+        } else if self.random.one_in(5) {
+            // This run does not succeed. Half of such attempts record a setback, and the others end without a
+            // record.
+            if !self.random.one_in(2) {
+                self.cancel(cx);
+                return;
+            }
+            attempt.outcome = self.random.choose(SETBACKS);
+        }
+
         let until = cx.now() + self.random.millis(0, 1_000);
         if let Some(attempt) = &mut self.attempt {
             attempt.step = Step::Work(until, run);
         }
     }
 
-    /// Does everything that is due. If `has_stopped` is set, begins no new attempt, and ends the present one.
-    pub(super) fn run_due(&mut self, cx: &mut Cx<'_>, has_stopped: bool) {
+    /// Does everything that is due. From `stop_at` (true time) on, it begins no new attempt and cancels the
+    /// current one.
+    pub(super) fn run_due(&mut self, cx: &mut Cx<'_>, stop_at: Instant) {
+        let has_stopped = cx.true_time() >= stop_at;
         let now = cx.now();
+
         if let Some(attempt) = &self.attempt
             && let Step::Work(until, run) = &attempt.step
             && *until <= now
@@ -175,6 +203,7 @@ impl Runs {
             let _ = cx.node_mut(|node, now| node.finish_run(now, attempt.lock, run));
             self.attempt = None;
         }
+
         if has_stopped {
             self.next = None;
             if !self.has_trial() {
@@ -183,6 +212,7 @@ impl Runs {
         } else if self.next.is_some_and(|at| at <= now) {
             self.next = Some(now + self.random.millis(0, MAX_PAUSE));
             if self.attempt.is_none() {
+                // Attempt the run that was due at the start of the job's current period.
                 let (key, period) = self.random.choose(JOBS);
                 let micros = cx.wall().as_unix_micros();
                 let due = WallTime::from_unix_micros(micros - micros % (period * 1_000_000));

@@ -12,9 +12,10 @@ use std::error::Error;
 use std::rc::Rc;
 
 const WATCHED: &str = "lock 2";
-/// Time in which a shard without a worker gets one: the pause after work that has returned, and a pause of the planner.
+/// Time in which a shard without a worker gets one: the pause after work that has returned, and a pause of
+/// the planner.
 const SHARD_RESUMES: Duration = Duration::from_millis(2_500);
-/// Time in which the numbers of shards even out: the 30 s in which a replica is new, and the moves.
+/// Time in which the shard counts even out: the 30 s for which a replica counts as new, plus the moves.
 const EVENS_OUT: Duration = Duration::from_secs(45);
 /// Time in which no work of a shard may begin. It includes several routine lists of each planner.
 const REST: Duration = Duration::from_secs(30);
@@ -23,64 +24,81 @@ pub(crate) const SHARD_CHECKS: Duration = EVENS_OUT.saturating_add(REST);
 
 type Checked = Result<(), Box<dyn Error>>;
 
-/// The last items of a watch and of an election's stream: the tokens of the holders, and the token of the leader.
+/// The latest items from a lock's watch and from an election's stream. A field is `None` before the first
+/// item and after the end of its stream.
 #[derive(Debug, Default)]
-pub(super) struct Subscriber {
+pub(super) struct Observed {
+    /// The tokens of the lock's holders.
     holders: RefCell<Option<Vec<Option<u64>>>>,
+    /// The leader's token, if there is a leader.
     leader: Cell<Option<Option<u64>>>,
 }
 
 impl User {
     /// Follows a lock and the election from the start of the process. Also returns the tasks that do so.
-    pub(super) async fn subscribe(self) -> (Rc<Subscriber>, Vec<Task<()>>) {
-        let (subscriber, mut tasks) = (Rc::new(Subscriber::default()), Vec::new());
+    pub(super) async fn subscribe(self) -> (Rc<Observed>, Vec<Task<()>>) {
+        let observed = Rc::new(Observed::default());
+        let mut tasks = Vec::new();
+
         if let Ok(mut watch) = self.cluster.watch_lock(WATCHED).await {
-            let subscriber = Rc::clone(&subscriber);
+            let observed = Rc::clone(&observed);
             tasks.push(self.env.spawn(async move {
                 while let Some(info) = watch.next().await {
                     let tokens = info.holders.iter().map(|row| row.token).collect();
-                    subscriber.holders.replace(Some(tokens));
+                    observed.holders.replace(Some(tokens));
                 }
-                subscriber.holders.replace(None);
+                observed.holders.replace(None);
             }));
         }
+
         if let Ok(mut leaders) = self.election.observe().await {
-            let subscriber = Rc::clone(&subscriber);
+            let observed = Rc::clone(&observed);
             tasks.push(self.env.spawn(async move {
                 while let Some(leader) = leaders.next().await {
-                    subscriber.leader.set(Some(leader.map(|leader| leader.token)));
+                    observed.leader.set(Some(leader.map(|leader| leader.token)));
                 }
-                subscriber.leader.set(None);
+                observed.leader.set(None);
             }));
         }
-        (subscriber, tasks)
+
+        (observed, tasks)
     }
 
-    pub(super) async fn check(mut self, subscriber: &Subscriber) -> Checked {
+    pub(super) async fn check(mut self, observed: &Observed) -> Checked {
         let key = format!("own {}", self.env);
-        drop(self.cluster.lock(&key).acquire().await?);
+        let guard = self.cluster.lock(&key).acquire().await?;
+        drop(guard);
+
         self.check_node().await?;
-        self.check_watches(subscriber).await?;
-        self.check_shards().await?;
+        self.check_watches(observed).await?;
+        self.check_shard_workers().await?;
+        self.check_shard_requests().await?;
+        self.check_shards_even_out().await?;
+        self.check_entity_request().await?;
         self.check_burst().await?;
         self.check_schedule().await?;
         self.check_rest().await?;
         Ok(self.check_feeds().await?)
     }
 
-    /// Full queues only make requests wait.
+    /// Checks that full queues only make requests wait.
     async fn check_burst(&mut self) -> Checked {
         let mut errors = self.request_at_once(&self.topic(), BURST, 5_000).await;
+
         // Together, these replies are larger than the window.
-        let (to, large) = (self.draw_node(), self.cluster.byte_topic(LARGE));
+        let to = self.draw_node();
+        let large = self.cluster.byte_topic(LARGE);
         let requests = [(); 20].map(|()| {
             let topic = large.clone();
             self.env
                 .spawn(async move { topic.request(to, &Bytes::new()).await })
         });
         for request in requests {
-            errors.extend(request.await.err());
+            if let Err(error) = request.await {
+                errors.push(error);
+            }
         }
+
         // A receiver that had declared this node failed says so in its first answer.
         errors.retain(|error| *error != MessageError::Disconnected);
         Ok(check!(
@@ -96,13 +114,16 @@ impl User {
         let cluster = &self.cluster;
         cluster.ready().await?;
         cluster.ping_coordinator(IN_TIME).await?;
-        let (health, status) = (cluster.health().await?, cluster.status().await?);
+
+        let health = cluster.health().await?;
+        let status = cluster.status().await?;
         let is_well = health.can_lock()
             && health.is_serving()
             && cluster.has_quorum()
             && health.coordinator == status.consensus.coordinator
             && cluster.ping_coordinator(Duration::ZERO).await == Err(LockError::Timeout);
         check!(RecoveredNodeIsHealthy, is_well, "the node reports {health:?}")?;
+
         let stats = cluster.stats().await?;
         let gauges = [
             stats.members,
@@ -117,6 +138,7 @@ impl User {
             gauges == truth,
             "the gauges are {gauges:?}, and not {truth:?}"
         )?;
+
         Ok(check!(
             FinalListIsExact,
             cluster.members().len() == status.members_alive + status.members_suspect,
@@ -125,30 +147,31 @@ impl User {
         )?)
     }
 
-    async fn check_watches(&self, subscriber: &Subscriber) -> Checked {
+    async fn check_watches(&self, observed: &Observed) -> Checked {
         let cluster = &self.cluster;
         let info = cluster.lock_info(WATCHED).await?;
         let holders = info.holders.iter().map(|row| row.token).collect();
         let leader = self.election.leader().await?.map(|leader| leader.token);
+
         check!(
             WatchIsCurrent,
-            subscriber.holders.take() == Some(holders),
+            observed.holders.take() == Some(holders),
             "a watch has a stale state"
         )?;
         Ok(check!(
             WatchIsCurrent,
-            subscriber.leader.get() == Some(leader),
+            observed.leader.get() == Some(leader),
             "an observer of an election has a stale leader"
         )?)
     }
 
     async fn check_schedule(&self) -> Checked {
-        // A run can have been done early, while clocks were ahead.
-        let (ledger, time) = (
-            &self.program.ledger,
-            2 * self.program.plan.period + MAX_EARLY_START,
-        );
-        let (before, began) = (ledger.runs(SCHEDULED), self.cluster.system_time());
+        let ledger = &self.program.ledger;
+        let before = ledger.runs(SCHEDULED);
+        let began = self.cluster.system_time();
+
+        // A run may have been done early, while clocks were ahead.
+        let time = 2 * self.program.plan.period + MAX_EARLY_START;
         self.env.sleep(time).await;
         Ok(check!(
             PlannedRunIsDoneOrReported,
@@ -157,7 +180,7 @@ impl User {
         )?)
     }
 
-    /// Returns whether something becomes true within a time.
+    /// Polls `is_true`, and returns whether it becomes true within `time`.
     pub(super) async fn becomes_true(&self, time: Duration, is_true: impl AsyncFn() -> bool) -> bool {
         let end = self.env.now() + time;
         while !is_true().await {
@@ -169,7 +192,7 @@ impl User {
         true
     }
 
-    async fn check_shards(&mut self) -> Checked {
+    async fn check_shard_workers(&self) -> Checked {
         let ledger = &self.program.ledger;
         for key in self.program.plan.shard_keys() {
             let has_worker = async || ledger.workers(&key).len() == 1;
@@ -180,12 +203,18 @@ impl User {
                 ledger.workers(&key)
             )?;
         }
-        // The handle can still remember owners from the time of the chaos.
+        Ok(())
+    }
+
+    /// Checks that a request reaches each named shard, although the handle may still remember owners from the
+    /// chaos.
+    async fn check_shard_requests(&mut self) -> Checked {
         for name in self.program.plan.names() {
-            let (topic, mut payload) = (self.topic(), self.draw_payload(None, 5_000));
+            let topic = self.topic();
+            let mut payload = self.draw_payload(None, 5_000);
             let reply = match self.named.request(&name, &topic, &payload).await {
-                // A receiver that had declared this node failed has lost track of its messages, and the first answer
-                // says so.
+                // A receiver that had declared this node failed has lost track of its messages, and the first
+                // answer says so.
                 Err(error) if error.cause == MessageError::Disconnected => {
                     payload = self.draw_payload(None, 5_000);
                     self.named.request(&name, &topic, &payload).await?
@@ -198,20 +227,22 @@ impl User {
                 "a shard gives another reply"
             )?;
         }
+        Ok(())
+    }
 
+    async fn check_shards_even_out(&self) -> Checked {
         let is_even = async || {
-            self.cluster.list_shards().await.is_ok_and(|sets| {
-                let mut sets = [NAMED, super::counters::SHARDS]
-                    .into_iter()
-                    .map(|name| sets.get(name));
-                sets.all(|set| {
-                    set.is_some_and(|set| {
-                        let fewest = set.running.values().min().copied().unwrap_or(0);
-                        set.unowned == 0 && set.running.values().all(|&count| count <= fewest + 1)
-                    })
+            let Ok(sets) = self.cluster.list_shards().await else {
+                return false;
+            };
+            [NAMED, super::counters::SHARDS].into_iter().all(|name| {
+                sets.get(name).is_some_and(|set| {
+                    let fewest = set.running.values().min().copied().unwrap_or(0);
+                    set.unowned == 0 && set.running.values().all(|&count| count <= fewest + 1)
                 })
             })
         };
+
         let is_even = self.becomes_true(EVENS_OUT, is_even).await;
         check!(
             ShardsEvenOut,
@@ -219,6 +250,10 @@ impl User {
             "the shards stay uneven: {:?}",
             self.cluster.list_shards().await
         )?;
+        Ok(())
+    }
+
+    async fn check_entity_request(&mut self) -> Checked {
         // A receiver that had declared this node failed says so in its first answer.
         let key = self.env.to_string();
         match self.add(&key).await {
@@ -227,11 +262,13 @@ impl User {
         }
     }
 
-    /// Each shard keeps its worker after the shards have evened out. New work would have a new token.
+    /// Checks that each shard keeps its worker once the shards have evened out. New work would have a new
+    /// token.
     async fn check_rest(&self) -> Checked {
         let ledger = &self.program.ledger;
         let keys = self.program.plan.shard_keys();
         let workers: Vec<_> = keys.map(|key| (ledger.workers(&key), key)).collect();
+
         self.env.sleep(REST).await;
         for (before, key) in workers {
             let after = ledger.workers(&key);
@@ -250,6 +287,7 @@ impl User {
         let Ok(stats) = self.cluster.stats().await else {
             return;
         };
+
         let gauges = [
             stats.locks_held,
             stats.lock_requests_open,

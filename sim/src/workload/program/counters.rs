@@ -4,6 +4,7 @@ use super::ledger::Share;
 use super::messages::read_header;
 use super::{Program, User};
 use crate::program::Env;
+use crate::workload::report;
 use bytes::Bytes;
 use quorate_core::{Duration, Instant, NodeId};
 use quorate_driver::messages::HandlerError;
@@ -16,7 +17,8 @@ use std::rc::Rc;
 pub(super) const TOPIC: &str = "counters";
 /// The name of the shards of these entities.
 pub(super) const SHARDS: &str = "entities:counters";
-/// New keys come into use at this interval, because nothing is promised for a key after one of its instances was lost.
+/// New keys come into use at this interval, because nothing is promised for a key after one of its instances
+/// was lost.
 const KEYS_LAST: Duration = Duration::from_secs(8);
 
 /// The history of one key, as its users and its database see it.
@@ -47,7 +49,9 @@ impl Counter {
 
 /// The counters of all keys.
 #[derive(Debug, Default)]
-pub(super) struct Counters(RefCell<BTreeMap<String, Counter>>);
+pub(super) struct Counters {
+    by_key: RefCell<BTreeMap<String, Counter>>,
+}
 
 impl Program {
     /// Changes the history of a key and checks it. Returns the saved count.
@@ -56,21 +60,25 @@ impl Program {
         if !env.is_member() {
             return 0;
         }
-        let mut counters = self.counters.0.borrow_mut();
+
+        let mut counters = self.counters.by_key.borrow_mut();
         let counter = counters.entry(key.into()).or_default();
         change(counter);
-        let checked = counter.check(self.ledger.has_exceptions());
-        checked.unwrap_or_else(|message| env.fail(format!("{message}, of the key {key:?}")));
+
+        if let Err(message) = counter.check(self.ledger.has_exceptions()) {
+            env.fail(format!("{message}, of the key {key:?}"));
+        }
         counter.saved
     }
 
-    /// Checks that an instance may go on. `number` is its place among all instances of its key.
+    /// Checks that an instance may continue. `number` is its position among all instances of its key.
     fn check_step(&self, env: &Env, key: &str, number: u64, lease: &Lease) -> Result<(), String> {
         check!(
             WorkStopsWithLease,
             lease.is_held(),
             "{key} goes on after the end of {lease:?}"
         )?;
+
         let mut latest = number;
         self.update_counter(env, key, |counter| latest = counter.instances);
         check!(
@@ -80,7 +88,8 @@ impl Program {
         )
     }
 
-    /// Is one instance. During the chaos, some of its steps take long or hang, and it may fail or return early.
+    /// Runs one instance. During the chaos, some of its steps are slow or hang, and it may fail or return
+    /// early.
     async fn count(
         self: Rc<Self>,
         env: Env,
@@ -92,6 +101,7 @@ impl Program {
         let _claim = self
             .ledger
             .claim_name(&env, &format!("entity {key}"), &inbox.lease(), Share::EXCLUSIVE);
+
         let mut number = 0;
         let mut count = self.update_counter(&env, &key, |counter| {
             counter.unfinished += 1;
@@ -101,21 +111,33 @@ impl Program {
         let step = async |inbox: &Inbox<_, _>| {
             self.take_time(&env, 3, Duration::from_millis(400)).await;
             let checked = self.check_step(&env, &key, number, &inbox.lease());
-            checked.unwrap_or_else(|message| env.fail(message));
+            report(&env, checked);
         };
+
+        // The first step stands for loading the count, and the last one for saving it.
         step(&inbox).await;
-        while !one_in(32)
-            && let Some((payload, reply)) = inbox.next().await
-        {
-            let handled = self.ledger.on_handled(read_header(&payload).0, None, node);
-            handled.unwrap_or_else(|message| env.fail(message));
+        loop {
+            let returns_early = one_in(32);
+            if returns_early {
+                break;
+            }
+            let Some((payload, reply)) = inbox.next().await else {
+                break;
+            };
+
+            report(
+                &env,
+                self.ledger.on_handled(read_header(&payload).number, None, node),
+            );
             step(&inbox).await;
             if one_in(64) {
                 return Err("on purpose".into());
             }
+
             count += 1;
             reply.send(payload);
         }
+
         step(&inbox).await;
         self.update_counter(&env, &key, |counter| {
             counter.saved = count;
@@ -127,21 +149,28 @@ impl Program {
 
 impl User {
     pub(super) fn run_entities(&mut self) -> impl Future<Output = Result<(), WorkError>> + use<> {
-        let (program, env, node) = (Rc::clone(&self.program), self.env.clone(), self.cluster.id());
+        let program = Rc::clone(&self.program);
+        let env = self.env.clone();
+        let node = self.cluster.id();
+
         let counters = self.counters.clone().ttl(self.draw_ttl());
         let counters = counters
             .idle_after(self.random.scaled_millis(10, 10_000))
             .save_within(self.random.scaled_millis(300, 2_000))
             .stuck_after(self.random.scaled_millis(1_000, 60_000))
             .max_instances(self.random.choose(&[2, 1_000, 1_000]));
-        let (is_parallel, spawner) = (self.random.one_in(2), env.clone());
+        let is_parallel = self.random.one_in(2);
+
+        // `run_parallel` requires `Send`, although the simulation has only one thread.
+        let spawner = env.clone();
         let count =
             SendWrapper::new(move |key, inbox| Rc::clone(&program).count(env.clone(), node, key, inbox));
         let count = move |key, inbox| SendWrapper::new((*count)(key, inbox));
         async move {
-            match is_parallel {
-                true => counters.run_parallel(|task| spawner.spawn(task), count).await,
-                false => counters.run(count).await,
+            if is_parallel {
+                counters.run_parallel(|task| spawner.spawn(task), count).await
+            } else {
+                counters.run(count).await
             }
         }
     }
@@ -150,6 +179,8 @@ impl User {
     pub(super) async fn add(&mut self, key: &str) -> Result<(), MessageError> {
         let payload = self.draw_payload(None, 2_000);
         let update = |change: fn(&mut Counter)| self.program.update_counter(&self.env, key, change);
+
+        // The request is in doubt until it has a result, since this future may be dropped before then.
         update(|counter| counter.doubtful += 1);
         let result = self
             .counters
@@ -164,6 +195,7 @@ impl User {
             Err(error) if !error.may_have_run() => update(|counter| counter.doubtful -= 1),
             Err(_) => 0,
         };
+
         self.on_result(&payload, None, result.clone().map(Some));
         result.map(drop)
     }
@@ -171,16 +203,21 @@ impl User {
     /// Sends several requests at once, for a few keys. Sometimes they overload one key.
     pub(super) async fn use_entities(&mut self) {
         let first = (self.env.true_time() - Instant::ZERO).as_secs() / KEYS_LAST.as_secs();
+        let overloads = self.random.one_in(6);
+        let most = if overloads { 200 } else { 24 };
+        let keys = if overloads { 1 } else { 6 };
+
         let mut requests = Vec::new();
-        let (most, keys) = if self.random.one_in(6) { (200, 1) } else { (24, 6) };
         for _ in 0..self.random.scale(1, most) {
-            let (mut user, key) = (self.fork(), format!("c{}", first + self.random.below(keys)));
+            let mut user = self.fork();
+            let key = format!("c{}", first + self.random.below(keys));
             let pause = self.random.scaled_millis(1, 500);
             requests.push(self.env.spawn(async move {
                 user.env.sleep(pause).await;
                 user.add(&key).await
             }));
         }
+
         for request in requests {
             // Any error is a valid result during the chaos.
             let _ = request.await;

@@ -2,6 +2,7 @@
 
 use super::{Program, User};
 use crate::program::Env;
+use crate::workload::report;
 use bytes::{Buf as _, Bytes};
 use quorate_core::Duration;
 use quorate_driver::messages::HandlerError;
@@ -19,14 +20,20 @@ const KEYS: u64 = 3;
 /// The number of rows in a page of alarms.
 const PAGE: usize = 2;
 
-/// The place of a value: the number of its instance, and its number among the values of that instance.
-type Place = (u64, u64);
+/// Identifies a value in a feed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FeedPosition {
+    /// The number of the instance that sent the value.
+    instance: u64,
+    /// The number of the value among those of that instance.
+    value: u64,
+}
 
 /// The state that all processes share.
 #[derive(Debug, Default)]
 pub(super) struct Feeds {
     last_number: Cell<u64>,
-    /// The number of the last value of each instance that has neither returned nor was dropped.
+    /// The number of the last value of each instance that has neither returned nor been dropped.
     instances: RefCell<BTreeMap<u64, u64>>,
     /// The table of alarms. Each alarm has a key of its own.
     alarms: RefCell<BTreeSet<(SystemTime, String)>>,
@@ -40,37 +47,32 @@ impl Feeds {
 }
 
 /// The last value of each stream that one process reads until its end.
-pub(super) type Watches = Rc<RefCell<BTreeMap<u64, Place>>>;
+pub(super) type Watches = Rc<RefCell<BTreeMap<u64, FeedPosition>>>;
 
 /// An instance, for as long as its future exists.
-struct Instance(Rc<Program>, u64);
+struct Instance {
+    program: Rc<Program>,
+    number: u64,
+}
 
 impl Instance {
-    /// Returns the last value, with this many further bytes.
+    /// Encodes the last value, followed by `padding` bytes.
     fn value(&self, padding: u64) -> Bytes {
-        let last = self.0.feeds.instances.borrow()[&self.1];
-        [
-            &self.1.to_be_bytes()[..],
-            &last.to_be_bytes(),
-            &vec![0; padding as usize],
-        ]
-        .concat()
-        .into()
+        let last = self.program.feeds.instances.borrow()[&self.number];
+        let mut bytes = [self.number, last].map(u64::to_be_bytes).concat();
+        bytes.resize(bytes.len() + padding as usize, 0);
+        bytes.into()
     }
 
     fn advance(&self) {
-        self.0
-            .feeds
-            .instances
-            .borrow_mut()
-            .entry(self.1)
-            .and_modify(|last| *last += 1);
+        let mut instances = self.program.feeds.instances.borrow_mut();
+        instances.entry(self.number).and_modify(|last| *last += 1);
     }
 }
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        self.0.feeds.instances.borrow_mut().remove(&self.1);
+        self.program.feeds.instances.borrow_mut().remove(&self.number);
     }
 }
 
@@ -79,7 +81,7 @@ pub(super) fn entities(cluster: &Cluster) -> Entities<Bytes, Bytes> {
 }
 
 impl Program {
-    /// Is one instance. During the chaos, it may be slow, fail, or ignore an alarm.
+    /// Runs one instance. During the chaos, it may be slow, fail, or ignore an alarm.
     async fn feed(
         self: Rc<Self>,
         env: Env,
@@ -88,24 +90,31 @@ impl Program {
         mut inbox: Inbox<Bytes, Bytes>,
     ) -> Result<(), HandlerError> {
         let one_in = |count: u64| env.true_time() < self.until && env.random().is_multiple_of(count);
-        let instance = Instance(Rc::clone(&self), self.feeds.next_number());
-        self.feeds.instances.borrow_mut().insert(instance.1, 0);
+        let instance = Instance {
+            program: Rc::clone(&self),
+            number: self.feeds.next_number(),
+        };
+        self.feeds.instances.borrow_mut().insert(instance.number, 0);
+
         let mut subscribers = Subscribers::new();
         while let Some((request, reply)) = inbox.next().await {
             self.take_time(&env, 4, Duration::from_millis(400)).await;
             if one_in(64) {
                 return Err("on purpose".into());
-            } else if request == WATCH {
+            }
+
+            if request == WATCH {
                 subscribers.add(reply, &instance.value(0));
             } else if request == PUBLISH {
                 for _ in 0..=env.random() % 24 {
                     instance.advance();
-                    subscribers.send(&instance.value(if one_in(4) { env.random() % 3_000 } else { 0 }));
+                    let padding = if one_in(4) { env.random() % 3_000 } else { 0 };
+                    subscribers.send(&instance.value(padding));
                 }
                 reply.send(Bytes::new());
             } else if !one_in(4) {
-                self.on_alarm(&key, cluster.system_time())
-                    .unwrap_or_else(|message| env.fail(message));
+                // Any other request is an alarm.
+                report(&env, self.on_alarm(&key, cluster.system_time()));
             }
         }
         Ok(())
@@ -117,6 +126,7 @@ impl Program {
             return Ok(());
         };
         alarms.remove(&(time, key.into()));
+
         // The wall clock of a node has a resolution of 1 µs, and is read again in each pass.
         let latest = now + Duration::from_millis(1);
         check!(
@@ -135,8 +145,13 @@ impl Program {
         let page = {
             let alarms = self.feeds.alarms.borrow();
             let later = alarms.range((Bound::Excluded(after), Bound::Unbounded));
-            Vec::from_iter(later.take_while(|&&(time, _)| time <= until).take(PAGE).cloned())
+            later
+                .take_while(|&&(time, _)| time <= until)
+                .take(PAGE)
+                .cloned()
+                .collect::<Vec<_>>()
         };
+
         self.take_time(&env, 8, Duration::from_millis(1_500)).await;
         let fails = env.true_time() < self.until && env.random().is_multiple_of(16);
         if fails { Err("on purpose") } else { Ok(page) }
@@ -150,13 +165,19 @@ impl User {
             .clone()
             .ttl(self.draw_ttl())
             .idle_after(self.random.scaled_millis(10, 10_000));
-        let (program, env) = (Rc::clone(&self.program), self.env.clone());
+
+        let program = Rc::clone(&self.program);
+        let env = self.env.clone();
         let alarms = feeds.alarms(&WAKE, move |after, until| {
             Rc::clone(&program).read_alarms(env.clone(), after, until)
         });
-        let (program, env, cluster) = (Rc::clone(&self.program), self.env.clone(), self.cluster.clone());
+
+        let program = Rc::clone(&self.program);
+        let env = self.env.clone();
+        let cluster = self.cluster.clone();
         let owner =
             feeds.run(move |key, inbox| Rc::clone(&program).feed(env.clone(), cluster.clone(), key, inbox));
+
         super::services::first_of(owner, alarms)
     }
 
@@ -174,7 +195,9 @@ impl User {
                     self.env.spawn(self.fork().watch(values, limit));
                 }
             }
-            3..6 => _ = self.feeds.request(&key, &PUBLISH).await,
+            3..6 => {
+                let _ = self.feeds.request(&key, &PUBLISH).await;
+            }
             _ => {
                 let feeds = &self.program.feeds;
                 let time = self.cluster.system_time() + self.random.scaled_millis(1, 5_000);
@@ -195,15 +218,28 @@ impl User {
                     Some(Ok(value)) => value,
                     end => break end.and_then(Result::err).map(|error| error.cause),
                 };
-                let place = (value.get_u64(), value.get_u64());
-                if let Some((instance, last)) = self.watches.borrow_mut().insert(id, place) {
+
+                // All values of a stream must come from one instance, without a gap.
+                let position = FeedPosition {
+                    instance: value.get_u64(),
+                    value: value.get_u64(),
+                };
+                let previous = self.watches.borrow_mut().insert(id, position);
+                if let Some(FeedPosition {
+                    instance,
+                    value: last,
+                }) = previous
+                {
                     self.report(check!(
                         StreamHasNoGap,
-                        place == (instance, last + 1),
-                        "{place:?} follows the value {last} of instance {instance}"
+                        position.instance == instance && position.value == last + 1,
+                        "({}, {}) follows the value {last} of instance {instance}",
+                        position.instance,
+                        position.value
                     ));
                 }
             };
+
             let is_expected = matches!(
                 end,
                 Some(
@@ -220,6 +256,7 @@ impl User {
                 "a stream ends with {end:?}"
             ));
         };
+
         self.env.timeout(limit, read).await;
         self.watches.borrow_mut().remove(&id);
     }
@@ -227,7 +264,11 @@ impl User {
     /// Checks the streams and the alarms, long after the last value and the last fault.
     pub(super) async fn check_feeds(&self) -> Result<(), String> {
         let feeds = &self.program.feeds;
-        for &(instance, received) in self.watches.borrow().values() {
+        for &FeedPosition {
+            instance,
+            value: received,
+        } in self.watches.borrow().values()
+        {
             let sent = feeds.instances.borrow().get(&instance).copied();
             check!(
                 OpenStreamIsCurrent,
@@ -235,6 +276,7 @@ impl User {
                 "an open stream has the value {received} of instance {instance}, whose last value is {sent:?}"
             )?;
         }
+
         // A row from a clock that was ahead may not be due yet.
         let due = self.cluster.system_time() - Duration::from_secs(10);
         let missed = || {

@@ -3,6 +3,7 @@
 use crate::fault::FaultKind;
 use crate::program::Env;
 use crate::schedule::Schedule;
+use crate::workload::report;
 use crate::world::START;
 use quorate_core::{Duration, Instant, NodeId};
 use quorate_driver::Lease;
@@ -21,39 +22,53 @@ impl Share {
     pub(super) const SHARED: Self = Self(1, u32::MAX);
 }
 
+/// What has happened to the runs of one job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct RunHistory {
+    /// The latest run whose work has succeeded.
+    pub(super) latest: Option<SystemTime>,
+    /// The number of successful runs, plus the number of reports about other runs.
+    count: u64,
+}
+
+/// Records what the tasks of all processes really did, and checks it against the API's promises.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// The true times in which the holders of a lock may exceed its capacity.
+    /// The periods, in true time, in which the holders of a lock may exceed its capacity.
     exceptions: Vec<Range<Instant>>,
     last_number: Cell<u64>,
     /// What each task works on and under which lease, by the number of its claim.
     claims: RefCell<BTreeMap<u64, (String, Lease, Share)>>,
     /// The messages that have reached a handler, with their receivers.
     handled: RefCell<BTreeSet<(u64, NodeId)>>,
-    /// The messages whose error promises that they have not run at a node, or with `None` at any node.
+    /// The messages whose error promises that they have not run at the given node, or at any node if it is
+    /// `None`.
     refused: RefCell<BTreeSet<(u64, Option<NodeId>)>>,
     /// The last message that each receiver has handled from each lane.
     newest: RefCell<BTreeMap<(u64, NodeId), u64>>,
-    /// The latest run of each job whose work has succeeded, and the number of such runs and of reports about other runs.
-    runs: RefCell<BTreeMap<String, (Option<SystemTime>, u64)>>,
+    runs: RefCell<BTreeMap<String, RunHistory>>,
 }
 
-/// The claim of a task that it holds a lock. It ends when it is dropped.
-pub(super) struct Claim(Rc<Ledger>, u64);
+/// A task's claim that it holds a lock. Dropping it ends the claim.
+pub(super) struct Claim {
+    ledger: Rc<Ledger>,
+    number: u64,
+}
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.0.claims.borrow_mut().remove(&self.1);
+        self.ledger.claims.borrow_mut().remove(&self.number);
     }
 }
 
-/// Returns the true times in which a schedule breaks an assumption of docs/design/safety.md, or in which the leases of
-/// such a time can still last.
+/// Returns the periods, in true time, in which a schedule breaks an assumption of docs/design/safety.md, or
+/// in which leases from such a period may still be valid.
 fn exceptions(schedule: &Schedule) -> Vec<Range<Instant>> {
     // With best-effort locks, the size is 0.
     if !schedule.witness && schedule.hosts - schedule.observers > usize::from(schedule.cluster_size) {
         return vec![Instant::ZERO..Instant::FAR_FUTURE];
     }
+
     let later_ttls = schedule.faults.iter().filter_map(|fault| match fault.kind {
         FaultKind::MaxTtl { to } => Some(to),
         _ => None,
@@ -61,6 +76,7 @@ fn exceptions(schedule: &Schedule) -> Vec<Range<Instant>> {
     let changes_max_ttl = later_ttls.clone().next().is_some();
     // A mandate from such a time lasts for `max_ttl`, and so does the last lease that it allows.
     let aftermath = 2 * later_ttls.fold(schedule.max_ttl, Duration::max);
+
     let breaches = schedule.faults.iter().filter(|fault| match fault.kind {
         FaultKind::DeleteRecord => changes_max_ttl,
         FaultKind::Drift { .. } | FaultKind::Jump { .. } | FaultKind::Freeze { .. } => fault.kind.is_exotic(),
@@ -68,7 +84,11 @@ fn exceptions(schedule: &Schedule) -> Vec<Range<Instant>> {
     });
     let times = breaches.map(|fault| {
         // An aimed fault waits for its frame.
-        let end = fault.on.map_or(fault.end(), |_| schedule.chaos);
+        let end = if fault.on.is_some() {
+            schedule.chaos
+        } else {
+            fault.end()
+        };
         START + fault.at..START + end + aftermath
     });
     times.collect()
@@ -101,42 +121,56 @@ impl Ledger {
     /// Works like [`claim`](Self::claim) for a thing that the lock protects, such as an entity.
     pub(super) fn claim_name(self: &Rc<Self>, env: &Env, name: &str, lease: &Lease, share: Share) -> Claim {
         let number = self.next_number();
+
         // A stranger that finds no member can be a cluster of its own.
         if env.is_member() {
             let mut claims = self.claims.borrow_mut();
             claims.insert(number, (name.into(), lease.clone(), share));
+
             let is_valid =
                 |(other, lease, _): &&(String, Lease, _)| other == name && !lease.remaining().is_zero();
             let holders: Vec<_> = claims.values().filter(is_valid).collect();
-            let units: u64 = holders.iter().map(|(_, _, share)| u64::from(share.0)).sum();
+            let units: u64 = holders
+                .iter()
+                .map(|&&(_, _, Share(units, _))| u64::from(units))
+                .sum();
+            let Share(_, capacity) = share;
+
             let is_excused = self.exceptions.iter().any(|time| time.contains(&env.true_time()));
-            check!(
+            let checked = check!(
                 WorkersFitCapacity.unless(is_excused),
-                units <= share.1.into(),
+                units <= u64::from(capacity),
                 "these leases have time left: {holders:?}"
-            )
-            .unwrap_or_else(|message| env.fail(message));
+            );
+            report(env, checked);
         }
-        Claim(Rc::clone(self), number)
+
+        Claim {
+            ledger: Rc::clone(self),
+            number,
+        }
     }
 
     /// Does the work of a lock, a leader, a run or a shard, for `time` or until it has to finish.
     ///
-    /// The driver must drop the work before its lease ends. Otherwise the end of the lease wakes the work, which then
-    /// reports a violation.
+    /// The driver must drop the work before its lease ends. Otherwise the end of the lease wakes the work,
+    /// which then reports a violation.
     pub(super) async fn work(self: Rc<Self>, env: Env, lease: Lease, share: Share, time: Duration) {
         let check_lease = || {
-            check!(
+            let checked = check!(
                 WorkStopsWithLease,
                 lease.is_held(),
                 "work goes on after the end of {lease:?}"
-            )
-            .unwrap_or_else(|message| env.fail(message));
+            );
+            report(&env, checked);
         };
+
         check_lease();
         let _claim = self.claim(&env, &lease, share);
         let must_finish = env.timeout(time, lease.finish_requested()).await.is_some();
         check_lease();
+
+        // Take one last step, which the end of the lease may interrupt.
         if must_finish {
             let last_step = Duration::from_millis(env.random() % 500);
             env.timeout(last_step, lease.ended()).await;
@@ -154,7 +188,7 @@ impl Ledger {
             .collect()
     }
 
-    /// Returns whether a message has reached the handler of a node, or with `None` of any node.
+    /// Returns whether a message has reached the handler of the node `at`, or of any node if it is `None`.
     pub(super) fn has_run(&self, number: u64, at: Option<NodeId>) -> bool {
         let handled = self.handled.borrow();
         let from_first = handled.range((number, NodeId::from_bytes([0; 16]))..);
@@ -164,6 +198,8 @@ impl Ledger {
 
     /// Checks a message that reaches a handler. A request for the holder of a lock has no lane.
     pub(super) fn on_handled(&self, number: u64, lane: Option<u64>, node: NodeId) -> Result<(), String> {
+        // A message with a lane may run once per receiver. One without may run only once in the whole
+        // cluster.
         let has_run = self.has_run(number, lane.map(|_| node));
         check!(
             RequestRunsAtMostOnce,
@@ -171,6 +207,7 @@ impl Ledger {
             "message {number} reaches a handler again"
         )?;
         self.handled.borrow_mut().insert((number, node));
+
         let refused = self.refused.borrow();
         let is_refused = refused.contains(&(number, None)) || refused.contains(&(number, Some(node)));
         check!(
@@ -178,6 +215,7 @@ impl Ledger {
             !is_refused,
             "message {number} runs after its refusal"
         )?;
+
         let Some(lane) = lane else { return Ok(()) };
         let newest = self.newest.borrow_mut().insert((lane, node), number);
         check!(
@@ -197,15 +235,17 @@ impl Ledger {
         )
     }
 
-    /// Records a run whose work has succeeded, or with `None` a report that a run has failed or was missed.
+    /// Records a run whose work has succeeded or, if `due` is `None`, a report that a run failed or was
+    /// missed.
     pub(super) fn on_run(&self, key: &str, due: Option<SystemTime>) {
         let mut runs = self.runs.borrow_mut();
-        let (latest, count) = runs.entry(key.into()).or_default();
-        (*latest, *count) = (due.max(*latest), *count + 1);
+        let history = runs.entry(key.into()).or_default();
+        history.latest = due.max(history.latest);
+        history.count += 1;
     }
 
-    /// Returns the latest run of a job that has succeeded, and the number of calls of [`on_run`](Self::on_run).
-    pub(super) fn runs(&self, key: &str) -> (Option<SystemTime>, u64) {
+    /// Returns what [`on_run`](Self::on_run) has recorded for a job.
+    pub(super) fn runs(&self, key: &str) -> RunHistory {
         self.runs.borrow().get(key).copied().unwrap_or_default()
     }
 }

@@ -24,12 +24,14 @@ impl User {
     }
 
     fn draw_request(&mut self) -> (LockBuilder, Share) {
-        let (key, units) = (self.draw_key(), self.random.between(1, 3) as u32);
+        let key = self.draw_key();
+        let units = self.random.between(1, 3) as u32;
         let (request, share) = match self.random.below(6) {
             0 => (self.cluster.lock_shared(key), Share::SHARED),
             1 => (self.cluster.semaphore("pool", 3).units(units), Share(units, 3)),
             _ => (self.cluster.lock(key), Share::EXCLUSIVE),
         };
+
         let request = match self.random.below(6) {
             0 => request.priority(units as u8),
             1 => request.metadata("text", self.draw_text()),
@@ -44,12 +46,20 @@ impl User {
     }
 
     pub(super) async fn use_locks(&mut self) {
-        let ((request, share), time) = (self.draw_request(), self.random.scaled_millis(1, 2_000));
+        let (request, share) = self.draw_request();
+        let time = self.random.scaled_millis(1, 2_000);
+
         let result = match self.random.below(16) {
             0..7 => request.acquire().await,
             7..9 => request.try_acquire().await,
-            9..14 => return drop(request.run(|lease| self.work(lease, share, time)).await),
-            _ => return self.lock_all(time).await,
+            9..14 => {
+                let _ = request.run(|lease| self.work(lease, share, time)).await;
+                return;
+            }
+            _ => {
+                self.lock_all(time).await;
+                return;
+            }
         };
         if let Ok(guard) = result {
             self.hold(guard, share).await;
@@ -64,6 +74,8 @@ impl User {
         let Ok(guards) = request.acquire().await else {
             return;
         };
+
+        // The guards must cover each requested key exactly once, in sorted order.
         keys.sort();
         keys.dedup();
         let held = guards
@@ -75,6 +87,7 @@ impl User {
             held.eq(&keys),
             "{keys:?} are requested, and {guards:?} returned"
         ));
+
         let _claims: Vec<_> = guards
             .iter()
             .map(|guard| self.claim(guard, Share::EXCLUSIVE))
@@ -90,8 +103,12 @@ impl User {
     async fn hold(&mut self, guard: LockGuard, share: Share) {
         let claim = self.claim(&guard, share);
         for _ in 0..self.random.below(4) {
-            let (env, ttl, state) = (self.env.clone(), self.draw_ttl(), guard.state());
+            let env = self.env.clone();
+            let ttl = self.draw_ttl();
+            let state = guard.state();
             let time = Duration::from_micros(self.random.scale(100, 1_500_000));
+
+            // Call one method of the guard, and compare its result with the guard's state.
             let is_consistent = match self.random.below(16) {
                 0..5 => {
                     env.timeout(time, guard.set_ttl(ttl)).await != Some(Ok(()))
@@ -111,6 +128,8 @@ impl User {
                 10 => env.timeout(time, guard.ended()).await.is_none() || !guard.is_held(),
                 _ => env.timeout(time, guard.lost()).await.is_none() || !guard.is_held(),
             };
+
+            // Whatever the step was, the guard's accessors must agree with each other.
             let has_ended = matches!(guard.state(), LeaseState::Lost(_) | LeaseState::Released);
             let is_consistent = is_consistent
                 && guard.check().ok() == guard.is_held().then(|| guard.token())
@@ -121,6 +140,7 @@ impl User {
                 "the reports of {guard:?} contradict each other"
             ));
         }
+
         drop(claim);
         let lease = guard.lease();
         if self.random.one_in(2) {
@@ -136,11 +156,13 @@ impl User {
     }
 
     pub(super) async fn use_election(&mut self) {
-        let (value, time) = (self.draw_text(), self.random.scaled_millis(1, 2_000));
+        let value = self.draw_text();
+        let time = self.random.scaled_millis(1, 2_000);
         let election = self.election.clone().value(&value).ttl(self.draw_ttl());
         let election = election.priority(self.random.below(2) as u8);
+
         if self.random.one_in(2) {
-            // The loop would go on until the shutdown.
+            // Without the timeout, the loop would run until the shutdown.
             let work =
                 |lease: Lease| first_of(self.serve_inbox(&lease), self.work(lease, Share::EXCLUSIVE, time));
             let leading = election.lead(work);
@@ -154,6 +176,7 @@ impl User {
                 is_known,
                 "{leadership:?} has the lease {token:?}"
             ));
+
             first_of(self.serve_inbox(&leadership), self.env.sleep(time)).await;
             drop(claim);
             let _ = leadership.step_down().await;
@@ -161,11 +184,14 @@ impl User {
     }
 
     pub(super) async fn use_jobs(&mut self) {
-        let (time, fails) = (self.random.scaled_millis(1, 2_000), self.random.one_in(8));
+        let time = self.random.scaled_millis(1, 2_000);
+        let fails = self.random.one_in(8);
+
         // Half of the attempts compete for the first job.
         let any_job = self.random.below(self.program.plan.jobs);
         let number = self.random.choose(&[0, any_job]);
         let key = &self.program.plan.job_key(number);
+
         let period = Duration::from_secs(5);
         let mut job = self.cluster.job(key).ttl(self.draw_ttl());
         if self.program.has_wrong_time {
@@ -177,12 +203,24 @@ impl User {
             2 => job.max_delay(time),
             _ => job,
         };
-        let (due, ledger) = (job.due(period), &self.program.ledger);
+
+        let due = job.due(period);
+        let ledger = &self.program.ledger;
         let is_skipped = match self.random.below(16) {
-            0 => return drop(job.last_run().await),
-            1 => return drop(self.cluster.list_jobs().await),
-            // The checker of runs says little about a job after a removal.
-            2 if number > 0 => return drop(job.remove_run().await),
+            0 => {
+                let _ = job.last_run().await;
+                return;
+            }
+            1 => {
+                let _ = self.cluster.list_jobs().await;
+                return;
+            }
+            // Never remove the first job's record, because the run checker says little about a job after a
+            // removal.
+            2 if number > 0 => {
+                let _ = job.remove_run().await;
+                return;
+            }
             2..6 => {
                 let plan = self.random.choose(&[
                     RunPlan::At(due),
@@ -193,17 +231,19 @@ impl User {
                 let is_skipped = matches!((&result, plan), (Ok(None), RunPlan::At(_)));
                 if let Ok(Some((guard, due))) = result {
                     if self.random.one_in(8) {
-                        return drop(guard.release().await);
+                        let _ = guard.release().await;
+                        return;
                     }
+
                     let _claim = self.claim(&guard, Share::EXCLUSIVE);
                     self.env.sleep(time).await;
                     ledger.on_run(key, (!fails).then_some(due));
+
                     let failure = RunOutcome::Failed {
                         retry: self.random.one_in(2),
                     };
-                    let _ = guard
-                        .finish_run(if fails { failure } else { RunOutcome::Succeeded })
-                        .await;
+                    let outcome = if fails { failure } else { RunOutcome::Succeeded };
+                    let _ = guard.finish_run(outcome).await;
                 }
                 is_skipped
             }
@@ -216,8 +256,10 @@ impl User {
                 job.once(due, work).await == Ok(None)
             }
         };
+
+        // A run may only be skipped if it, or a later one, has really succeeded.
         if is_skipped {
-            let (latest, _) = ledger.runs(key);
+            let latest = ledger.runs(key).latest;
             self.report(check!(
                 SkippedRunHasSucceeded,
                 latest >= Some(due),
@@ -227,8 +269,10 @@ impl User {
     }
 
     pub(super) async fn use_lists(&mut self) {
-        let (cluster, all) = (&self.cluster, LockFilter::new());
-        let (own, soon) = (cluster.id(), self.random.scaled_millis(1, 2_000));
+        let cluster = &self.cluster;
+        let all = LockFilter::new();
+        let own = cluster.id();
+        let soon = self.random.scaled_millis(1, 2_000);
         let mut pages = match self.random.below(8) {
             0 => cluster.list_locks(all.metadata("text", "x*")),
             1 => cluster.list_locks(all.owner(own)),
@@ -238,15 +282,17 @@ impl User {
             5 => cluster.list_locks(all.key("lock ?")),
             _ => cluster.list_locks(all.held()),
         };
-        let rows = match self.random.one_in(4) {
-            true => pages.next().await.and_then(Result::ok),
-            false => pages.all().await.ok(),
+
+        let rows = if self.random.one_in(4) {
+            pages.next().await.and_then(Result::ok)
+        } else {
+            pages.all().await.ok()
         };
         let rows = rows.unwrap_or_default();
-        if let Some(token) = rows
-            .get(self.random.below(rows.len() as u64) as usize)
-            .and_then(|row| row.token)
-        {
+
+        // Revoke a random row if it is a holder.
+        let index = self.random.below(rows.len() as u64) as usize;
+        if let Some(token) = rows.get(index).and_then(|row| row.token) {
             let _ = cluster.revoke(token).await;
         }
     }

@@ -2,23 +2,27 @@
 
 use super::User;
 use super::ledger::Ledger;
+use crate::workload::report;
 use bytes::Bytes;
 use quorate_core::{Duration, NodeId};
 use quorate_driver::{Lease, MessageError, Topic};
 use std::rc::Rc;
 
 const TOPIC: &str = "echo";
-/// The topic whose replies have an eighth of the window.
+/// The topic whose replies take up an eighth of the window.
 pub(super) const LARGE: &str = "large";
-/// The most requests that a process sends at once. They are more than the driver's queue of commands takes.
+/// Maximum number of requests that a process sends at once. It exceeds the capacity of the driver's command
+/// queue.
 pub(super) const BURST: u64 = 300;
 const SLOW_STEP: Duration = Duration::from_secs(1);
 /// Length of the number and the lane at the start of each payload, in bytes.
 const HEADER: usize = 16;
-/// Bytes that a message counts beside its payload. A request for a leader or a shard also has the key of its lock.
+/// Overhead in bytes that counts towards a message's size, besides its payload. A request for a leader or a
+/// shard also carries the key of its lock.
 const FIELDS: usize = 7 + TOPIC.len();
 
-/// The two sequences of one task's messages that keep their order: those for single nodes, and those for all nodes.
+/// The two sequences of one task's messages that keep their order: those for single nodes, and those for all
+/// nodes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lanes {
     single: u64,
@@ -27,18 +31,29 @@ pub(super) struct Lanes {
 
 impl Lanes {
     pub(super) fn new(ledger: &Ledger) -> Self {
-        let (single, all) = (ledger.next_number(), ledger.next_number());
-        Self { single, all }
+        Self {
+            single: ledger.next_number(),
+            all: ledger.next_number(),
+        }
     }
 }
 
-/// Returns the number of a message, and its lane.
-pub(super) fn read_header(payload: &[u8]) -> (u64, Option<u64>) {
+/// The start of each payload.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    /// Identifies the message.
+    pub(super) number: u64,
+    /// The sequence within which the message must keep its order, if any.
+    lane: Option<u64>,
+}
+
+pub(super) fn read_header(payload: &[u8]) -> Header {
     let header = u128::from_le_bytes(payload.first_chunk().copied().unwrap_or_default());
-    (
-        header as u64,
-        Some((header >> 64) as u64).filter(|&lane| lane > 0),
-    )
+    let lane = (header >> 64) as u64;
+    Header {
+        number: header as u64,
+        lane: (lane > 0).then_some(lane),
+    }
 }
 
 impl User {
@@ -61,7 +76,8 @@ impl User {
         self.payload(lane, size)
     }
 
-    /// Creates a message of any size. A few have exactly the size `max_message_size`, and a few are one byte too long.
+    /// Creates a message of any size. A few have exactly the size `max_message_size`, and a few are one byte
+    /// too long.
     fn draw_any_payload(&mut self, lane: Option<u64>) -> Bytes {
         let limit = (self.cluster.config().max_message_size - FIELDS) as u64;
         match self.random.below(64) {
@@ -73,11 +89,8 @@ impl User {
 
     pub(super) async fn serve_large(self) {
         let config = self.cluster.config();
-        let reply = Bytes::from(vec![
-            0;
-            (config.tuning.window_bytes / 8)
-                .min(config.max_message_size / 2)
-        ]);
+        let size = (config.tuning.window_bytes / 8).min(config.max_message_size / 2);
+        let reply = Bytes::from(vec![0; size]);
         let topic = self.cluster.byte_topic(LARGE);
         let _ = topic.serve(|_, _| std::future::ready(Ok(reply.clone()))).await;
     }
@@ -86,18 +99,23 @@ impl User {
     pub(super) async fn serve(mut self) {
         let topic = self.topic().concurrency(self.random.choose(&[1, 4, 256]));
         self.keep_running(|user| {
-            let (program, env, node) = (Rc::clone(&user.program), user.env.clone(), user.cluster.id());
+            let program = Rc::clone(&user.program);
+            let env = user.env.clone();
+            let node = user.cluster.id();
+
             topic.serve(move |payload: Bytes, _| {
-                let (number, lane) = read_header(&payload);
-                let (has_chaos, env, program) =
-                    (env.true_time() < program.until, env.clone(), Rc::clone(&program));
-                let handled = program.ledger.on_handled(number, lane, node);
-                handled.unwrap_or_else(|message| env.fail(message));
+                let Header { number, lane } = read_header(&payload);
+                let has_chaos = env.true_time() < program.until;
+                report(&env, program.ledger.on_handled(number, lane, node));
+
+                let env = env.clone();
+                let program = Rc::clone(&program);
                 async move {
                     program.take_time(&env, 8, SLOW_STEP).await;
-                    match has_chaos && number % 16 == 1 {
-                        true => Err("on purpose".into()),
-                        false => Ok(payload),
+                    if has_chaos && number % 16 == 1 {
+                        Err("on purpose".into())
+                    } else {
+                        Ok(payload)
                     }
                 }
             })
@@ -105,23 +123,29 @@ impl User {
         .await;
     }
 
-    /// Takes the requests for a leader or a shard, and never returns. During the chaos, some fail, take long or hang.
+    /// Serves the requests for a leader or a shard, and never returns. During the chaos, some fail, are slow
+    /// or hang.
     pub(super) fn serve_inbox(&self, lease: &Lease) -> impl Future<Output = ()> + use<> {
-        let (program, env, node) = (Rc::clone(&self.program), self.env.clone(), self.cluster.id());
+        let program = Rc::clone(&self.program);
+        let env = self.env.clone();
+        let node = self.cluster.id();
         let mut inbox = self.topic().inbox(lease);
+
         async move {
             while let Some((payload, reply)) = inbox.next().await {
-                let (number, _) = read_header(&payload);
+                let number = read_header(&payload).number;
                 let lease = inbox.lease();
-                check!(
+                let checked = check!(
                     InboxEndsWithWork,
                     !lease.should_finish(),
                     "{lease:?} gets a request after its end"
                 )
-                .and_then(|()| program.ledger.on_handled(number, None, node))
-                .unwrap_or_else(|message| env.fail(message));
+                .and_then(|()| program.ledger.on_handled(number, None, node));
+                report(&env, checked);
+
                 let has_chaos = env.true_time() < program.until;
                 program.take_time(&env, 8, SLOW_STEP).await;
+                // During the chaos, one request in 16 is dropped without a reply.
                 if !has_chaos || number % 16 != 1 {
                     reply.send(payload);
                 }
@@ -130,14 +154,16 @@ impl User {
         }
     }
 
-    /// Checks the result of a call for one node, or with `None` for any node. A message has no reply.
+    /// Checks the result of a call to the node `at`, or to any node if it is `None`. A message has no reply.
     pub(super) fn on_result(
         &self,
         payload: &Bytes,
         at: Option<NodeId>,
         result: Result<Option<Bytes>, MessageError>,
     ) {
-        let ((number, _), ledger) = (read_header(payload), &self.program.ledger);
+        let number = read_header(payload).number;
+        let ledger = &self.program.ledger;
+
         self.report(match result {
             Ok(Some(reply)) => check!(
                 ReplyComesFromHandler,
@@ -170,7 +196,8 @@ impl User {
                 self.on_result(&payload, None, result.map(Some));
             }
             _ => {
-                let (payload, shard) = (self.draw_any_payload(None), self.draw_shard());
+                let payload = self.draw_any_payload(None);
+                let shard = self.draw_shard();
                 let result = self.named.request(shard, &topic, &payload).await;
                 self.on_result(&payload, None, result.map(Some).map_err(|error| error.cause));
             }
@@ -191,18 +218,22 @@ impl User {
         count: u64,
         max_size: u64,
     ) -> Vec<MessageError> {
-        let (to, mut requests, mut errors) = (self.draw_node(), Vec::new(), Vec::new());
+        let to = self.draw_node();
+        let mut requests = Vec::new();
         for _ in 0..count {
             let lane = self.program.ledger.next_number();
-            let (topic, payload) = (topic.clone(), self.draw_payload(Some(lane), max_size));
-            requests.push(
-                self.env
-                    .spawn(async move { (topic.request(to, &payload).await, payload) }),
-            );
+            let topic = topic.clone();
+            let payload = self.draw_payload(Some(lane), max_size);
+            let request = async move { (topic.request(to, &payload).await, payload) };
+            requests.push(self.env.spawn(request));
         }
+
+        let mut errors = Vec::new();
         for request in requests {
             let (result, payload) = request.await;
-            errors.extend(result.clone().err());
+            if let Err(error) = &result {
+                errors.push(error.clone());
+            }
             self.on_result(&payload, Some(to), result.map(Some));
         }
         errors
@@ -210,6 +241,7 @@ impl User {
 
     async fn send_to_one(&mut self, topic: &Topic<Bytes, Bytes>, lane: u64) {
         let to = self.draw_node();
+
         // The longest bursts fill the window of the topic.
         let burst = if self.random.one_in(4) {
             self.random.scale(1, 600)
@@ -223,17 +255,21 @@ impl User {
                 break;
             }
         }
+
         let payload = self.draw_any_payload(Some(lane));
-        let result = match self.random.one_in(2) {
-            true => topic.send(to, &payload).await.map(|()| None),
-            false => topic.request(to, &payload).await.map(Some),
+        let result = if self.random.one_in(2) {
+            topic.send(to, &payload).await.map(|()| None)
+        } else {
+            topic.request(to, &payload).await.map(Some)
         };
         self.on_result(&payload, Some(to), result);
     }
 
     async fn send_to_all(&mut self, topic: Topic<Bytes, Bytes>, lane: u64) {
-        let (payload, with_self) = (self.draw_any_payload(Some(lane)), self.random.one_in(2));
+        let payload = self.draw_any_payload(Some(lane));
+        let with_self = self.random.one_in(2);
         let topic = if with_self { topic } else { topic.without_self() };
+
         let mut receivers = Vec::new();
         let mut on_answer = |user: &Self, from, result| {
             receivers.push(from);
@@ -242,17 +278,18 @@ impl User {
         let result = match self.random.below(4) {
             0 => {
                 let result = topic.cast_all(&payload).await;
-                return self.on_result(&payload, None, result.map(|()| None));
+                self.on_result(&payload, None, result.map(|()| None));
+                return;
             }
             1 => topic.broadcast(&payload).await.map(|answers| {
-                answers
-                    .into_iter()
-                    .for_each(|answer| on_answer(self, answer.from, answer.result.map(|()| None)));
+                for answer in answers {
+                    on_answer(self, answer.from, answer.result.map(|()| None));
+                }
             }),
             2 => topic.request_all(&payload).await.map(|answers| {
-                answers
-                    .into_iter()
-                    .for_each(|answer| on_answer(self, answer.from, answer.result.map(Some)));
+                for answer in answers {
+                    on_answer(self, answer.from, answer.result.map(Some));
+                }
             }),
             _ => match topic.request_each(&payload).await {
                 Ok(mut answers) => {
@@ -266,11 +303,14 @@ impl User {
             },
         };
         if let Err(error) = result {
-            return self.on_result(&payload, None, Err(error));
+            self.on_result(&payload, None, Err(error));
+            return;
         }
+
+        // No node may answer twice, and this node must answer exactly if it was included.
         receivers.sort_unstable();
-        let is_complete =
-            receivers.is_sorted_by(|a, b| a < b) && receivers.contains(&self.cluster.id()) == with_self;
+        let is_distinct = receivers.is_sorted_by(|earlier, later| earlier < later);
+        let is_complete = is_distinct && receivers.contains(&self.cluster.id()) == with_self;
         self.report(check!(
             EachNodeAnswersOnce,
             is_complete,

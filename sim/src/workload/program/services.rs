@@ -6,7 +6,7 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use quorate_core::locks::MAX_KEY_BYTES;
 use quorate_core::{ClusterEvent, Duration};
-use quorate_driver::{Lease, WorkError};
+use quorate_driver::{Lease, Shards, WorkError};
 use std::rc::Rc;
 
 pub(super) const NAMED: &str = "tenants";
@@ -15,13 +15,14 @@ pub(super) const SCHEDULED: &str = "scheduled";
 /// The settings on which all processes agree.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// The number of shards with names, and of shards for entities.
+    /// The number of named shards.
     pub(super) named: usize,
+    /// The number of shards for entities.
     pub(super) numbered: usize,
     pub(super) period: Duration,
     /// The number of jobs without a schedule.
     pub(super) jobs: u64,
-    /// The length of their keys, in bytes. The record of a witness has no room for many long keys.
+    /// The length of their keys, in bytes. A witness record has no room for many long keys.
     job_key_bytes: usize,
 }
 
@@ -63,15 +64,15 @@ impl User {
         let result = loop {
             let limit = self.random.millis(1_000, 200_000);
             let is_dropped = self.env.true_time() + limit < self.program.until;
+            let timeout = if is_dropped { limit } else { Duration::MAX };
+
             let running = start(self);
-            if let Some(result) = self
-                .env
-                .timeout(if is_dropped { limit } else { Duration::MAX }, running)
-                .await
-            {
+            if let Some(result) = self.env.timeout(timeout, running).await {
                 break result;
             }
         };
+
+        // A loop may only return by itself once the node is leaving.
         let is_leaving = self
             .env
             .timeout(Duration::ZERO, self.cluster.leaving())
@@ -97,6 +98,7 @@ impl User {
             if env.true_time() + time >= program.until {
                 time = Duration::MAX;
             }
+
             let requests = user.serve_inbox(&lease);
             let work = Rc::clone(&program.ledger).work(env.clone(), lease, Share::EXCLUSIVE, time);
             Box::pin(first_of(work, requests))
@@ -105,26 +107,11 @@ impl User {
 
     pub(super) async fn run_shards(mut self) {
         let start = |user: &mut Self| {
-            let (ttl, finish) = (user.draw_ttl(), user.random.choose(&[0, 100, 1_000]));
-            let named = user
-                .named
-                .clone()
-                .ttl(ttl)
-                .finish_within(Duration::from_millis(finish));
-            // For a while, this replica has only some of the names.
-            let plan = &user.program.plan;
-            let some: Vec<_> = plan.names().filter(|_| !user.random.one_in(4)).collect();
-            let (all, env) = (plan.names(), user.env.clone());
-            let longest = user.program.until.saturating_since(env.true_time()) / 2;
-            let [before, pause] = [(); 2].map(|()| user.random.scaled_millis(1, 20_000).min(longest));
-            let changing = named.clone();
-            let change_names = async move {
-                env.sleep(before).await;
-                changing.set_names(some)?;
-                env.sleep(pause).await;
-                changing.set_names(all)?;
-                std::future::pending().await
-            };
+            let ttl = user.draw_ttl();
+            let finish_within = Duration::from_millis(user.random.choose(&[0, 100, 1_000]));
+            let named = user.named.clone().ttl(ttl).finish_within(finish_within);
+
+            let change_names = user.change_names(named.clone());
             let loops = first_of(
                 named.run(user.shard_work()),
                 first_of(user.run_entities(), user.run_feeds()),
@@ -134,24 +121,53 @@ impl User {
         self.keep_running(start).await;
     }
 
+    /// Gives this replica only some of the shard names for a while. It only completes with an error.
+    fn change_names(
+        &mut self,
+        shards: Shards<String>,
+    ) -> impl Future<Output = Result<(), WorkError>> + use<> {
+        let plan = &self.program.plan;
+        let some: Vec<_> = plan.names().filter(|_| !self.random.one_in(4)).collect();
+        let all = plan.names();
+
+        // Both changes happen before the chaos ends.
+        let env = self.env.clone();
+        let longest = self.program.until.saturating_since(env.true_time()) / 2;
+        let before = self.random.scaled_millis(1, 20_000).min(longest);
+        let pause = self.random.scaled_millis(1, 20_000).min(longest);
+
+        async move {
+            env.sleep(before).await;
+            shards.set_names(some)?;
+            env.sleep(pause).await;
+            shards.set_names(all)?;
+            std::future::pending().await
+        }
+    }
+
     pub(super) async fn run_schedule(mut self) {
         let start = |user: &mut Self| {
-            let (program, env, ttl) = (Rc::clone(&user.program), user.env.clone(), user.draw_ttl());
-            let (ledger, period, mut events) = (
-                Rc::clone(&program.ledger),
-                program.plan.period,
-                user.cluster.events(),
-            );
+            let program = Rc::clone(&user.program);
+            let env = user.env.clone();
+            let ttl = user.draw_ttl();
+            let ledger = Rc::clone(&program.ledger);
+            let period = program.plan.period;
+            let mut events = user.cluster.events();
+
             let job = user.cluster.job(SCHEDULED).ttl(ttl).every(period);
             let running = job.backoff(period / 8, period).run(move |due, lease| {
-                let (program, env) = (Rc::clone(&program), env.clone());
+                let program = Rc::clone(&program);
+                let env = env.clone();
                 async move {
-                    let (has_chaos, luck) = (env.true_time() < program.until, env.random() % 16);
+                    // During the chaos, one run in 16 overruns its period, and another one fails.
+                    let has_chaos = env.true_time() < program.until;
+                    let luck = env.random() % 16;
                     let is_overdue = has_chaos && luck == 0;
                     let time = if is_overdue { 2 * period } else { period / 16 };
                     Rc::clone(&program.ledger)
                         .work(env, lease, Share::EXCLUSIVE, time)
                         .await;
+
                     if has_chaos && luck == 1 {
                         return Err("on purpose");
                     }
@@ -159,15 +175,18 @@ impl User {
                     Ok(())
                 }
             });
+
             let count_reports = async move {
                 while let Some(event) = events.next().await {
-                    if matches!(event, ClusterEvent::RunFailed { key, .. } | ClusterEvent::RunsMissed { key, .. } if key == SCHEDULED)
+                    if let ClusterEvent::RunFailed { key, .. } | ClusterEvent::RunsMissed { key, .. } = event
+                        && key == SCHEDULED
                     {
                         ledger.on_run(SCHEDULED, None);
                     }
                 }
                 std::future::pending().await
             };
+
             first_of(running, count_reports)
         };
         self.keep_running(start).await;
@@ -180,7 +199,8 @@ pub(super) fn first_of<T>(
     second: impl Future<Output = T>,
 ) -> impl Future<Output = T> {
     // The boxes keep nested calls small.
-    let (mut first, mut second) = (Box::pin(first), Box::pin(second));
+    let mut first = Box::pin(first);
+    let mut second = Box::pin(second);
     std::future::poll_fn(move |cx| match first.as_mut().poll(cx) {
         std::task::Poll::Pending => second.as_mut().poll(cx),
         done => done,
