@@ -1,9 +1,9 @@
-//! Mailboxes, in which received messages and requests wait for the application. Handlers, inboxes and the instances of
-//! entities all read the same kind of mailbox.
+//! Mailboxes, in which received messages and requests wait for the application. Handlers, inboxes and entity
+//! instances all read the same kind of mailbox.
 //!
-//! Once the node has delivered a request, only its mailbox may answer that it has not run. All mailboxes of a node are
-//! behind one mutex, so a request is either taken or refused, and never both. No code of the application runs under that
-//! mutex.
+//! Once the node has delivered a request, only its mailbox may answer that it has not run. All of a node's
+//! mailboxes share one mutex, so a request is either taken or refused, never both. No application code runs
+//! under that mutex.
 
 mod activity;
 mod ledger;
@@ -12,6 +12,8 @@ pub(crate) mod overview;
 mod queue;
 mod routes;
 mod streams;
+#[cfg(test)]
+mod tests;
 
 use crate::locking::Lease;
 use crate::log::{MESSAGES, warn_limited};
@@ -21,18 +23,20 @@ use crate::shared::work::Work;
 use crate::sync::Mutex;
 pub(crate) use activity::NamedCounts;
 use bytes::{BufMut as _, Bytes, BytesMut};
-use ledger::{Answer, Ledger, QueueId};
+use ledger::{CallResult, Failure, Ledger};
 pub(crate) use outbox::{Addressed, Output};
-use queue::Queue;
+use queue::{Queue, ReaderId};
 use quorate_core::{Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats};
 use routes::Routes;
 use std::fmt;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
-pub(crate) use streams::GroupId;
+use std::task::{Context, Poll, ready};
+pub(crate) use streams::SubscriberSetId;
 
-/// Returns the key of a request for the holder of a lock. `name` selects one of the holder's mailboxes for the topic, or is
-/// empty. Both have at most 255 bytes.
+/// Returns the key of a request for the holder of a lock.
+///
+/// `name` selects one of the holder's named mailboxes, and is empty for an inbox. Both arguments have at most
+/// 255 bytes.
 pub(crate) fn holder_key(lock: &str, name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(1 + lock.len() + name.len());
     key.put_u8(lock.len() as u8);
@@ -60,74 +64,93 @@ impl Mailboxes {
         Self { shared, node, routes }
     }
 
-    /// Changes the mailboxes. Wakes readers and writes to the log only after it has released the mutex.
-    fn change<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
+    /// Runs `act` under the mutex. Wakes readers and logs failures only after releasing it.
+    fn with_routes<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
         let mut routes = lock(&self.routes);
         let result = act(&mut routes);
-        let (wakers, failures) = routes.ledger().take_effects();
+        let effects = routes.ledger().take_effects();
         drop(routes);
-        wakers.into_iter().for_each(Waker::wake);
-        for (topic, from, error) in failures {
-            let (topic, error) = (
-                &*String::from_utf8_lossy(&topic),
-                crate::MessageError::from(error),
-            );
-            warn_limited!(self.shared, MESSAGES, topic, "a message of a topic was not handled", node = %self.node, topic, %from, %error);
+
+        for waker in effects.wakers {
+            waker.wake();
         }
+        for failure in effects.failures {
+            self.log_failure(failure);
+        }
+
         result
     }
 
-    /// Changes the mailboxes from a task of the application, and wakes the driver if there is something for it to do.
-    fn update<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
-        let (result, has_outputs, became_empty) = self.change(|routes| {
+    /// Like [`with_routes`](Self::with_routes), but also wakes the driver if there is now work for it.
+    /// Application tasks have to use this one.
+    fn with_routes_and_wake<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
+        let mut has_outputs = false;
+        let mut became_empty = false;
+        let result = self.with_routes(|routes| {
             let was_empty = routes.ledger().is_empty();
             let result = act(routes);
-            let ledger = routes.ledger();
-            (
-                result,
-                !ledger.outbox().is_empty(),
-                !was_empty && ledger.is_empty(),
-            )
+
+            has_outputs = !routes.ledger().outbox().is_empty();
+            became_empty = !was_empty && routes.ledger().is_empty();
+            result
         });
+
+        // A graceful shutdown waits for the last accepted message, even if that produces no output.
         if has_outputs || (became_empty && self.shared.works.is_finishing()) {
             self.shared.doorbell.ring();
         }
+
         result
     }
 
-    /// Opens the mailbox for the messages and requests of a topic without a key. Returns `None` if it is open already.
-    pub(crate) fn serve(self: &Arc<Self>, topic: &Bytes) -> Option<Mailbox> {
-        let id = self.update(|routes| routes.serve(self.shared.now(), topic))?;
-        Some(self.mailbox(id, 0))
+    fn log_failure(&self, Failure { topic, from, error }: Failure) {
+        let topic = &*String::from_utf8_lossy(&topic);
+        let error = crate::MessageError::from(error);
+        warn_limited!(
+            self.shared,
+            MESSAGES,
+            topic,
+            "a message of a topic was not handled",
+            node = %self.node,
+            topic,
+            %from,
+            %error
+        );
     }
 
-    /// Opens the mailbox for the requests of a topic to the holder of `lease`, and closes an earlier mailbox for that
-    /// topic. Returns `None` if the lease has no [`Endpoint`] that allows it.
+    /// Opens the mailbox for a topic's messages and requests that have no key. Returns `None` if it is
+    /// already open.
+    pub(crate) fn serve(self: &Arc<Self>, topic: &Bytes) -> Option<Mailbox> {
+        let reader = self.with_routes_and_wake(|routes| routes.serve(self.shared.now(), topic))?;
+        Some(self.mailbox(reader))
+    }
+
+    /// Opens the mailbox for a topic's requests to the holder of `lease`, and closes its previous mailbox for
+    /// that topic. Returns `None` if the lease has no [`Endpoint`] that allows it.
     pub(crate) fn open_inbox(self: &Arc<Self>, lease: &Lease, topic: &Bytes) -> Option<Mailbox> {
-        let id = self.update(|routes| {
+        let reader = self.with_routes_and_wake(|routes| {
             routes.open_inbox(self.shared.now(), lease, topic, || Work::new(&self.shared))
         })?;
-        Some(self.mailbox(id, 0))
+        Some(self.mailbox(reader))
     }
 
-    /// Lets the holder of `lease` have one mailbox for each name that the requests of a topic contain.
+    /// Gives the holder of `lease` one mailbox for each name that appears in a topic's requests.
     pub(crate) fn open_named(
         self: &Arc<Self>,
         lease: &Lease,
         topic: &Bytes,
         counts: &Arc<NamedCounts>,
     ) -> NamedMailboxes {
-        self.update(|routes| routes.open_named(lease, topic, Arc::clone(counts)));
+        self.with_routes_and_wake(|routes| routes.open_named(lease, topic, Arc::clone(counts)));
         NamedMailboxes {
             all: Arc::clone(self),
             lease: lease.clone(),
         }
     }
 
-    fn mailbox(self: &Arc<Self>, id: QueueId, reader: u64) -> Mailbox {
+    fn mailbox(self: &Arc<Self>, reader: ReaderId) -> Mailbox {
         Mailbox {
             all: Arc::clone(self),
-            id,
             reader,
         }
     }
@@ -138,18 +161,20 @@ impl Mailboxes {
         lease.map(|lease| lease.latest()).filter(Lease::is_held)
     }
 
-    /// Refuses a request of this node for the named mailbox with this key, if no reader has taken it.
+    /// Refuses one of this node's own requests, if it is still waiting in the named mailbox with this key.
     pub(crate) fn withdraw(&self, key: &[u8], id: MessageId) {
-        self.update(|routes| routes.withdraw(self.shared.now(), key, id));
+        self.with_routes_and_wake(|routes| routes.withdraw(self.shared.now(), key, id));
     }
 
     // Methods for the driver.
 
     /// Puts messages into their mailboxes or refuses them. `members` is the number of other members.
     pub(crate) fn deliver(&self, now: Instant, members: usize, messages: impl Iterator<Item = Message>) {
-        // Without this rule, the peers could keep a node busy until the limit of its shutdown.
+        // Stop serving peers once a shutdown has no work left to wait for. They could otherwise keep the node
+        // busy until the shutdown's time limit.
         let serves_peers = !self.shared.works.progress().is_some_and(|(_, is_idle)| is_idle);
-        self.change(|routes| {
+
+        self.with_routes(|routes| {
             for message in messages {
                 if serves_peers || message.reply_to.sender() == self.node {
                     routes.deliver(now, members, message);
@@ -162,14 +187,14 @@ impl Mailboxes {
         });
     }
 
-    /// Removes a request whose caller no longer waits, unless it was taken. Also forgets a stream that has ended.
+    /// Removes a request whose caller has given up, unless it has been taken, or forgets an ended stream.
     pub(crate) fn cancel(&self, request: ReplyTo) {
-        self.update(|routes| routes.cancel(self.shared.now(), request));
+        self.with_routes_and_wake(|routes| routes.cancel(self.shared.now(), request));
     }
 
     /// Refuses the requests that have waited too long.
     pub(crate) fn handle_timeout(&self, now: Instant) {
-        self.change(|routes| routes.handle_timeout(now));
+        self.with_routes(|routes| routes.handle_timeout(now));
     }
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) is due.
@@ -191,7 +216,7 @@ impl Mailboxes {
         !lock(&self.routes).ledger().outbox().is_empty()
     }
 
-    /// Returns whether no message waits or is being handled.
+    /// Returns whether no message is waiting or being handled.
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.routes).ledger().is_empty()
     }
@@ -209,64 +234,73 @@ impl Mailboxes {
     }
 }
 
-/// The reading end of one mailbox. It has no effect after the mailbox was [released](Self::release).
+/// The reading end of one mailbox. Its methods have no effect after [`release`](Self::release).
 #[derive(Clone, Debug)]
 pub(crate) struct Mailbox {
     all: Arc<Mailboxes>,
-    id: QueueId,
-    /// A named mailbox has one reader after the other.
-    reader: u64,
+    reader: ReaderId,
 }
 
 impl Mailbox {
+    /// Runs `act` on the mailbox. Returns `None` if the mailbox is gone or this reader has been released.
     fn with<T>(&self, act: impl FnOnce(&mut Queue, &mut Ledger) -> T) -> Option<T> {
-        self.all.update(|routes| {
-            routes.with_queue(self.id, |queue, ledger| {
-                queue.is_read_by(self.reader).then(|| act(queue, ledger))
+        self.all.with_routes_and_wake(|routes| {
+            routes.with_queue(self.reader.queue, |queue, ledger| {
+                if !queue.is_read_by(self.reader) {
+                    return None;
+                }
+                Some(act(queue, ledger))
             })?
         })
     }
 
-    /// Takes the next message, which may have run from now on. Returns `None` after [`stop`](Self::stop).
+    /// Takes the next message, which from now on counts as possibly having run. Returns `None` after
+    /// [`stop`](Self::stop).
     pub(crate) fn poll_take(&self, cx: &Context<'_>, now: Instant) -> Poll<Option<(Bytes, Responder)>> {
-        let taken = self.with(|queue, ledger| queue.poll_take(ledger, now, cx.waker()));
-        taken.unwrap_or(Poll::Ready(None)).map(|taken| {
-            let (request, payload) = taken?;
-            Some((
-                payload,
-                Responder {
-                    mailbox: Some(self.clone()),
-                    request,
-                },
-            ))
-        })
+        let polled = self.with(|queue, ledger| queue.poll_take(ledger, now, cx.waker()));
+        let Some((request, payload)) = ready!(polled.unwrap_or(Poll::Ready(None))) else {
+            return Poll::Ready(None);
+        };
+
+        let responder = Responder {
+            mailbox: Some(self.clone()),
+            request,
+        };
+        Poll::Ready(Some((payload, responder)))
     }
 
     /// Waits without taking a message. Returns `Ready` after [`stop`](Self::stop).
     pub(crate) fn poll_stopped(&self, cx: &Context<'_>, now: Instant) -> Poll<()> {
-        match self.with(|queue, _| queue.hold_back(now, cx.waker())) {
-            Some(true) => Poll::Pending,
-            Some(false) | None => Poll::Ready(()),
-        }
+        self.with(|queue, _| queue.poll_stopped(now, cx.waker()))
+            .unwrap_or(Poll::Ready(()))
     }
 
-    /// Logs a request that its reader cannot decode. That is how a new version of a caller shows in a rollout.
+    /// Logs a request that the reader cannot decode. In a rollout, this reveals an incompatible caller.
     pub(crate) fn report_unreadable(&self, topic: &[u8], from: NodeId, error: &DeliveryError) {
-        let (topic, node) = (&*String::from_utf8_lossy(topic), self.all.node);
+        let topic = &*String::from_utf8_lossy(topic);
         let error = crate::MessageError::from(error.clone());
-        warn_limited!(self.all.shared, MESSAGES, topic, "a request cannot be read", %node, topic, %from, %error);
+        warn_limited!(
+            self.all.shared,
+            MESSAGES,
+            topic,
+            "a request cannot be read",
+            node = %self.all.node,
+            topic,
+            %from,
+            %error
+        );
     }
 
     pub(crate) fn now(&self) -> Instant {
         self.all.shared.now()
     }
 
-    /// Ends the mailbox for its reader. Requests still enter it, and wait for the next reader.
+    /// Lets this reader take no more messages. Requests are still accepted, and wait for the next reader.
     pub(crate) fn stop(&self) {
         self.with(Queue::stop);
     }
 
-    /// Ends the mailbox for its reader, and refuses all waiting and later requests. Taken requests can still be answered.
+    /// Stops this reader, and refuses all waiting and future requests. Taken requests can still be answered.
     pub(crate) fn close(&self) {
         self.with(Queue::close);
     }
@@ -276,65 +310,69 @@ impl Mailbox {
         self.with(|queue, ledger| queue.refuse_waiting(ledger, error));
     }
 
-    /// Ends the reader, and fails the requests that it has not answered. A named mailbox with waiting requests then needs
-    /// a new reader. Any other mailbox refuses them.
+    /// Detaches this reader, and fails the requests that it has not answered.
+    ///
+    /// A named mailbox keeps its waiting requests for a new reader. Any other mailbox refuses them.
     pub(crate) fn release(&self) {
         self.with(Queue::release);
     }
 
-    pub(crate) fn count_streams(&self, group: GroupId) -> usize {
-        lock(&self.all.routes).ledger().streams().count(self.id, group)
+    pub(crate) fn count_streams(&self, set: SubscriberSetId) -> usize {
+        lock(&self.all.routes)
+            .ledger()
+            .streams()
+            .count(self.reader.queue, set)
     }
 
-    /// Sends a value to a group of streams, or ends those streams with an error.
-    pub(crate) fn send_to_streams(&self, group: GroupId, value: Answer) {
-        self.all.update(|routes| {
-            let limit = routes.all_bytes();
-            routes.with_queue(self.id, |_, ledger| {
-                ledger.send_to_streams(self.id, group, value, limit)
+    /// Sends a value to a subscriber set, or ends its streams with an error.
+    pub(crate) fn send_to_streams(&self, set: SubscriberSetId, value: CallResult) {
+        let id = self.reader.queue;
+        self.all.with_routes_and_wake(|routes| {
+            let limit = routes.total_bytes();
+            routes.with_queue(id, |_, ledger| ledger.send_to_streams(id, set, value, limit));
+        });
+    }
+
+    /// Ends the streams of a subscriber set that the reader has given up.
+    pub(crate) fn end_streams(&self, set: SubscriberSetId) {
+        let id = self.reader.queue;
+        self.all.with_routes_and_wake(|routes| {
+            let limit = routes.total_bytes();
+            routes.with_queue(id, |queue, ledger| {
+                ledger.send_to_streams(id, set, Err(queue.stream_error()), limit);
             });
         });
     }
 
-    /// Ends a group of streams that the reader has given up.
-    pub(crate) fn end_streams(&self, group: GroupId) {
-        self.all.update(|routes| {
-            let limit = routes.all_bytes();
-            routes.with_queue(self.id, |queue, ledger| {
-                ledger.send_to_streams(self.id, group, Err(queue.end_of_streams()), limit)
-            });
-        });
-    }
-
-    /// Returns since when the reader waits for a request, owes no reply, and has no subscriber.
+    /// Returns since when the reader has been waiting for a request with no unsent replies or subscribers.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         self.with(|queue, ledger| queue.idle_since(ledger))?
     }
 
-    /// Returns since when the reader is inside one step.
+    /// Returns when the reader's current step started.
     pub(crate) fn busy_since(&self) -> Option<Instant> {
         self.with(|queue, _| queue.busy_since())?
     }
 
-    /// Returns when a request has first waited in vain, if the reader has not asked for a request since.
+    /// Returns when the reader was found stuck, unless it has asked for a request since.
     pub(crate) fn stuck_since(&self) -> Option<Instant> {
         self.with(|queue, _| queue.stuck_since())?
     }
 
     pub(crate) fn has_taken(&self) -> bool {
-        self.with(|queue, _| queue.has_taken()) == Some(true)
+        self.with(|queue, _| queue.has_taken()).unwrap_or(false)
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.with(|queue, _| queue.is_stopped()) != Some(false)
+        self.with(|queue, _| queue.is_stopped()).unwrap_or(true)
     }
 }
 
-/// The duty to answer a message that was taken from a mailbox. If it is dropped, the answer is `Dropped`.
+/// The obligation to answer a message that was taken from a mailbox. Dropping it answers `Dropped`.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Responder {
-    /// `None` after the answer.
+    /// `None` once the message has been answered.
     mailbox: Option<Mailbox>,
     request: ReplyTo,
 }
@@ -344,30 +382,38 @@ impl Responder {
         self.request.sender()
     }
 
-    /// Answers a request. A message has its answer already, so an error is only logged.
-    pub(crate) fn answer(mut self, answer: Answer) {
-        self.finish(answer);
+    /// Answers a request. A plain message has already been confirmed, so its error is only logged.
+    pub(crate) fn answer(mut self, result: CallResult) {
+        self.finish(result);
     }
 
     /// Returns whether the message was taken by this reader.
-    pub(crate) fn is_from(&self, reader: &Mailbox) -> bool {
-        self.mailbox.as_ref().is_some_and(|own| {
-            Arc::ptr_eq(&own.all, &reader.all) && (own.id, own.reader) == (reader.id, reader.reader)
-        })
+    pub(crate) fn is_from(&self, mailbox: &Mailbox) -> bool {
+        self.mailbox
+            .as_ref()
+            .is_some_and(|own| Arc::ptr_eq(&own.all, &mailbox.all) && own.reader == mailbox.reader)
     }
 
-    /// Sends a first value, and adds the stream to a group of its mailbox, or to a new group. Returns the mailbox and the group.
-    pub(crate) fn open_stream(mut self, group: Option<GroupId>, first: Bytes) -> Option<(Mailbox, GroupId)> {
-        let (mailbox, group) = (self.mailbox.take()?, group.unwrap_or(GroupId(self.request)));
+    /// Sends a first value, and adds the stream to `set`, or to a new subscriber set if that is `None`.
+    ///
+    /// Returns the mailbox and the set, or `None` if the reader has been released.
+    pub(crate) fn open_stream(
+        mut self,
+        set: Option<SubscriberSetId>,
+        first: Bytes,
+    ) -> Option<(Mailbox, SubscriberSetId)> {
+        let mailbox = self.mailbox.take()?;
+        let set = set.unwrap_or(SubscriberSetId(self.request));
+
         let now = mailbox.now();
-        mailbox.with(|queue, ledger| queue.open_stream(ledger, now, self.request, group, first))?;
-        Some((mailbox, group))
+        mailbox.with(|queue, ledger| queue.open_stream(ledger, now, self.request, set, first))?;
+        Some((mailbox, set))
     }
 
-    fn finish(&mut self, answer: Answer) {
+    fn finish(&mut self, result: CallResult) {
         if let Some(mailbox) = self.mailbox.take() {
-            let now = mailbox.all.shared.now();
-            mailbox.with(|queue, ledger| queue.answer(ledger, now, self.request, answer));
+            let now = mailbox.now();
+            mailbox.with(|queue, ledger| queue.answer(ledger, now, self.request, result));
         }
     }
 }
@@ -378,7 +424,7 @@ impl Drop for Responder {
     }
 }
 
-/// The mailboxes that the holder of a lock has for one topic. The first request with a name creates its mailbox.
+/// A lock holder's named mailboxes for one topic. The first request with a name creates its mailbox.
 #[derive(Debug)]
 pub(crate) struct NamedMailboxes {
     all: Arc<Mailboxes>,
@@ -386,47 +432,51 @@ pub(crate) struct NamedMailboxes {
 }
 
 impl NamedMailboxes {
-    pub(crate) fn poll_news(&self, cx: &Context<'_>) -> Poll<News<Mailbox>> {
-        let news = lock(&self.all.routes).take_news(|| self.all.shared.now(), &self.lease, cx.waker());
-        match news {
-            Some(News::Unread(name, (id, reader))) => {
-                Poll::Ready(News::Unread(name, self.all.mailbox(id, reader)))
+    /// Polls for the next mailbox that needs the holder's attention.
+    pub(crate) fn poll_event(&self, cx: &Context<'_>) -> Poll<MailboxEvent<Mailbox>> {
+        let event = lock(&self.all.routes).next_event(|| self.all.shared.now(), &self.lease, cx.waker());
+
+        match event {
+            Some(MailboxEvent::Unread { name, reader }) => {
+                let reader = self.all.mailbox(reader);
+                Poll::Ready(MailboxEvent::Unread { name, reader })
             }
-            Some(News::Stuck(name)) => Poll::Ready(News::Stuck(name)),
+            Some(MailboxEvent::Stuck { name }) => Poll::Ready(MailboxEvent::Stuck { name }),
             None => Poll::Pending,
         }
     }
 
-    /// Returns all waiting requests to their callers, which then look for the holder again.
+    /// Returns all waiting requests to their callers, which then look up the holder again.
     pub(crate) fn return_waiting(&self) {
-        let refuse =
-            |queue: &mut Queue, ledger: &mut Ledger| queue.refuse_waiting(ledger, &DeliveryError::NoHolder);
-        self.all
-            .update(|routes| routes.for_each_named(&self.lease, false, refuse));
+        self.all.with_routes_and_wake(|routes| {
+            routes.for_each_named(&self.lease, |queue, ledger| {
+                queue.refuse_waiting(ledger, &DeliveryError::NoHolder);
+            });
+        });
     }
 
-    /// Makes [`Mailbox::busy_since`] exact for the readers that owe replies, as soon as they have had a turn.
+    /// Wakes the readers that owe replies. Once they have been polled, [`Mailbox::busy_since`] is exact.
     pub(crate) fn probe_readers(&self) {
         self.all
-            .update(|routes| routes.for_each_named(&self.lease, false, Queue::probe_reader));
+            .with_routes_and_wake(|routes| routes.for_each_named(&self.lease, Queue::probe_reader));
     }
 
     /// [Closes](Mailbox::close) all mailboxes, and creates no more. Their streams will end with `Moved`.
     pub(crate) fn close_for_move(&self) {
         self.all
-            .update(|routes| routes.for_each_named(&self.lease, true, Queue::close_for_move));
+            .with_routes_and_wake(|routes| routes.close_for_move(&self.lease));
     }
 }
 
-/// A change of the mailbox with this name.
-pub(crate) enum News<M> {
-    /// It has requests and had no reader. The recipient of this news is its reader now.
-    Unread(Arc<str>, M),
-    /// A request has waited in vain for its reader.
-    Stuck(Arc<str>),
+/// Tells a holder that one of its named mailboxes needs attention. `R` is a handle for reading that mailbox.
+pub(crate) enum MailboxEvent<R> {
+    /// The mailbox has requests and had no reader. Whoever receives this event is now its reader.
+    Unread { name: Arc<str>, reader: R },
+    /// A request gave up waiting while the mailbox's reader made no progress.
+    Stuck { name: Arc<str> },
 }
 
-/// While this value exists, the holder of a lock can open mailboxes. They end when it is dropped.
+/// Lets the holder of a lock open mailboxes. Dropping it ends those mailboxes.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     all: Arc<Mailboxes>,
@@ -435,8 +485,11 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     pub(crate) fn new(all: &Arc<Mailboxes>, lease: Lease) -> Self {
-        // This node may have lost the lock and acquired it again.
-        drop(all.update(|routes| routes.replace_holder(lease.key(), Some(lease.clone()))));
+        // There is a previous holder if this node has lost the lock and acquired it again. It is passed out
+        // of the closure so that it is dropped outside the mutex.
+        let previous = all.with_routes_and_wake(|routes| routes.add_holder(&lease));
+        drop(previous);
+
         Self {
             all: Arc::clone(all),
             lease,
@@ -451,6 +504,10 @@ impl Endpoint {
 
 impl Drop for Endpoint {
     fn drop(&mut self) {
-        drop(self.all.update(|routes| routes.remove_holder(&self.lease)));
+        // Drop the holder outside the mutex.
+        let holder = self
+            .all
+            .with_routes_and_wake(|routes| routes.remove_holder(&self.lease));
+        drop(holder);
     }
 }

@@ -1,22 +1,38 @@
-//! How the reader of a mailbox keeps up, and the counters that all mailboxes of a topic share.
+//! Tracks how well a mailbox's reader keeps up, and holds the counters that a topic's named mailboxes share.
 
 use crate::shared::slot::lock;
 use crate::sync::{AtomicU64, Mutex, Ordering};
 use quorate_core::{Duration, Histogram, Instant, TopicStats};
 
-/// A request that has waited this long without any progress of its reader shows that the reader is stuck.
+/// A reader is stuck if it makes no progress while a request waits for this long.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The rate of requests is the mean of the present interval and the interval before it.
+/// The request rate is averaged over the current interval and the previous one.
 const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Who gave up on a request that was never taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum GaveUp {
+    /// The caller cancelled it.
+    Caller,
+    /// The mailbox refused it because of its age.
+    Mailbox,
+}
+
+/// The number of messages that arrived in two consecutive intervals.
+#[derive(Clone, Copy, Debug, Default)]
+struct Arrivals {
+    current: u32,
+    previous: u32,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    /// When the reader began, or last asked for a message.
+    /// When the reader started, or last asked for a message.
     asked_at: Instant,
     stuck_since: Option<Instant>,
-    /// The number of the interval of the last arrival, and the arrivals in that interval and in the interval before it.
+    /// The interval of the last arrival, which is the current one in `arrivals`.
     interval: u32,
-    arrivals: [u32; 2],
+    arrivals: Arrivals,
 }
 
 impl Activity {
@@ -37,39 +53,42 @@ impl Activity {
         self.stuck_since = None;
     }
 
-    /// Records that a request leaves after it has waited since `entered`. Returns whether the reader is stuck.
-    pub(super) fn on_waited_in_vain(&mut self, now: Instant, entered: Instant, is_cancelled: bool) -> bool {
-        // A caller may give up at once, but a refusal for its age is evidence also if its time limit is short.
-        let patience = if is_cancelled {
-            PATIENCE
-        } else {
-            PATIENCE.min(now - entered)
+    /// Records that a request leaves the mailbox without being taken. Returns whether the reader is stuck.
+    pub(super) fn on_waited_in_vain(&mut self, now: Instant, entered_at: Instant, gave_up: GaveUp) -> bool {
+        // A caller may give up at once, whereas a refusal is evidence even if the request's timeout is short.
+        let patience = match gave_up {
+            GaveUp::Caller => PATIENCE,
+            GaveUp::Mailbox => PATIENCE.min(now - entered_at),
         };
-        if self.asked_at < now && self.asked_at.max(entered) + patience <= now {
+
+        if self.asked_at < now && self.asked_at.max(entered_at) + patience <= now {
             self.stuck_since.get_or_insert(now);
         }
         self.stuck_since.is_some()
     }
 
     pub(super) fn on_arrival(&mut self, now: Instant) {
-        let [present, previous] = self.arrivals_at(now);
+        self.arrivals = self.arrivals_at(now);
         self.interval = interval_of(now);
-        self.arrivals = [present.saturating_add(1), previous];
+        self.arrivals.current = self.arrivals.current.saturating_add(1);
     }
 
-    fn arrivals_at(&self, now: Instant) -> [u32; 2] {
+    fn arrivals_at(&self, now: Instant) -> Arrivals {
         match interval_of(now).wrapping_sub(self.interval) {
             0 => self.arrivals,
-            1 => [0, self.arrivals[0]],
-            _ => [0, 0],
+            1 => Arrivals {
+                current: 0,
+                previous: self.arrivals.current,
+            },
+            _ => Arrivals::default(),
         }
     }
 
-    /// Returns the requests a second in the last 5 to 10 s.
+    /// Returns the requests per second over the last 5 to 10 s.
     pub(super) fn rate(&self, now: Instant) -> f32 {
-        let [present, previous] = self.arrivals_at(now);
+        let Arrivals { current, previous } = self.arrivals_at(now);
         let time = INTERVAL + Duration::from_nanos(now.as_nanos() % INTERVAL.as_nanos() as u64);
-        present.saturating_add(previous) as f32 / time.as_secs_f32()
+        current.saturating_add(previous) as f32 / time.as_secs_f32()
     }
 }
 
@@ -96,16 +115,9 @@ pub(super) struct Sample {
 
 impl NamedCounts {
     pub(super) fn update(&self, before: Sample, after: Sample) {
-        for (count, before, after) in [
-            (&self.waiting, before.waiting, after.waiting),
-            (&self.stuck, before.stuck, after.stuck),
-            (&self.refused, before.refused, after.refused),
-        ] {
-            if before != after {
-                // The addition wraps, so it also subtracts.
-                count.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
-            }
-        }
+        add_difference(&self.waiting, before.waiting, after.waiting);
+        add_difference(&self.stuck, before.stuck, after.stuck);
+        add_difference(&self.refused, before.refused, after.refused);
     }
 
     pub(super) fn on_refused(&self) {
@@ -124,6 +136,13 @@ impl NamedCounts {
     }
 }
 
+fn add_difference(counter: &AtomicU64, before: u64, after: u64) {
+    if before != after {
+        // The addition wraps, so it can also subtract.
+        counter.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,14 +150,15 @@ mod tests {
     #[test]
     fn reader_is_stuck_when_a_request_has_waited_without_its_progress() {
         let at = Instant::from_millis;
-        let is_stuck = |asked, entered, is_cancelled| {
+        let is_stuck = |asked, entered, gave_up| {
             let mut activity = Activity::default();
             activity.on_asked(at(asked));
-            activity.on_waited_in_vain(at(5000), at(entered), is_cancelled)
+            activity.on_waited_in_vain(at(5000), at(entered), gave_up)
         };
-        assert!(is_stuck(4000, 1000, false) && !is_stuck(4001, 1000, false));
-        assert!(is_stuck(0, 4900, false) && !is_stuck(4950, 4900, false));
-        assert!(is_stuck(0, 4000, true) && !is_stuck(0, 4001, true));
+
+        assert!(is_stuck(4000, 1000, GaveUp::Mailbox) && !is_stuck(4001, 1000, GaveUp::Mailbox));
+        assert!(is_stuck(0, 4900, GaveUp::Mailbox) && !is_stuck(4950, 4900, GaveUp::Mailbox));
+        assert!(is_stuck(0, 4000, GaveUp::Caller) && !is_stuck(0, 4001, GaveUp::Caller));
     }
 
     #[test]

@@ -1,90 +1,127 @@
-//! The accounts and the outputs that all mailboxes of a node share.
+//! The counters, timers and outputs that all of a node's mailboxes share.
 
 use super::outbox::{Outbox, Output};
-use super::streams::{GroupId, Streams};
+use super::streams::{Streams, SubscriberSetId};
 use bytes::Bytes;
 use quorate_core::{DeliveryError, Instant, NodeId, ReplyTo, RisingMap, RisingSet};
 use std::mem;
 use std::task::Waker;
 
-/// The reply to a request, or the reason why it has failed.
-pub(crate) type Answer = Result<Bytes, DeliveryError>;
+/// The reply to a request, or the reason why it failed.
+pub(crate) type CallResult = Result<Bytes, DeliveryError>;
 
-/// The topic, the sender and the error of a message that has failed after its sender has got the answer.
-type Failure = (Bytes, NodeId, DeliveryError);
+/// A message that failed after it had been confirmed to its sender, so that the failure can only be logged.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) topic: Bytes,
+    pub(super) from: NodeId,
+    pub(super) error: DeliveryError,
+}
+
+/// Work that is put off until the mutex has been released, because it may run application code.
+#[derive(Debug, Default)]
+pub(super) struct Effects {
+    pub(super) wakers: Vec<Waker>,
+    pub(super) failures: Vec<Failure>,
+}
 
 /// Identifies a mailbox. No id is used twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueId(pub(super) u64);
 
+/// A message that is waiting in a mailbox and has not been answered.
+#[derive(Clone, Copy, Debug)]
+struct Unanswered {
+    queue: QueueId,
+    check_at: Instant,
+}
+
+/// The time at which a message has to be checked. Timers are ordered by that time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    at: Instant,
+    message: ReplyTo,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// The mailbox of each waiting message that has no answer, and when it has to be checked.
-    unanswered: RisingMap<ReplyTo, (QueueId, Instant)>,
-    timers: RisingSet<(Instant, ReplyTo)>,
-    /// The number of messages that wait or are being handled.
-    open: usize,
+    unanswered: RisingMap<ReplyTo, Unanswered>,
+    /// One timer for each entry of `unanswered`.
+    timers: RisingSet<Timer>,
+    /// The number of messages that are waiting or being handled.
+    in_flight: usize,
     refused: u64,
     streams: Streams,
     outbox: Outbox,
-    wakers: Vec<Waker>,
-    failures: Vec<Failure>,
+    effects: Effects,
 }
 
 impl Ledger {
     pub(super) const fn on_accepted(&mut self) {
-        self.open += 1;
+        self.in_flight += 1;
     }
 
     pub(super) const fn on_ended(&mut self) {
-        self.open -= 1;
+        self.in_flight -= 1;
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.open == 0
+        self.in_flight == 0
     }
 
     pub(super) fn set_timer(&mut self, message: ReplyTo, queue: QueueId, at: Instant) {
         self.clear_timer(message);
-        self.unanswered.insert(message, (queue, at));
-        self.timers.insert((at, message));
+        self.unanswered
+            .insert(message, Unanswered { queue, check_at: at });
+        self.timers.insert(Timer { at, message });
     }
 
-    /// Stops the timer of a message. Returns its mailbox, if the message waits there without an answer.
+    /// Stops a message's timer. Returns its mailbox if the message is waiting there without an answer.
     pub(super) fn clear_timer(&mut self, message: ReplyTo) -> Option<QueueId> {
-        let (queue, at) = self.unanswered.remove(&message)?;
-        self.timers.remove(&(at, message));
+        let Unanswered { queue, check_at } = self.unanswered.remove(&message)?;
+        self.timers.remove(&Timer {
+            at: check_at,
+            message,
+        });
         Some(queue)
     }
 
+    /// Returns when the next timer is due.
     pub(super) fn timer(&self) -> Option<Instant> {
-        self.timers
-            .first()
-            .map(|(at, _)| at)
-            .filter(|&at| at < Instant::FAR_FUTURE)
+        let at = self.timers.first()?.at;
+        (at < Instant::FAR_FUTURE).then_some(at)
     }
 
+    /// Removes a timer that is due, and returns its mailbox and its message.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<(QueueId, ReplyTo)> {
-        let (_, message) = self.timers.first().filter(|&(at, _)| at <= now)?;
-        Some((self.clear_timer(message)?, message))
+        let timer = self.timers.first()?;
+        if timer.at > now {
+            return None;
+        }
+
+        let queue = self.clear_timer(timer.message)?;
+        Some((queue, timer.message))
     }
 
-    pub(super) fn answer(&mut self, to: ReplyTo, answer: Answer) {
-        // The other refusals are a part of a normal handover.
-        let is_refusal = matches!(
-            answer,
+    /// Queues the answer to a message or request.
+    pub(super) fn answer(&mut self, to: ReplyTo, result: CallResult) {
+        // The other refusals are part of a normal handover, so they are not counted.
+        if matches!(
+            result,
             Err(DeliveryError::Full | DeliveryError::BadRequest(_) | DeliveryError::StartFailed(_))
-        );
-        self.refused += u64::from(is_refusal);
-        self.outbox.push_reply(to, Output::Answer(answer));
+        ) {
+            self.refused += 1;
+        }
+
+        self.outbox.push_reply(to, Output::Answer(result));
     }
 
     pub(super) const fn streams(&self) -> &Streams {
         &self.streams
     }
 
-    pub(super) fn open_stream(&mut self, queue: QueueId, group: GroupId, to: ReplyTo, first: Bytes) {
-        self.streams.add(queue, group, to);
+    pub(super) fn open_stream(&mut self, queue: QueueId, set: SubscriberSetId, to: ReplyTo, first: Bytes) {
+        self.streams.add(queue, set, to);
         self.outbox.push_reply(to, Output::Value(first));
     }
 
@@ -93,13 +130,21 @@ impl Ledger {
         self.streams.remove(to)
     }
 
-    /// Sends a value to a group of streams, or ends those streams. `limit` is for the values that the driver has not taken.
-    pub(super) fn send_to_streams(&mut self, queue: QueueId, group: GroupId, value: Answer, limit: usize) {
+    /// Sends a value to a subscriber set, or ends its streams with an error.
+    ///
+    /// `limit` bounds the bytes of the values that the driver has not taken yet.
+    pub(super) fn send_to_streams(
+        &mut self,
+        queue: QueueId,
+        set: SubscriberSetId,
+        value: CallResult,
+        limit: usize,
+    ) {
         let outbox = &mut self.outbox;
         match value {
-            Ok(value) if outbox.has_room(group, limit) => self.streams.send(outbox, queue, group, value),
-            Ok(_) => self.streams.end(outbox, queue, group, DeliveryError::TooSlow),
-            Err(error) => self.streams.end(outbox, queue, group, error),
+            Ok(value) if outbox.has_room(set, limit) => self.streams.send(outbox, queue, set, value),
+            Ok(_) => self.streams.end(outbox, queue, set, DeliveryError::TooSlow),
+            Err(error) => self.streams.end(outbox, queue, set, error),
         }
     }
 
@@ -108,19 +153,24 @@ impl Ledger {
     }
 
     pub(super) fn report_failure(&mut self, topic: &Bytes, message: ReplyTo, error: DeliveryError) {
-        self.failures.push((topic.clone(), message.sender(), error));
+        self.effects.failures.push(Failure {
+            topic: topic.clone(),
+            from: message.sender(),
+            error,
+        });
     }
 
+    /// Takes the waker, if there is one, and wakes it once the mutex has been released.
     pub(super) fn wake(&mut self, waker: &mut Option<Waker>) {
-        self.wakers.extend(waker.take());
+        self.effects.wakers.extend(waker.take());
     }
 
     pub(super) const fn outbox(&mut self) -> &mut Outbox {
         &mut self.outbox
     }
 
-    pub(super) fn take_effects(&mut self) -> (Vec<Waker>, Vec<Failure>) {
-        (mem::take(&mut self.wakers), mem::take(&mut self.failures))
+    pub(super) fn take_effects(&mut self) -> Effects {
+        mem::take(&mut self.effects)
     }
 
     pub(super) const fn refused(&self) -> u64 {

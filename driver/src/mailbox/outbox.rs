@@ -3,8 +3,8 @@
 //! Replies go first, in order. After them the subscriber sets take turns, so that one busy set cannot hold up
 //! the others. The values and the end of one set keep their order.
 
-use super::ledger::Answer;
-use super::streams::GroupId;
+use super::ledger::CallResult;
+use super::streams::SubscriberSetId;
 use bytes::Bytes;
 use quorate_core::{NewMessage, ReplyTo};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +18,7 @@ const COPIES_PER_TURN: usize = 64;
 /// What the node has to send to a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Output {
-    Answer(Answer),
+    Answer(CallResult),
     Value(Bytes),
 }
 
@@ -59,9 +59,9 @@ struct Backlog {
 pub(super) struct Outbox {
     /// Replies and first values. There is at most one for each message that the node has delivered.
     replies: VecDeque<Addressed>,
-    backlogs: BTreeMap<GroupId, Backlog>,
+    backlogs: BTreeMap<SubscriberSetId, Backlog>,
     /// The keys of `backlogs`, in the order of their turns.
-    turns: VecDeque<GroupId>,
+    turns: VecDeque<SubscriberSetId>,
     backlog_bytes: usize,
 }
 
@@ -76,16 +76,18 @@ impl Outbox {
 
     /// Returns whether a set may queue another value. Beyond `limit` bytes in total, only the sets that stay
     /// within a fair share may.
-    pub(super) fn has_room(&self, set: GroupId, limit: usize) -> bool {
+    pub(super) fn has_room(&self, set: SubscriberSetId, limit: usize) -> bool {
+        if self.backlog_bytes <= limit {
+            return true;
+        }
+
         let share = limit / self.backlogs.len().max(MIN_SHARES);
-        self.backlog_bytes <= limit
-            || self
-                .backlogs
-                .get(&set)
-                .is_none_or(|backlog| backlog.bytes <= share)
+        self.backlogs
+            .get(&set)
+            .is_none_or(|backlog| backlog.bytes <= share)
     }
 
-    pub(super) fn push_fan_out(&mut self, set: GroupId, recipients: Arc<[ReplyTo]>, output: Output) {
+    pub(super) fn push_fan_out(&mut self, set: SubscriberSetId, recipients: Arc<[ReplyTo]>, output: Output) {
         let fan_out = FanOut {
             output,
             recipients,
@@ -122,7 +124,7 @@ impl Outbox {
     }
 
     /// Fills `batch` up to a length of `limit` with a set's oldest outputs.
-    fn take_turn(&mut self, set: GroupId, batch: &mut Vec<Addressed>, limit: usize) {
+    fn take_turn(&mut self, set: SubscriberSetId, batch: &mut Vec<Addressed>, limit: usize) {
         let Some(backlog) = self.backlogs.get_mut(&set) else {
             return;
         };

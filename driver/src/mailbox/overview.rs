@@ -1,6 +1,7 @@
-//! The list of the busiest named mailboxes, which each node gives to any member. `docs/design/wire.md` has its format.
+//! The list of a node's busiest named mailboxes, which any member can request. `docs/design/wire.md`
+//! describes its format.
 //!
-//! The driver answers by itself, so the list also shows an application that is blocked.
+//! The driver answers the request itself, so the list is available even while the application is blocked.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_core::Duration;
@@ -9,6 +10,11 @@ use std::sync::Arc;
 /// The topic of the request. It is not UTF-8, so no application can use it.
 pub(crate) const TOPIC: &[u8] = b"\xffentities";
 pub(crate) const MAX_ROWS: usize = 1000;
+
+/// The flag of an encoded row whose reader is stuck.
+const IS_STUCK: u8 = 1;
+/// The flag of an encoded row whose reader is inside a step.
+const HAS_STEP: u8 = 2;
 
 /// The request for a list.
 #[derive(Debug)]
@@ -20,14 +26,13 @@ pub(crate) struct Query {
 
 impl Query {
     pub(crate) fn encode(&self) -> Bytes {
-        [&(self.limit.min(MAX_ROWS) as u16).to_be_bytes()[..], &self.topic]
-            .concat()
-            .into()
+        let limit = self.limit.min(MAX_ROWS) as u16;
+        [&limit.to_be_bytes()[..], &self.topic].concat().into()
     }
 
-    pub(super) fn decode(mut topic: Bytes) -> Option<Self> {
-        let limit = usize::from(topic.try_get_u16().ok()?).min(MAX_ROWS);
-        Some(Self { limit, topic })
+    pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
+        let limit = usize::from(bytes.try_get_u16().ok()?).min(MAX_ROWS);
+        Some(Self { limit, topic: bytes })
     }
 }
 
@@ -43,52 +48,85 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Returns the key by which the rows are sorted, the highest first. The bits of a positive number have its order.
+    /// Returns the sort key. Rows with higher ranks are listed first.
     pub(crate) fn rank(&self) -> impl Ord + use<> {
+        // The rate is never negative, so its bits sort like its value.
         (self.is_stuck, self.rate.to_bits(), self.waiting, self.step)
     }
 
-    /// Encodes rows as far as they fit into `max_len` bytes.
+    /// Encodes as many whole rows as fit into `max_len` bytes.
     pub(super) fn encode_all(rows: &[Self], max_len: usize) -> Bytes {
         let mut buf = Vec::new();
         for row in rows {
-            let len = buf.len();
-            for text in [&row.topic, row.name.as_bytes()] {
-                buf.put_u8(text.len() as u8);
-                buf.put_slice(text);
-            }
-            buf.put_u8(u8::from(row.is_stuck) | u8::from(row.step.is_some()) << 1);
-            buf.put_u64((row.rate * 1000.0) as u64);
-            buf.put_u32(row.waiting);
-            buf.put_u64(crate::log::ms(row.step.unwrap_or_default()));
+            let row_start = buf.len();
+            row.encode(&mut buf);
+
             if buf.len() > max_len {
-                buf.truncate(len);
+                buf.truncate(row_start);
                 break;
             }
         }
         buf.into()
     }
 
+    fn encode(&self, buf: &mut Vec<u8>) {
+        put_text(buf, &self.topic);
+        put_text(buf, self.name.as_bytes());
+
+        let mut flags = 0;
+        if self.is_stuck {
+            flags |= IS_STUCK;
+        }
+        if self.step.is_some() {
+            flags |= HAS_STEP;
+        }
+        buf.put_u8(flags);
+
+        buf.put_u64((self.rate * 1000.0) as u64);
+        buf.put_u32(self.waiting);
+        buf.put_u64(crate::log::ms(self.step.unwrap_or_default()));
+    }
+
+    /// Decodes up to [`MAX_ROWS`] rows. Returns `None` if a row is truncated.
     pub(crate) fn decode_all(mut bytes: Bytes) -> Option<Vec<Self>> {
         let mut rows = Vec::new();
         while bytes.has_remaining() && rows.len() < MAX_ROWS {
-            let mut text = || {
-                let len = bytes.try_get_u8().ok()?.into();
-                (len <= bytes.len()).then(|| bytes.split_to(len))
-            };
-            let (topic, name) = (text()?, text()?);
-            let flags = bytes.try_get_u8().ok()?;
-            rows.push(Self {
-                topic,
-                name: String::from_utf8_lossy(&name).into(),
-                is_stuck: flags & 1 != 0,
-                rate: bytes.try_get_u64().ok()? as f32 / 1000.0,
-                waiting: bytes.try_get_u32().ok()?,
-                step: (flags & 2 != 0).then_some(Duration::from_millis(bytes.try_get_u64().ok()?)),
-            });
+            rows.push(Self::decode(&mut bytes)?);
         }
         Some(rows)
     }
+
+    fn decode(bytes: &mut Bytes) -> Option<Self> {
+        let topic = get_text(bytes)?;
+        let name = get_text(bytes)?;
+        let flags = bytes.try_get_u8().ok()?;
+        let rate = bytes.try_get_u64().ok()? as f32 / 1000.0;
+        let waiting = bytes.try_get_u32().ok()?;
+        let step = Duration::from_millis(bytes.try_get_u64().ok()?);
+
+        Some(Self {
+            topic,
+            name: String::from_utf8_lossy(&name).into(),
+            is_stuck: flags & IS_STUCK != 0,
+            rate,
+            waiting,
+            step: (flags & HAS_STEP != 0).then_some(step),
+        })
+    }
+}
+
+/// Writes up to 255 bytes, prefixed with their length.
+fn put_text(buf: &mut Vec<u8>, text: &[u8]) {
+    buf.put_u8(text.len() as u8);
+    buf.put_slice(text);
+}
+
+fn get_text(bytes: &mut Bytes) -> Option<Bytes> {
+    let len = usize::from(bytes.try_get_u8().ok()?);
+    if len > bytes.len() {
+        return None;
+    }
+    Some(bytes.split_to(len))
 }
 
 #[cfg(test)]

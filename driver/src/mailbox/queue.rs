@@ -1,29 +1,34 @@
-//! The content of one mailbox: the messages that wait, and the messages that were taken and have not ended.
+//! The contents of one mailbox: the messages that are waiting, and those that its reader is handling.
 //!
-//! A request is answered by its handler, or is refused when it has waited too long. A message is *confirmed* to its sender
-//! when it is among the first messages that fit. Until then it keeps a slot in the window of its sender, which makes that
-//! sender wait.
+//! A request is answered by its handler, or refused once it has waited too long. A plain message is instead
+//! *confirmed* to its sender as soon as it fits into the topic's capacity, in order of arrival. Until then it
+//! occupies a slot in its sender's window, which is how a slow reader applies backpressure.
 
-use super::activity::{Activity, NamedCounts, Sample};
-use super::ledger::{Answer, Ledger, QueueId};
+mod reader;
+#[cfg(test)]
+mod tests;
+
+use super::activity::{Activity, GaveUp, NamedCounts, Sample};
+use super::ledger::{CallResult, Ledger, QueueId};
 use super::overview::Row;
-use super::streams::GroupId;
+use super::streams::SubscriberSetId;
 use bytes::Bytes;
 use quorate_core::{
     DeliveryError, Instant, LockKey, Message, MessageId, NewMessage, NodeId, ReplyTo, RisingMap, Shedding,
 };
+use reader::{Reader, Wait};
 use std::mem;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// The requests that reach a mailbox.
+/// Which messages a mailbox receives.
 #[derive(Debug)]
 pub(super) enum Address {
-    /// All messages and requests of a topic that have no key.
-    Topic(Box<Topic>),
-    /// The requests of a topic for the holder of a lock.
+    /// All of a topic's messages and requests that have no key.
+    Topic(Box<TopicQueue>),
+    /// A topic's requests for the holder of a lock.
     Inbox,
-    /// The same, with this name.
+    /// A topic's requests for the holder of a lock that carry this name.
     Named {
         lock: LockKey,
         name: Arc<str>,
@@ -31,21 +36,20 @@ pub(super) enum Address {
     },
 }
 
-/// The state for messages, which reach only the mailbox of a topic.
+/// The state for confirming plain messages, which only a topic's mailbox receives.
 #[derive(Debug)]
-pub(super) struct Topic {
+pub(super) struct TopicQueue {
     name: Bytes,
-    /// The number and the bytes of additional messages that can be confirmed.
-    room: (usize, usize),
-    /// All messages up to this message are confirmed.
+    capacity: Capacity,
+    /// All plain messages up to and including this delivery have been confirmed.
     confirmed: Option<ReplyTo>,
 }
 
-impl Topic {
-    pub(super) const fn new(name: Bytes, messages: usize, bytes: usize) -> Self {
+impl TopicQueue {
+    pub(super) const fn new(name: Bytes, capacity: Capacity) -> Self {
         Self {
             name,
-            room: (messages, bytes),
+            capacity,
             confirmed: None,
         }
     }
@@ -55,13 +59,55 @@ impl Topic {
     }
 }
 
+/// How many more messages, and how many more payload bytes, a topic may confirm.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Capacity {
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+}
+
+impl Capacity {
+    const fn fits(self, payload_len: usize) -> bool {
+        self.messages > 0 && self.bytes >= payload_len
+    }
+
+    const fn reserve(&mut self, payload_len: usize) {
+        self.messages -= 1;
+        self.bytes -= payload_len;
+    }
+
+    const fn release(&mut self, payload_len: usize) {
+        self.messages += 1;
+        self.bytes += payload_len;
+    }
+}
+
+/// Whether a mailbox accepts new messages. A closed mailbox never reopens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Open,
+    Closed,
+    /// Closed because its holder is handing the lock over.
+    Moving,
+}
+
+/// Identifies one reader of one mailbox. A named mailbox can have several readers in succession.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReaderId {
+    pub(super) queue: QueueId,
+    /// The number of readers that the mailbox had before this one.
+    generation: u64,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Times {
     /// When the message entered the mailbox.
-    since: Instant,
+    entered_at: Instant,
+    /// When its sender stops waiting for the answer.
     deadline: Instant,
 }
 
+/// A message that the reader has not taken yet.
 #[derive(Debug)]
 struct Waiting {
     payload: Bytes,
@@ -70,48 +116,53 @@ struct Waiting {
     times: Times,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reader {
-    None,
-    /// It has not asked for a message yet.
-    Starting,
-    Busy,
-    /// It has asked for a message since it took the last message.
-    Waiting,
+impl Waiting {
+    /// Returns when to check the message again, or `None` if it has waited too long.
+    fn next_check(&self, now: Instant, shedding: &Shedding) -> Option<Instant> {
+        let Times { entered_at, deadline } = self.times;
+        if self.is_request {
+            shedding.next_check(now, entered_at, deadline)
+        } else {
+            (now < deadline).then_some(deadline)
+        }
+    }
 }
 
-/// Returns the bytes that a message counts while it waits.
+/// A message that the reader has taken and is still handling.
+#[derive(Clone, Copy, Debug)]
+enum Taken {
+    /// A plain message, whose sender already has its confirmation.
+    Message,
+    /// A request, whose sender is waiting for the reply.
+    Request { times: Times, taken_at: Instant },
+}
+
+/// Returns the number of bytes that a waiting message counts towards the mailbox limits.
 pub(super) const fn cost(message: &Message) -> usize {
     message.topic.len() + message.key.len() + message.payload.len() + NewMessage::OVERHEAD
 }
 
+/// The state of one mailbox. Its answers, timers and wake-ups go to the [`Ledger`].
 #[derive(Debug)]
 pub(super) struct Queue {
     id: QueueId,
     address: Address,
+    state: State,
+
     waiting: RisingMap<ReplyTo, Waiting>,
+    /// The total [`cost`] of the waiting messages.
     bytes: usize,
-    /// Only requests have times here, together with the instant at which they were taken.
-    taken: RisingMap<ReplyTo, Option<(Times, Instant)>>,
+    taken: RisingMap<ReplyTo, Taken>,
     shedding: Shedding,
-    activity: Activity,
-    /// Whether a request has just shown that the reader is stuck.
-    has_stuck_news: bool,
-    reader: Reader,
-    /// The number of readers that were released.
-    earlier_readers: u64,
-    waker: Option<Waker>,
-    /// When the reader started to wait, gave its last reply, or lost a subscriber.
+
+    reader: Option<Reader>,
+    /// The number of readers that have been released.
+    generation: u64,
+    /// When the reader last started to wait, replied, or lost a subscriber.
     active_at: Instant,
-    has_taken: bool,
-    /// Whether the reader has asked for a message, and may not take one because its lease is at risk.
-    is_held_back: bool,
-    /// Whether the present reader may take no more messages.
-    is_stopped: bool,
-    /// Whether more messages are refused.
-    is_closed: bool,
-    /// Whether the mailbox was closed because its holder hands the lock over.
-    is_moving: bool,
+    activity: Activity,
+    /// Whether a request has found the reader stuck since the last call of `take_found_stuck`.
+    found_stuck: bool,
 }
 
 impl Queue {
@@ -119,157 +170,77 @@ impl Queue {
         Self {
             id,
             address,
+            state: State::Open,
             waiting: RisingMap::default(),
             bytes: 0,
             taken: RisingMap::default(),
             shedding: Shedding::default(),
-            activity: Activity::default(),
-            has_stuck_news: false,
-            reader: Reader::None,
-            earlier_readers: 0,
-            waker: None,
+            reader: None,
+            generation: 0,
             active_at: Instant::ZERO,
-            has_taken: false,
-            is_held_back: false,
-            is_stopped: false,
-            is_closed: false,
-            is_moving: false,
+            activity: Activity::default(),
+            found_stuck: false,
         }
     }
 
-    pub(super) const fn address(&self) -> &Address {
-        &self.address
-    }
+    // Arrival and refusal.
 
-    /// Returns the bytes of the waiting messages.
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub(super) fn has_reader(&self) -> bool {
-        self.reader != Reader::None
-    }
-
-    /// Returns whether only the reader is to blame if a request waits.
-    fn can_take(&self) -> bool {
-        self.has_reader() && !self.is_held_back
-    }
-
-    pub(super) const fn is_read_by(&self, reader: u64) -> bool {
-        self.earlier_readers == reader
-    }
-
-    pub(super) const fn is_closed(&self) -> bool {
-        self.is_closed
-    }
-
-    pub(super) const fn is_stopped(&self) -> bool {
-        self.is_stopped
-    }
-
-    pub(super) const fn has_taken(&self) -> bool {
-        self.has_taken
-    }
-
-    /// Returns whether the mailbox has neither messages nor streams, and is closed or has no reader.
-    pub(super) fn is_unused(&self, ledger: &Ledger) -> bool {
-        (self.is_closed || !self.has_reader()) && self.is_empty(ledger)
-    }
-
-    fn is_empty(&self, ledger: &Ledger) -> bool {
-        self.waiting.is_empty() && self.taken.is_empty() && !ledger.streams().has_any(self.id)
-    }
-
-    pub(super) fn idle_since(&self, ledger: &Ledger) -> Option<Instant> {
-        (self.reader == Reader::Waiting && self.is_empty(ledger)).then_some(self.active_at)
-    }
-
-    pub(super) const fn on_stream_ended(&mut self, now: Instant) {
-        self.active_at = now;
-    }
-
-    /// Returns the waiting request that a node has sent with this id.
-    pub(super) fn find(&self, sender: NodeId, id: MessageId) -> Option<ReplyTo> {
-        self.waiting
-            .keys()
-            .copied()
-            .find(|to| to.sender() == sender && to.id() == id)
-    }
-
-    /// Returns when the present step of the reader started. `None` if it waits for a request, as far as the mailbox can tell.
-    pub(super) fn busy_since(&self) -> Option<Instant> {
-        let is_busy = matches!(self.reader, Reader::Starting | Reader::Busy) || self.stuck_since().is_some();
-        is_busy.then_some(self.activity.asked_at())
-    }
-
-    /// Wakes a reader that owes replies, and counts it as busy until it asks again. A reader that takes batches has asked for
-    /// one more request before its step, so only this shows whether it waits.
-    pub(super) fn probe_reader(&mut self, ledger: &mut Ledger) {
-        if self.reader == Reader::Waiting && !self.taken.is_empty() {
-            self.reader = Reader::Busy;
-            ledger.wake(&mut self.waker);
-        }
-    }
-
-    pub(super) const fn stuck_since(&self) -> Option<Instant> {
-        self.activity.stuck_since()
-    }
-
-    pub(super) fn take_stuck_news(&mut self) -> bool {
-        mem::take(&mut self.has_stuck_news)
-    }
-
-    pub(super) fn sample(&self, ledger: &Ledger) -> Sample {
-        Sample {
-            waiting: self.waiting.len() as u64,
-            stuck: self.stuck_since().is_some().into(),
-            refused: ledger.refused(),
-        }
-    }
-
-    pub(super) fn row(&self, now: Instant, topic: &Bytes, name: &Arc<str>) -> Row {
-        Row {
-            topic: topic.clone(),
-            name: Arc::clone(name),
-            is_stuck: self.stuck_since().is_some(),
-            rate: self.activity.rate(now),
-            waiting: u32::try_from(self.waiting.len()).unwrap_or(u32::MAX),
-            step: self.busy_since().map(|since| now - since),
-        }
-    }
-
-    /// Gives the mailbox a reader, and returns the number of that reader.
-    pub(super) fn begin_reading(&mut self, ledger: &mut Ledger, now: Instant) -> u64 {
-        debug_assert!(!self.has_reader());
-        self.reader = Reader::Starting;
-        self.activity.on_asked(now);
-        self.confirm_messages(ledger);
-        self.earlier_readers
-    }
-
+    /// Adds a message that has been admitted to this mailbox.
     pub(super) fn push(&mut self, ledger: &mut Ledger, now: Instant, message: Message) {
-        debug_assert!(!self.is_closed && (message.is_request || matches!(self.address, Address::Topic(_))));
-        let (to, cost) = (message.reply_to, cost(&message));
-        let times = Times {
-            since: now,
-            deadline: message.deadline,
-        };
-        self.bytes += cost;
-        self.waiting.insert(
-            to,
-            Waiting {
-                payload: message.payload,
-                cost,
-                is_request: message.is_request,
-                times,
+        debug_assert!(!self.is_closed() && (message.is_request || matches!(self.address, Address::Topic(_))));
+
+        let to = message.reply_to;
+        let waiting = Waiting {
+            cost: cost(&message),
+            payload: message.payload,
+            is_request: message.is_request,
+            times: Times {
+                entered_at: now,
+                deadline: message.deadline,
             },
-        );
+        };
+        self.bytes += waiting.cost;
+        self.waiting.insert(to, waiting);
+
         self.activity.on_arrival(now);
         ledger.on_accepted();
-        ledger.wake(&mut self.waker);
+        if let Some(reader) = &mut self.reader {
+            reader.wake(ledger);
+        }
+
+        // A confirmed message has its answer and may wait indefinitely. Anything else needs a timer.
         self.confirm_messages(ledger);
-        if !self.is_confirmed(to) || message.is_request {
-            self.check(ledger, now, to);
+        if message.is_request || !self.is_confirmed(to) {
+            self.expire_or_reschedule(ledger, now, to);
+        }
+    }
+
+    /// Confirms waiting messages in order of arrival, until one does not fit.
+    fn confirm_messages(&mut self, ledger: &mut Ledger) {
+        // The topic may never be served, and then the senders have to get an error.
+        if !self.has_reader() {
+            return;
+        }
+        let Address::Topic(topic) = &mut self.address else {
+            return;
+        };
+        let Some(first) = topic.confirmed.or(self.waiting.first_key()) else {
+            return;
+        };
+
+        for (&to, message) in self.waiting.iter_from(first) {
+            if !message.is_request && Some(to) > topic.confirmed {
+                if !topic.capacity.fits(message.payload.len()) {
+                    return;
+                }
+
+                topic.capacity.reserve(message.payload.len());
+                ledger.clear_timer(to);
+                ledger.answer(to, Ok(Bytes::new()));
+            }
+
+            // Move past requests too, so that the next call does not scan them again.
+            topic.confirmed = Some(to);
         }
     }
 
@@ -277,98 +248,111 @@ impl Queue {
         matches!(&self.address, Address::Topic(topic) if Some(message) <= topic.confirmed)
     }
 
-    /// Confirms more messages as far as there is room for them.
-    fn confirm_messages(&mut self, ledger: &mut Ledger) {
-        let (true, Address::Topic(topic)) = (self.has_reader(), &mut self.address) else {
+    /// Refuses an unanswered message if it has waited too long, and otherwise sets its timer.
+    pub(super) fn expire_or_reschedule(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo) {
+        let Some(message) = self.waiting.get(&to) else {
             return;
         };
-        let Some(first) = topic.confirmed.or(self.waiting.first_key()) else {
+        if let Some(at) = message.next_check(now, &self.shedding) {
+            ledger.set_timer(to, self.id, at);
             return;
-        };
-        for (&to, message) in self.waiting.iter_from(first) {
-            if !message.is_request && Some(to) > topic.confirmed {
-                let (count, bytes) = topic.room;
-                if count == 0 || bytes < message.payload.len() {
-                    return;
-                }
-                topic.room = (count - 1, bytes - message.payload.len());
-                ledger.clear_timer(to);
-                ledger.answer(to, Ok(Bytes::new()));
-            }
-            topic.confirmed = Some(to);
         }
-    }
 
-    /// Refuses an unanswered message if it has waited too long. Otherwise sets its timer.
-    pub(super) fn check(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo) {
-        let Some(&Waiting {
-            is_request,
-            times: Times { since, deadline },
-            ..
-        }) = self.waiting.get(&to)
-        else {
-            return;
-        };
-        let next_check = match is_request {
-            true => self.shedding.next_check(now, since, deadline),
-            false => (now < deadline).then_some(deadline),
-        };
-        if let Some(at) = next_check {
-            return ledger.set_timer(to, self.id, at);
+        // A slow start is not overload: once the reader is ready, it may answer all other requests at once.
+        let Times { entered_at, deadline } = message.times;
+        if message.is_request && self.has_taken() {
+            self.shedding.on_failure(now, deadline - entered_at);
         }
-        // A slow start is no overload: the reader may answer all other requests at once when it is ready.
-        if is_request && self.has_taken {
-            self.shedding.on_failure(now, deadline - since);
-        }
-        self.has_stuck_news |= self.can_take() && self.activity.on_waited_in_vain(now, since, false);
+
+        self.on_waited_in_vain(now, entered_at, GaveUp::Mailbox);
         self.refuse(ledger, to, DeliveryError::Full);
     }
 
-    /// Removes a request whose caller no longer waits.
+    /// Removes a waiting request whose caller has given up.
     pub(super) fn cancel(&mut self, ledger: &mut Ledger, now: Instant, request: ReplyTo) {
-        if let (Some(waiting), true) = (self.waiting.get(&request), self.can_take()) {
-            self.has_stuck_news |= self.activity.on_waited_in_vain(now, waiting.times.since, true);
+        if let Some(waiting) = self.waiting.get(&request) {
+            self.on_waited_in_vain(now, waiting.times.entered_at, GaveUp::Caller);
         }
-        // The sender needs an answer to free the room of the request. No caller reads it.
+
+        // No caller reads this answer, but the sender needs it to free the request's room in its window.
         self.refuse(ledger, request, DeliveryError::NotServed);
     }
 
-    /// Removes a waiting message.
-    fn remove(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<Waiting> {
+    /// Checks whether a message that leaves without being taken shows that the reader is stuck.
+    fn on_waited_in_vain(&mut self, now: Instant, entered_at: Instant, gave_up: GaveUp) {
+        // The wait says nothing about a reader that was not allowed to take the message.
+        if let Some(reader) = &self.reader
+            && !reader.is_held_back()
+        {
+            self.found_stuck |= self.activity.on_waited_in_vain(now, entered_at, gave_up);
+        }
+    }
+
+    /// Fails all waiting messages with an error which says that they have not run.
+    pub(super) fn refuse_waiting(&mut self, ledger: &mut Ledger, error: &DeliveryError) {
+        while let Some(to) = self.waiting.first_key() {
+            self.refuse(ledger, to, error.clone());
+        }
+    }
+
+    /// Fails a waiting message with an error which says that it has not run.
+    fn refuse(&mut self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
+        debug_assert!(!error.may_have_run());
+
+        let was_confirmed = self.is_confirmed(to);
+        let Some(message) = self.remove_waiting(ledger, to) else {
+            return;
+        };
+        ledger.on_ended();
+
+        if was_confirmed && !message.is_request {
+            self.report_failure(ledger, to, error);
+        } else {
+            ledger.answer(to, Err(error));
+        }
+    }
+
+    /// Logs the failure of a confirmed message, whose sender can no longer be told.
+    fn report_failure(&self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
+        if let Address::Topic(topic) = &self.address {
+            ledger.report_failure(&topic.name, to, error);
+        }
+    }
+
+    /// Removes a waiting message, and passes its capacity on to the messages behind it.
+    fn remove_waiting(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<Waiting> {
         let message = self.waiting.remove(&to)?;
         ledger.clear_timer(to);
         self.bytes -= message.cost;
+
         if !message.is_request
             && self.is_confirmed(to)
             && let Address::Topic(topic) = &mut self.address
         {
-            topic.room = (topic.room.0 + 1, topic.room.1 + message.payload.len());
+            topic.capacity.release(message.payload.len());
         }
-        if !self.is_closed {
+
+        // A closed mailbox is about to refuse the other messages, so it must not confirm them.
+        if !self.is_closed() {
             self.confirm_messages(ledger);
         }
+
         Some(message)
     }
 
-    /// Ends a waiting message with an error which says that it has not run.
-    fn refuse(&mut self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
-        debug_assert!(!error.may_have_run());
-        let is_confirmed = self.is_confirmed(to);
-        let Some(message) = self.remove(ledger, to) else {
-            return;
-        };
-        ledger.on_ended();
-        match &self.address {
-            Address::Topic(topic) if is_confirmed && !message.is_request => {
-                ledger.report_failure(&topic.name, to, error)
-            }
-            _ => ledger.answer(to, Err(error)),
-        }
-    }
+    // Reading and answering.
 
-    pub(super) fn refuse_waiting(&mut self, ledger: &mut Ledger, error: &DeliveryError) {
-        while let Some(to) = self.waiting.first_key() {
-            self.refuse(ledger, to, error.clone());
+    /// Attaches a reader to a mailbox that has none.
+    pub(super) fn begin_reading(&mut self, ledger: &mut Ledger, now: Instant) -> ReaderId {
+        debug_assert!(!self.has_reader());
+
+        self.reader = Some(Reader::new());
+        self.activity.on_asked(now);
+        self.confirm_messages(ledger);
+
+        ReaderId {
+            queue: self.id,
+            generation: self.generation,
         }
     }
 
@@ -379,168 +363,313 @@ impl Queue {
         now: Instant,
         waker: &Waker,
     ) -> Poll<Option<(ReplyTo, Bytes)>> {
-        if !self.on_asked(now) {
+        self.on_asked(now);
+        if self.is_stopped() {
             return Poll::Ready(None);
         }
+
         while let Some(to) = self.waiting.first_key() {
             // The timer may be late, or the mailbox may have become overloaded since the last check.
-            let is_too_old = |&Waiting {
-                                  is_request, times, ..
-                              }: &Waiting| {
-                is_request
-                    && self
-                        .shedding
-                        .next_check(now, times.since, times.deadline)
-                        .is_none()
-            };
-            if self.waiting.get(&to).is_some_and(is_too_old) {
-                self.check(ledger, now, to);
-            } else if let Some(Waiting {
-                payload,
-                is_request,
-                times,
-                ..
-            }) = self.remove(ledger, to)
-            {
-                debug_assert!(is_request || self.is_confirmed(to));
-                self.taken.insert(to, is_request.then_some((times, now)));
-                self.reader = Reader::Busy;
-                self.has_taken = true;
-                if let Address::Named { counts, .. } = &self.address {
-                    counts.on_taken(now - times.since);
-                }
+            if self.must_shed(now, to) {
+                self.expire_or_reschedule(ledger, now, to);
+            } else if let Some(payload) = self.take(ledger, now, to) {
                 return Poll::Ready(Some((to, payload)));
             }
         }
+
+        // Free the buffer, because a node may have very many idle mailboxes.
         debug_assert_eq!(self.bytes, 0);
-        // An idle mailbox keeps no buffer.
         self.waiting = RisingMap::default();
-        self.wait(now, waker);
+
+        self.wait(now, Wait::ForMessage, waker);
         Poll::Pending
     }
 
-    /// Records that the reader waits for a message, although it may not take one now. Returns `false` if it has to stop.
-    pub(super) fn hold_back(&mut self, now: Instant, waker: &Waker) -> bool {
-        self.is_held_back = self.wait(now, waker);
-        self.is_held_back
+    /// Waits without taking a message, for a reader whose lease is at risk. Returns `Ready` if it has to
+    /// stop.
+    pub(super) fn poll_stopped(&mut self, now: Instant, waker: &Waker) -> Poll<()> {
+        self.on_asked(now);
+        if self.is_stopped() {
+            return Poll::Ready(());
+        }
+
+        self.wait(now, Wait::ForLease, waker);
+        Poll::Pending
     }
 
-    fn wait(&mut self, now: Instant, waker: &Waker) -> bool {
-        if !self.on_asked(now) {
-            return false;
+    const fn on_asked(&mut self, now: Instant) {
+        self.activity.on_asked(now);
+        if let Some(reader) = &mut self.reader {
+            reader.on_asked();
         }
-        if mem::replace(&mut self.reader, Reader::Waiting) != Reader::Waiting {
+    }
+
+    fn wait(&mut self, now: Instant, wait: Wait, waker: &Waker) {
+        let Some(reader) = &mut self.reader else {
+            return;
+        };
+
+        // Polling again does not restart the idle time.
+        if !reader.is_waiting() {
             self.active_at = now;
         }
-        self.waker = Some(waker.clone());
-        true
+        reader.wait(wait, waker);
     }
 
-    /// Records that the reader asks for a message. Returns `false` if it has to stop, so that its last step starts.
-    const fn on_asked(&mut self, now: Instant) -> bool {
-        self.activity.on_asked(now);
-        self.is_held_back = false;
-        if self.is_stopped {
-            self.reader = Reader::Busy;
+    /// Returns whether this is a request that has waited too long to be handled.
+    fn must_shed(&self, now: Instant, to: ReplyTo) -> bool {
+        self.waiting
+            .get(&to)
+            .is_some_and(|message| message.is_request && message.next_check(now, &self.shedding).is_none())
+    }
+
+    /// Hands a waiting message over to the reader, and returns its payload.
+    fn take(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo) -> Option<Bytes> {
+        let message = self.remove_waiting(ledger, to)?;
+        debug_assert!(message.is_request || self.is_confirmed(to));
+
+        let taken = if message.is_request {
+            Taken::Request {
+                times: message.times,
+                taken_at: now,
+            }
+        } else {
+            Taken::Message
+        };
+        self.taken.insert(to, taken);
+
+        if let Some(reader) = &mut self.reader {
+            reader.on_taken();
         }
-        !self.is_stopped
+        if let Address::Named { counts, .. } = &self.address {
+            counts.on_taken(now - message.times.entered_at);
+        }
+
+        Some(message.payload)
     }
 
-    /// Ends a taken message, unless it has ended already.
-    pub(super) fn answer(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo, answer: Answer) {
+    /// Completes a taken message, unless it has already ended.
+    pub(super) fn answer(&mut self, ledger: &mut Ledger, now: Instant, to: ReplyTo, result: CallResult) {
         self.on_handled(now, to);
-        self.end_taken(ledger, to, answer);
+        self.end_taken(ledger, to, result);
     }
 
-    /// Turns a taken request into a stream, unless it has ended already.
+    /// Turns a taken request into a stream, unless it has already ended.
     pub(super) fn open_stream(
         &mut self,
         ledger: &mut Ledger,
         now: Instant,
         to: ReplyTo,
-        group: GroupId,
+        set: SubscriberSetId,
         first: Bytes,
     ) {
         self.on_handled(now, to);
         if self.remove_taken(ledger, to).is_some() {
-            ledger.open_stream(self.id, group, to, first);
+            ledger.open_stream(self.id, set, to, first);
         }
     }
 
+    pub(super) const fn on_stream_ended(&mut self, now: Instant) {
+        self.active_at = now;
+    }
+
+    /// Records that the reader is done with a message, and how long a request took.
     fn on_handled(&mut self, now: Instant, to: ReplyTo) {
         self.active_at = now;
-        if let Some(&Some((Times { since, deadline }, taken_at))) = self.taken.get(&to) {
-            self.shedding.on_step(now, now.min(deadline) - taken_at);
-            if deadline <= now {
-                self.shedding.on_failure(now, deadline - since);
-            }
+
+        let Some(&Taken::Request { times, taken_at }) = self.taken.get(&to) else {
+            return;
+        };
+        self.shedding.on_step(now, now.min(times.deadline) - taken_at);
+
+        // The caller has already timed out, which is a sign of overload.
+        if times.deadline <= now {
+            self.shedding.on_failure(now, times.deadline - times.entered_at);
         }
     }
 
-    /// Removes a taken message, and returns whether it is a request.
-    fn remove_taken(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<bool> {
-        let times = self.taken.remove(&to)?;
+    fn end_taken(&mut self, ledger: &mut Ledger, to: ReplyTo, result: CallResult) {
+        match self.remove_taken(ledger, to) {
+            Some(Taken::Request { .. }) => ledger.answer(to, result),
+            Some(Taken::Message) => {
+                if let Err(error) = result {
+                    self.report_failure(ledger, to, error);
+                }
+            }
+            None => {}
+        }
+    }
+
+    fn remove_taken(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<Taken> {
+        let taken = self.taken.remove(&to)?;
         ledger.on_ended();
+
+        // Free the buffer, as for `waiting`.
         if self.taken.is_empty() {
-            // An idle mailbox keeps no buffer.
             self.taken = RisingMap::default();
         }
-        Some(times.is_some())
+
+        Some(taken)
     }
 
-    fn end_taken(&mut self, ledger: &mut Ledger, to: ReplyTo, answer: Answer) {
-        match (self.remove_taken(ledger, to), answer, &self.address) {
-            (Some(true), answer, _) => ledger.answer(to, answer),
-            (Some(false), Err(error), Address::Topic(topic)) => ledger.report_failure(&topic.name, to, error),
-            _ => {}
+    /// Wakes a waiting reader that owes replies, and counts it as busy until it asks again.
+    ///
+    /// A reader that takes requests in batches asks for one more before it starts its step, so it looks as if
+    /// it were waiting. Only a probe tells the two cases apart.
+    pub(super) fn probe_reader(&mut self, ledger: &mut Ledger) {
+        if !self.taken.is_empty()
+            && let Some(reader) = &mut self.reader
+        {
+            reader.probe(ledger);
         }
     }
 
+    // Stopping and closing.
+
+    /// Lets the current reader take no more messages. The mailbox keeps accepting them for the next reader.
     pub(super) fn stop(&mut self, ledger: &mut Ledger) {
-        self.is_stopped = true;
-        ledger.wake(&mut self.waker);
+        if let Some(reader) = &mut self.reader {
+            reader.stop(ledger);
+        }
     }
 
+    /// Stops the reader, and refuses all waiting messages. Taken messages can still be answered.
     pub(super) fn close(&mut self, ledger: &mut Ledger) {
         self.stop(ledger);
-        self.is_closed = true;
+        if self.state == State::Open {
+            self.state = State::Closed;
+        }
+
         let error = match self.address {
             Address::Topic(_) => DeliveryError::NotServed,
-            // The caller sends the request to the next holder.
+            // This makes the caller retry with the next holder.
             Address::Inbox | Address::Named { .. } => DeliveryError::NoHolder,
         };
         self.refuse_waiting(ledger, &error);
     }
 
-    /// Closes the mailbox because its holder hands the lock over.
+    /// Closes the mailbox because its holder is handing the lock over.
     pub(super) fn close_for_move(&mut self, ledger: &mut Ledger) {
-        self.is_moving = true;
+        self.state = State::Moving;
         self.close(ledger);
     }
 
-    /// Returns the error for streams that their reader gives up.
-    pub(super) const fn end_of_streams(&self) -> DeliveryError {
-        if self.is_moving {
-            DeliveryError::Moved
-        } else {
-            DeliveryError::Dropped
-        }
-    }
-
+    /// Detaches the reader, and fails its unanswered requests and its streams.
     pub(super) fn release(&mut self, ledger: &mut Ledger) {
         while let Some(to) = self.taken.first_key() {
             self.end_taken(ledger, to, Err(DeliveryError::Dropped));
         }
-        ledger.end_streams(self.id, &self.end_of_streams());
+        ledger.end_streams(self.id, &self.stream_error());
+
+        // Only a named mailbox gets another reader.
         if !matches!(self.address, Address::Named { .. }) {
             self.close(ledger);
         }
-        ledger.wake(&mut self.waker);
-        self.reader = Reader::None;
+
+        if let Some(mut reader) = self.reader.take() {
+            reader.wake(ledger);
+        }
         self.activity.on_released();
-        self.earlier_readers += 1;
-        self.has_taken = false;
-        self.is_held_back = false;
-        self.is_stopped = false;
+        self.generation += 1;
+    }
+
+    /// Returns the error that ends the streams which the reader gives up.
+    pub(super) const fn stream_error(&self) -> DeliveryError {
+        match self.state {
+            State::Open | State::Closed => DeliveryError::Dropped,
+            State::Moving => DeliveryError::Moved,
+        }
+    }
+
+    // Queries.
+
+    pub(super) const fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Returns the total [`cost`] of the waiting messages.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) const fn is_closed(&self) -> bool {
+        !matches!(self.state, State::Open)
+    }
+
+    pub(super) const fn has_reader(&self) -> bool {
+        self.reader.is_some()
+    }
+
+    /// Returns whether this reader has not been released yet.
+    pub(super) const fn is_read_by(&self, reader: ReaderId) -> bool {
+        self.generation == reader.generation
+    }
+
+    /// Returns whether there is no reader that may take messages.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.reader.as_ref().is_none_or(Reader::is_stopped)
+    }
+
+    /// Returns whether the current reader has ever taken a message.
+    pub(super) fn has_taken(&self) -> bool {
+        self.reader.as_ref().is_some_and(Reader::has_taken)
+    }
+
+    /// Returns whether the mailbox can be removed: it is empty, and is closed or has no reader.
+    pub(super) fn is_unused(&self, ledger: &Ledger) -> bool {
+        (self.is_closed() || !self.has_reader()) && self.is_empty(ledger)
+    }
+
+    fn is_empty(&self, ledger: &Ledger) -> bool {
+        self.waiting.is_empty() && self.taken.is_empty() && !ledger.streams().has_any(self.id)
+    }
+
+    /// Returns since when the reader has been waiting with no messages, unsent replies or subscribers.
+    pub(super) fn idle_since(&self, ledger: &Ledger) -> Option<Instant> {
+        let is_idle = self.reader.as_ref()?.is_waiting() && self.is_empty(ledger);
+        is_idle.then_some(self.active_at)
+    }
+
+    /// Returns when the reader's current step started, or `None` if it appears to be waiting for a request.
+    pub(super) fn busy_since(&self) -> Option<Instant> {
+        let is_busy = !self.reader.as_ref()?.is_waiting() || self.stuck_since().is_some();
+        is_busy.then_some(self.activity.asked_at())
+    }
+
+    pub(super) const fn stuck_since(&self) -> Option<Instant> {
+        self.activity.stuck_since()
+    }
+
+    /// Returns whether a request has found the reader stuck since the last call.
+    pub(super) fn take_found_stuck(&mut self) -> bool {
+        mem::take(&mut self.found_stuck)
+    }
+
+    /// Returns the waiting request that `sender` knows by this id.
+    pub(super) fn find(&self, sender: NodeId, id: MessageId) -> Option<ReplyTo> {
+        self.waiting
+            .keys()
+            .copied()
+            .find(|to| to.sender() == sender && to.id() == id)
+    }
+
+    pub(super) fn sample(&self, ledger: &Ledger) -> Sample {
+        Sample {
+            waiting: self.waiting.len() as u64,
+            stuck: self.stuck_since().is_some().into(),
+            refused: ledger.refused(),
+        }
+    }
+
+    /// Describes the mailbox for the [overview](super::overview).
+    pub(super) fn row(&self, now: Instant, topic: &Bytes, name: &Arc<str>) -> Row {
+        Row {
+            topic: topic.clone(),
+            name: Arc::clone(name),
+            is_stuck: self.stuck_since().is_some(),
+            rate: self.activity.rate(now),
+            waiting: u32::try_from(self.waiting.len()).unwrap_or(u32::MAX),
+            step: self.busy_since().map(|since| now - since),
+        }
     }
 }

@@ -1,93 +1,75 @@
-//! Finds the mailbox for a received message, and decides whether that mailbox has room.
+//! Routes each received message to its mailbox, and decides whether that mailbox has room for it.
 
-use super::News;
+mod holder;
+#[cfg(test)]
+mod tests;
+
+use super::MailboxEvent;
 use super::activity::NamedCounts;
-use super::ledger::{Ledger, QueueId};
+use super::ledger::{CallResult, Ledger, QueueId};
 use super::overview::{self, Query, Row};
-use super::queue::{Address, Queue, Topic, cost};
+use super::queue::{Address, Capacity, Queue, ReaderId, TopicQueue, cost};
 use crate::locking::Lease;
 use crate::shared::work::Work;
 use bytes::Bytes;
+use holder::{Holder, Inboxes, Named, Opened};
 use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, MessageId, NodeId, ReplyTo};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 
-/// Time after the start of a node in which a message waits until its topic is served. A node joins its cluster within
-/// milliseconds, so without this wait the first messages would race with the application's calls of `serve`.
+/// How long after the node's start a message may wait for its topic to be served.
+///
+/// A node joins its cluster within milliseconds, so the first messages would otherwise race with the
+/// application's calls to `serve`.
 const SERVE_WITHIN: Duration = Duration::from_secs(1);
-/// All mailboxes for holders together have room for this many full mailboxes.
+/// The mailboxes of all holders together have room for this many full mailboxes.
 const MAILBOXES: usize = 8;
-/// While this many requests wait for holders, only shallow mailboxes admit more. It is below the number of open requests that a
-/// sender allows for one topic.
+/// Once this many requests are waiting for holders, only shallow mailboxes admit more. It is below the number
+/// of requests that a sender may have in flight for one topic.
 const MANY_REQUESTS: u64 = 32_768;
-/// A mailbox with fewer bytes is shallow. Also a key that keeps up gets a few requests at once.
+/// A mailbox with fewer bytes than this is shallow. Even a key that keeps up gets a few requests at once.
 const SHALLOW_BYTES: usize = 2048;
 
-/// Interval at which the leases of the holders are checked, while there are streams.
+/// How often the holders' leases are checked while there are streams.
 const LEASE_CHECK: Duration = Duration::from_millis(250);
 /// Maximum number of request timers that one pass of the driver handles. The rest stay due.
 const TIMEOUT_BOUND: usize = 1024;
 
-/// A lock whose holder on this node can get requests.
-#[derive(Debug)]
-pub(super) struct Holder {
-    lease: Lease,
-    /// The inbox of each topic.
-    inboxes: BTreeMap<Bytes, QueueId>,
-    /// Inboxes that were replaced, and whose taken requests may still be open.
-    replaced: Vec<QueueId>,
-    /// Set by the first inbox. A holder with an inbox has state to save, so a shutdown waits for it.
-    work: Option<Work>,
-    named: Option<Named>,
-}
-
-impl Holder {
-    fn queues(&self) -> impl Iterator<Item = QueueId> {
-        let named = self.named.iter().flat_map(|named| named.queues.values());
-        self.inboxes.values().chain(&self.replaced).chain(named).copied()
-    }
-}
-
-/// The named mailboxes of a holder.
-#[derive(Debug, Default)]
-struct Named {
-    topic: Bytes,
-    queues: BTreeMap<Arc<str>, QueueId>,
-    /// The mailboxes without a reader.
-    unread: BTreeSet<QueueId>,
-    /// The mailboxes whose readers were found stuck since the holder has last asked.
-    stuck: BTreeSet<Arc<str>>,
-    counts: Arc<NamedCounts>,
-    waker: Option<Waker>,
-    is_closed: bool,
-}
-
-/// The first second of a node.
+/// The node's first second, during which messages may wait for topics that are not served yet.
 #[derive(Clone, Copy, Debug)]
-struct Start {
+struct Startup {
     until: Instant,
-    /// The bytes of additional messages that may wait for topics that are not served.
+    /// How many more bytes of such messages may be admitted.
     room: usize,
 }
 
-/// All mailboxes, by their addresses.
+/// The requests that are waiting in the mailboxes of all holders.
+#[derive(Debug, Default)]
+struct HolderLoad {
+    requests: u64,
+    bytes: usize,
+}
+
+/// All of a node's mailboxes, indexed by their addresses.
 #[derive(Debug)]
 pub(super) struct Routes {
     node: NodeId,
-    /// The bytes of a full inbox, which are also those of a sender's window for one topic.
+    /// The size of a full inbox, which is also the size of a sender's window for one topic.
     mailbox_bytes: usize,
     message_queue_size: usize,
     max_message_size: usize,
+
     queues: BTreeMap<QueueId, Box<Queue>>,
     last_id: QueueId,
     topics: BTreeMap<Bytes, QueueId>,
+    /// Indexed by the key of the lock.
     holders: BTreeMap<String, Holder>,
-    /// The number and the bytes of all requests that wait for holders.
-    holder_requests: u64,
-    holder_bytes: usize,
-    start: Option<Start>,
+    holder_load: HolderLoad,
+
+    /// `None` once the first second is over.
+    startup: Option<Startup>,
     leases_checked_at: Instant,
     ledger: Ledger,
 }
@@ -95,6 +77,7 @@ pub(super) struct Routes {
 impl Routes {
     pub(super) fn new(node: NodeId, config: &Config, now: Instant) -> Self {
         let mailbox_bytes = config.tuning.window_bytes.saturating_mul(8);
+
         Self {
             node,
             mailbox_bytes,
@@ -104,9 +87,8 @@ impl Routes {
             last_id: QueueId::default(),
             topics: BTreeMap::new(),
             holders: BTreeMap::new(),
-            holder_requests: 0,
-            holder_bytes: 0,
-            start: Some(Start {
+            holder_load: HolderLoad::default(),
+            startup: Some(Startup {
                 until: now + SERVE_WITHIN,
                 room: mailbox_bytes,
             }),
@@ -119,6 +101,7 @@ impl Routes {
         &mut self.ledger
     }
 
+    /// Returns a count that is zero if nothing is stored apart from the mailboxes of topics.
     #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
         usize::from(!self.ledger.is_empty())
@@ -128,186 +111,284 @@ impl Routes {
             - self.topics.len()
     }
 
-    /// Changes a mailbox. Then removes it if it is unused, or lists it if it needs a reader.
+    /// Returns the byte limit for the mailboxes of all holders together. Queued stream values have a separate
+    /// limit of the same size.
+    pub(super) const fn total_bytes(&self) -> usize {
+        self.mailbox_bytes.saturating_mul(MAILBOXES)
+    }
+
+    // Creating, changing and removing mailboxes.
+
+    /// Runs `act` on a mailbox, or returns `None` if the mailbox no longer exists.
+    ///
+    /// Every change to a mailbox goes through here, so that the totals and indexes stay up to date.
     pub(super) fn with_queue<T>(
         &mut self,
         id: QueueId,
         act: impl FnOnce(&mut Queue, &mut Ledger) -> T,
     ) -> Option<T> {
         let queue = self.queues.get_mut(&id)?;
-        let (before, bytes) = (queue.sample(&self.ledger), queue.bytes());
+
+        let before = queue.sample(&self.ledger);
+        let bytes_before = queue.bytes();
         let result = act(queue, &mut self.ledger);
         let after = queue.sample(&self.ledger);
+
         if !matches!(queue.address(), Address::Topic(_)) {
-            self.holder_requests = self.holder_requests - before.waiting + after.waiting;
-            self.holder_bytes = self.holder_bytes - bytes + queue.bytes();
+            let load = &mut self.holder_load;
+            load.requests = load.requests - before.waiting + after.waiting;
+            load.bytes = load.bytes - bytes_before + queue.bytes();
         }
         if let Address::Named { counts, .. } = queue.address() {
             counts.update(before, after);
         }
-        let (is_unused, is_stuck) = (queue.is_unused(&self.ledger), queue.take_stuck_news());
-        match queue.address() {
-            Address::Topic(topic) if is_unused => drop(self.topics.remove(topic.name())),
-            Address::Named { lock, name, .. } if is_unused || is_stuck || !queue.has_reader() => {
-                if let Some(named) = self
-                    .holders
-                    .get_mut(&**lock)
-                    .and_then(|holder| holder.named.as_mut())
-                {
-                    if is_unused {
-                        named.queues.remove(name);
-                        named.unread.remove(&id);
-                        named.stuck.remove(name);
-                    } else if is_stuck {
-                        named.stuck.insert(Arc::clone(name));
-                        self.ledger.wake(&mut named.waker);
-                    } else if named.unread.insert(id) {
-                        self.ledger.wake(&mut named.waker);
-                    }
-                }
+
+        if queue.is_unused(&self.ledger) {
+            self.remove_queue(id);
+            return Some(result);
+        }
+
+        // A holder starts and watches the readers of its named mailboxes, so tell it if one needs attention.
+        let found_stuck = queue.take_found_stuck();
+        if (found_stuck || !queue.has_reader())
+            && let Address::Named { lock, name, .. } = queue.address()
+            && let Some(named) = self.holders.get_mut(&**lock).and_then(Holder::named_mut)
+        {
+            if found_stuck {
+                named.on_stuck(&mut self.ledger, name);
+            } else {
+                named.on_unread(&mut self.ledger, id);
             }
-            _ => {}
         }
-        if is_unused {
-            self.queues.remove(&id);
-        }
+
         Some(result)
     }
 
-    fn add(&mut self, address: Address) -> QueueId {
+    fn add_queue(&mut self, address: Address) -> QueueId {
         self.last_id.0 += 1;
-        self.queues
-            .insert(self.last_id, Box::new(Queue::new(self.last_id, address)));
-        self.last_id
+        let id = self.last_id;
+        self.queues.insert(id, Box::new(Queue::new(id, address)));
+        id
+    }
+
+    fn remove_queue(&mut self, id: QueueId) {
+        let Some(queue) = self.queues.remove(&id) else {
+            return;
+        };
+
+        match queue.address() {
+            Address::Topic(topic) => {
+                self.topics.remove(topic.name());
+            }
+            // The holder keeps the stale id, which tells a closed inbox from one that was never opened.
+            Address::Inbox => {}
+            Address::Named { lock, name, .. } => {
+                if let Some(named) = self.holders.get_mut(&**lock).and_then(Holder::named_mut) {
+                    named.remove(id, name);
+                }
+            }
+        }
     }
 
     fn add_topic(&mut self, name: &[u8]) -> QueueId {
-        // A slice would keep the whole message alive.
+        // Copy the name, because a slice would keep the whole message alive.
         let name = Bytes::copy_from_slice(name);
-        let topic = Topic::new(name.clone(), self.message_queue_size, self.mailbox_bytes);
-        let id = self.add(Address::Topic(Box::new(topic)));
+        let capacity = Capacity {
+            messages: self.message_queue_size,
+            bytes: self.mailbox_bytes,
+        };
+
+        let topic = TopicQueue::new(name.clone(), capacity);
+        let id = self.add_queue(Address::Topic(Box::new(topic)));
         self.topics.insert(name, id);
         id
     }
 
-    pub(super) fn deliver(&mut self, now: Instant, members: usize, message: Message) {
-        if message.topic == overview::TOPIC {
-            let list = Query::decode(message.payload).map(|query| self.list(now, &query));
-            let answer = list.ok_or_else(|| DeliveryError::BadRequest("it has no limit".into()));
-            return self.ledger.answer(message.reply_to, answer);
-        }
-        let admitted = match message.key.is_empty() {
-            true => self.admit_to_topic(members, &message),
-            false => self.admit_to_holder(&message),
-        };
-        match admitted {
-            Ok(id) => drop(self.with_queue(id, |queue, ledger| queue.push(ledger, now, message))),
-            Err(error) => self.ledger.answer(message.reply_to, Err(error)),
-        }
-    }
-
-    /// Returns the encoded list of the named mailboxes with the highest ranks.
-    fn list(&self, now: Instant, query: &Query) -> Bytes {
-        let mut rows = Vec::new();
-        let keep_highest = |rows: &mut Vec<Row>| {
-            rows.sort_by_key(|row| Reverse(row.rank()));
-            rows.truncate(query.limit);
-        };
-        let all_named = self.holders.values().filter_map(|holder| holder.named.as_ref());
-        for named in all_named.filter(|named| query.topic.is_empty() || named.topic == query.topic) {
-            rows.extend(
-                named
-                    .queues
-                    .iter()
-                    .map(|(name, id)| self.queues[id].row(now, &named.topic, name)),
-            );
-            if rows.len() > 2 * query.limit {
-                keep_highest(&mut rows);
-            }
-        }
-        keep_highest(&mut rows);
-        Row::encode_all(&rows, self.max_message_size)
-    }
-
-    fn admit_to_topic(&mut self, members: usize, message: &Message) -> Result<QueueId, DeliveryError> {
-        let id = self.topics.get(&message.topic).copied();
-        if let Some(id) = id
-            && self.queues[&id].has_reader()
-        {
-            // The windows of correct senders keep the mailbox well below this limit.
-            let limit = self.mailbox_bytes.saturating_mul(2 * members + 4);
-            return (self.queues[&id].bytes() < limit)
-                .then_some(id)
-                .ok_or(DeliveryError::Full);
-        }
-        let is_own = message.reply_to.sender() == self.node;
-        let (Some(start), false) = (&mut self.start, is_own) else {
-            return Err(DeliveryError::NotServed);
-        };
-        start.room = start.room.checked_sub(cost(message)).ok_or(DeliveryError::Full)?;
-        Ok(id.unwrap_or_else(|| self.add_topic(&message.topic)))
-    }
-
-    fn admit_to_holder(&mut self, message: &Message) -> Result<QueueId, DeliveryError> {
-        let bad_key = || DeliveryError::BadRequest("its key is not valid".into());
-        let (lock, name) = split_key(&message.key).ok_or_else(bad_key)?;
-        let holder = self
-            .holders
-            .get(lock)
-            .filter(|holder| holder.lease.is_lock_held());
-        let holder = holder.ok_or(DeliveryError::NoHolder)?;
-        let named = holder.named.as_ref().filter(|named| named.topic == message.topic);
-        let id = match named {
-            Some(named) if named.is_closed => return Err(DeliveryError::NoHolder),
-            Some(_) if name.is_empty() => return Err(bad_key()),
-            Some(named) => named.queues.get(name).copied(),
-            None => Some(
-                *holder
-                    .inboxes
-                    .get(&message.topic)
-                    .ok_or(DeliveryError::NotServed)?,
-            ),
-        };
-        let waiting = match id.map(|id| self.queues.get(&id)) {
-            None => 0,
-            Some(Some(queue)) if !queue.is_closed() => queue.bytes(),
-            Some(_) => return Err(DeliveryError::NoHolder),
-        };
-        // The second half of the room is for mailboxes that keep up, so that busy keys cannot lock out the other keys.
-        let (cost, all_bytes) = (cost(message), self.all_bytes());
-        let is_half_full = self.holder_bytes >= all_bytes / 2 || self.holder_requests >= MANY_REQUESTS;
-        let has_room = (waiting == 0 || waiting + cost <= self.mailbox_bytes)
-            && (waiting < SHALLOW_BYTES || !is_half_full)
-            && self.holder_bytes + cost <= all_bytes;
-        match (id, named) {
-            (Some(id), _) if has_room => Ok(id),
-            (None, Some(named)) if has_room => {
-                let (lock, counts) = (holder.lease.lock_key().clone(), Arc::clone(&named.counts));
-                Ok(self.add_named(&lock, name.into(), counts))
-            }
-            _ => {
-                named.inspect(|named| named.counts.on_refused());
-                Err(DeliveryError::Full)
-            }
-        }
-    }
-
     fn add_named(&mut self, lock: &LockKey, name: Arc<str>, counts: Arc<NamedCounts>) -> QueueId {
-        let id = self.add(Address::Named {
+        let id = self.add_queue(Address::Named {
             lock: lock.clone(),
             name: Arc::clone(&name),
             counts,
         });
-        if let Some(named) = self
-            .holders
-            .get_mut(&**lock)
-            .and_then(|holder| holder.named.as_mut())
-        {
-            named.queues.insert(name, id);
+
+        if let Some(named) = self.holders.get_mut(&**lock).and_then(Holder::named_mut) {
+            named.by_name.insert(name, id);
         }
         id
     }
 
+    // Delivery and admission.
+
+    /// Puts a message into its mailbox, or refuses it. `members` is the number of other members.
+    pub(super) fn deliver(&mut self, now: Instant, members: usize, message: Message) {
+        if message.topic == overview::TOPIC {
+            let result = self.overview(now, message.payload);
+            self.ledger.answer(message.reply_to, result);
+            return;
+        }
+
+        let admitted = if message.key.is_empty() {
+            self.admit_to_topic(members, &message)
+        } else {
+            self.admit_to_holder(&message)
+        };
+
+        match admitted {
+            Ok(id) => {
+                self.with_queue(id, |queue, ledger| queue.push(ledger, now, message));
+            }
+            Err(error) => self.ledger.answer(message.reply_to, Err(error)),
+        }
+    }
+
+    /// Returns the mailbox for a message without a key, if that mailbox may take it.
+    fn admit_to_topic(&mut self, members: usize, message: &Message) -> Result<QueueId, DeliveryError> {
+        let existing = self.topics.get(&message.topic).copied();
+        if let Some(id) = existing
+            && self.queues[&id].has_reader()
+        {
+            // The windows of well-behaved senders keep the mailbox far below this limit.
+            let limit = self.mailbox_bytes.saturating_mul(2 * members + 4);
+            if self.queues[&id].bytes() >= limit {
+                return Err(DeliveryError::Full);
+            }
+            return Ok(id);
+        }
+
+        // The topic is not served. Only other nodes' messages may wait for that, and only during startup.
+        if message.reply_to.sender() == self.node {
+            return Err(DeliveryError::NotServed);
+        }
+        let Some(startup) = &mut self.startup else {
+            return Err(DeliveryError::NotServed);
+        };
+        startup.room = startup
+            .room
+            .checked_sub(cost(message))
+            .ok_or(DeliveryError::Full)?;
+
+        Ok(existing.unwrap_or_else(|| self.add_topic(&message.topic)))
+    }
+
+    /// Returns the mailbox for a request to the holder of a lock, if that mailbox may take it.
+    fn admit_to_holder(&mut self, message: &Message) -> Result<QueueId, DeliveryError> {
+        let (lock, name) = split_key(&message.key).ok_or_else(invalid_key)?;
+        let holder = self.holders.get(lock).ok_or(DeliveryError::NoHolder)?;
+        if !holder.lease.is_lock_held() {
+            return Err(DeliveryError::NoHolder);
+        }
+
+        match &holder.opened {
+            Opened::Inboxes(inboxes) => self.admit_to_inbox(inboxes, message),
+            Opened::Named(named) if named.topic == message.topic => {
+                if let Some(id) = self.admit_to_named(named, name, message)? {
+                    return Ok(id);
+                }
+
+                // The first request with a name creates its mailbox.
+                let lock = holder.lease.lock_key().clone();
+                let counts = Arc::clone(&named.counts);
+                Ok(self.add_named(&lock, name.into(), counts))
+            }
+            Opened::Nothing | Opened::Named(_) => Err(DeliveryError::NotServed),
+        }
+    }
+
+    fn admit_to_inbox(&self, inboxes: &Inboxes, message: &Message) -> Result<QueueId, DeliveryError> {
+        let Some(&id) = inboxes.by_topic.get(&message.topic) else {
+            return Err(DeliveryError::NotServed);
+        };
+
+        let waiting = self.open_queue(id)?.bytes();
+        if !self.holder_has_room(waiting, cost(message)) {
+            return Err(DeliveryError::Full);
+        }
+        Ok(id)
+    }
+
+    /// Admits a request to a named mailbox. Returns `None` if that mailbox has to be created first.
+    fn admit_to_named(
+        &self,
+        named: &Named,
+        name: &str,
+        message: &Message,
+    ) -> Result<Option<QueueId>, DeliveryError> {
+        if named.is_moving {
+            return Err(DeliveryError::NoHolder);
+        }
+        if name.is_empty() {
+            return Err(invalid_key());
+        }
+
+        let existing = named.by_name.get(name).copied();
+        let waiting = match existing {
+            Some(id) => self.open_queue(id)?.bytes(),
+            None => 0,
+        };
+
+        if !self.holder_has_room(waiting, cost(message)) {
+            named.counts.on_refused();
+            return Err(DeliveryError::Full);
+        }
+        Ok(existing)
+    }
+
+    /// Returns a holder's mailbox if it is still open. Otherwise the caller has to retry with the next
+    /// holder.
+    fn open_queue(&self, id: QueueId) -> Result<&Queue, DeliveryError> {
+        match self.queues.get(&id) {
+            Some(queue) if !queue.is_closed() => Ok(queue),
+            _ => Err(DeliveryError::NoHolder),
+        }
+    }
+
+    /// Returns whether a holder's mailbox that contains `waiting` bytes may take `cost` more.
+    fn holder_has_room(&self, waiting: usize, cost: usize) -> bool {
+        // An empty mailbox takes even a request that is larger than the mailbox.
+        if waiting > 0 && waiting + cost > self.mailbox_bytes {
+            return false;
+        }
+
+        // Reserve the second half of the total for mailboxes that keep up, so that busy keys cannot lock out
+        // the others.
+        let load = &self.holder_load;
+        let is_half_full = load.bytes >= self.total_bytes() / 2 || load.requests >= MANY_REQUESTS;
+        if is_half_full && waiting >= SHALLOW_BYTES {
+            return false;
+        }
+
+        load.bytes + cost <= self.total_bytes()
+    }
+
+    /// Answers a [`Query`] with the encoded list of the highest-ranking named mailboxes.
+    fn overview(&self, now: Instant, payload: Bytes) -> CallResult {
+        let Some(query) = Query::decode(payload) else {
+            return Err(DeliveryError::BadRequest("it has no limit".into()));
+        };
+
+        let mut rows = Vec::new();
+        for named in self.holders.values().filter_map(Holder::named) {
+            if !query.topic.is_empty() && named.topic != query.topic {
+                continue;
+            }
+
+            for (name, id) in &named.by_name {
+                rows.push(self.queues[id].row(now, &named.topic, name));
+            }
+
+            // Trim along the way, so that the list never holds a row for every mailbox of the node.
+            if rows.len() > 2 * query.limit {
+                keep_highest(&mut rows, query.limit);
+            }
+        }
+
+        keep_highest(&mut rows, query.limit);
+        Ok(Row::encode_all(&rows, self.max_message_size))
+    }
+
+    // Cancellation and timers.
+
+    /// Removes a waiting request, or forgets a stream. A request that is being handled is not affected.
     pub(super) fn cancel(&mut self, now: Instant, request: ReplyTo) {
         if let Some(id) = self.ledger.clear_timer(request) {
             self.with_queue(id, |queue, ledger| queue.cancel(ledger, now, request));
@@ -316,56 +397,42 @@ impl Routes {
         }
     }
 
-    /// Cancels a request of this node for a named mailbox, if it waits there.
-    pub(super) fn withdraw(&mut self, now: Instant, key: &[u8], id: MessageId) -> Option<()> {
-        let (lock, name) = split_key(key)?;
-        let queue = self.holders.get(lock)?.named.as_ref()?.queues.get(name)?;
-        let request = self.queues.get(queue)?.find(self.node, id)?;
-        self.cancel(now, request);
-        Some(())
-    }
-
-    /// Returns the limit for the bytes in all mailboxes of holders, which is also that for the values of streams.
-    pub(super) const fn all_bytes(&self) -> usize {
-        self.mailbox_bytes.saturating_mul(MAILBOXES)
-    }
-
-    fn lease_timer(&self) -> Option<Instant> {
-        (self.ledger.streams().len() > 0).then(|| self.leases_checked_at + LEASE_CHECK)
-    }
-
-    /// Ends the streams of the holders whose leases have ended. Their tasks may be blocked, so the driver does that.
-    fn check_leases(&mut self, now: Instant) {
-        self.leases_checked_at = now;
-        let ended = self
-            .holders
-            .values()
-            .filter(|holder| !holder.lease.is_lock_held());
-        let queues = ended
-            .flat_map(Holder::queues)
-            .filter(|&id| self.ledger.streams().has_any(id));
-        for id in Vec::from_iter(queues) {
-            self.ledger.end_streams(id, &DeliveryError::Dropped);
-            self.with_queue(id, |queue, _| queue.on_stream_ended(now));
+    /// Cancels one of this node's own requests, if it is still waiting in the named mailbox with this key.
+    pub(super) fn withdraw(&mut self, now: Instant, key: &[u8], id: MessageId) {
+        if let Some(queue) = self.named_queue(key)
+            && let Some(request) = queue.find(self.node, id)
+        {
+            self.cancel(now, request);
         }
     }
 
+    fn named_queue(&self, key: &[u8]) -> Option<&Queue> {
+        let (lock, name) = split_key(key)?;
+        let id = self.holders.get(lock)?.named()?.by_name.get(name)?;
+        self.queues.get(id).map(Box::as_ref)
+    }
+
+    /// Returns when [`handle_timeout`](Self::handle_timeout) is due.
     pub(super) fn timer(&self) -> Option<Instant> {
-        self.start
-            .map(|start| start.until)
+        let end_of_startup = self.startup.map(|startup| startup.until);
+        [end_of_startup, self.ledger.timer(), self.lease_timer()]
             .into_iter()
-            .chain(self.ledger.timer())
-            .chain(self.lease_timer())
+            .flatten()
             .min()
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
-        if self.start.take_if(|start| start.until <= now).is_some() {
-            let unserved = self.topics.values().filter(|id| !self.queues[id].has_reader());
-            for id in Vec::from_iter(unserved.copied()) {
-                self.with_queue(id, Queue::close);
-            }
+    fn lease_timer(&self) -> Option<Instant> {
+        if self.ledger.streams().len() == 0 {
+            return None;
         }
+        Some(self.leases_checked_at + LEASE_CHECK)
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        if self.startup.is_some_and(|startup| startup.until <= now) {
+            self.end_startup();
+        }
+
         if self.lease_timer().is_some_and(|at| at <= now) {
             self.check_leases(now);
         }
@@ -374,141 +441,215 @@ impl Routes {
             let Some((id, message)) = self.ledger.pop_due(now) else {
                 break;
             };
-            self.with_queue(id, |queue, ledger| queue.check(ledger, now, message));
+            self.with_queue(id, |queue, ledger| {
+                queue.expire_or_reschedule(ledger, now, message)
+            });
         }
     }
 
-    pub(super) fn serve(&mut self, now: Instant, topic: &Bytes) -> Option<QueueId> {
-        let id = self
+    /// Refuses the messages that are still waiting for their topics to be served.
+    fn end_startup(&mut self) {
+        self.startup = None;
+
+        let unserved: Vec<_> = self
             .topics
-            .get(topic)
+            .values()
             .copied()
-            .unwrap_or_else(|| self.add_topic(topic));
-        self.with_queue(id, |queue, ledger| {
-            (!queue.has_reader()).then(|| queue.begin_reading(ledger, now))
-        })??;
-        Some(id)
+            .filter(|id| !self.queues[id].has_reader())
+            .collect();
+        for id in unserved {
+            self.with_queue(id, Queue::close);
+        }
     }
 
-    fn holder(&mut self, lease: &Lease) -> Option<&mut Holder> {
-        let holder = self.holders.get_mut(lease.key());
-        holder.filter(|holder| holder.lease.id() == lease.id())
+    /// Ends the streams of holders whose leases have ended. The driver does this because the holders' own
+    /// tasks may be blocked.
+    fn check_leases(&mut self, now: Instant) {
+        self.leases_checked_at = now;
+
+        let expired: Vec<_> = self
+            .holders
+            .values()
+            .filter(|holder| !holder.lease.is_lock_held())
+            .flat_map(Holder::queues)
+            .filter(|&id| self.ledger.streams().has_any(id))
+            .collect();
+
+        for id in expired {
+            self.ledger.end_streams(id, &DeliveryError::Dropped);
+            self.with_queue(id, |queue, _| queue.on_stream_ended(now));
+        }
     }
 
-    pub(super) fn lease(&self, key: &str) -> Option<Lease> {
-        self.holders.get(key).map(|holder| holder.lease.clone())
+    // Readers and holders.
+
+    /// Attaches a reader to a topic's mailbox. Returns `None` if the topic is already served.
+    pub(super) fn serve(&mut self, now: Instant, topic: &Bytes) -> Option<ReaderId> {
+        let id = match self.topics.get(topic) {
+            Some(id) if self.queues[id].has_reader() => return None,
+            Some(&id) => id,
+            None => self.add_topic(topic),
+        };
+        self.with_queue(id, |queue, ledger| queue.begin_reading(ledger, now))
     }
 
-    pub(super) fn has_inbox(&mut self, lease: &Lease) -> bool {
-        self.holder(lease).is_some_and(|holder| holder.work.is_some())
-    }
-
+    /// Opens a holder's inbox for a topic, and closes the one that it replaces.
+    ///
+    /// Returns `None` if the lease is not that of a holder that may have inboxes. `work` is called only for
+    /// the holder's first inbox.
     pub(super) fn open_inbox(
         &mut self,
         now: Instant,
         lease: &Lease,
         topic: &Bytes,
         work: impl FnOnce() -> Work,
-    ) -> Option<QueueId> {
-        // The requests for a holder with named mailboxes belong to all of their readers.
-        self.holder(lease)
-            .filter(|holder| holder.named.is_none())?
-            .work
-            .get_or_insert_with(work);
-        let id = self.add(Address::Inbox);
-        self.with_queue(id, |queue, ledger| queue.begin_reading(ledger, now));
-        if let Some(earlier) = self.holder(lease)?.inboxes.insert(topic.clone(), id) {
+    ) -> Option<ReaderId> {
+        let holder = self.holder(lease)?;
+        match holder.opened {
+            Opened::Nothing => holder.opened = Opened::Inboxes(Inboxes::new(work())),
+            Opened::Inboxes(_) => {}
+            // All of its readers share the lease, so none of them may claim its requests.
+            Opened::Named(_) => return None,
+        }
+
+        let id = self.add_queue(Address::Inbox);
+        let reader = self.with_queue(id, |queue, ledger| queue.begin_reading(ledger, now))?;
+
+        let inboxes = self.holder(lease)?.inboxes_mut()?;
+        if let Some(earlier) = inboxes.by_topic.insert(topic.clone(), id) {
             self.with_queue(earlier, Queue::close);
-            let replaced = &mut self.holders.get_mut(lease.key())?.replaced;
-            replaced.push(earlier);
-            replaced.retain(|id| self.queues.contains_key(id));
+
+            // A closed inbox lives on while it has taken requests or streams, and has to end with its holder.
+            let inboxes = self.holders.get_mut(lease.key())?.inboxes_mut()?;
+            inboxes.replaced.push(earlier);
+            inboxes.replaced.retain(|id| self.queues.contains_key(id));
         }
-        Some(id)
+
+        Some(reader)
     }
 
+    pub(super) fn has_inbox(&mut self, lease: &Lease) -> bool {
+        self.holder(lease).and_then(Holder::inboxes_mut).is_some()
+    }
+
+    /// Lets a holder that has opened nothing yet receive a topic's requests in named mailboxes.
     pub(super) fn open_named(&mut self, lease: &Lease, topic: &Bytes, counts: Arc<NamedCounts>) {
-        if let Some(holder) = self.holder(lease) {
-            holder.named = Some(Named {
-                topic: topic.clone(),
-                counts,
-                ..Named::default()
-            });
-        }
+        let Some(holder) = self.holder(lease) else {
+            return;
+        };
+
+        debug_assert!(matches!(holder.opened, Opened::Nothing));
+        holder.opened = Opened::Named(Named {
+            topic: topic.clone(),
+            counts,
+            ..Named::default()
+        });
     }
 
-    /// Returns the next change of the named mailboxes of a holder. A mailbox without a reader gets one.
-    pub(super) fn take_news(
+    /// Returns the next event of a holder's named mailboxes, or registers `waker` if there is none.
+    ///
+    /// The caller becomes the reader of a mailbox that is reported as unread.
+    pub(super) fn next_event(
         &mut self,
         now: impl FnOnce() -> Instant,
         lease: &Lease,
         waker: &Waker,
-    ) -> Option<News<(QueueId, u64)>> {
-        let named = self.holder(lease)?.named.as_mut()?;
+    ) -> Option<MailboxEvent<ReaderId>> {
+        let named = self.holder(lease)?.named_mut()?;
         if let Some(name) = named.stuck.pop_first() {
-            return Some(News::Stuck(name));
+            return Some(MailboxEvent::Stuck { name });
         }
+
         let Some(id) = named.unread.pop_first() else {
             named.waker = Some(waker.clone());
             return None;
         };
-        self.with_queue(id, |queue, ledger| match queue.address() {
-            Address::Named { name, .. } => Some(News::Unread(
-                Arc::clone(name),
-                (id, queue.begin_reading(ledger, now())),
-            )),
-            Address::Topic(_) | Address::Inbox => None,
+
+        self.with_queue(id, |queue, ledger| {
+            let Address::Named { name, .. } = queue.address() else {
+                return None;
+            };
+            let name = Arc::clone(name);
+            let reader = queue.begin_reading(ledger, now());
+            Some(MailboxEvent::Unread { name, reader })
         })?
     }
 
-    /// Changes each named mailbox of a holder. With `closes`, no more mailboxes are created.
-    pub(super) fn for_each_named(
-        &mut self,
-        lease: &Lease,
-        closes: bool,
-        act: impl Fn(&mut Queue, &mut Ledger),
-    ) {
-        if let Some(named) = self.holder(lease).and_then(|holder| holder.named.as_mut()) {
-            named.is_closed |= closes;
-            for id in Vec::from_iter(named.queues.values().copied()) {
-                self.with_queue(id, &act);
-            }
+    /// Runs `act` on each of a holder's named mailboxes.
+    pub(super) fn for_each_named(&mut self, lease: &Lease, act: impl Fn(&mut Queue, &mut Ledger)) {
+        let Some(named) = self.holder(lease).and_then(Holder::named_mut) else {
+            return;
+        };
+
+        let ids: Vec<_> = named.by_name.values().copied().collect();
+        for id in ids {
+            self.with_queue(id, &act);
         }
     }
 
-    /// Ends all mailboxes of the holder of a lock, and sets the next holder. The caller drops the earlier holder after it
-    /// has released the mutex.
-    pub(super) fn replace_holder(&mut self, key: &str, next: Option<Lease>) -> Option<Holder> {
-        let earlier = self.holders.remove(key);
-        if let Some(holder) = &earlier {
-            for id in holder.queues() {
-                self.with_queue(id, |queue, ledger| {
-                    queue.close(ledger);
-                    queue.release(ledger);
-                });
-            }
+    /// Closes a holder's named mailboxes because it is handing its lock over, and creates no new ones.
+    pub(super) fn close_for_move(&mut self, lease: &Lease) {
+        if let Some(named) = self.holder(lease).and_then(Holder::named_mut) {
+            named.is_moving = true;
         }
-        if let Some(lease) = next {
-            let holder = Holder {
-                lease,
-                inboxes: BTreeMap::new(),
-                replaced: Vec::new(),
-                work: None,
-                named: None,
-            };
-            self.holders.insert(key.into(), holder);
-        }
-        earlier
+        self.for_each_named(lease, Queue::close_for_move);
     }
 
+    /// Registers the holder of `lease`, and ends the mailboxes of the lock's previous holder on this node.
+    ///
+    /// Returns the previous holder, which the caller has to drop after releasing the mutex.
+    pub(super) fn add_holder(&mut self, lease: &Lease) -> Option<Holder> {
+        let previous = self.end_holder(lease.key());
+        self.holders
+            .insert(lease.key().into(), Holder::new(lease.clone()));
+        previous
+    }
+
+    /// Removes the holder of `lease` and ends its mailboxes, unless it has been replaced.
+    ///
+    /// Returns the holder, which the caller has to drop after releasing the mutex.
     pub(super) fn remove_holder(&mut self, lease: &Lease) -> Option<Holder> {
         self.holder(lease)?;
-        self.replace_holder(lease.key(), None)
+        self.end_holder(lease.key())
+    }
+
+    fn end_holder(&mut self, key: &str) -> Option<Holder> {
+        let holder = self.holders.remove(key)?;
+
+        for id in holder.queues() {
+            self.with_queue(id, |queue, ledger| {
+                queue.close(ledger);
+                queue.release(ledger);
+            });
+        }
+
+        Some(holder)
+    }
+
+    /// Returns the holder of `lease`, unless a later lease of the same lock has replaced it.
+    fn holder(&mut self, lease: &Lease) -> Option<&mut Holder> {
+        self.holders
+            .get_mut(lease.key())
+            .filter(|holder| holder.lease.id() == lease.id())
+    }
+
+    pub(super) fn lease(&self, key: &str) -> Option<Lease> {
+        self.holders.get(key).map(|holder| holder.lease.clone())
     }
 }
 
-/// Returns the key of the lock and the name of the mailbox, which [`holder_key`](super::holder_key) has joined.
+fn keep_highest(rows: &mut Vec<Row>, limit: usize) {
+    rows.sort_by_key(|row| Reverse(row.rank()));
+    rows.truncate(limit);
+}
+
+/// Splits a [`holder_key`](super::holder_key) into the lock's key and the mailbox's name.
 fn split_key(key: &[u8]) -> Option<(&str, &str)> {
     let (&len, rest) = key.split_first()?;
     let (lock, name) = rest.split_at_checked(len.into())?;
     Some((str::from_utf8(lock).ok()?, str::from_utf8(name).ok()?))
+}
+
+fn invalid_key() -> DeliveryError {
+    DeliveryError::BadRequest("its key is not valid".into())
 }

@@ -1,5 +1,6 @@
-//! The requests that have got a value, and wait for more values. A *group* is the streams of one mailbox that get the
-//! same values.
+//! The streams that this node feeds: requests that have received a value and are waiting for more.
+//!
+//! A *subscriber set* consists of the streams of one mailbox that get the same values.
 
 use super::ledger::QueueId;
 use super::outbox::{Outbox, Output};
@@ -8,18 +9,18 @@ use quorate_core::{DeliveryError, ReplyTo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Identifies a group by the request with which it started.
+/// Identifies a subscriber set by the request that started it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct GroupId(pub(super) ReplyTo);
+pub(crate) struct SubscriberSetId(pub(super) ReplyTo);
 
 #[derive(Debug, Default)]
-struct Group {
+struct SubscriberSet {
     streams: BTreeSet<ReplyTo>,
     /// A copy of `streams` that queued outputs share. It is made on demand, and dropped at each change.
     snapshot: Option<Arc<[ReplyTo]>>,
 }
 
-impl Group {
+impl SubscriberSet {
     fn recipients(&mut self) -> Arc<[ReplyTo]> {
         let snapshot = self
             .snapshot
@@ -28,79 +29,94 @@ impl Group {
     }
 }
 
+/// The mailbox and the set that a stream belongs to.
+#[derive(Clone, Copy, Debug)]
+struct Source {
+    queue: QueueId,
+    set: SubscriberSetId,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Streams {
-    /// Only mailboxes and groups with streams are stored.
-    groups: BTreeMap<QueueId, BTreeMap<GroupId, Group>>,
-    places: BTreeMap<ReplyTo, (QueueId, GroupId)>,
+    /// Contains only the mailboxes and sets that have streams.
+    sets: BTreeMap<QueueId, BTreeMap<SubscriberSetId, SubscriberSet>>,
+    sources: BTreeMap<ReplyTo, Source>,
 }
 
 impl Streams {
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.sources.len()
     }
 
     pub(super) fn has_any(&self, queue: QueueId) -> bool {
-        self.groups.contains_key(&queue)
+        self.sets.contains_key(&queue)
     }
 
-    pub(super) fn count(&self, queue: QueueId, group: GroupId) -> usize {
-        let group = self.groups.get(&queue).and_then(|groups| groups.get(&group));
-        group.map_or(0, |group| group.streams.len())
+    pub(super) fn count(&self, queue: QueueId, id: SubscriberSetId) -> usize {
+        let set = self.sets.get(&queue).and_then(|sets| sets.get(&id));
+        set.map_or(0, |set| set.streams.len())
     }
 
-    pub(super) fn add(&mut self, queue: QueueId, group: GroupId, stream: ReplyTo) {
-        self.places.insert(stream, (queue, group));
-        let group = self.groups.entry(queue).or_default().entry(group).or_default();
-        group.streams.insert(stream);
-        group.snapshot = None;
+    pub(super) fn add(&mut self, queue: QueueId, id: SubscriberSetId, stream: ReplyTo) {
+        self.sources.insert(stream, Source { queue, set: id });
+
+        let set = self.sets.entry(queue).or_default().entry(id).or_default();
+        set.streams.insert(stream);
+        set.snapshot = None;
     }
 
     /// Forgets a stream that the node has ended. Returns its mailbox.
     pub(super) fn remove(&mut self, stream: ReplyTo) -> Option<QueueId> {
-        let (queue, id) = self.places.remove(&stream)?;
-        let group = self.groups.get_mut(&queue)?.get_mut(&id)?;
-        group.streams.remove(&stream);
-        group.snapshot = None;
+        let source = self.sources.remove(&stream)?;
 
-        if group.streams.is_empty() {
-            self.remove_group(queue, id);
+        let set = self.sets.get_mut(&source.queue)?.get_mut(&source.set)?;
+        set.streams.remove(&stream);
+        set.snapshot = None;
+
+        if set.streams.is_empty() {
+            self.remove_set(source.queue, source.set);
         }
-        Some(queue)
+        Some(source.queue)
     }
 
-    fn remove_group(&mut self, queue: QueueId, id: GroupId) -> Option<Group> {
-        let groups = self.groups.get_mut(&queue)?;
-        let group = groups.remove(&id);
-        if groups.is_empty() {
-            self.groups.remove(&queue);
+    fn remove_set(&mut self, queue: QueueId, id: SubscriberSetId) -> Option<SubscriberSet> {
+        let sets = self.sets.get_mut(&queue)?;
+        let set = sets.remove(&id);
+        if sets.is_empty() {
+            self.sets.remove(&queue);
         }
-        group
+        set
     }
 
-    /// Queues a value for the current streams of a group.
-    pub(super) fn send(&mut self, outbox: &mut Outbox, queue: QueueId, id: GroupId, value: Bytes) {
-        if let Some(group) = self.groups.get_mut(&queue).and_then(|groups| groups.get_mut(&id)) {
-            outbox.push_fan_out(id, group.recipients(), Output::Value(value));
+    /// Queues a value for the current streams of a set.
+    pub(super) fn send(&mut self, outbox: &mut Outbox, queue: QueueId, id: SubscriberSetId, value: Bytes) {
+        if let Some(set) = self.sets.get_mut(&queue).and_then(|sets| sets.get_mut(&id)) {
+            outbox.push_fan_out(id, set.recipients(), Output::Value(value));
         }
     }
 
-    /// Ends the streams of a group, after the values that are queued for them.
-    pub(super) fn end(&mut self, outbox: &mut Outbox, queue: QueueId, id: GroupId, error: DeliveryError) {
+    /// Ends the streams of a set, after the values that are queued for them.
+    pub(super) fn end(
+        &mut self,
+        outbox: &mut Outbox,
+        queue: QueueId,
+        id: SubscriberSetId,
+        error: DeliveryError,
+    ) {
         debug_assert!(error.may_have_run());
-        let Some(mut group) = self.remove_group(queue, id) else {
+        let Some(mut set) = self.remove_set(queue, id) else {
             return;
         };
 
-        for stream in &group.streams {
-            self.places.remove(stream);
+        for stream in &set.streams {
+            self.sources.remove(stream);
         }
-        outbox.push_fan_out(id, group.recipients(), Output::Answer(Err(error)));
+        outbox.push_fan_out(id, set.recipients(), Output::Answer(Err(error)));
     }
 
     /// Ends all streams of a mailbox.
     pub(super) fn end_all(&mut self, outbox: &mut Outbox, queue: QueueId, error: &DeliveryError) {
-        while let Some(&id) = self.groups.get(&queue).and_then(|groups| groups.keys().next()) {
+        while let Some(&id) = self.sets.get(&queue).and_then(|sets| sets.keys().next()) {
             self.end(outbox, queue, id, error.clone());
         }
     }

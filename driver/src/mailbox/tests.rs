@@ -1,0 +1,92 @@
+//! Helpers that the tests of queues and routes share.
+
+use super::ledger::Ledger;
+use super::outbox::Output;
+use bytes::Bytes;
+use quorate_core::{
+    Config, DeliveryError, Duration, Instant, Message, MessageKind, NewMessage, Node, NodeId, ReplyTo,
+    Target, WallTime,
+};
+
+pub(super) const TOPIC: Bytes = Bytes::from_static(b"topic");
+
+/// The timeout of all test messages. A request is shed after 16 s, or after 5 s under overload.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) const fn at(seconds: u64) -> Instant {
+    Instant::from_millis(1000 * seconds)
+}
+
+/// Makes received messages. Only a node can create a [`ReplyTo`], so this has one that sends to itself.
+pub(super) struct Sender {
+    node: Node,
+}
+
+impl Sender {
+    pub(super) fn new() -> Self {
+        let config = Config::default().insecure();
+        let wall = WallTime::from_unix_micros(1_700_000_000_000_000);
+        let node = Node::new(config, [7; 32], at(0), wall).unwrap();
+        Self { node }
+    }
+
+    pub(super) fn id(&self) -> NodeId {
+        self.node.id()
+    }
+
+    /// Returns a request without a key that is sent at `now`.
+    pub(super) fn request(&mut self, now: Instant, payload_len: usize) -> Message {
+        Message {
+            reply_to: self.next_reply_to(),
+            is_request: true,
+            topic: TOPIC,
+            key: Bytes::new(),
+            payload: vec![0; payload_len].into(),
+            deadline: now + TIMEOUT,
+        }
+    }
+
+    /// Returns a plain message that is sent at `now`.
+    pub(super) fn message(&mut self, now: Instant, payload_len: usize) -> Message {
+        Message {
+            is_request: false,
+            ..self.request(now, payload_len)
+        }
+    }
+
+    fn next_reply_to(&mut self) -> ReplyTo {
+        let request = NewMessage::new(MessageKind::Request, TOPIC, Bytes::new());
+        self.node.send(at(0), Target::Node(self.id()), request).unwrap();
+
+        // Answer at once, so that the node's window never fills up.
+        let to = self.node.poll_message(at(0)).unwrap().reply_to;
+        self.node.answer(at(0), to, Ok(Bytes::new()));
+        to
+    }
+}
+
+/// An output and its recipient, in a form that `assert_eq!` can compare.
+#[derive(Debug, PartialEq)]
+pub(super) struct Sent(ReplyTo, Output);
+
+pub(super) fn take_sent(ledger: &mut Ledger) -> Vec<Sent> {
+    let mut batch = Vec::new();
+    ledger.outbox().take_all(&mut batch, 1000);
+    batch.into_iter().map(|sent| Sent(sent.to, sent.output)).collect()
+}
+
+pub(super) fn confirmed(to: ReplyTo) -> Sent {
+    replied(to, "")
+}
+
+pub(super) fn replied(to: ReplyTo, reply: &'static str) -> Sent {
+    Sent(to, Output::Answer(Ok(reply.into())))
+}
+
+pub(super) fn failed(to: ReplyTo, error: DeliveryError) -> Sent {
+    Sent(to, Output::Answer(Err(error)))
+}
+
+pub(super) fn streamed(to: ReplyTo, value: &'static str) -> Sent {
+    Sent(to, Output::Value(value.into()))
+}
