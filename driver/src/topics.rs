@@ -28,7 +28,7 @@ pub use subscription::Subscription;
 /// Default for [`Topic::concurrency`].
 const CONCURRENCY: usize = 256;
 
-/// Converts values to bytes and back. An error is a text.
+/// Converts values to bytes and back. Errors are plain text.
 struct Format<T> {
     write: fn(&T) -> Result<Bytes, String>,
     read: fn(Bytes) -> Result<T, String>,
@@ -72,24 +72,22 @@ impl Format<Bytes> {
 
 #[cfg(feature = "serde")]
 impl<T: serde::Serialize + serde::de::DeserializeOwned> Format<T> {
-    const JSON: Self = {
-        Self {
-            write: |value| {
-                serde_json::to_vec(value)
-                    .map(Bytes::from)
-                    .map_err(|error| error.to_string())
-            },
-            read: |bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-        }
+    const JSON: Self = Self {
+        write: |value| {
+            serde_json::to_vec(value)
+                .map(Bytes::from)
+                .map_err(|error| error.to_string())
+        },
+        read: |bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
     };
 }
 
 impl Cluster {
-    /// Returns the topic with this name of 1 to 255 bytes, for requests of the type `Q` and replies of the type `R`.
+    /// Returns the topic with this name, for requests of type `Q` and replies of type `R`.
     ///
-    /// Values are sent as JSON. A reader ignores fields that it does not know, and a missing field is allowed if it is
-    /// an `Option` or has `#[serde(default)]`. So you can add such fields in a rolling update. JSON has no infinite
-    /// numbers, and the keys of its maps are strings or numbers.
+    /// The name has 1 to 255 bytes. Values are sent as JSON. A receiver ignores unknown fields, and accepts a
+    /// missing field if it is an `Option` or has `#[serde(default)]`, so you can add such fields in a rolling
+    /// update. JSON cannot represent infinite numbers, and its map keys must be strings or numbers.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -112,63 +110,71 @@ impl Cluster {
         Topic::new(self, name.into().into(), Format::JSON, Format::JSON)
     }
 
-    /// Returns the topic with this name of 1 to 255 bytes, for bytes in a format of your own. `Cluster::topic` is for
-    /// serde types, and needs the feature `serde`.
+    /// Returns the topic with this name, for raw bytes in a format of your choice.
+    ///
+    /// The name has 1 to 255 bytes. For serde types, use `Cluster::topic`, which needs the `serde` feature.
     pub fn byte_topic(&self, name: impl Into<String>) -> Topic<Bytes, Bytes> {
         self.raw_topic(name.into().into())
     }
 
-    /// Works like [`byte_topic`](Self::byte_topic), for a name that need not be text.
+    /// Like [`byte_topic`](Self::byte_topic), but the name need not be UTF-8.
     pub(crate) fn raw_topic(&self, name: Bytes) -> Topic<Bytes, Bytes> {
         Topic::new(self, name, Format::BYTES, Format::BYTES)
     }
 }
 
-/// A named kind of messages and requests, with requests of the type `Q` and replies of the type `R`.
+/// A named channel for messages and requests of type `Q`, with replies of type `R`.
 ///
-/// A node that [serves](Topic::serve) a topic has a queue for it, so topics never take each other's messages. Each call
-/// can address this node itself. A topic can be cloned, and is a [handle](crate::Cluster) that keeps the node running.
+/// A node that [serves](Topic::serve) a topic has a separate queue for it, so topics never receive each
+/// other's messages. Any call can also address this node itself. A topic can be cloned, and is a
+/// [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Order, and slow receivers
-/// The messages and requests of one sender for one topic reach each handler in the order in which they were sent, at
-/// most once. If the queue of a topic is full, its senders wait for room until their [timeout](Topic::timeout). Other
-/// topics, and messages for other nodes, do not wait. A message for all nodes goes to each node when that node has
-/// room. This node keeps up to 10,000 messages of the topic, with eight times `window_bytes` (8 MiB), for each receiver.
-/// Only then does a broadcast wait.
+/// One sender's messages and requests on a topic reach each handler at most once, in the order in which they
+/// were sent.
+///
+/// If a topic's queue is full, its senders wait for room until their [timeout](Topic::timeout). This does not
+/// delay other topics, or messages for other nodes. A broadcast goes to each node as soon as that node has
+/// room. For each receiver, this node buffers up to 10,000 of the topic's messages, totalling at most eight
+/// times `window_bytes` (8 MiB). A broadcast has to wait only when such a buffer is full.
 ///
 /// # Overload
-/// A request may wait in a queue for four fifths of the time that it had left on entering. Then it fails with
-/// [`MessageError::Full`], so its caller knows that it has not run. After a request has failed in this way or has timed
-/// out, that queue allows only a quarter of the time. That lasts for 5 s, or ten times as long as the handler needs for a
-/// request. So a burst only waits, and an overloaded handler still replies in time at its full rate. Messages and casts are
-/// never refused for their age.
+/// A request may wait in a queue for four fifths of the time that it had left when it arrived. After that it
+/// fails with [`MessageError::Full`], so its caller knows that it has not run.
+///
+/// Once a request has failed in this way or has timed out, the queue lets requests wait for only a quarter of
+/// their time. This lasts for 5 s, or for ten times as long as the handler needs for a request. As a result,
+/// a burst is merely delayed, while an overloaded handler keeps replying in time at its full rate. Messages
+/// and casts are never refused because of their age.
 ///
 /// # Silent receivers
-/// If a receiver stops acknowledging, nothing new is sent to it. A request that was not sent fails with
+/// If a receiver stops acknowledging, nothing new is sent to it. A request that was never sent fails with
 /// [`MessageError::Unreachable`], and has not run.
 ///
 /// # All nodes
-/// "All" means the members at that moment **and this node**, unless [`without_self`](Topic::without_self) is set. With
-/// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes overtake a broadcast
-/// while it waits.
+/// "All" means the current members **and this node**, unless [`without_self`](Topic::without_self) is set. If
+/// `cluster_size` or `voters` is configured, a call to all nodes first waits for a quorum. While a broadcast
+/// is waiting, messages for single nodes can overtake it.
 ///
-/// A process that was paused or disconnected is not a member for a while. When it is a member again, it gets
-/// [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). If broadcasts keep your caches up to date, reload
-/// the cache after this event.
+/// A process that is paused or disconnected stops being a member for a while. When it rejoins, it gets
+/// [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). If you keep a cache up to date with
+/// broadcasts, reload it after this event.
 ///
 /// # Limits
-/// A topic has a window for each receiver: 256 messages that are not in its queue yet, and eight times `window_bytes`
-/// (8 MiB) of such messages and of unanswered requests. Each counts 256 bytes more than its size. All topics together have
-/// at most 65,536 unanswered messages and requests for one receiver.
+/// A topic has a window for each receiver. The window holds up to 256 messages that have not reached the
+/// receiver's queue yet. These messages and the unanswered requests may total eight times `window_bytes`
+/// (8 MiB), where each counts as its size plus 256 bytes. Across all topics, at most 65,536 messages and
+/// requests for one receiver can be unanswered.
 ///
-/// `max_message_size` applies to the value plus 7 bytes and the name of the topic. A request for an election, a shard
-/// or an entity adds their keys and 1 byte.
+/// `max_message_size` applies to the encoded value plus the topic's name plus 7 bytes. A request for an
+/// election, a shard or an entity also counts its keys and 1 more byte.
 #[must_use = "a topic does nothing until one of its methods is called"]
 pub struct Topic<Q, R> {
     cluster: Cluster,
     name: Bytes,
     timeout: Duration,
     concurrency: usize,
+    /// Whether a broadcast includes this node.
     all: Target,
     requests: Format<Q>,
     replies: Format<R>,
@@ -195,33 +201,36 @@ impl<Q, R> Topic<Q, R> {
         &self.name
     }
 
-    /// Sets the maximum time of each call that sends, including its wait for room. Default: `message_timeout` (5 s).
+    /// Sets the timeout of each sending call, which includes its wait for room. The default is
+    /// `message_timeout` (5 s).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets how many handlers [`Topic::serve`] runs at the same time. Default 256; 0 counts as 1. With 1, each message
-    /// is handled completely before the next message.
+    /// Sets how many handlers [`Topic::serve`] runs concurrently. The default is 256, and 0 is treated as 1.
+    ///
+    /// With 1, each message is handled completely before the next one starts.
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.concurrency = handlers.max(1);
         self
     }
 
-    /// Leaves this node out of the broadcasts.
+    /// Excludes this node from broadcasts.
     pub const fn without_self(mut self) -> Self {
         self.all = Target::Others;
         self
     }
 
-    /// Sends a message to a node, and waits until it is in the queue of the topic there. The reply of the handler is
-    /// ignored. If the handler fails, the receiver logs that.
+    /// Sends a message to a node, and waits until that node has queued it.
+    ///
+    /// The handler's reply is ignored. If the handler fails, the receiver logs the error.
     ///
     /// # Errors
     /// Any [`MessageError`] that does not come from the handler.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message if it still waits for room.
+    /// Dropping the future cancels the message if it is still waiting for room.
     pub fn send<'a>(
         &'a self,
         to: NodeId,
@@ -231,15 +240,18 @@ impl<Q, R> Topic<Q, R> {
         async move { self.exchange(to, message?, self.deadline()).await.map(drop) }
     }
 
-    /// Sends a message to a node, and waits only until the topic has room for it here. So one task can have many
-    /// messages in flight. The message then has no timeout. If its receiver fails or does not serve the topic, only
-    /// [`Stats::messages_refused`](crate::status::Stats) counts it.
+    /// Sends a message to a node, and waits only until there is room for it locally.
+    ///
+    /// This lets one task have many messages in flight. Once accepted, the message has no timeout. If its
+    /// receiver fails or does not serve the topic, the only trace of that is in
+    /// [`Stats::messages_refused`](crate::status::Stats).
     ///
     /// # Errors
-    /// The errors after which nothing was sent, such as [`MessageError::UnknownMember`] and [`MessageError::Full`].
+    /// Only errors that mean that nothing was sent, such as [`MessageError::UnknownMember`] and
+    /// [`MessageError::Full`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message if it still waits for room.
+    /// Dropping the future cancels the message if it is still waiting for room.
     pub fn cast<'a>(
         &'a self,
         to: NodeId,
@@ -249,65 +261,76 @@ impl<Q, R> Topic<Q, R> {
         async move { self.exchange(to, message?, self.deadline()).await.map(drop) }
     }
 
-    /// Sends a request to a node, and returns the reply of its handler. The handler runs at most once.
+    /// Sends a request to a node, and returns its handler's reply. The handler runs at most once.
     ///
     /// # Errors
-    /// Any [`MessageError`], as soon as it is known. [`MessageError::may_have_run`] shows whether it is safe to send the
-    /// request again.
+    /// Any [`MessageError`], as soon as it is known. [`MessageError::may_have_run`] tells you whether it is
+    /// safe to retry.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request, as a best effort: it leaves its queue here or at the receiver. A handler that
-    /// has started continues.
+    /// Dropping the future cancels the request on a best-effort basis, by removing it from the queue here or
+    /// at the receiver. A handler that has already started keeps running.
     pub fn request<'a>(
         &'a self,
         to: NodeId,
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let request = self.encode(MessageKind::Request, Bytes::new(), request);
-        async move { self.read_reply(self.exchange(to, request?, self.deadline()).await?.0) }
+        async move {
+            let (reply, _) = self.exchange(to, request?, self.deadline()).await?;
+            self.read_reply(reply)
+        }
     }
 
-    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::send`] does. Returns one answer for each node.
+    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::send`] does. Returns one answer for each
+    /// node.
     ///
     /// # Errors
-    /// The errors after which nothing was sent, such as [`MessageError::NoQuorum`], and
-    /// [`MessageError::Closed`]. The error of a single node is in its
-    /// answer. For example, an agent answers [`MessageError::NotServed`].
+    /// [`MessageError::Closed`], and errors that mean that nothing was sent, such as
+    /// [`MessageError::NoQuorum`]. An individual node's error is reported in its answer instead. For example,
+    /// an agent answers [`MessageError::NotServed`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message unless it has departed, which it does for all receivers at once.
+    /// Dropping the future cancels the message unless it has already departed. It departs for all receivers
+    /// at once.
     pub fn broadcast<'a>(
         &'a self,
         message: &Q,
     ) -> impl Future<Output = Result<Vec<Answer<()>>, MessageError>> + use<'a, Q, R> {
         let message = self.encode(MessageKind::Message, Bytes::new(), message);
-        async move { self.ask_all(message?, Format::NOTHING).await?.all().await }
+        async move { self.send_to_all(message?, Format::NOTHING).await?.all().await }
     }
 
-    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does. A slow or frozen receiver delays no
-    /// other receiver. It gets all messages later, unless it stops being a member.
+    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does.
+    ///
+    /// A slow or frozen receiver does not delay the others. It gets all messages later, unless it stops being
+    /// a member.
     ///
     /// # Errors
-    /// Those of [`Topic::broadcast`].
+    /// The same as for [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message unless it has departed, which it does for all receivers at once.
+    /// Dropping the future cancels the message unless it has already departed. It departs for all receivers
+    /// at once.
     pub fn cast_all<'a>(
         &'a self,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
         let message = self.encode(MessageKind::Cast, Bytes::new(), message);
-        async move { self.ask_all(message?, Format::NOTHING).await.map(drop) }
+        async move { self.send_to_all(message?, Format::NOTHING).await.map(drop) }
     }
 
-    /// Sends a request to [all nodes](Topic#all-nodes), as [`Topic::request`] does. Returns one answer for each node, in
-    /// the order of arrival. It returns before the timeout if each node has answered, left or failed.
+    /// Sends a request to [all nodes](Topic#all-nodes), as [`Topic::request`] does.
+    ///
+    /// Returns one answer per node, in order of arrival, as soon as every node has answered, left or failed,
+    /// and at the timeout otherwise.
     ///
     /// # Errors
-    /// Those of [`Topic::broadcast`].
+    /// The same as for [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request unless it has departed, which it does for all receivers at once.
+    /// Dropping the future cancels the request unless it has already departed. It departs for all receivers
+    /// at once.
     pub fn request_all<'a>(
         &'a self,
         request: &Q,
@@ -316,13 +339,14 @@ impl<Q, R> Topic<Q, R> {
         async move { answers.await?.all().await }
     }
 
-    /// Works like [`Topic::request_all`], but returns a stream that yields each answer when it arrives.
+    /// Like [`Topic::request_all`], but returns a stream that yields each answer as it arrives.
     ///
     /// # Errors
-    /// Those of [`Topic::broadcast`].
+    /// The same as for [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future or the stream cancels the request unless it has departed, which it does for all receivers at once.
+    /// Dropping the future or the stream cancels the request unless it has already departed. It departs for
+    /// all receivers at once.
     ///
     /// # Examples
     ///
@@ -344,10 +368,10 @@ impl<Q, R> Topic<Q, R> {
         request: &Q,
     ) -> impl Future<Output = Result<Answers<R>, MessageError>> + use<'a, Q, R> {
         let request = self.encode(MessageKind::Request, Bytes::new(), request);
-        async move { self.ask_all(request?, self.replies).await }
+        async move { self.send_to_all(request?, self.replies).await }
     }
 
-    /// Returns the fault of the name, if it has one.
+    /// Checks the length of the topic's name.
     fn check_name(&self) -> Result<(), String> {
         match self.name.len() {
             1..=255 => Ok(()),
@@ -369,20 +393,25 @@ impl<Q, R> Topic<Q, R> {
 
     fn encode(&self, kind: MessageKind, key: Bytes, value: &Q) -> Result<NewMessage, MessageError> {
         self.check_name().map_err(MessageError::Invalid)?;
+
         let payload = (self.requests.write)(value).map_err(MessageError::BadRequest)?;
         let message = NewMessage {
             key,
             ..NewMessage::new(kind, self.name.clone(), payload)
         };
-        // The node checks this too, but a request for a holder would first wait for its lookup.
-        let (size, max) = (message.size(), self.cluster.config().max_message_size);
+
+        // The node checks the size too, but a request for a holder would have to wait for its lookup first.
+        let size = message.size();
+        let max = self.cluster.config().max_message_size;
         if size > max {
             return Err(SendRefusal::TooLarge { size, max }.into());
         }
+
         Ok(message)
     }
 
-    /// Encodes a request for the holder of a lock. `name` selects one of its mailboxes, and has at most 255 bytes.
+    /// Encodes a request for the holder of a lock. `name` selects one of its mailboxes, and has at most 255
+    /// bytes.
     pub(crate) fn encode_for_holder(
         &self,
         lock: &str,
@@ -401,56 +430,63 @@ impl<Q, R> Topic<Q, R> {
         deadline: Instant,
     ) -> Result<(Call<Outcome>, Outcome), MessageError> {
         message.deadline = Some(deadline);
+
+        // The caller of a broadcast reads each answer as it arrives.
         let wake = if matches!(to, Target::Node(_)) {
             Wake::End
         } else {
             Wake::Each
         };
-        let mut call = Call::begin(&self.cluster.handle, wake, |slot| {
-            Command::Send(to, message, slot)
-        })
-        .await?;
+        let command = |slot| Command::Send(to, message, slot);
+        let mut call = Call::begin(&self.cluster.handle, wake, command).await?;
+
         let first = call.next().await.unwrap_or(Err(Closed))?;
         Ok((call, first))
     }
 
-    /// Sends a message to one node. Returns the answer, or the first value and the later values. The answer to a cast is its
-    /// departure.
+    /// Sends a message to one node, and returns its answer, or the first value and the rest of its stream.
+    ///
+    /// A cast counts as answered once it has departed.
     async fn exchange(
         &self,
         to: NodeId,
         message: NewMessage,
         deadline: Instant,
     ) -> Result<(Bytes, Option<Values>), MessageError> {
-        self.begin_call(Target::Node(to), message, deadline)
-            .await?
-            .1
-            .into_answer()
+        let (_call, outcome) = self.begin_call(Target::Node(to), message, deadline).await?;
+        outcome.into_answer()
     }
 
-    /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The timeout applies
-    /// only until the request is taken.
+    /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The
+    /// timeout applies only until the request is taken.
     pub(crate) async fn request_until_dropped(&self, mut request: NewMessage) -> Result<(), MessageError> {
-        let (cluster, key) = (&self.cluster, request.key.clone());
+        let cluster = &self.cluster;
+        let key = request.key.clone();
         request.deadline = Some(Instant::FAR_FUTURE);
+
         let command = |slot| Command::Send(Target::Node(cluster.id()), request, slot);
         let mut call = Call::begin(&cluster.handle, Wake::End, command).await?;
+
+        // The minimum keeps a zero timeout from turning this into a busy loop.
+        let timeout = self.timeout.max(Duration::from_millis(1));
         loop {
-            // The minimum keeps a time limit of zero from making this a busy loop.
-            if let Some(outcome) = cluster
-                .within(self.timeout.max(Duration::from_millis(1)), call.next())
-                .await
-            {
+            if let Some(outcome) = cluster.within(timeout, call.next()).await {
                 return outcome.unwrap_or(Err(Closed))?.into_answer().map(drop);
             }
+
+            // If the request is still waiting, this fails it and ends the loop. Otherwise it has no effect.
             if let Some(OpKey::Message(id)) = call.reader.operation() {
                 cluster.mailboxes.withdraw(&key, id);
             }
         }
     }
 
-    /// Waits until a broadcast has departed.
-    async fn ask_all<T>(&self, message: NewMessage, format: Format<T>) -> Result<Answers<T>, MessageError> {
+    /// Starts a broadcast, and waits until it has departed.
+    async fn send_to_all<T>(
+        &self,
+        message: NewMessage,
+        format: Format<T>,
+    ) -> Result<Answers<T>, MessageError> {
         match self.begin_call(self.all, message, self.deadline()).await? {
             (_, Outcome::Refused(error)) => Err(error),
             (call, _) => Ok(Answers::new(call, format)),

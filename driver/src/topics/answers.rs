@@ -11,7 +11,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// The answer of one node to a broadcast.
+/// One node's answer to a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer<R> {
@@ -21,10 +21,10 @@ pub struct Answer<R> {
     pub result: Result<R, MessageError>,
 }
 
-/// A stream of the answers to [`Topic::request_each`](crate::Topic::request_each), in the order of arrival.
+/// A stream of the answers to [`Topic::request_each`](crate::Topic::request_each), in order of arrival.
 ///
-/// The stream has one answer for each node, unless the driver of this node stops. It is a [handle](crate::Cluster) that
-/// keeps the node running.
+/// The stream yields one answer per node, unless this node's driver stops. It is a [handle](crate::Cluster)
+/// that keeps the node running.
 pub struct Answers<R> {
     call: Call<Outcome>,
     format: Format<R>,
@@ -35,7 +35,7 @@ impl<R> Answers<R> {
         Self { call, format }
     }
 
-    /// Waits for the next answer. Returns `None` at the end.
+    /// Waits for the next answer. Returns `None` after the last one.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no answer.
@@ -44,15 +44,14 @@ impl<R> Answers<R> {
     }
 
     pub(super) async fn all(mut self) -> Result<Vec<Answer<R>>, MessageError> {
-        // The replies are read at the end, so that this future is `Send` even if they are not.
+        // Decode the replies only at the end, so that this future is `Send` even if `R` is not.
         let mut outcomes = Vec::new();
         while let Some(outcome) = self.call.next().await {
             outcomes.push(outcome?);
         }
-        Ok(outcomes
-            .into_iter()
-            .filter_map(|outcome| self.read(outcome))
-            .collect())
+
+        let answers = outcomes.into_iter().filter_map(|outcome| self.read(outcome));
+        Ok(answers.collect())
     }
 
     fn read(&self, outcome: Outcome) -> Option<Answer<R>> {

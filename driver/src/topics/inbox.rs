@@ -18,20 +18,21 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
-/// Default for the time in which work with an inbox saves its state.
+/// The default time that work with an inbox gets to save its state.
 pub(crate) const SAVE_WITHIN: Duration = Duration::from_secs(10);
 
 impl<Q, R> Topic<Q, R> {
-    /// Opens the inbox for the requests of this topic to a [shard](crate::Shards::request) or a
-    /// [leader](crate::Election::request). `lease` is the lease of the shard's work, or of the leadership. Requests wait
-    /// at their callers until the inbox is open, so open it after the state is loaded.
+    /// Opens the inbox for this topic's requests to a [shard](crate::Shards::request) or a
+    /// [leader](crate::Election::request).
     ///
-    /// Work can have one inbox for each topic. A second inbox for a topic ends the first. The inbox of any other lease
-    /// ends at once, and that is logged.
+    /// `lease` is the lease of the shard's work or of the leadership. With any other lease, the inbox ends
+    /// immediately and a warning is logged. Requests wait at their callers until the inbox is open, so open
+    /// it after loading your state. Work can have one inbox per topic, and opening a second one ends the
+    /// first.
     ///
-    /// When its shard moves, work with an inbox has 10 s to end, unless [`finish_within`](crate::Shards::finish_within) is
-    /// set. [`shutdown_within`](crate::Cluster::shutdown_within) also waits for a [`Leadership`](crate::Leadership) that
-    /// has opened an inbox, until that leadership is dropped.
+    /// When its shard moves, work with an inbox has 10 s to end, unless
+    /// [`finish_within`](crate::Shards::finish_within) is set. If a [`Leadership`](crate::Leadership) has
+    /// opened an inbox, [`shutdown_within`](crate::Cluster::shutdown_within) waits until it is dropped.
     ///
     /// ```no_run
     /// # #[cfg(feature = "serde")]
@@ -55,9 +56,15 @@ impl<Q, R> Topic<Q, R> {
     pub fn inbox(&self, lease: &Lease) -> Inbox<Q, R> {
         let mailbox = self.cluster.mailboxes.open_inbox(lease, &self.name);
         if mailbox.is_none() && lease.is_held() {
-            let (topic, key) = (&*String::from_utf8_lossy(&self.name), lease.key());
-            tracing::warn!(target: MESSAGES, topic, key, "an inbox ends at once, because its lease is not that of a shard or a leader");
+            let topic = &*String::from_utf8_lossy(&self.name);
+            tracing::warn!(
+                target: MESSAGES,
+                topic,
+                key = lease.key(),
+                "an inbox ends at once, because its lease is not that of a shard or a leader"
+            );
         }
+
         let mut inbox = Inbox::new(self, mailbox, lease.clone());
         let lease = lease.clone();
         inbox.finish = Some(Box::pin(async move { lease.finish_requested().await }));
@@ -65,21 +72,23 @@ impl<Q, R> Topic<Q, R> {
     }
 }
 
-/// The requests of one topic for an [entity](crate::Entities), or for the work of a [shard or a leader](Topic::inbox).
+/// One topic's requests for an [entity](crate::Entities), or for a [shard or a leader](Topic::inbox).
 ///
-/// The inbox is a stream of requests, each with its [`Reply`]. It ends when the work has to end, and no request reaches
-/// the work after that. So the state that the work saves after its loop is final. A request that was not taken from the
-/// inbox goes to the next holder, and its caller only waits.
+/// The inbox is a stream of requests, each with its [`Reply`]. It ends when the work has to end. No request
+/// reaches the work after that, so the state that the work saves after its loop is final. A request that was
+/// never taken from the inbox goes to the next holder, and its caller only notices a delay.
 ///
-/// `for_each_concurrent` of the crate `futures` serves requests side by side, and returns when all of them are done.
+/// To serve requests concurrently, use `for_each_concurrent` from the `futures` crate, which returns once all
+/// of them are done.
 ///
 /// # Limits
-/// The requests in one inbox have up to eight times `window_bytes` (8 MiB), and those in all inboxes of a node 64 times
-/// `window_bytes`. While half of that room is taken, or 32,768 requests wait, only inboxes with less than 2 KiB take more.
-/// Each request counts 256 bytes more than
-/// its size. More requests fail at once with [`MessageError::Full`].
+/// The requests in one inbox may total eight times `window_bytes` (8 MiB), and those in all of a node's
+/// inboxes 64 times `window_bytes`. Each request counts as its size plus 256 bytes. While half of the node's
+/// total is in use, or 32,768 requests are waiting, only inboxes that hold less than 2 KiB accept more. A
+/// request that does not fit fails immediately with [`MessageError::Full`].
 ///
-/// A request leaves the inbox when it has [waited too long](Topic#overload), and when its caller drops the future.
+/// A request is removed from the inbox when it has [waited too long](Topic#overload), or when its caller
+/// drops the future.
 #[must_use = "requests wait until they are taken from the inbox"]
 pub struct Inbox<Q, R> {
     /// `None` if no request can reach the work.
@@ -93,7 +102,8 @@ pub struct Inbox<Q, R> {
     budget: StreamBudget,
     /// The entity instance that this inbox belongs to, as long as it exists.
     instance: Weak<InstanceGuard>,
-    /// Waits until the work has to finish. `None` for an entity, which serves until its shard has its turn.
+    /// Completes when the work has to finish, and is `None` after that. Always `None` for an entity, which
+    /// keeps serving until it is its shard's turn to save.
     finish: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
@@ -126,22 +136,22 @@ impl<Q, R> Inbox<Q, R> {
         inbox
     }
 
-    /// Returns the lease under which the work runs. Its [token](Lease::token) fences the writes of the work.
+    /// Returns the lease under which the work runs. Its [token](Lease::token) fences the work's writes.
     ///
-    /// The lease of an entity ends when its shard is [suspended](crate::Entities#crashes-and-outages). If the shard resumes, this
-    /// method returns a new lease with the same token.
+    /// An entity's lease ends when its shard is [suspended](crate::Entities#crashes-and-outages). If the
+    /// shard resumes, this method returns a new lease with the same token.
     pub fn lease(&self) -> Lease {
         self.lease.latest()
     }
 
     /// Waits for the next request. Returns `None` when the work has to end.
     ///
-    /// For an entity, `None` means "save now", so it is never returned while the lease is lost or suspended. The
-    /// call stays pending until the lease resumes or the instance is dropped. An inbox that belongs to a shard or
-    /// a leader, or that has outlived its instance in another task, also ends when the lock is lost. Only
-    /// fencing protects a save after that.
+    /// For an entity, `None` means "save now", so it is never returned while the lease is lost or suspended.
+    /// The call stays pending until the lease resumes or the instance is dropped. An inbox that belongs to a
+    /// shard or a leader, or that has outlived its instance in another task, also ends when the lock is lost.
+    /// Only fencing protects a save after that.
     ///
-    /// A request that cannot be read fails with [`MessageError::BadRequest`], and is logged and skipped.
+    /// A request that cannot be decoded fails with [`MessageError::BadRequest`], and is logged and skipped.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no request.
@@ -149,18 +159,23 @@ impl<Q, R> Inbox<Q, R> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
+    /// Returns whether the work has been asked to finish, or has lost its lock for good.
     fn must_end(&mut self, cx: &mut Context<'_>) -> bool {
         let is_finishing = self
             .finish
             .as_mut()
             .is_some_and(|finish| finish.as_mut().poll(cx).is_ready());
+
+        // A completed future must not be polled again.
         if is_finishing {
             self.finish = None;
         }
+
         is_finishing || (!self.lease.is_lock_held() && self.lease.has_ended())
     }
 
-    /// Returns `Pending` while a resumable lease is at risk. The present steps can then end before the instances sleep.
+    /// Returns `Pending` while a resumable lease is at risk, so that current steps can end before the
+    /// instances are suspended.
     fn poll_lease(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let may_go_on = |lease: &Lease| !lease.is_resumable() || !lease.is_at_risk() || lease.has_ended();
         self.lease.poll_until(&mut self.lease_listener, cx, may_go_on)
@@ -180,44 +195,36 @@ impl<Q, R> Inbox<Q, R> {
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<(Q, Reply<R>)>> {
         let is_held_back = self.poll_lease(cx).is_pending();
         let must_end = self.must_end(cx);
-        let Self {
-            mailbox: Some(mailbox),
-            lease,
-            requests,
-            replies,
-            budget,
-            topic,
-            ..
-        } = self
-        else {
+        let Some(mailbox) = &self.mailbox else {
             return Poll::Ready(None);
         };
 
         if must_end {
             mailbox.close();
         }
+
         let now = mailbox.now();
         if is_held_back {
             return mailbox.poll_stopped(cx, now).map(|()| None);
         }
 
         loop {
-            let taken = budget.poll(cx, now, |cx| mailbox.poll_take(cx, now));
+            let taken = self.budget.poll(cx, now, |cx| mailbox.poll_take(cx, now));
             let Some((request, responder)) = ready!(taken) else {
                 return Poll::Ready(None);
             };
 
-            match requests.read_request(request) {
+            match self.requests.read_request(request) {
                 Ok(request) => {
                     let reply = Reply {
                         responder,
-                        lease: lease.clone(),
-                        format: *replies,
+                        lease: self.lease.clone(),
+                        format: self.replies,
                     };
                     return Poll::Ready(Some((request, reply)));
                 }
                 Err(error) => {
-                    mailbox.report_unreadable(topic, responder.sender(), &error);
+                    mailbox.report_unreadable(&self.topic, responder.sender(), &error);
                     responder.answer(Err(error));
                 }
             }
@@ -239,8 +246,10 @@ impl<Q, R> Stream for Inbox<Q, R> {
 
 impl<Q, R> Drop for Inbox<Q, R> {
     fn drop(&mut self) {
-        // The requests of an entity wait for its next instance.
-        if let (Some(mailbox), Some(_)) = (&self.mailbox, &self.finish) {
+        // An entity's mailbox stays open, so that its requests can wait for the next instance.
+        if self.finish.is_some()
+            && let Some(mailbox) = &self.mailbox
+        {
             mailbox.close();
         }
     }
@@ -266,37 +275,39 @@ impl Drop for InstanceGuard {
     }
 }
 
-/// The way to answer one request from an [`Inbox`]. It can be kept, and passed to another task or thread. The reply to a
-/// subscription goes to [`Subscribers::add`](crate::Subscribers::add).
+/// A handle for answering one request from an [`Inbox`].
+///
+/// You can keep it for later, or pass it to another task or thread. To accept a subscription, pass it to
+/// [`Subscribers::add`](crate::Subscribers::add).
 ///
 /// If it is dropped, or if the work ends before it is sent, the caller gets [`MessageError::Dropped`].
 #[must_use = "the request fails if its reply is dropped"]
 pub struct Reply<R> {
-    responder: Responder,
-    lease: Lease,
-    format: Format<R>,
+    pub(super) responder: Responder,
+    pub(super) lease: Lease,
+    pub(super) format: Format<R>,
 }
 
 impl<R> Reply<R> {
-    pub(super) fn into_parts(self) -> (Responder, Lease, Format<R>) {
-        (self.responder, self.lease, self.format)
-    }
-
-    /// Returns the node that has sent the request, which can be this node.
+    /// Returns the node that sent the request, which can be this node.
     pub const fn sender(&self) -> NodeId {
         self.responder.sender()
     }
 
-    /// Sends the reply, and does not wait. It sends nothing after the work has ended, or while the lock is not held.
+    /// Sends the reply without waiting. The value is discarded if the work has ended or the lock is not held.
     ///
-    /// If the value cannot be written, or is larger than `max_message_size`, the caller gets [`MessageError::BadReply`].
+    /// If the value cannot be encoded, or is larger than `max_message_size`, the caller gets
+    /// [`MessageError::BadReply`].
     pub fn send(self, value: R) {
         let reply = self.format.write_reply(&value);
-        self.responder.answer(if self.lease.is_lock_held() {
-            reply
-        } else {
-            Err(DeliveryError::Dropped)
-        });
+
+        // Another node may own the state by now, so the reply could be stale.
+        if !self.lease.is_lock_held() {
+            self.responder.answer(Err(DeliveryError::Dropped));
+            return;
+        }
+
+        self.responder.answer(reply);
     }
 }
 

@@ -7,25 +7,33 @@ use crate::shared::slot::lock;
 use crate::shared::unread::Values;
 use crate::sync::Mutex;
 use bytes::Bytes;
-use quorate_core::{Duration, NewMessage, NodeId};
+use quorate_core::{Backoff, Duration, NewMessage, NodeId};
 use std::sync::Arc;
 
-/// Pause before a request is sent again. It doubles from the first to the second value.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// The pause before a request is retried.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
+
+/// The replica that holds a lock.
+#[derive(Clone, Debug)]
+struct Replica {
+    id: NodeId,
+    /// Stored because the replica may no longer be a member by the time an error has to name it.
+    name: Arc<str>,
+}
 
 /// The result of a lookup.
 #[derive(Clone, Debug)]
 struct Found {
-    /// Rises with each lookup.
+    /// Increases with each lookup.
     number: u64,
-    /// The holder with its name. A replica that has left may no longer be a member when an error has to name it.
-    holder: Result<(NodeId, Arc<str>), MessageError>,
+    holder: Result<Replica, MessageError>,
 }
 
 /// The last known holder of one lock. All requests for that holder share its lookups.
 #[derive(Debug)]
 pub(crate) struct Route {
     found: Mutex<Found>,
+    /// Held during a lookup, so that only one is in flight.
     lookup: async_lock::Mutex<()>,
 }
 
@@ -42,38 +50,52 @@ impl Default for Route {
 }
 
 impl Route {
-    /// Returns the last result, if it is of use to a request whose last attempt has used the lookup `tried`.
+    /// Returns the cached result, if it is of use to a request whose previous attempt used the lookup
+    /// `tried`.
     fn known(&self, cluster: &Cluster, tried: Option<u64>) -> Option<Found> {
         let found = lock(&self.found).clone();
         let is_usable = match &found.holder {
-            Ok((id, _)) => cluster.is_alive(*id),
+            Ok(replica) => cluster.is_alive(replica.id),
+            // A failure may be arbitrarily old, unless it happened after this request's previous attempt.
             Err(_) => tried.is_some(),
         };
-        (is_usable && tried != Some(found.number)).then_some(found)
+
+        if !is_usable || tried == Some(found.number) {
+            return None;
+        }
+        Some(found)
     }
 
-    /// Looks the holder up, or waits for the lookup of another request.
+    /// Looks up the holder, or shares the result of another request's lookup.
     async fn find<F>(&self, cluster: &Cluster, look_up: impl Fn() -> F) -> Found
     where
         F: Future<Output = Result<Option<NodeId>, LockError>>,
     {
         let number = lock(&self.found).number;
         let _turn = self.lookup.lock().await;
+
+        // Skip the lookup if another request has completed one in the meantime.
         if lock(&self.found).number == number {
             let holder = match look_up().await {
-                // A request to a dead replica would end without a result, so it waits for the next holder.
-                Ok(Some(id)) if cluster.is_alive(id) => Ok((id, name_of(cluster, id))),
+                Ok(Some(id)) if cluster.is_alive(id) => Ok(Replica {
+                    id,
+                    name: name_of(cluster, id),
+                }),
+                // A request to a dead replica would have an unknown outcome, so wait for the next holder.
                 Ok(Some(id)) if cluster.member(id).is_some() => Err(MessageError::Unreachable),
                 Ok(_) => Err(MessageError::NoHolder),
                 Err(error) => Err(MessageError::Lookup(error)),
             };
-            let number = number + 1;
-            *lock(&self.found) = Found { number, holder };
+            *lock(&self.found) = Found {
+                number: number + 1,
+                holder,
+            };
         }
+
         lock(&self.found).clone()
     }
 
-    /// Makes the next request look the holder up, unless there was a later lookup.
+    /// Makes the next request look up the holder, unless there has been a later lookup than `number`.
     fn forget(&self, number: u64) {
         let mut found = lock(&self.found);
         if found.number == number {
@@ -84,19 +106,23 @@ impl Route {
 
 /// Returns the name of a node, or its id if it has no known name.
 fn name_of(cluster: &Cluster, id: NodeId) -> Arc<str> {
-    let name = match id == cluster.id() {
-        true => Some(cluster.config().name.clone()),
-        false => cluster.member(id).map(|member| member.name),
+    let name = if id == cluster.id() {
+        Some(cluster.config().name.clone())
+    } else {
+        cluster.member(id).map(|member| member.name)
     };
-    let name = name.filter(|name| !name.is_empty());
-    name.unwrap_or_else(|| id.to_string()).into()
+
+    match name {
+        Some(name) if !name.is_empty() => name.into(),
+        _ => id.to_string().into(),
+    }
 }
 
-/// The end of a request for the holder of a lock.
+/// The outcome of a request for the holder of a lock.
 pub(crate) struct Delivery {
     /// The reply, or the first value and the later values.
     pub(crate) result: Result<(Bytes, Option<Values>), MessageError>,
-    /// The name of the replica that got the last attempt.
+    /// The name of the replica that the last attempt was sent to.
     pub(crate) replica: Option<Arc<str>>,
 }
 
@@ -110,8 +136,9 @@ impl From<MessageError> for Delivery {
 }
 
 impl<Q, R> Topic<Q, R> {
-    /// Sends a request to the holder of a lock. The request is repeated only after an answer which says that no work has
-    /// taken it. `look_up` asks the coordinator for the holder.
+    /// Sends a request to the holder of a lock. `look_up` asks the coordinator who that is.
+    ///
+    /// The request is retried only after an answer which says that it has not run.
     pub(crate) async fn request_holder<F>(
         &self,
         route: &Route,
@@ -123,35 +150,45 @@ impl<Q, R> Topic<Q, R> {
     {
         let cluster = &self.cluster;
         let deadline = self.deadline();
-        let left = || deadline.saturating_since(cluster.instant());
-        let mut pause = Duration::ZERO;
+        let time_left = || deadline.saturating_since(cluster.instant());
+
+        let mut backoff = RETRY_BACKOFF;
         let mut tried = None;
         loop {
             let found = match route.known(cluster, tried) {
                 Some(found) => found,
-                // The box keeps this large future out of the future of each request.
-                None => match Box::pin(cluster.within(left(), route.find(cluster, &look_up))).await {
+                // Box this large future, so that it does not inflate every request's future.
+                None => match Box::pin(cluster.within(time_left(), route.find(cluster, &look_up))).await {
                     Some(found) => found,
                     None => return MessageError::Lookup(LockError::Timeout).into(),
                 },
             };
             tried = Some(found.number);
+
             let attempt = match found.holder {
-                Ok((id, name)) => Delivery {
+                Ok(Replica { id, name }) => Delivery {
                     result: self.exchange(id, request.clone(), deadline).await,
                     replica: Some(name),
                 },
                 Err(error) => error.into(),
             };
+
+            // The holder may be gone, so make the next request look it up again.
             if matches!(
                 attempt.result,
                 Err(MessageError::Timeout | MessageError::Disconnected)
             ) {
                 route.forget(found.number);
             }
-            pause = (pause * 2).clamp(PAUSES.0, PAUSES.1);
-            // The last attempt needs some time too, because after a timeout the request may have run.
-            if !attempt.result.as_ref().is_err_and(is_handover) || left() <= pause * 2 {
+
+            if !attempt.result.as_ref().is_err_and(is_handover) {
+                return attempt;
+            }
+
+            // Retry only if enough time remains. Otherwise a timeout, after which the request may have run,
+            // would replace an error that is safe to retry.
+            let pause = backoff.advance();
+            if time_left() <= pause * 2 {
                 return attempt;
             }
             if cluster.sleep(pause).await.is_err() {
@@ -161,7 +198,7 @@ impl<Q, R> Topic<Q, R> {
     }
 }
 
-/// Returns whether an error is expected while a lock passes to another node. The request has not run then.
+/// Returns whether an error is expected while a lock moves to another node. If so, the request has not run.
 fn is_handover(error: &MessageError) -> bool {
     match error {
         MessageError::NoHolder

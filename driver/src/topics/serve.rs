@@ -12,12 +12,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::{DeliveryError, NodeId};
 use std::future::poll_fn;
 use std::pin::pin;
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 
-/// The error of a handler or an entity. `?` converts any error into it, and `.into()` a text.
+/// The error type of handlers and entities. Convert any error into it with `?`, or a string with `.into()`.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The origin of a message, for its handler.
+/// Tells a handler where its message came from.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Caller {
@@ -26,67 +26,55 @@ pub struct Caller {
 }
 
 impl<Q, R> Topic<Q, R> {
-    /// Calls `handler` for each message and request of this topic to this node, until the node has left. Then it returns
-    /// `Ok`, as all [loops](WorkError#loops) do. Requests for a shard or a leader go to an [inbox](Topic::inbox) instead.
+    /// Calls `handler` for each message and request that this node receives on this topic.
     ///
-    /// The topic is served from this call on, even before the future is polled. Call it right after the start of the node:
-    /// for one second, the messages of other nodes wait for that, and later they fail with [`MessageError::NotServed`].
+    /// Returns `Ok` once the node has left the cluster, as all [loops](WorkError#loops) do. Requests for a
+    /// shard or a leader go to an [inbox](Topic::inbox) instead.
     ///
-    /// Handlers begin in the order of arrival.
-    /// They run concurrently in the task of this future, so they must not block. If a handler returns an error or
-    /// panics, only its request fails, with that text.
-    /// A request that has waited too long is [refused](Topic#overload).
+    /// The topic is served as soon as you call this method, even before the future is polled. Call it right
+    /// after starting the node: messages from other nodes wait for it during the first second, and fail with
+    /// [`MessageError::NotServed`] after that.
     ///
-    /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. When all work under locks
-    /// has ended, other nodes get [`MessageError::NotServed`].
+    /// Handlers start in order of arrival. They run concurrently in the task that polls this future, so they
+    /// must not block. If a handler returns an error or panics, only its own request fails, with the text of
+    /// the error or panic. A request that has waited too long is [refused](Topic#overload).
+    ///
+    /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. Once
+    /// all work under locks has ended, other nodes get [`MessageError::NotServed`].
     ///
     /// # Errors
-    /// [`WorkError::Invalid`], at once, if the name is out of range or this node serves the topic already.
+    /// Fails immediately with [`WorkError::Invalid`] if the name's length is out of range, or if this node
+    /// already serves the topic.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the running handlers, whose callers get [`MessageError::Dropped`]. The callers of
-    /// waiting requests get [`MessageError::NotServed`], and waiting messages are logged.
+    /// Dropping the future drops the running handlers, whose callers get [`MessageError::Dropped`]. The
+    /// callers of waiting requests get [`MessageError::NotServed`], and waiting messages are logged.
     ///
     /// # Limits
-    /// The queue of the topic has room for `message_queue_size` (256) messages, with eight times `window_bytes` (8 MiB)
-    /// in total. More senders wait. Requests are bounded by the [windows](Topic#limits) of their senders. Up to 64 times
-    /// `window_bytes` of replies wait for the network. Beyond that, callers get [`MessageError::BadReply`].
+    /// The topic's queue holds `message_queue_size` (256) messages, totalling at most eight times
+    /// `window_bytes` (8 MiB). Further senders wait. Requests are bounded by their senders'
+    /// [windows](Topic#limits). Replies that are waiting for the network may total 64 times `window_bytes`.
+    /// Beyond that, callers get [`MessageError::BadReply`].
     pub fn serve<H, F>(&self, mut handler: H) -> impl Future<Output = Result<(), WorkError>> + use<H, F, Q, R>
     where
         H: FnMut(Q, Caller) -> F,
         F: Future<Output = Result<R, HandlerError>>,
     {
-        let served = self.check_name().and_then(|()| {
-            let mailbox = self.cluster.mailboxes.serve(&self.name).map(Served);
-            mailbox.ok_or_else(|| {
-                format!(
-                    "this node already serves the topic {:?}",
-                    String::from_utf8_lossy(&self.name)
-                )
-            })
-        });
+        let served = self.open_mailbox();
         let topic = self.clone();
+
         async move {
             let Served(mailbox) = &served.map_err(WorkError::Invalid)?;
             let slice = &TimeSlice::new(&topic.cluster.handle.shared);
             let Tasks(handlers) = &mut Tasks(FuturesUnordered::new());
 
             let serving = poll_fn(|cx| {
-                // Handlers take no time in the simulator, so their number is limited too.
+                // The time slice never runs out in the simulator, where handlers take no time, so also limit
+                // the number of handlers that one poll starts.
                 for _ in 0..super::CONCURRENCY {
-                    let mut is_over = false;
-                    while !is_over {
-                        let finished = handlers.poll_next_unpin(cx);
-                        is_over = slice.is_over();
-                        if finished != Poll::Ready(Some(())) {
-                            break;
-                        }
-                    }
-                    if is_over {
-                        cx.waker().wake_by_ref();
-                    }
+                    let must_yield = poll_handlers(handlers, slice, cx);
 
-                    // Even a spent slice admits one request, so that a long handler cannot shut out all others.
+                    // Even a spent slice admits one request, so that a slow handler cannot starve the rest.
                     if handlers.len() >= topic.concurrency {
                         return Poll::Pending;
                     }
@@ -108,7 +96,7 @@ impl<Q, R> Topic<Q, R> {
                         }
                     }
 
-                    if is_over {
+                    if must_yield {
                         break;
                     }
                 }
@@ -119,6 +107,36 @@ impl<Q, R> Topic<Q, R> {
 
             unless(topic.cluster.closed(), slice.run(pin!(serving))).await;
             end_of_loop(&topic.cluster.handle.shared).await
+        }
+    }
+
+    fn open_mailbox(&self) -> Result<Served, String> {
+        self.check_name()?;
+
+        let Some(mailbox) = self.cluster.mailboxes.serve(&self.name) else {
+            let name = String::from_utf8_lossy(&self.name);
+            return Err(format!("this node already serves the topic {name:?}"));
+        };
+        Ok(Served(mailbox))
+    }
+}
+
+/// Polls the running handlers until all of them are pending or the time slice is over.
+///
+/// Returns whether the task has to yield, in which case it has already been woken again.
+fn poll_handlers<F>(handlers: &mut FuturesUnordered<F>, slice: &TimeSlice, cx: &mut Context<'_>) -> bool
+where
+    F: Future<Output = ()>,
+{
+    loop {
+        let polled = handlers.poll_next_unpin(cx);
+
+        if slice.is_over() {
+            cx.waker().wake_by_ref();
+            return true;
+        }
+        if polled != Poll::Ready(Some(())) {
+            return false;
         }
     }
 }
@@ -144,7 +162,7 @@ async fn respond<R>(
     responder.answer(slice.run_member(pin!(answer)).await);
 }
 
-/// The mailbox of a topic, which is served while this value exists.
+/// A topic's mailbox. The topic is served until this value is dropped.
 struct Served(Mailbox);
 
 impl Drop for Served {

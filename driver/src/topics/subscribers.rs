@@ -4,14 +4,15 @@ use super::{Format, Reply};
 #[cfg(doc)]
 use crate::MessageError;
 use crate::locking::Lease;
-use crate::mailbox::{GroupId, Mailbox};
+use crate::mailbox::{Mailbox, SubscriberSetId};
 use quorate_core::DeliveryError;
 use std::fmt;
 
 /// The callers of [`Entities::subscribe`](crate::Entities::subscribe) to which an instance sends its updates.
 ///
-/// The instance takes a subscription from its inbox like any other request, and passes its [`Reply`] to [`add`](Self::add).
-/// So the first value and the later values are in order, and nothing can change between them.
+/// A subscription arrives in the instance's inbox like any other request. The instance passes its [`Reply`]
+/// to [`add`](Self::add), together with a first value. All later values follow in order, so a subscriber
+/// cannot miss a change in between.
 ///
 /// ```no_run
 /// use quorate_driver::{Inbox, Subscribers, messages::HandlerError};
@@ -32,48 +33,85 @@ use std::fmt;
 /// }
 /// ```
 ///
-/// All streams end with [`MessageError::Dropped`] when this value is dropped, when the instance ends, and when its lease ends or
-/// is suspended. If that happens because the shard is moving, they end with [`MessageError::Moved`] instead. The node ends them even if the instance is blocked. An instance with a subscriber is not idle.
+/// All streams end with [`MessageError::Dropped`] when this value is dropped, when the instance ends, or when
+/// its lease ends or is suspended. If the reason is that the shard is moving, they end with
+/// [`MessageError::Moved`] instead. The node ends them even if the instance is blocked.
+///
+/// An instance that has a subscriber is never idle.
 ///
 /// # Limits
-/// Each value costs one message for each subscriber. A stream ends with [`MessageError::TooSlow`] if a value is not
-/// acknowledged after 3 to 4 s, or if it has eight times `window_bytes` (8 MiB) of unacknowledged values. If all streams of
-/// this node have 64 times `window_bytes`, the largest streams end. Each value counts 64 bytes more than its size.
+/// Each value costs one message per subscriber. A stream ends with [`MessageError::TooSlow`] if a value is
+/// not acknowledged within 3 to 4 s, or if its unacknowledged values total eight times `window_bytes`
+/// (8 MiB). If all of this node's streams together reach 64 times `window_bytes`, the largest ones end. Each
+/// value counts as its size plus 64 bytes.
 pub struct Subscribers<R> {
-    /// One group for each inbox from which it has got replies, so usually one group.
-    groups: Vec<Group<R>>,
+    /// One set for each inbox that the replies came from, so usually just one.
+    sets: Vec<InboxSet<R>>,
 }
 
-struct Group<R> {
+/// The subscribers that came through one inbox.
+struct InboxSet<R> {
     mailbox: Mailbox,
-    id: GroupId,
+    id: SubscriberSetId,
     lease: Lease,
     format: Format<R>,
 }
 
-impl<R> Subscribers<R> {
-    /// Creates a set without subscribers.
-    pub const fn new() -> Self {
-        Self { groups: Vec::new() }
+impl<R> InboxSet<R> {
+    fn len(&self) -> usize {
+        self.mailbox.count_streams(self.id)
     }
 
-    /// Sends the first value to the caller of a request, and adds that caller. Does not wait.
-    ///
-    /// A caller of [`request`](crate::Entities::request) gets the value as its reply, and is forgotten again. If the value
-    /// cannot be written, or is larger than `max_message_size`, the caller gets [`MessageError::BadReply`].
-    pub fn add(&mut self, reply: Reply<R>, first: &R) {
-        let (responder, lease, format) = reply.into_parts();
-        let value = match format.write_reply(first) {
-            Ok(value) if lease.is_lock_held() => value,
-            Ok(_) => return responder.answer(Err(DeliveryError::Dropped)),
-            Err(error) => return responder.answer(Err(error)),
+    fn send(&self, value: &R) {
+        // A stream must not continue with a gap, so a value that cannot be sent ends it.
+        let result = match self.format.write_reply(value) {
+            Ok(_) if !self.lease.is_lock_held() => Err(DeliveryError::Dropped),
+            result => result,
         };
-        let known = self.groups.iter().find(|group| responder.is_from(&group.mailbox));
-        let known = known.map(|group| group.id);
-        if let (Some((mailbox, id)), None) = (responder.open_stream(known, value), known) {
-            self.groups
-                .retain(|group| group.mailbox.count_streams(group.id) > 0);
-            self.groups.push(Group {
+        self.mailbox.send_to_streams(self.id, result);
+    }
+}
+
+impl<R> Subscribers<R> {
+    /// Creates an empty set of subscribers.
+    pub const fn new() -> Self {
+        Self { sets: Vec::new() }
+    }
+
+    /// Sends the first value to a request's caller, and adds that caller as a subscriber. Does not wait.
+    ///
+    /// A caller that used [`request`](crate::Entities::request) gets the value as its reply, and does not
+    /// stay subscribed. If the value cannot be encoded, or is larger than `max_message_size`, the caller gets
+    /// [`MessageError::BadReply`].
+    pub fn add(&mut self, reply: Reply<R>, first: &R) {
+        let Reply {
+            responder,
+            lease,
+            format,
+        } = reply;
+
+        let value = match format.write_reply(first) {
+            Ok(value) => value,
+            Err(error) => {
+                responder.answer(Err(error));
+                return;
+            }
+        };
+        if !lease.is_lock_held() {
+            responder.answer(Err(DeliveryError::Dropped));
+            return;
+        }
+
+        if let Some(set) = self.sets.iter().find(|set| responder.is_from(&set.mailbox)) {
+            responder.open_stream(Some(set.id), value);
+            return;
+        }
+
+        // This is the first subscriber from its inbox. Forget the sets that have emptied, so that they cannot
+        // pile up in a value that outlives many instances.
+        if let Some((mailbox, id)) = responder.open_stream(None, value) {
+            self.sets.retain(|set| set.len() > 0);
+            self.sets.push(InboxSet {
                 mailbox,
                 id,
                 lease,
@@ -82,38 +120,26 @@ impl<R> Subscribers<R> {
         }
     }
 
-    /// Sends a value to all subscribers, and does not wait. The value is encoded once. A reply that is sent
-    /// afterwards may arrive before it.
+    /// Sends a value to all subscribers. Does not wait.
     ///
-    /// If the value cannot be written, or is larger than `max_message_size`, all streams end with [`MessageError::BadReply`].
+    /// The value is encoded only once. A reply that is sent afterwards may overtake it. If the value cannot
+    /// be encoded, or is larger than `max_message_size`, all streams end with [`MessageError::BadReply`].
     pub fn send(&self, value: &R) {
-        for group in self
-            .groups
-            .iter()
-            .filter(|group| group.mailbox.count_streams(group.id) > 0)
-        {
-            // A stream must not go on without this value.
-            let value = group
-                .format
-                .write_reply(value)
-                .and_then(|value| match group.lease.is_lock_held() {
-                    true => Ok(value),
-                    false => Err(DeliveryError::Dropped),
-                });
-            group.mailbox.send_to_streams(group.id, value);
+        for set in &self.sets {
+            if set.len() > 0 {
+                set.send(value);
+            }
         }
     }
 
-    /// Returns the number of subscribers. One that has dropped its stream is forgotten at once, and one whose node has died
-    /// after about 3 s.
+    /// Returns the number of subscribers.
+    ///
+    /// A subscriber is removed as soon as it drops its stream, or about 3 s after its node has died.
     pub fn len(&self) -> usize {
-        self.groups
-            .iter()
-            .map(|group| group.mailbox.count_streams(group.id))
-            .sum()
+        self.sets.iter().map(InboxSet::len).sum()
     }
 
-    /// Returns whether there is no subscriber.
+    /// Returns whether there are no subscribers.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -127,8 +153,8 @@ impl<R> Default for Subscribers<R> {
 
 impl<R> Drop for Subscribers<R> {
     fn drop(&mut self) {
-        for group in &self.groups {
-            group.mailbox.end_streams(group.id);
+        for set in &self.sets {
+            set.mailbox.end_streams(set.id);
         }
     }
 }

@@ -14,15 +14,16 @@ use std::task::{Context, Poll, ready};
 
 /// The stream of values that [`Entities::subscribe`](crate::Entities::subscribe) returns.
 ///
-/// The values arrive in order, each once and without a gap. The last item is an error, unless the instance has given a plain
-/// reply. Dropping the stream cancels the subscription. It is a [handle](crate::Cluster) that keeps the node running.
+/// Values arrive in order, with no duplicates or gaps. The last item is an error, unless the instance sent a
+/// plain reply. Dropping the stream cancels the subscription. It is a [handle](crate::Cluster) that keeps the
+/// node running.
 #[must_use = "a subscription is cancelled when it is dropped"]
 pub struct Subscription<R> {
     first: Option<Bytes>,
-    /// `None` after the end, and for a plain reply.
+    /// `None` after the stream has ended, or if the instance sent a plain reply.
     rest: Option<Values>,
     format: Format<R>,
-    /// The error with which the stream ends, except for its cause.
+    /// The template for the error that ends the stream. Only its cause is replaced.
     error: Box<RequestError>,
     cluster: Cluster,
     budget: StreamBudget,
@@ -45,7 +46,7 @@ impl<R> Subscription<R> {
         }
     }
 
-    /// Waits for the next value. Returns `None` after an error, and after a plain reply.
+    /// Waits for the next value. Returns `None` after an error or a plain reply.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no value.
@@ -54,15 +55,17 @@ impl<R> Subscription<R> {
     }
 
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, MessageError>>> {
-        match (self.first.take(), &self.rest) {
-            (None, Some(rest)) => {
-                let now = self.cluster.instant();
-                self.budget
-                    .poll(cx, now, |cx| rest.poll_next(cx.waker()))
-                    .map(Some)
-            }
-            (first, _) => Poll::Ready(first.map(Ok)),
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(Ok(first)));
         }
+        let Some(rest) = &self.rest else {
+            return Poll::Ready(None);
+        };
+
+        let now = self.cluster.instant();
+        self.budget
+            .poll(cx, now, |cx| rest.poll_next(cx.waker()))
+            .map(Some)
     }
 }
 
@@ -70,16 +73,23 @@ impl<R> Stream for Subscription<R> {
     type Item = Result<R, RequestError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let item = ready!(self.poll_bytes(cx)).map(|value| self.format.read_reply(value?));
-        if !matches!(item, Some(Ok(_))) {
-            self.rest = None;
+        let Some(bytes) = ready!(self.poll_bytes(cx)) else {
+            return Poll::Ready(None);
+        };
+
+        match bytes.and_then(|bytes| self.format.read_reply(bytes)) {
+            Ok(value) => Poll::Ready(Some(Ok(value))),
+            Err(cause) => {
+                // Even an undecodable value ends the stream, because skipping it would leave a gap.
+                self.rest = None;
+
+                let error = RequestError {
+                    cause,
+                    ..(*self.error).clone()
+                };
+                Poll::Ready(Some(Err(error)))
+            }
         }
-        Poll::Ready(item.map(|value| {
-            value.map_err(|cause| RequestError {
-                cause,
-                ..(*self.error).clone()
-            })
-        }))
     }
 }
 
