@@ -1,7 +1,7 @@
-//! Entities: state that lives in the memory of one replica, with requests that find it.
+//! Entities: state that lives in one replica's memory, and requests that are routed to it.
 //!
-//! Keys are hashed to numbered shards. The work of each shard runs one instance for each key that gets requests, so an
-//! entity needs no lock of its own.
+//! Keys are hashed to numbered shards. Each shard's work runs one instance for every key that gets requests,
+//! so an entity needs no lock of its own.
 
 mod alarms;
 mod counts;
@@ -23,18 +23,20 @@ use std::fmt;
 use std::pin::Pin;
 use table::Limits;
 
-/// Default for [`Entities::shards`]. It is the same in all versions, because a change needs a full shutdown.
+/// Default for [`Entities::shards`]. It must never change between versions, because that would need a full
+/// shutdown.
 const SHARDS: usize = 128;
-/// Default for [`Entities::ttl`]. The keys of a dead replica then move within the 5 s that their callers wait.
+/// Default for [`Entities::ttl`]. It lets a dead replica's keys move within the 5 s that their callers wait.
 const TTL: Duration = Duration::from_secs(3);
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 255;
-/// Maximum length of the name of the topic, in bytes. It leaves room for the rest of the keys of the locks.
+/// Maximum length of the topic's name, in bytes. It leaves room for the rest of the shards' lock keys.
 const MAX_NAME: usize = 191;
 
 impl<Q, R> Topic<Q, R> {
-    /// Returns the entities that get the requests of this topic, whose name has at most 191 bytes. Each request has the
-    /// [timeout](Topic::timeout) of this topic.
+    /// Returns the entities that receive this topic's requests.
+    ///
+    /// The topic's name may have at most 191 bytes. Each request uses the topic's [timeout](Topic::timeout).
     pub fn entities(self) -> Entities<Q, R> {
         Entities {
             shards: shards_of(&self, SHARDS),
@@ -50,14 +52,14 @@ impl<Q, R> Topic<Q, R> {
     }
 }
 
-/// One owner for each key, such as a room, a document or an account.
+/// Gives each key, such as a room, a document or an account, a single owner in the cluster.
 ///
-/// An *entity* is the state of one key. Its *instance* is one call of an async function on one replica. That function
-/// loads the state, takes requests from its [`Inbox`], and saves. A request from any replica finds the instance, or
-/// starts one.
+/// An *entity* is the state of one key. Its *instance* is one call of an async function on one replica. That
+/// function loads the state, takes requests from its [`Inbox`], and saves the state. A request from any
+/// replica is routed to the instance, and starts it if necessary.
 ///
-/// Keep this value and clone it, because the clones remember which replica owns which keys. It is a
-/// [handle](crate::Cluster) that keeps the node running.
+/// Create this value once and clone it, because clones share a cache of which replica owns which keys. It is
+/// a [handle](crate::Cluster) that keeps the node running.
 ///
 /// ```no_run
 /// # #[cfg(feature = "serde")]
@@ -87,36 +89,42 @@ impl<Q, R> Topic<Q, R> {
 /// ```
 ///
 /// # Promises
-/// - **A key has at most one instance** in the cluster, under the conditions for locks. The next instance starts only
-///   after the function of the last one has returned, was dropped, or will never be polled again.
+/// - **A key has at most one instance** in the cluster, under the same conditions that make locks exclusive.
+///   The next instance starts only after the previous one's function has returned, has been dropped, or will
+///   never be polled again.
 /// - **The inbox ends** when the instance has been [idle](Self::idle_after), when it has to
-///   [make room](Self::max_instances), when its shard moves, and at [`shutdown_within`](crate::Cluster::shutdown_within).
-///   The instance then has [time to save](Self::save_within), under a lease that is still renewed.
-/// - **A planned move loses nothing.** A request that no instance has taken goes to the next instance. A request never
-///   runs twice.
+///   [make room](Self::max_instances), when its shard moves, and at
+///   [`shutdown_within`](crate::Cluster::shutdown_within). The instance then has
+///   [time to save](Self::save_within), during which its lease is still renewed.
+/// - **A planned move loses nothing.** A request that no instance has taken goes to the next instance. A
+///   request never runs twice.
 /// - **An unplanned end is logged and counted.** The function is dropped if its lock is lost, if it is
-///   [stuck](Self::stuck_after), if its time to save ends, and at [`shutdown`](crate::Cluster::shutdown).
-/// - **An error or a panic ends one instance.** The requests that it has taken and not answered fail with
-///   [`MessageError::Dropped`], and the others go to a new instance. If it has taken no request, those that wait fail with
-///   [`MessageError::StartFailed`]. An error skips a save after the loop, so send a refusal such as "no funds" as a reply.
+///   [stuck](Self::stuck_after), if it runs out of time to save, and at
+///   [`shutdown`](crate::Cluster::shutdown).
+/// - **An error or a panic ends only that instance.** The requests that it has taken but not answered fail
+///   with [`MessageError::Dropped`], and the others go to a new instance. If it never took a request, the
+///   waiting requests fail with [`MessageError::StartFailed`]. Returning an error skips any save after the
+///   loop, so send a refusal such as "no funds" as a reply instead.
 ///
 /// # Crashes and outages
-/// The keys of a replica that has crashed move after about 4 s, and their callers wait. The same holds for a replica that is
-/// paused or cut off for more than two thirds of the [ttl](Self::ttl): it may lose its keys, and their unsaved state.
+/// When a replica crashes, its keys move after about 4 s, and their callers wait in the meantime. A replica
+/// that is paused or partitioned for more than two thirds of the [ttl](Self::ttl) may lose its keys in the
+/// same way, along with their unsaved state.
 ///
-/// If no replica can get a lock, as in an outage of the witness or of the network, the shards are only *suspended*. Their
-/// instances are not polled, each [`Lease`](crate::Lease) of them ends, and their requests go back to their callers. When the
-/// cluster works again, the instances go on with their state. Their timers then fire late.
+/// If no replica can get a lock, as in a witness or network outage, the shards are only *suspended*. Their
+/// instances are not polled, their [`Lease`](crate::Lease)s end, and their requests go back to the callers.
+/// When the cluster recovers, the instances resume with their state intact, and their timers fire late.
 ///
 /// # Fencing
-/// The [token](crate::Lease::token) rises from owner to owner. But two instances of a key on one owner have the same
-/// token, so the token does not stop a save that a dropped instance has left on its way. Let the load raise a version in
-/// the row together with the token, and let each save name that version. `examples/rooms` in the repository does so.
+/// The [token](crate::Lease::token) increases from one owner to the next. However, successive instances of a
+/// key on the same owner share a token, so the token alone does not stop a save that a dropped instance left
+/// in flight. To cover that case, increment a version in the row when you load it and store the token, and
+/// make each save conditional on that version. `examples/rooms` in the repository shows how.
 ///
 /// # Limits
-/// An instance may call other entities, also of its own topic. Calls in a cycle wait for each other until one of them
-/// fails. When all replicas stop, the other topic may end first, so a failed call must not keep an instance from
-/// its save. Requests that are open at the same time have no order.
+/// An instance may call other entities, including those of its own topic. Calls that form a cycle wait for
+/// each other until one of them fails. When all replicas stop, the other topic may end first, so a failed
+/// call must not keep an instance from saving. Concurrent requests are not ordered.
 #[must_use = "entities do nothing until `run` or `request` is awaited"]
 pub struct Entities<Q, R> {
     topic: Topic<Q, R>,
@@ -126,77 +134,93 @@ pub struct Entities<Q, R> {
 }
 
 impl<Q, R> Entities<Q, R> {
-    /// Sets the number of shards to which the keys are hashed, from 1 to 10,000. Default 128. The replicas divide these
-    /// shards as [`Shards`] describes, with the locks `entities:TOPIC/0` and so on.
+    /// Sets the number of shards to which the keys are hashed, from 1 to 10,000. The default is 128.
     ///
-    /// All replicas and all callers need the same number. To change it, stop all replicas.
+    /// The replicas divide the shards among themselves as described for [`Shards`], using the locks
+    /// `entities:TOPIC/0` and so on.
+    ///
+    /// All replicas and callers must use the same number. To change it, stop all replicas.
     pub fn shards(mut self, count: usize) -> Self {
         self.shards = shards_of(&self.topic, count);
         self
     }
 
-    /// Sets the length of the leases, from 1 s to `max_ttl`. Default 3 s, or `max_ttl` if that is shorter. If a replica dies,
-    /// its keys pause for up to a second longer than this.
+    /// Sets the length of the leases, from 1 s to `max_ttl`. The default is 3 s, or `max_ttl` if that is
+    /// shorter.
     ///
-    /// A replica that is paused or cut off for two thirds of this time can lose its keys. Raise it if instances save rarely.
+    /// If a replica dies, its keys pause for this long, plus up to a second. A replica that is paused or
+    /// partitioned for two thirds of this time can lose its keys, so raise it if your instances save rarely.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// Sets the time after which the inbox of an idle instance ends. Default 2 minutes. An instance is idle while it
-    /// waits for a request, and has neither an open [`Reply`](crate::Reply) nor a [subscriber](crate::Subscribers).
+    /// Sets how long an instance may be idle before its inbox ends. The default is 2 minutes.
+    ///
+    /// An instance is idle while it is waiting for a request, and has neither an unsent
+    /// [`Reply`](crate::Reply) nor a [subscriber](crate::Subscribers).
     pub const fn idle_after(mut self, time: Duration) -> Self {
         self.limits.idle_after = time;
         self
     }
 
-    /// Sets how long an instance may go on after its inbox has ended. Then its function is dropped. Default 10 s. The
-    /// limit of [`shutdown_within`](crate::Cluster::shutdown_within) applies too.
+    /// Sets how long an instance may keep running after its inbox has ended, before its function is dropped.
+    /// The default is 10 s. The limit of [`shutdown_within`](crate::Cluster::shutdown_within) also applies.
     ///
-    /// A replica ends the instances of four shards at a time, because all saves share the application's connections to
-    /// its database. The other shards serve until their turn. They do not wait longer if their leases are at risk, or if
-    /// at most this time and at most half of the limit of a shutdown remain. Idle instances end 64 at a time.
+    /// Because all saves share the application's database connections, a replica ends the instances of only
+    /// four shards at a time, and idle instances 64 at a time. The other shards keep serving until their
+    /// turn. They stop waiting for it if their leases are at risk, or during a shutdown once no more than
+    /// this time, and no more than half of the shutdown's limit, remains.
     ///
-    /// If an instance has been inside one step for more than 0.5 s, its shard first waits this long for that step, and serves
-    /// its other keys meanwhile.
+    /// If an instance has been inside one step for more than 0.5 s, its shard first waits up to this long for
+    /// that step to end, and keeps serving its other keys in the meantime.
     pub const fn save_within(mut self, limit: Duration) -> Self {
         self.limits.save_within = limit;
         self
     }
 
-    /// Sets the time after which a stuck instance is dropped, with its unsaved state. Default 60 s. The next request then
-    /// starts a new instance.
+    /// Sets how long an instance may be stuck before it is dropped, along with its unsaved state. The default
+    /// is 60 s. The next request then starts a new instance.
     ///
-    /// An instance is *stuck* when a request has waited for it in vain, until it asks its inbox for a request again. That is
-    /// logged once, and counted. Work that no request waits for is never stuck. An instance that sleeps inside a step during
-    /// a [suspension](Self#crashes-and-outages) is dropped after this time too, because it may hold a connection or a mutex.
+    /// An instance becomes *stuck* when a request gives up waiting for it, and stays stuck until it next asks
+    /// its inbox for a request. This is logged once, and counted. Long-running work is therefore never stuck
+    /// unless a request has to wait for it.
+    ///
+    /// An instance that is [suspended](Self#crashes-and-outages) in the middle of a step is also dropped
+    /// after this time, because it may be holding a connection or a mutex.
     pub const fn stuck_after(mut self, limit: Duration) -> Self {
         self.limits.stuck_after = limit;
         self
     }
 
-    /// Sets the maximum number of instances on this replica. Default 100,000; 0 counts as 1.
+    /// Sets the maximum number of instances on this replica. The default is 100,000, and 0 is treated as 1.
     ///
-    /// At the limit, a new key ends the instance that has been idle longest, and starts when that instance has saved. If
-    /// none of the 512 instances that were used longest ago is idle, the request fails with [`MessageError::Full`].
+    /// At the limit, a new key evicts the instance that has been idle longest, and starts once that instance
+    /// has saved. If none of the 512 least recently used instances is idle, the request fails with
+    /// [`MessageError::Full`].
     pub fn max_instances(mut self, count: usize) -> Self {
         self.limits.max_instances = count.max(1);
         self
     }
 
-    /// Takes part in the division of the keys, and calls `function` with the key and the inbox of each new instance.
-    /// Returns `Ok` when the node shuts down and all instances have ended, as all [loops](WorkError#loops) do.
+    /// Makes this replica an owner of keys, and calls `function` with the key and inbox of each new instance.
     ///
-    /// All instances run in the task of this future. So they may borrow, and share one core:
-    /// [`run_parallel`](Self::run_parallel) uses all cores. A step that blocks for 1 s is logged. After 10 s, this replica stops
-    /// renewing the topic's shards until the step ends. If their leases run out, only fencing stops that step.
+    /// Returns `Ok` once the node shuts down and all instances have ended, as all [loops](WorkError#loops)
+    /// do.
+    ///
+    /// All instances run in the task that polls this future, so they may borrow, but they share one core. Use
+    /// [`run_parallel`](Self::run_parallel) to spread them over all cores.
+    ///
+    /// A step that blocks for 1 s is logged. After 10 s, this replica stops renewing the topic's shards until
+    /// the step ends. If their leases run out, only fencing protects against that step's writes.
     ///
     /// # Errors
-    /// [`WorkError::Invalid`] if the name of the topic is out of range, and the errors of [`Shards::run`].
+    /// [`WorkError::Invalid`] if the length of the topic's name is out of range, and the errors of
+    /// [`Shards::run`].
     ///
     /// # Cancel safety
-    /// Dropping the future drops all instances without a save, and then passes their keys to the other replicas.
+    /// Dropping the future drops all instances without a save, and then passes their keys to the other
+    /// replicas.
     pub async fn run<F>(self, function: impl Fn(String, Inbox<Q, R>) -> F) -> Result<(), WorkError>
     where
         F: Future<Output = Result<(), HandlerError>>,
@@ -205,7 +229,9 @@ impl<Q, R> Entities<Q, R> {
         owner.run(shards).await
     }
 
-    /// Works like [`run`](Self::run), but passes each shard to `spawn`, so that the instances use all threads of the runtime.
+    /// Like [`run`](Self::run), but passes each shard to `spawn`, so that instances use all of the runtime's
+    /// threads.
+    ///
     /// A step that blocks then delays only the keys of its shard, as long as the runtime has other threads.
     ///
     /// ```no_run
@@ -226,10 +252,10 @@ impl<Q, R> Entities<Q, R> {
     /// The value that `spawn` returns is kept until its shard has ended, so `smol::spawn` works too.
     ///
     /// # Errors
-    /// Those of `run`.
+    /// The same as for `run`.
     ///
     /// # Cancel safety
-    /// As for `run`. Each task drops its instances when it runs next, and only then releases its shard.
+    /// As for `run`. Each task drops its instances when it is next polled, and only then releases its shard.
     pub async fn run_parallel<T, F>(
         self,
         spawn: impl Fn(Pin<Box<dyn Future<Output = ()> + Send>>) -> T,
@@ -246,49 +272,53 @@ impl<Q, R> Entities<Q, R> {
 
     fn into_owner<W>(self, function: W) -> Result<(Owner<Q, R, W>, Shards), WorkError> {
         self.check_name().map_err(WorkError::Invalid)?;
-        // Each instance has its own limit, which begins with the turn of its shard.
+
+        // Disable the shard's time limit. Each instance has its own, which starts with its shard's turn.
         let shards = self.shards.finish_within(Duration::MAX).ttl(self.ttl);
-        Ok((
-            Owner::new(self.topic, shards.checked_count()?, self.limits, function),
-            shards,
-        ))
+        let owner = Owner::new(self.topic, shards.checked_count()?, self.limits, function);
+        Ok((owner, shards))
     }
 
-    /// Sends a request to the instance of a key, and returns its reply. The key has 1 to 255 bytes. This node does not
-    /// have to [run](Self::run) entities itself.
+    /// Sends a request to a key's instance, and returns its reply.
     ///
-    /// While the key moves or has no owner, the request waits, within the timeout of the topic. It runs at most once.
+    /// The key has 1 to 255 bytes. This node does not have to [run](Self::run) entities itself. While the key
+    /// is moving or has no owner, the request waits, up to the topic's timeout. It runs at most once.
     ///
     /// # Errors
-    /// [`RequestError::may_have_run`] shows whether it is safe to send the request again. These causes have not run:
-    /// - [`MessageError::Invalid`] for a key or a size that is out of range, and [`MessageError::BadRequest`] for a value
-    ///   that cannot be written or read.
-    /// - [`MessageError::Lookup`], for example if the replicas have another number of shards.
-    /// - [`MessageError::NoHolder`] if no replica has owned the key within the timeout.
-    /// - [`MessageError::Unreachable`] if the owner has stopped answering this node, so that the request was never sent.
+    /// [`RequestError::may_have_run`] tells you whether it is safe to retry. With these causes, the request
+    /// has not run:
+    /// - [`MessageError::Invalid`] if the key or the size is out of range.
+    /// - [`MessageError::BadRequest`] if the value cannot be encoded or decoded.
+    /// - [`MessageError::Lookup`], for example if the replicas use a different number of shards.
+    /// - [`MessageError::NoHolder`] if no replica owned the key within the timeout.
+    /// - [`MessageError::Unreachable`] if the owner has stopped answering, so the request was never sent.
     /// - [`MessageError::StartFailed`] and [`MessageError::Full`].
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
     ///
     /// # Limits
-    /// The requests for a busy key wait in its [`Inbox`], and delay no other key. They fail with [`MessageError::Full`] when
-    /// they have [waited too long](Topic#overload), and at once if the inbox has 8 MiB.
+    /// Requests for a busy key wait in its [`Inbox`], and do not delay other keys. They fail with
+    /// [`MessageError::Full`] when they have [waited too long](Topic#overload), or immediately if the inbox
+    /// holds 8 MiB.
     pub fn request<'a>(
         &'a self,
         key: &str,
         request: &Q,
     ) -> impl Future<Output = Result<R, RequestError>> + use<'a, Q, R> {
-        self.shards
-            .request_by_key(key, &self.topic, self.check_key(key).map(|()| request))
+        let request = self.check_key(key).map(|()| request);
+        self.shards.request_by_key(key, &self.topic, request)
     }
 
-    /// Sends a request to the instance of a key, and returns the stream of its replies. The instance sends them through
-    /// [`Subscribers`](crate::Subscribers). This call ends with the first value, and works like [`request`](Self::request) until then.
-    /// The timeout of the topic applies only to that value.
+    /// Sends a request to a key's instance, and returns the stream of values that the instance sends through
+    /// [`Subscribers`](crate::Subscribers).
     ///
-    /// The values arrive in order, each once and without a gap, until the stream ends with an error. Nothing is stored or
-    /// replayed. So subscribe again, and ask for a new snapshot, or name the last event that you have seen:
+    /// The call returns when the first value arrives, and behaves like [`request`](Self::request) until then.
+    /// The topic's timeout applies only to that first value.
+    ///
+    /// Values arrive in order, with no duplicates or gaps, until the stream ends with an error. Nothing is
+    /// stored or replayed, so when you subscribe again, ask for a new snapshot or name the last event you
+    /// saw:
     ///
     /// ```no_run
     /// # async fn example(counters: quorate_driver::Entities<i64, i64>) -> Result<(), Box<dyn std::error::Error>> {
@@ -312,39 +342,40 @@ impl<Q, R> Entities<Q, R> {
     /// # }
     /// ```
     ///
-    /// If the instance gives a plain reply, the stream has that one value, and ends without an error.
+    /// If the instance sends a plain reply, the stream yields that one value, and ends without an error.
     ///
     /// # Errors
-    /// Those of `request`. The stream ends with one of these causes, at most 5 s after its owner has lost the lease or has
-    /// fallen silent. The first four are [transient](RequestError::is_transient):
+    /// The call fails as `request` does. The stream ends with one of the following causes, at most 5 s after
+    /// its owner has lost the lease or fallen silent. The first four are
+    /// [transient](RequestError::is_transient):
     /// - [`MessageError::Moved`]: the key is moving to another replica, as in a rolling update.
-    /// - [`MessageError::Dropped`]: the instance has ended, has dropped its subscribers, or has lost its lease.
+    /// - [`MessageError::Dropped`]: the instance has ended, has dropped its subscribers, or has lost its
+    ///   lease.
     /// - [`MessageError::Disconnected`]: the owner has died, or has not answered for about 3 s.
     /// - [`MessageError::TooSlow`]: the values have piled up here or at the owner.
-    /// - [`MessageError::BadReply`]: a value is too large, or cannot be written or read.
+    /// - [`MessageError::BadReply`]: a value is too large, or cannot be encoded or decoded.
     /// - [`MessageError::Closed`]: this node has left the cluster.
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`]. Dropping the stream cancels the subscription.
     ///
     /// # Limits
-    /// A stream with eight times `window_bytes` (8 MiB) of unread values ends after those values. If all streams of this node
-    /// have 64 times `window_bytes`, the largest streams lose their unread values and end. Each value counts 64 bytes more than
-    /// its size. An owner that sends 65,536 streams to this node refuses more subscriptions with [`MessageError::Full`].
+    /// If a stream's unread values total eight times `window_bytes` (8 MiB), it ends after those values. If
+    /// all of this node's streams together reach 64 times `window_bytes`, the largest ones lose their unread
+    /// values and end. Each value counts as its size plus 64 bytes. An owner that already sends 65,536
+    /// streams to this node refuses further subscriptions with [`MessageError::Full`].
     pub fn subscribe<'a>(
         &'a self,
         key: &str,
         request: &Q,
     ) -> impl Future<Output = Result<Subscription<R>, RequestError>> + use<'a, Q, R> {
-        self.shards
-            .subscribe_by_key(key, &self.topic, self.check_key(key).map(|()| request))
+        let request = self.check_key(key).map(|()| request);
+        self.shards.subscribe_by_key(key, &self.topic, request)
     }
 
     fn check_key(&self, key: &str) -> Result<(), MessageError> {
-        let checked = self
-            .check_name()
-            .and_then(|()| check_length("the key of the entity", key.len(), MAX_KEY));
-        checked.map_err(MessageError::Invalid)
+        self.check_name().map_err(MessageError::Invalid)?;
+        check_length("the key of the entity", key.len(), MAX_KEY).map_err(MessageError::Invalid)
     }
 
     fn check_name(&self) -> Result<(), String> {
@@ -362,10 +393,10 @@ fn shards_of<Q, R>(topic: &Topic<Q, R>, count: usize) -> Shards {
 }
 
 fn check_length(subject: &str, len: usize, max: usize) -> Result<(), String> {
-    match (1..=max).contains(&len) {
-        true => Ok(()),
-        false => Err(format!("{subject} has {len} bytes; allowed: 1 to {max}")),
+    if !(1..=max).contains(&len) {
+        return Err(format!("{subject} has {len} bytes; allowed: 1 to {max}"));
     }
+    Ok(())
 }
 
 impl<Q, R> Clone for Entities<Q, R> {

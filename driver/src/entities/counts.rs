@@ -1,4 +1,4 @@
-//! The state that all entities on a node have in common, and the counters of each topic.
+//! The state that all entities on a node share, and each topic's counters.
 
 use super::table::End;
 use crate::mailbox::NamedCounts;
@@ -10,9 +10,10 @@ use quorate_core::{Duration, Stats, TopicStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The number of shards whose instances save at the same time. All saves share the application's pool of connections.
+/// The number of shards whose instances may save at the same time. All saves share the application's
+/// connection pool.
 const TURNS: usize = 4;
-/// Maximum number of topics with counters of their own. Each is a time series in a monitoring system.
+/// Maximum number of topics that get their own counters. Each is a time series in a monitoring system.
 const MAX_TOPICS: usize = 256;
 
 #[derive(Debug)]
@@ -31,19 +32,18 @@ impl Default for AllEntities {
 }
 
 impl AllEntities {
-    /// Waits until few other shards save. Cancel safe.
+    /// Waits until fewer than [`TURNS`] other shards are saving. Cancel safe.
     pub(super) async fn take_turn(&self) -> SemaphoreGuard<'_> {
         self.turns.acquire().await
     }
 
+    /// Returns a topic's counters. Topics beyond [`MAX_TOPICS`] share the counters of the empty name.
     pub(super) fn counts_of(&self, topic: &str) -> Arc<Counts> {
         let mut topics = lock(&self.topics);
         let has_room = topics.len() < MAX_TOPICS || topics.contains_key(topic);
-        Arc::clone(
-            topics
-                .entry(if has_room { topic } else { "" }.into())
-                .or_default(),
-        )
+        let name = if has_room { topic } else { "" };
+
+        Arc::clone(topics.entry(name.into()).or_default())
     }
 }
 
@@ -101,9 +101,9 @@ impl Counts {
         self.found_stuck.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn begin_instance(&self) -> Counted<'_> {
+    pub(super) fn begin_instance(&self) -> Running<'_> {
         self.started.fetch_add(1, Ordering::Relaxed);
-        Counted {
+        Running {
             counts: self,
             end: End::Dropped,
         }
@@ -116,6 +116,7 @@ impl Counts {
 
     fn read(&self) -> TopicStats {
         let mut stats = TopicStats::default();
+
         let ended = self.ended.each_ref().map(|count| count.load(Ordering::Relaxed));
         stats.entities_idled = ended[End::Idle as usize];
         stats.entities_evicted = ended[End::Evicted as usize];
@@ -123,31 +124,35 @@ impl Counts {
         stats.entities_returned = ended[End::Returned as usize];
         stats.entities_failed = ended[End::Failed as usize];
         stats.entities_dropped = ended[End::Dropped as usize];
+
         stats.entities_started = self.started.load(Ordering::Relaxed);
         stats.entities_running = stats.entities_started.saturating_sub(ended.iter().sum());
         stats.entities_found_stuck = self.found_stuck.load(Ordering::Relaxed);
         stats.shards_suspended = self.suspended.load(Ordering::Relaxed);
+
         stats.alarms_sent = self.alarms_sent.load(Ordering::Relaxed);
         stats.alarm_queries_failed = self.queries_failed.load(Ordering::Relaxed);
         stats.alarm_delay = self.alarm_delay.load(Ordering::Relaxed);
+
         self.mailboxes.add_to(&mut stats);
         stats
     }
 }
 
-/// An instance that runs. If this value is dropped before [`end`](Self::end), the instance counts as dropped.
-pub(super) struct Counted<'a> {
+/// Counts an instance as running. If it is dropped without a call to [`end`](Self::end), the instance counts
+/// as dropped.
+pub(super) struct Running<'a> {
     counts: &'a Counts,
     end: End,
 }
 
-impl Counted<'_> {
+impl Running<'_> {
     pub(super) fn end(mut self, end: End) {
         self.end = end;
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.counts.ended[self.end as usize].fetch_add(1, Ordering::Relaxed);
     }

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 pub struct EntityList {
     /// The stuck instances first, and then the instances with the most requests.
     pub rows: Vec<EntityRow>,
-    /// The replicas that have not answered, each with the reason. Their instances are missing.
+    /// The replicas that did not answer, each with the reason. Their instances are missing.
     pub unanswered: Vec<(NodeId, MessageError)>,
 }
 
@@ -22,63 +22,26 @@ pub struct EntityList {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct EntityRow {
-    /// The topic of its entities.
+    /// The entity's topic.
     pub topic: String,
-    /// Its key.
+    /// The entity's key.
     pub key: String,
     /// The replica on which it runs.
     pub replica: NodeId,
     /// Whether it is [stuck](crate::Entities::stuck_after).
     pub is_stuck: bool,
-    /// The requests that have reached its inbox, as a mean of the last 5 to 10 s.
+    /// The rate at which requests reached its inbox, averaged over the last 5 to 10 s.
     pub requests_per_second: f32,
     /// The number of requests in its inbox.
     pub waiting: u32,
-    /// The age of its present step: its load, a request or its save. `None` while it waits for a request.
+    /// How long it has been in its current step (loading, handling a request or saving), or `None` while it
+    /// is waiting for a request.
     pub step: Option<Duration>,
 }
 
-impl Cluster {
-    /// Returns the stuck and the busiest instances of [entities](crate::Entities) on all members: of one topic, or with `None`
-    /// of all topics. The list has at most `limit` rows, from 1 to 1,000.
-    ///
-    /// It needs no quorum. A node with a thread of its own also answers while its application is blocked.
-    ///
-    /// # Errors
-    /// [`MessageError::Invalid`] if `limit` is out of range. The errors of single replicas are a part of the list.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: dropping the future has no effect.
-    ///
-    /// # Limits
-    /// It takes up to `message_timeout` if a member does not answer. Each replica looks at all of its instances, and
-    /// handles no request meanwhile.
-    pub async fn list_entities(&self, topic: Option<&str>, limit: usize) -> Result<EntityList, MessageError> {
-        if !(1..=MAX_ROWS).contains(&limit) {
-            return Err(MessageError::Invalid(format!(
-                "the limit of the list is {limit}; allowed: 1 to {MAX_ROWS}"
-            )));
-        }
-        let query = Query {
-            limit,
-            topic: Bytes::copy_from_slice(topic.unwrap_or_default().as_bytes()),
-        }
-        .encode();
-        let lists = self.raw_topic(Bytes::from_static(TOPIC));
-        let replicas = Vec::from_iter(self.members().iter().map(|member| member.id).chain([self.id()]));
-        let replies = join_all(replicas.iter().map(|&replica| lists.request(replica, &query))).await;
-        let (mut rows, mut unanswered) = (Vec::new(), Vec::new());
-        for (replica, reply) in replicas.into_iter().zip(replies) {
-            let decode =
-                |bytes| Row::decode_all(bytes).ok_or_else(|| MessageError::BadReply("it is no list".into()));
-            match reply.and_then(decode) {
-                Ok(own) => rows.extend(own.into_iter().map(|row| (replica, row))),
-                Err(error) => unanswered.push((replica, error)),
-            }
-            rows.sort_by_key(|(_, row)| Reverse(row.rank()));
-            rows.truncate(limit);
-        }
-        let rows = rows.into_iter().map(|(replica, row)| EntityRow {
+impl EntityRow {
+    fn new(replica: NodeId, row: &Row) -> Self {
+        Self {
             topic: String::from_utf8_lossy(&row.topic).into(),
             key: String::from(&*row.name),
             replica,
@@ -86,10 +49,63 @@ impl Cluster {
             requests_per_second: row.rate,
             waiting: row.waiting,
             step: row.step,
-        });
-        Ok(EntityList {
-            rows: rows.collect(),
-            unanswered,
-        })
+        }
     }
+}
+
+impl Cluster {
+    /// Lists the stuck and the busiest [entity](crate::Entities) instances across all members.
+    ///
+    /// The list covers one topic, or all topics if `topic` is `None`. It has at most `limit` rows, where
+    /// `limit` is from 1 to 1,000.
+    ///
+    /// No quorum is needed. A node that runs on its own thread answers even while its application is blocked.
+    ///
+    /// # Errors
+    /// [`MessageError::Invalid`] if `limit` is out of range. Errors of individual replicas are reported in
+    /// the list.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    ///
+    /// # Limits
+    /// The call takes up to `message_timeout` if a member does not answer. Each replica scans all of its
+    /// instances, and handles no requests during the scan.
+    pub async fn list_entities(&self, topic: Option<&str>, limit: usize) -> Result<EntityList, MessageError> {
+        if !(1..=MAX_ROWS).contains(&limit) {
+            return Err(MessageError::Invalid(format!(
+                "the limit of the list is {limit}; allowed: 1 to {MAX_ROWS}"
+            )));
+        }
+
+        let topic = Bytes::copy_from_slice(topic.unwrap_or_default().as_bytes());
+        let query = Query { limit, topic }.encode();
+
+        let mut replicas: Vec<_> = self.members().iter().map(|member| member.id).collect();
+        replicas.push(self.id());
+        let lists = self.raw_topic(Bytes::from_static(TOPIC));
+        let replies = join_all(replicas.iter().map(|&replica| lists.request(replica, &query))).await;
+
+        // Merge the lists one at a time, keeping only the highest-ranking rows.
+        let mut rows = Vec::new();
+        let mut unanswered = Vec::new();
+        for (replica, reply) in replicas.into_iter().zip(replies) {
+            match reply.and_then(decode_list) {
+                Ok(list) => rows.extend(list.into_iter().map(|row| (replica, row))),
+                Err(error) => unanswered.push((replica, error)),
+            }
+            rows.sort_by_key(|(_, row)| Reverse(row.rank()));
+            rows.truncate(limit);
+        }
+
+        let rows = rows
+            .iter()
+            .map(|(replica, row)| EntityRow::new(*replica, row))
+            .collect();
+        Ok(EntityList { rows, unanswered })
+    }
+}
+
+fn decode_list(reply: Bytes) -> Result<Vec<Row>, MessageError> {
+    Row::decode_all(reply).ok_or_else(|| MessageError::BadReply("it is no list".into()))
 }

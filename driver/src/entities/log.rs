@@ -1,4 +1,4 @@
-//! The log of entities.
+//! Log messages about entities.
 
 use super::table::DropCause;
 use crate::cluster::Cluster;
@@ -13,19 +13,36 @@ pub(super) fn entity_span(topic: &str, key: &str) -> Span {
 }
 
 pub(super) fn entity_failed(cluster: &Cluster, topic: &str, key: &str, error: &str) {
-    warn_limited!(cluster.handle.shared, ENTITIES, topic, "an entity has failed", node = %cluster.id(), topic, key, error);
+    let shared = &cluster.handle.shared;
+    let node = cluster.id();
+    warn_limited!(shared, ENTITIES, topic, "an entity has failed", %node, topic, key, error);
 }
 
 pub(super) fn entity_stuck(cluster: &Cluster, topic: &str, key: &str, limit: Duration) {
-    let (shared, node, limit_ms) = (&cluster.handle.shared, cluster.id(), ms(limit));
-    warn_limited!(shared, ENTITIES, topic, "an entity is stuck: it takes no requests", %node, topic, key, limit_ms);
+    warn_limited!(
+        cluster.handle.shared,
+        ENTITIES,
+        topic,
+        "an entity is stuck: it takes no requests",
+        node = %cluster.id(),
+        topic,
+        key,
+        limit_ms = ms(limit)
+    );
 }
 
 pub(super) fn entity_dropped(cluster: &Cluster, topic: &str, key: &str, cause: DropCause, limit: Duration) {
-    let (shared, node, limit_ms) = (&cluster.handle.shared, cluster.id(), ms(limit));
+    let shared = &cluster.handle.shared;
+    let node = cluster.id();
+    let limit_ms = ms(limit);
+
+    // `warn_limited!` needs its message as a literal.
     macro_rules! log {
-        ($message:literal) => { warn_limited!(shared, ENTITIES, topic, $message, %node, topic, key, limit_ms) };
+        ($message:literal) => {
+            warn_limited!(shared, ENTITIES, topic, $message, %node, topic, key, limit_ms)
+        };
     }
+
     match cause {
         DropCause::Overdue => log!("an entity was dropped after its time to save"),
         DropCause::Stuck => log!("an entity was dropped, because it was stuck"),
@@ -36,20 +53,36 @@ pub(super) fn entity_dropped(cluster: &Cluster, topic: &str, key: &str, cause: D
 }
 
 pub(super) fn entities_dropped(cluster: &Cluster, topic: &str, lease: &Lease, count: usize) {
-    let reason = match lease.must_stop_work() {
-        true => &lease.latest().stop_reason().to_string(),
-        false => "the future of `run` has ended",
+    let reason = if lease.must_stop_work() {
+        &lease.latest().stop_reason().to_string()
+    } else {
+        "the future of `run` has ended"
     };
-    let (shared, node, shard) = (&cluster.handle.shared, cluster.id(), lease.key());
-    warn_limited!(shared, ENTITIES, topic, "entities were dropped without a save", %node, topic, shard, count, reason);
+
+    warn_limited!(
+        cluster.handle.shared,
+        ENTITIES,
+        topic,
+        "entities were dropped without a save",
+        node = %cluster.id(),
+        topic,
+        shard = lease.key(),
+        count,
+        reason
+    );
 }
 
 pub(super) fn query_failed(cluster: &Cluster, topic: &str, error: &str) {
-    warn_limited!(cluster.handle.shared, ENTITIES, topic, "the query for alarms has failed", node = %cluster.id(), topic, error);
+    let shared = &cluster.handle.shared;
+    let node = cluster.id();
+    warn_limited!(shared, ENTITIES, topic, "the query for alarms has failed", %node, topic, error);
 }
 
 pub(super) fn alarm_skipped(cluster: &Cluster, topic: &str, key: &str, error: &str) {
-    // The key can have any length.
+    // The key comes from the application's table, and can have any length.
     let key: String = key.chars().take(64).collect();
-    warn_limited!(cluster.handle.shared, ENTITIES, topic, "an alarm is skipped", node = %cluster.id(), topic, key, error);
+
+    let shared = &cluster.handle.shared;
+    let node = cluster.id();
+    warn_limited!(shared, ENTITIES, topic, "an alarm is skipped", %node, topic, key, error);
 }

@@ -1,4 +1,4 @@
-//! The state that the shards of one call of `run` share, and the two ways to run those shards.
+//! The state shared by the shards of one call to `run`, and the two ways to run those shards.
 
 use super::counts::{AllEntities, Counts};
 use super::shard::Shard;
@@ -19,12 +19,13 @@ use std::future::pending;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-/// Minimum time between two looks at the table for idle and overdue instances.
+/// Minimum time between two checks of the table for idle and overdue instances.
 const TICK: Duration = Duration::from_millis(5);
 
 /// The task of one shard.
 pub(super) type ShardTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// This replica as the owner of one topic's entities. `W` is the function that runs an instance.
 pub(super) struct Owner<Q, R, W> {
     pub(super) topic: Topic<Q, R>,
     pub(super) name: String,
@@ -33,8 +34,8 @@ pub(super) struct Owner<Q, R, W> {
     pub(super) limits: Limits,
     pub(super) all: Arc<AllEntities>,
     pub(super) counts: Arc<Counts>,
-    /// One place for each instance. A new instance waits here until the instance that makes room has ended.
-    pub(super) places: Semaphore,
+    /// One permit per instance. A new instance waits here until the one that it evicts has ended.
+    pub(super) permits: Semaphore,
     table: Mutex<Table>,
 }
 
@@ -42,6 +43,7 @@ impl<Q, R, W> Owner<Q, R, W> {
     pub(super) fn new(topic: Topic<Q, R>, shards: usize, limits: Limits, function: W) -> Self {
         let name = String::from_utf8_lossy(topic.name()).into_owned();
         let all: Arc<AllEntities> = topic.cluster().handle.shared.extension();
+
         Self {
             counts: all.counts_of(&name),
             all,
@@ -51,7 +53,7 @@ impl<Q, R, W> Owner<Q, R, W> {
             shards,
             limits,
             table: Mutex::new(Table::new(limits)),
-            places: Semaphore::new(limits.max_instances),
+            permits: Semaphore::new(limits.max_instances),
         }
     }
 
@@ -80,11 +82,13 @@ impl<Q, R, W> Owner<Q, R, W> {
         Task::new(self.cluster(), subject)
     }
 
-    /// Is the one timer of all instances. It never returns.
+    /// Drives the single timer that all instances share. Never returns.
     async fn keep_time<T>(&self) -> T {
         loop {
             let now = self.cluster().instant();
             let pause = self.table().handle_timeout(now).saturating_since(now);
+
+            // Sleeping fails once the node has closed. It is up to the shards to end `run`.
             if self.cluster().sleep(pause.max(TICK)).await.is_err() {
                 return pending().await;
             }
@@ -104,7 +108,7 @@ where
         task.run(first_of(work, self.keep_time())).await
     }
 
-    /// Runs each shard in a task of its own.
+    /// Runs each shard in its own task.
     pub(super) async fn run_parallel<T>(
         self,
         shards: Shards,
@@ -141,10 +145,11 @@ where
         main_task.run(first_of(work, owner.keep_time())).await
     }
 
-    /// Is the task of one shard. It keeps the lock until its instances are dropped, even if `run` has ended during a step.
+    /// Runs one shard in its own task.
+    ///
+    /// The task keeps the lock until its instances have been dropped, even if `run` ends during a step.
     async fn run_alone(self: Arc<Self>, task: Task, number: usize, guard: Arc<LockGuard>) {
-        guard
-            .run(pin!(task.run(Shard::run(&self, &task, number, guard.lease()))))
-            .await;
+        let work = pin!(task.run(Shard::run(&self, &task, number, guard.lease())));
+        guard.run(work).await;
     }
 }

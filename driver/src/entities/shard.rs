@@ -1,12 +1,12 @@
-//! Runs the instances of one shard under one lock: through suspensions, and until the shard has to move.
+//! Runs the instances of one shard under one lock, through any suspensions, until the shard has to move.
 
-use super::counts::Counted;
+use super::counts::Running;
 use super::log;
 use super::owner::Owner;
-use super::table::{DropCause, End, Instance, ShardId};
+use super::table::{DropCause, End, Instance, InstanceId, ShardId};
 use super::task::Task;
 use crate::locking::Lease;
-use crate::mailbox::{Mailbox, NamedMailboxes, News};
+use crate::mailbox::{Mailbox, MailboxEvent, NamedMailboxes};
 use crate::shards::shard_of;
 use crate::shared::concurrent::{Tasks, catch_panic, first_of, unless};
 use crate::topics::{HandlerError, Inbox};
@@ -22,22 +22,29 @@ use std::task::{Context, Poll, ready};
 
 /// A shard yields after this many starts and ends of instances.
 const BATCH: usize = 24;
-/// A shard that has to move first waits for the instances whose present steps are older than this.
+/// A shard that has to move first waits for the instances whose current steps are older than this.
 const SLOW_STEP: Duration = Duration::from_millis(500);
-/// Interval at which it looks whether those steps have ended.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often it checks whether those steps have ended.
+const SLOW_STEP_POLL: Duration = Duration::from_millis(50);
 
-/// How the future of an instance has ended.
+/// How an instance's future ended.
 enum Exit<'a> {
-    /// Its shard had to move before it had started.
+    /// Its shard had to move before it started.
     Skipped,
-    /// Its function has returned, or has failed with this text.
-    Returned(Counted<'a>, Result<(), String>),
-    /// The table has dropped it.
+    /// Its function returned, or failed with this text.
+    Returned(Running<'a>, Result<(), String>),
+    /// The table aborted it.
     Aborted,
 }
 
-/// Why a shard ends its instances without waiting for its turn. Those instances would soon be dropped without a save.
+/// The output of an instance's future.
+struct Finished<'a> {
+    key: Arc<str>,
+    exit: Exit<'a>,
+}
+
+/// Why a shard ends its instances without waiting for its turn. In each case they would otherwise soon be
+/// dropped without a save.
 #[derive(Clone, Copy, Debug)]
 enum Hurry {
     ShutdownNearsLimit,
@@ -59,92 +66,120 @@ where
     W: Fn(String, Inbox<Q, R>) -> F,
     F: Future<Output = Result<(), HandlerError>>,
 {
-    /// Is the work of one shard. Returns when the shard has to move, and all of its instances have ended.
+    /// Runs the work of one shard. Returns once the shard has to move and all of its instances have ended.
     pub(super) async fn run(owner: &'a Owner<Q, R, W>, task: &'a Task, number: usize, lease: Lease) {
-        let mailboxes =
-            owner
-                .cluster()
-                .mailboxes
-                .open_named(&lease, owner.topic.name(), owner.counts.mailboxes());
+        let shard = Self::open(owner, task, number, lease);
+
+        // Declared after `shard`, so that the futures are dropped before their instances leave the table.
+        let Tasks(instances) = &mut Tasks(FuturesUnordered::new());
+
+        // Starts, polls and removes instances. Returns `Ready` while the shard has none.
+        let mut poll_instances = |cx: &mut Context<'_>| {
+            for _ in 0..BATCH {
+                match shard.mailboxes.poll_event(cx) {
+                    Poll::Ready(MailboxEvent::Unread { name, reader }) => {
+                        if let Some(instance) = shard.start(name, reader) {
+                            instances.push(Box::pin(instance));
+                        }
+                    }
+                    Poll::Ready(MailboxEvent::Stuck { name }) => shard.on_stuck(&name),
+                    Poll::Pending => {
+                        let Some(finished) = ready!(instances.poll_next_unpin(cx)) else {
+                            return Poll::Ready(());
+                        };
+
+                        shard.on_finished(finished);
+                        if task.must_yield() {
+                            break;
+                        }
+                    }
+                }
+            }
+
+            // Yield, but poll the running instances first, so that a flood of new keys cannot starve them.
+            cx.waker().wake_by_ref();
+            if let Poll::Ready(Some(finished)) = instances.poll_next_unpin(cx) {
+                shard.on_finished(finished);
+            }
+            Poll::Pending
+        };
+
+        let work = async {
+            // Keep serving, even without instances, until it is this shard's turn to move.
+            let serve = poll_fn(|cx| {
+                let _ = poll_instances(cx);
+                Poll::Pending
+            });
+            let _turn = first_of(serve, shard.prepare_move()).await;
+
+            // Send all requests back to their callers, and hold the turn until the instances have saved.
+            shard.mailboxes.close_for_move();
+            owner.table().stop_shard(owner.cluster().instant(), shard.id);
+            poll_fn(poll_instances).await;
+        };
+
+        unless(shard.follow_suspensions(), work).await;
+    }
+
+    /// Opens the shard's mailboxes, and adds it to the table.
+    fn open(owner: &'a Owner<Q, R, W>, task: &'a Task, number: usize, lease: Lease) -> Self {
+        let counts = owner.counts.mailboxes();
+        let mailboxes = owner
+            .cluster()
+            .mailboxes
+            .open_named(&lease, owner.topic.name(), counts);
         let id = owner.table().add_shard(lease.clone());
-        let shard = Self {
+
+        Self {
             owner,
             task,
             number,
             id,
             lease,
             mailboxes,
-        };
-        // The futures are dropped before `shard`, which removes the instances from the table.
-        let Tasks(instances) = &mut Tasks(FuturesUnordered::new());
-        // Returns `Ready` if the shard has no instance.
-        let mut poll = |cx: &mut Context<'_>| {
-            for _ in 0..BATCH {
-                match shard.mailboxes.poll_news(cx) {
-                    Poll::Ready(News::Unread(key, mailbox)) => {
-                        instances.extend(shard.start(key, mailbox).map(Box::pin))
-                    }
-                    Poll::Ready(News::Stuck(key)) => shard.on_stuck(key),
-                    Poll::Pending => match ready!(instances.poll_next_unpin(cx)) {
-                        Some((key, exit)) => {
-                            shard.on_exit(&key, exit);
-                            if task.must_yield() {
-                                break;
-                            }
-                        }
-                        None => return Poll::Ready(()),
-                    },
-                }
-            }
-            cx.waker().wake_by_ref();
-            // A flood of new keys must not starve the instances that run.
-            if let Poll::Ready(Some((key, exit))) = instances.poll_next_unpin(cx) {
-                shard.on_exit(&key, exit);
-            }
-            Poll::Pending
-        };
-        let work = async {
-            let serve = poll_fn(|cx| {
-                let _ = poll(cx);
-                Poll::Pending
-            });
-            let _turn = first_of(serve, shard.prepare_move()).await;
-            shard.mailboxes.close_for_move();
-            owner.table().stop_shard(owner.cluster().instant(), id);
-            poll_fn(poll).await;
-        };
-        unless(shard.follow_suspensions(), work).await;
+        }
     }
 
-    /// Returns the future of a new instance for a mailbox that has requests. Otherwise refuses those requests.
-    fn start(&self, key: Arc<str>, mailbox: Mailbox) -> Option<impl Future<Output = (Arc<str>, Exit<'_>)>> {
-        let (mut table, now) = (self.owner.table(), self.owner.cluster().instant());
-        let refusal = if shard_of(key.as_bytes(), self.owner.shards) != self.number {
-            // The caller has another number of shards, and its next lookup reports that.
-            Some(DeliveryError::NoHolder)
-        } else {
-            (!table.make_room(now)).then_some(DeliveryError::Full)
-        };
-        if let Some(error) = refusal {
-            mailbox.refuse_waiting(&error);
-            mailbox.release();
+    /// Returns the future of a new instance for a mailbox, or refuses the mailbox's requests.
+    fn start(&self, key: Arc<str>, mailbox: Mailbox) -> Option<impl Future<Output = Finished<'_>>> {
+        let mut table = self.owner.table();
+        let now = self.owner.cluster().instant();
+
+        if shard_of(key.as_bytes(), self.owner.shards) != self.number {
+            // The caller uses a different number of shards, which its next lookup will report.
+            refuse(&mailbox, &DeliveryError::NoHolder);
             return None;
         }
+        if !table.make_room(now) {
+            refuse(&mailbox, &DeliveryError::Full);
+            return None;
+        }
+
         let (abort, registration) = AbortHandle::new_pair();
-        table.add(now, (self.id, Arc::clone(&key)), mailbox.clone(), abort);
+        table.add(
+            now,
+            InstanceId::new(self.id, Arc::clone(&key)),
+            mailbox.clone(),
+            abort,
+        );
+
         Some(async move {
             let exit = Abortable::new(self.run_instance(&key, mailbox), registration).await;
-            (key, exit.unwrap_or(Exit::Aborted))
+            Finished {
+                key,
+                exit: exit.unwrap_or(Exit::Aborted),
+            }
         })
     }
 
     async fn run_instance(&self, key: &Arc<str>, mailbox: Mailbox) -> Exit<'_> {
         let owner = self.owner;
-        let _place = owner.places.acquire().await;
+        let _permit = owner.permits.acquire().await;
         if mailbox.is_stopped() {
             return Exit::Skipped;
         }
-        let counted = owner.counts.begin_instance();
+
+        let running = owner.counts.begin_instance();
         let span = log::entity_span(&owner.name, key);
         let mut life = pin!(async {
             let instance = Arc::default();
@@ -152,39 +187,50 @@ where
             let result = (owner.function)(String::from(&**key), inbox).await;
             result.map_err(|error| error.to_string())
         });
+
         let mut listener = None;
         let result = poll_fn(|cx| {
-            // The instance sleeps unless its lease has time left. The process may also have been paused in the last step.
+            // Check the lease before each step, because the process may have been paused in the last one.
             ready!(
                 self.lease
                     .poll_until(&mut listener, cx, |lease| !lease.must_stop_work())
             );
+
             self.task.step(key, cx, |cx| {
                 let step = catch_panic(|| span.in_scope(|| life.as_mut().poll(cx)));
                 step.unwrap_or_else(|text| Poll::Ready(Err(format!("panic: {text}"))))
             })
         });
-        Exit::Returned(counted, result.await)
+
+        Exit::Returned(running, result.await)
     }
 }
 
 impl<Q, R, W> Shard<'_, Q, R, W> {
-    /// Removes an instance. If requests wait in its mailbox, the next instance starts.
-    fn on_exit(&self, key: &str, exit: Exit<'_>) {
-        let (cluster, topic, limits) = (self.owner.cluster(), &self.owner.name, self.owner.limits);
-        let Some(instance) = self.owner.table().remove(self.id, key) else {
+    /// Removes an instance whose future has ended. If requests are waiting in its mailbox, that leads to the
+    /// start of the next instance.
+    fn on_finished(&self, Finished { key, exit }: Finished<'_>) {
+        let cluster = self.owner.cluster();
+        let topic = &self.owner.name;
+        let Some(instance) = self.owner.table().remove(self.id, &key) else {
             return;
         };
-        match (exit, instance.drop_cause()) {
-            (Exit::Aborted, Some(cause)) => log::entity_dropped(cluster, topic, key, cause, limits.of(cause)),
-            (Exit::Skipped | Exit::Aborted, _) => {}
-            (Exit::Returned(counted, result), _) => {
-                if let Err(error) = &result {
-                    counted.end(End::Failed);
-                    log::entity_failed(cluster, topic, key, error);
-                } else {
-                    counted.end(instance.end().unwrap_or(End::Returned));
+
+        match exit {
+            Exit::Skipped => {}
+            Exit::Aborted => {
+                if let Some(cause) = instance.drop_cause() {
+                    log::entity_dropped(cluster, topic, &key, cause, self.owner.limits.of(cause));
                 }
+            }
+            Exit::Returned(running, result) => {
+                if let Err(error) = &result {
+                    running.end(End::Failed);
+                    log::entity_failed(cluster, topic, &key, error);
+                } else {
+                    running.end(instance.end().unwrap_or(End::Returned));
+                }
+
                 if let Some(error) = start_error(&instance, result) {
                     instance.mailbox().refuse_waiting(&error);
                 }
@@ -192,53 +238,67 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
         }
     }
 
-    fn on_stuck(&self, key: Arc<str>) {
+    fn on_stuck(&self, key: &Arc<str>) {
+        // The instance is not to blame, because it gets no requests while the lease is at risk.
+        if self.lease.is_at_risk() {
+            return;
+        }
+
         let owner = self.owner;
-        // While the lease is at risk, the instance gets no requests.
-        if !self.lease.is_at_risk()
-            && owner
-                .table()
-                .watch(owner.cluster().instant(), (self.id, Arc::clone(&key)))
-        {
+        let id = InstanceId::new(self.id, Arc::clone(key));
+        let is_first_time = owner.table().mark_stuck(owner.cluster().instant(), id);
+        if is_first_time {
             owner.counts.on_stuck();
-            log::entity_stuck(owner.cluster(), &owner.name, &key, owner.limits.stuck_after);
+            log::entity_stuck(owner.cluster(), &owner.name, key, owner.limits.stuck_after);
         }
     }
 
+    /// Handles each suspension of the shard's lease, for as long as the shard runs.
     async fn follow_suspensions(&self) -> Infallible {
         let owner = self.owner;
+        let cluster = owner.cluster();
+        let resumed = || self.lease.until(|lease| !lease.is_suspended());
+
         loop {
             owner.counts.on_new_shard();
             self.lease.until(Lease::is_suspended).await;
-            let _counted = owner.counts.begin_suspension();
+
+            let _suspension = owner.counts.begin_suspension();
             self.mailboxes.return_waiting();
-            let awake = || self.lease.until(|lease| !lease.is_suspended());
-            if owner
-                .cluster()
-                .within(owner.limits.stuck_after, awake())
+
+            if cluster
+                .within(owner.limits.stuck_after, resumed())
                 .await
                 .is_none()
             {
-                // Such an instance may hold a connection or a mutex that other code needs.
+                // An instance that is suspended inside a step may hold a connection or a mutex that other
+                // code needs.
                 owner
                     .table()
-                    .drop_busy(self.id, owner.cluster().instant(), DropCause::Asleep);
-                awake().await;
+                    .drop_busy(self.id, cluster.instant(), DropCause::Asleep);
+                resumed().await;
             }
         }
     }
 
-    /// Waits until the shard has to move, and until it may end its instances. Returns its turn, if it has one.
+    /// Waits until the shard has to move and may end its instances. Returns its turn, if it took one.
     async fn prepare_move(&self) -> Option<SemaphoreGuard<'_>> {
         self.lease.asked_to_finish().await;
         if self.owner.table().count(self.id) == 0 {
             return None;
         }
-        let hurry = async {
-            let reason = self.hurry().await;
-            tracing::debug!(target: crate::log::ENTITIES, shard = self.lease.key(), ?reason, "a shard does not wait for its turn");
+
+        let skip_turn = async {
+            let reason = self.reason_to_hurry().await;
+            tracing::debug!(
+                target: crate::log::ENTITIES,
+                shard = self.lease.key(),
+                ?reason,
+                "a shard does not wait for its turn"
+            );
+
+            // A step older than `save_within` has had its time, and would keep the whole shard closed.
             if matches!(reason, Hurry::ShutdownNearsLimit) {
-                // Such an instance has had its time, and would keep the whole shard closed.
                 let began_by = self.owner.cluster().instant() - self.owner.limits.save_within;
                 self.owner
                     .table()
@@ -246,55 +306,80 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
             }
             None
         };
-        first_of(hurry, async { Some(self.take_turn().await) }).await
+
+        first_of(skip_turn, async { Some(self.take_turn().await) }).await
     }
 
-    /// Waits until few other shards save. A slow instance would keep the whole shard closed, so the shard waits for such
-    /// an instance first, and serves its other keys meanwhile.
+    /// Waits for the shard's turn to save.
+    ///
+    /// A slow instance would keep the whole shard closed, so the shard first waits for such instances, while
+    /// it keeps serving its other keys.
     async fn take_turn(&self) -> SemaphoreGuard<'_> {
-        let (owner, cluster) = (self.owner, self.owner.cluster());
+        let owner = self.owner;
+        let cluster = owner.cluster();
         let turn = owner.all.take_turn().await;
+
         self.mailboxes.probe_readers();
         let began_by = cluster.instant() - SLOW_STEP;
-        let has_slow = || owner.table().has_busy(self.id, began_by);
-        if !has_slow() {
+        let has_slow_step = || owner.table().has_busy(self.id, began_by);
+        if !has_slow_step() {
             return turn;
         }
+
+        // Let another shard have the turn while the slow steps get their time.
         drop(turn);
         let limit = self.lease.awake_time() + owner.limits.save_within;
-        while has_slow() && self.lease.awake_time() < limit && cluster.sleep(LOOK_INTERVAL).await.is_ok() {}
+        while has_slow_step() && self.lease.awake_time() < limit {
+            if cluster.sleep(SLOW_STEP_POLL).await.is_err() {
+                break;
+            }
+        }
+
         owner.table().drop_busy(self.id, began_by, DropCause::Overdue);
         owner.all.take_turn().await
     }
 
-    async fn hurry(&self) -> Hurry {
+    /// Waits until the shard can no longer afford to wait for its turn.
+    async fn reason_to_hurry(&self) -> Hurry {
         let cluster = self.owner.cluster();
         let shared = &cluster.handle.shared;
+
         let near_limit = async {
             shared.leaving().await;
             let left = shared.works.time_left(shared.now());
-            let _ = cluster
-                .sleep(left.saturating_sub(self.owner.limits.save_within).max(left / 2))
-                .await;
+            let pause = left.saturating_sub(self.owner.limits.save_within).max(left / 2);
+            let _ = cluster.sleep(pause).await;
             Hurry::ShutdownNearsLimit
         };
-        // At a full shutdown, the faster voters leave first. With a witness, the last replica keeps its locks.
+
+        // In a full shutdown, the faster voters leave first. With a witness, the last replica keeps its
+        // locks.
         let has_witness = cluster.config().locks.mode() == LockMode::Witness;
         let no_quorum = shared.wait(|view| (!view.has_quorum && !has_witness).then_some(Hurry::QuorumLost));
+
         let at_risk = async {
             self.lease.until(Lease::is_at_risk).await;
             Hurry::LeaseAtRisk
         };
+
         first_of(near_limit, first_of(no_quorum, at_risk)).await
     }
 }
 
-/// Returns the error for the waiting requests of an instance that has ended by itself without a request. The next
-/// instance would probably end in the same way, and so on without a pause.
+/// Refuses the requests of a mailbox that gets no instance.
+fn refuse(mailbox: &Mailbox, error: &DeliveryError) {
+    mailbox.refuse_waiting(error);
+    mailbox.release();
+}
+
+/// Returns the error for the waiting requests, if an instance ended by itself without taking any request.
+///
+/// The next instance would probably end in the same way, so restarting would be a busy loop.
 fn start_error(instance: &Instance, result: Result<(), String>) -> Option<DeliveryError> {
     if instance.end().is_some() || instance.mailbox().has_taken() {
         return None;
     }
+
     let text = result.err().unwrap_or_else(|| "its function has returned".into());
     Some(DeliveryError::StartFailed(text))
 }

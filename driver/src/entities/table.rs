@@ -1,5 +1,7 @@
-//! The instances of one set of entities on this replica. The table decides when an instance has to end.
-//! It runs no instance. The limits of an instance stand still while its shard is suspended.
+//! The table of one topic's instances on this replica.
+//!
+//! The table decides when an instance has to end, but does not run it. An instance's time limits are paused
+//! while its shard is suspended.
 
 use crate::locking::Lease;
 use crate::mailbox::Mailbox;
@@ -8,13 +10,13 @@ use quorate_core::{Duration, Instant};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// An idle instance is stopped only while fewer instances save. Keys that were used together become idle together,
-/// and their time to save would pass while they wait for the application's connections.
+/// Idle instances are stopped only while fewer than this many instances are saving. Keys that were used
+/// together become idle together, and would use up their time to save waiting for database connections.
 const MAX_SAVING: usize = 64;
-/// Maximum number of instances that one search for an idle instance looks at. All instances wait during a search.
+/// Maximum number of instances that one search for an idle instance visits. A search blocks all instances.
 const MAX_SEARCH: usize = 512;
-/// Minimum time between two looks at the limit of an instance that sleeps.
-const SLEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum time between two checks of an instance's deadline, which may never approach during a suspension.
+const MIN_RECHECK: Duration = Duration::from_millis(100);
 
 /// The settings for instances.
 #[derive(Clone, Copy, Debug)]
@@ -37,10 +39,11 @@ impl Limits {
 /// Why the table drops an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DropCause {
-    /// Its time to save has ended.
+    /// It has run out of time to save.
     Overdue,
+    /// It has been stuck for too long.
     Stuck,
-    /// It has slept inside a step for too long.
+    /// It has been suspended inside a step for too long.
     Asleep,
 }
 
@@ -59,27 +62,49 @@ pub(super) enum End {
     Dropped,
 }
 
-/// A place in one of the lists of the table: an instant, and a number that orders equal instants.
-type Place = (Instant, u64);
+/// A position in one of the table's lists, which are ordered by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    at: Instant,
+    /// Breaks ties. No two entries have the same number, even in different lists.
+    number: u64,
+}
 
-/// A shard under one lock. The same shard can have a later lock while a step under the earlier lock still blocks.
+/// Identifies a shard under one lock. The same shard can be locked again while a step under the earlier lock
+/// is still blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ShardId(u64);
 
-/// The shard and the key of an instance.
-type Id = (ShardId, Arc<str>);
+#[derive(Clone, Debug)]
+pub(super) struct InstanceId {
+    shard: ShardId,
+    key: Arc<str>,
+}
 
-/// One instance. When this value is dropped, the requests that it has taken fail, and the others go to the next instance.
+impl InstanceId {
+    pub(super) const fn new(shard: ShardId, key: Arc<str>) -> Self {
+        Self { shard, key }
+    }
+}
+
+/// The last time that an instance was found stuck.
+#[derive(Clone, Copy, Debug)]
+struct Stuck {
+    since: Instant,
+    /// The instance's position in [`Table::stuck`].
+    position: Position,
+}
+
+/// One instance. Dropping it fails the requests that it has taken, and leaves the rest to the next instance.
 #[derive(Debug)]
 pub(super) struct Instance {
     mailbox: Mailbox,
     abort: AbortHandle,
-    /// Its place in `serving`, or in `ending` if it has an `end`.
-    place: Place,
-    /// Why it has to end. `None` while it serves.
+    /// Its position in [`Table::serving`], or in [`Table::ending`] once it has an `end`.
+    position: Position,
+    /// Why it has to end. `None` while it is serving.
     end: Option<End>,
-    /// Since when it was last found stuck, and its place in `stuck` from then.
-    stuck: Option<(Instant, Place)>,
+    stuck: Option<Stuck>,
     drop_cause: Option<DropCause>,
 }
 
@@ -118,44 +143,85 @@ struct Shard {
     instances: BTreeMap<Arc<str>, Instance>,
 }
 
-/// Instances, each with the limit at which it is dropped, in the [awake time](Lease::awake_time) of its shard. The place of
-/// an instance is never later than its limit.
-type Limited = BTreeMap<Place, (Id, Instant)>;
+/// The time at which an instance is dropped.
+#[derive(Debug)]
+struct Deadline {
+    id: InstanceId,
+    /// Measured in the [awake time](Lease::awake_time) of the instance's shard.
+    limit: Instant,
+}
+
+/// Deadlines, ordered by when they have to be checked.
+///
+/// A suspension can only postpone a deadline, so a check may come too early but never too late.
+#[derive(Debug, Default)]
+struct Deadlines {
+    by_check: BTreeMap<Position, Deadline>,
+}
+
+impl Deadlines {
+    fn len(&self) -> usize {
+        self.by_check.len()
+    }
+
+    fn insert(&mut self, position: Position, deadline: Deadline) {
+        self.by_check.insert(position, deadline);
+    }
+
+    fn remove(&mut self, position: Position) {
+        self.by_check.remove(&position);
+    }
+
+    fn next_check(&self) -> Option<Instant> {
+        self.by_check.keys().next().map(|position| position.at)
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<(Position, Deadline)> {
+        if self.next_check()? > now {
+            return None;
+        }
+        self.by_check.pop_first()
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Table {
     limits: Limits,
     shards: BTreeMap<ShardId, Shard>,
-    /// The instances that serve, each at a time before which it was not idle. A request does not update this list. An
-    /// instance gets its true place when it has reached the front.
-    serving: BTreeMap<Place, Id>,
+    /// The instances that are serving, ordered by the earliest time since which they could have been idle.
+    ///
+    /// Requests do not update this list. An instance is moved to its true position when it reaches the front.
+    serving: BTreeMap<Position, InstanceId>,
     /// The instances that have to end.
-    ending: Limited,
-    /// The instances that were found stuck. Some may have gone on since.
-    stuck: Limited,
+    ending: Deadlines,
+    /// The instances that were found stuck. Some may have recovered since.
+    stuck: Deadlines,
+    /// The last number that was given to a shard or a position.
     last_number: u64,
 }
 
 impl Table {
-    pub(super) const fn new(limits: Limits) -> Self {
+    pub(super) fn new(limits: Limits) -> Self {
         Self {
             limits,
             shards: BTreeMap::new(),
             serving: BTreeMap::new(),
-            ending: BTreeMap::new(),
-            stuck: BTreeMap::new(),
+            ending: Deadlines::default(),
+            stuck: Deadlines::default(),
             last_number: 0,
         }
     }
 
     pub(super) fn add_shard(&mut self, lease: Lease) -> ShardId {
         self.last_number += 1;
-        let (id, instances) = (ShardId(self.last_number), BTreeMap::new());
+        let id = ShardId(self.last_number);
+
+        let instances = BTreeMap::new();
         self.shards.insert(id, Shard { lease, instances });
         id
     }
 
-    /// Removes a shard after the functions of its instances were dropped. Returns the number of those instances.
+    /// Removes a shard after its instances' futures have been dropped. Returns the number of those instances.
     pub(super) fn remove_shard(&mut self, shard: ShardId) -> usize {
         let keys = self.keys(shard);
         for key in &keys {
@@ -169,7 +235,8 @@ impl Table {
         self.shards[&shard].instances.len()
     }
 
-    /// Returns whether a new instance may be added. At the limit, the instance that has been idle longest has to end.
+    /// Returns whether a new instance may be added. At the limit, first evicts the instance that has been
+    /// idle longest.
     pub(super) fn make_room(&mut self, now: Instant) -> bool {
         if self.serving.len() >= self.limits.max_instances
             && let Some(id) = self.find_idle(now, Duration::ZERO)
@@ -179,43 +246,46 @@ impl Table {
         self.serving.len() < self.limits.max_instances
     }
 
-    pub(super) fn add(&mut self, now: Instant, (shard, key): Id, mailbox: Mailbox, abort: AbortHandle) {
-        let place = self.place_at(now);
-        self.serving.insert(place, (shard, Arc::clone(&key)));
+    pub(super) fn add(&mut self, now: Instant, id: InstanceId, mailbox: Mailbox, abort: AbortHandle) {
+        let position = self.position_at(now);
+        self.serving.insert(position, id.clone());
+
         let instance = Instance {
             mailbox,
             abort,
-            place,
+            position,
             end: None,
             stuck: None,
             drop_cause: None,
         };
-        let earlier = self
-            .shards
-            .get_mut(&shard)
-            .and_then(|shard| shard.instances.insert(key, instance));
-        debug_assert!(earlier.is_none(), "a key has one instance");
+        if let Some(shard) = self.shards.get_mut(&id.shard) {
+            let earlier = shard.instances.insert(id.key, instance);
+            debug_assert!(earlier.is_none(), "a key has one instance");
+        }
     }
 
     /// Removes an instance whose function has ended.
     pub(super) fn remove(&mut self, shard: ShardId, key: &str) -> Option<Instance> {
         let instance = self.shards.get_mut(&shard)?.instances.remove(key)?;
-        self.serving.remove(&instance.place);
-        self.ending.remove(&instance.place);
-        if let Some((_, place)) = &instance.stuck {
-            self.stuck.remove(place);
+
+        // Positions are unique, so only the list that contains the instance is affected.
+        self.serving.remove(&instance.position);
+        self.ending.remove(instance.position);
+        if let Some(stuck) = instance.stuck {
+            self.stuck.remove(stuck.position);
         }
+
         Some(instance)
     }
 
     /// Stops all instances of a shard.
     pub(super) fn stop_shard(&mut self, now: Instant, shard: ShardId) {
         for key in self.keys(shard) {
-            self.stop(now, (shard, key), End::Moved);
+            self.stop(now, InstanceId::new(shard, key), End::Moved);
         }
     }
 
-    /// Returns whether an instance of a shard is inside a step that started no later than `began_by`.
+    /// Returns whether any of a shard's instances is inside a step that started no later than `began_by`.
     pub(super) fn has_busy(&self, shard: ShardId, began_by: Instant) -> bool {
         self.shards[&shard]
             .instances
@@ -225,152 +295,198 @@ impl Table {
 
     /// Drops the instances that [`has_busy`](Self::has_busy) finds.
     pub(super) fn drop_busy(&mut self, shard: ShardId, began_by: Instant, cause: DropCause) {
-        let instances = self
-            .shards
-            .get_mut(&shard)
-            .into_iter()
-            .flat_map(|shard| shard.instances.values_mut());
-        for instance in instances.filter(|instance| instance.is_busy_since(began_by)) {
-            instance.abort(cause);
+        let Some(shard) = self.shards.get_mut(&shard) else {
+            return;
+        };
+
+        for instance in shard.instances.values_mut() {
+            if instance.is_busy_since(began_by) {
+                instance.abort(cause);
+            }
         }
     }
 
-    /// Starts the time after which a stuck instance is dropped. Returns whether the instance is stuck for the first time.
-    pub(super) fn watch(&mut self, now: Instant, id: Id) -> bool {
-        let place = self.place_at(now + self.limits.stuck_after);
-        let limit = self.shards[&id.0].lease.awake_time() + self.limits.stuck_after;
+    /// Starts the countdown to dropping a stuck instance. Returns whether it is stuck for the first time.
+    pub(super) fn mark_stuck(&mut self, now: Instant, id: InstanceId) -> bool {
+        let position = self.position_at(now + self.limits.stuck_after);
+        let limit = self.shards[&id.shard].lease.awake_time() + self.limits.stuck_after;
         let Some(instance) = self.get_mut(&id) else {
             return false;
         };
-        let known_since = instance.stuck.map(|(since, _)| since);
-        let Some(since) = instance
-            .mailbox
-            .stuck_since()
-            .filter(|&since| Some(since) != known_since)
-        else {
+
+        // Do nothing if the instance has already recovered, or if its countdown is already running.
+        let Some(since) = instance.mailbox.stuck_since() else {
             return false;
         };
-        if let Some((_, earlier)) = instance.stuck.replace((since, place)) {
-            self.stuck.remove(&earlier);
+        if instance.stuck.is_some_and(|stuck| stuck.since == since) {
+            return false;
         }
-        self.stuck.insert(place, (id, limit));
-        known_since.is_none()
+
+        let previous = instance.stuck.replace(Stuck { since, position });
+        if let Some(previous) = previous {
+            self.stuck.remove(previous.position);
+        }
+        self.stuck.insert(position, Deadline { id, limit });
+
+        previous.is_none()
     }
 
-    /// Stops idle instances, and drops those that have reached a limit. Returns when the next call is due, whatever happens
-    /// until then.
+    /// Stops idle instances, and drops those that have reached a deadline.
+    ///
+    /// Returns when the next call is due. Nothing that happens in the meantime can make it due earlier.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Instant {
-        let Limits {
-            idle_after,
-            save_within,
-            stuck_after,
-            ..
-        } = self.limits;
-        while self.ending.len() < MAX_SAVING
-            && let Some(id) = self.find_idle(now, idle_after)
-        {
+        self.stop_idle(now);
+        self.drop_overdue(now);
+        self.drop_stuck(now);
+
+        // For an empty list, assume that an instance joins it right now.
+        let first_idle = self.serving.keys().next().map_or(now, |position| position.at);
+        let next_idle = first_idle + self.limits.idle_after;
+        let next_overdue = self.ending.next_check().unwrap_or(now + self.limits.save_within);
+        let next_stuck = self.stuck.next_check().unwrap_or(now + self.limits.stuck_after);
+
+        next_idle.min(next_overdue).min(next_stuck)
+    }
+
+    fn stop_idle(&mut self, now: Instant) {
+        while self.ending.len() < MAX_SAVING {
+            let Some(id) = self.find_idle(now, self.limits.idle_after) else {
+                return;
+            };
             self.stop(now, id, End::Idle);
         }
-        while self.check_limit(now, DropCause::Overdue).is_some() {}
-        while self.check_limit(now, DropCause::Stuck).is_some() {}
-        let next_idle = self.serving.first_key_value().map_or(now, |(place, _)| place.0) + idle_after;
-        let next = |list: &Limited, time| list.first_key_value().map_or(now + time, |(place, _)| place.0);
-        next_idle
-            .min(next(&self.ending, save_within))
-            .min(next(&self.stuck, stuck_after))
     }
 
-    /// Drops the first instance of `ending` or `stuck`, or gives it a later place. Returns `None` if no instance is due.
-    fn check_limit(&mut self, now: Instant, cause: DropCause) -> Option<()> {
-        let is_ending = cause == DropCause::Overdue;
-        let list = if is_ending {
-            &mut self.ending
-        } else {
-            &mut self.stuck
-        };
-        let ((_, number), (id, limit)) = list
-            .first_entry()
-            .filter(|first| first.key().0 <= now)?
-            .remove_entry();
-        let shard = self.shards.get_mut(&id.0)?;
-        let instance = shard.instances.get_mut(&id.1)?;
-        let left = limit.saturating_since(shard.lease.awake_time());
-        let place = (now + left.max(SLEEP_INTERVAL), number);
-        match &mut instance.stuck {
-            _ if is_ending => instance.place = place,
-            Some((since, stuck_place)) if instance.mailbox.stuck_since() == Some(*since) => {
-                *stuck_place = place
+    /// Drops the instances that have run out of time to save.
+    fn drop_overdue(&mut self, now: Instant) {
+        while let Some((due, deadline)) = self.ending.pop_due(now) {
+            let postponed = self.postpone(now, due, &deadline);
+            let Some(instance) = self.get_mut(&deadline.id) else {
+                return;
+            };
+
+            if let Some(position) = postponed {
+                instance.position = position;
+                self.ending.insert(position, deadline);
+            } else {
+                instance.abort(DropCause::Overdue);
             }
-            // It has gone on.
-            _ => return Some(()),
         }
-        if left.is_zero() {
-            instance.abort(cause);
-        } else {
-            list.insert(place, (id, limit));
-        }
-        Some(())
     }
 
-    fn get_mut(&mut self, (shard, key): &Id) -> Option<&mut Instance> {
-        self.shards.get_mut(shard)?.instances.get_mut(key)
+    /// Drops the instances that have been stuck for too long.
+    fn drop_stuck(&mut self, now: Instant) {
+        while let Some((due, deadline)) = self.stuck.pop_due(now) {
+            let postponed = self.postpone(now, due, &deadline);
+            let Some(instance) = self.get_mut(&deadline.id) else {
+                return;
+            };
+
+            // Skip an instance that has recovered. If it is stuck again, it gets a new deadline.
+            let Some(stuck) = &mut instance.stuck else {
+                continue;
+            };
+            if instance.mailbox.stuck_since() != Some(stuck.since) {
+                continue;
+            }
+
+            if let Some(position) = postponed {
+                stuck.position = position;
+                self.stuck.insert(position, deadline);
+            } else {
+                instance.abort(DropCause::Stuck);
+            }
+        }
+    }
+
+    /// Returns the position for checking a deadline again, or `None` if the deadline has been reached.
+    fn postpone(&self, now: Instant, due: Position, deadline: &Deadline) -> Option<Position> {
+        let shard = self.shards.get(&deadline.id.shard)?;
+        let time_left = deadline.limit.saturating_since(shard.lease.awake_time());
+        if time_left.is_zero() {
+            return None;
+        }
+
+        Some(Position {
+            at: now + time_left.max(MIN_RECHECK),
+            number: due.number,
+        })
+    }
+
+    fn get_mut(&mut self, id: &InstanceId) -> Option<&mut Instance> {
+        self.shards.get_mut(&id.shard)?.instances.get_mut(&id.key)
     }
 
     fn keys(&self, shard: ShardId) -> Vec<Arc<str>> {
         self.shards[&shard].instances.keys().cloned().collect()
     }
 
-    const fn place_at(&mut self, time: Instant) -> Place {
+    const fn position_at(&mut self, at: Instant) -> Position {
         self.last_number += 1;
-        (time, self.last_number)
+        Position {
+            at,
+            number: self.last_number,
+        }
     }
 
-    /// Returns since when an instance is idle. That time starts again after a suspension.
-    fn idle_since(&self, (shard, key): &Id) -> Option<Instant> {
-        let shard = &self.shards[shard];
-        Some(
-            shard.instances[key]
-                .mailbox
-                .idle_since()?
-                .max(shard.lease.resumed_at()?),
-        )
+    /// Returns since when an instance has been idle. The idle time restarts after a suspension.
+    fn idle_since(&self, id: &InstanceId) -> Option<Instant> {
+        let shard = &self.shards[&id.shard];
+        let waiting_since = shard.instances[&id.key].mailbox.idle_since()?;
+        let resumed_at = shard.lease.resumed_at()?;
+        Some(waiting_since.max(resumed_at))
     }
 
-    /// Returns an instance that has been idle for `time`: the one that has been idle longest, as far as the search goes.
-    fn find_idle(&mut self, now: Instant, time: Duration) -> Option<Id> {
-        let mut oldest: Option<(Instant, Id)> = None;
+    /// Returns the longest-idle instance that a bounded search finds, if it has been idle for `min_idle`.
+    fn find_idle(&mut self, now: Instant, min_idle: Duration) -> Option<InstanceId> {
+        let mut oldest: Option<(Instant, InstanceId)> = None;
+
         for _ in 0..self.serving.len().min(MAX_SEARCH) {
+            // No instance has been idle for longer than its position says. So stop once the front of the list
+            // is too recent to qualify, or to beat the best candidate.
             let first = self.serving.first_entry()?;
-            let listed_at = first.key().0;
-            if now < listed_at + time || oldest.as_ref().is_some_and(|(since, _)| *since <= listed_at) {
+            let listed_at = first.key().at;
+            if now < listed_at + min_idle || oldest.as_ref().is_some_and(|(since, _)| *since <= listed_at) {
                 break;
             }
+
+            // Move the instance to its true position, which for a busy instance is the back.
             let id = first.remove();
             let idle_since = self.idle_since(&id).map(|since| since.min(now));
-            let place = self.place_at(idle_since.unwrap_or(now));
-            self.get_mut(&id)?.place = place;
+            let position = self.position_at(idle_since.unwrap_or(now));
+            self.get_mut(&id)?.position = position;
+
             if let Some(since) = idle_since
                 && oldest.as_ref().is_none_or(|(earliest, _)| since < *earliest)
             {
                 oldest = Some((since, id.clone()));
             }
-            self.serving.insert(place, id);
+            self.serving.insert(position, id);
         }
-        oldest.filter(|(since, _)| *since + time <= now).map(|(_, id)| id)
+
+        let (since, id) = oldest?;
+        (since + min_idle <= now).then_some(id)
     }
 
-    /// Ends the inbox of an instance, and starts its time to save.
-    fn stop(&mut self, now: Instant, id: Id, end: End) {
-        let place = self.place_at(now + self.limits.save_within);
-        let limit = self.shards[&id.0].lease.awake_time() + self.limits.save_within;
-        let Some(instance) = self.get_mut(&id).filter(|instance| instance.end.is_none()) else {
+    /// Ends an instance's inbox, and starts its time to save.
+    fn stop(&mut self, now: Instant, id: InstanceId, end: End) {
+        let position = self.position_at(now + self.limits.save_within);
+        let limit = self.shards[&id.shard].lease.awake_time() + self.limits.save_within;
+        let Some(instance) = self.get_mut(&id) else {
             return;
         };
-        let earlier = std::mem::replace(&mut instance.place, place);
+
+        // An instance that is already ending keeps its reason and its deadline.
+        if instance.end.is_some() {
+            return;
+        }
+
+        let previous = std::mem::replace(&mut instance.position, position);
         instance.end = Some(end);
         instance.mailbox.stop();
-        self.serving.remove(&earlier);
-        self.ending.insert(place, (id, limit));
+
+        self.serving.remove(&previous);
+        self.ending.insert(position, Deadline { id, limit });
     }
 }
 
@@ -406,6 +522,7 @@ mod tests {
                 Arc::<TestClock>::clone(&clock),
                 |_| {},
             ));
+
             let key = LockKey::new("shard").unwrap();
             let lease = Lease::new(
                 RequestNumber(1).id(),
@@ -416,6 +533,7 @@ mod tests {
                 Arc::clone(&shared),
             );
             lease.extend(at(0), lease_ends_at, false);
+
             let mailboxes = Arc::new(Mailboxes::new(
                 shared,
                 NodeId::from_bytes([1; 16]),
@@ -428,11 +546,18 @@ mod tests {
                 max_instances: 3,
             });
             assert_eq!(table.add_shard(lease.clone()), SHARD);
+
             for key in ["a", "b", "c"] {
                 assert!(table.make_room(at(0)));
                 let mailbox = mailboxes.serve(&key.into()).unwrap();
-                table.add(at(0), (SHARD, key.into()), mailbox, AbortHandle::new_pair().0);
+                table.add(
+                    at(0),
+                    InstanceId::new(SHARD, key.into()),
+                    mailbox,
+                    AbortHandle::new_pair().0,
+                );
             }
+
             Self { table, clock, lease }
         }
 
@@ -481,14 +606,15 @@ mod tests {
         assert_eq!(full.handle_timeout(at(115)), at(124));
         assert_eq!(full.instance("b").drop_cause(), Some(DropCause::Overdue));
         assert_eq!(full.table.remove_shard(SHARD), 3);
-        assert!(full.table.serving.is_empty() && full.table.ending.is_empty());
+        assert!(full.table.serving.is_empty() && full.table.ending.by_check.is_empty());
     }
 
     #[test]
     fn limits_stand_still_while_shard_is_suspended() {
         let mut full = Full::new(at(4));
         full.begin_to_wait("b", at(0));
-        full.table.stop(at(0), (SHARD, "a".into()), End::Moved);
+        full.table
+            .stop(at(0), InstanceId::new(SHARD, "a".into()), End::Moved);
         full.handle_timeout(at(500));
         full.lease.extend(at(500), at(1000), false);
         assert_eq!(full.handle_timeout(at(505)), at(506));
