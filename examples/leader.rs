@@ -1,4 +1,4 @@
-//! Three nodes elect a leader. It stops, and another one leads.
+//! Three nodes elect a leader. When it stops, another one takes over.
 //!
 //!     cargo run --example leader
 //!
@@ -14,18 +14,27 @@ use tokio::task::JoinSet;
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let nodes = quorate::start_test_nodes(Config::default(), 3).await?;
+
+    // Every node campaigns. A campaign completes when its node is elected.
     let mut campaigns = JoinSet::new();
     for (number, node) in (1..).zip(nodes.clone()) {
-        campaigns.spawn(async move { (number, node.elect("scheduler").campaign().await, node) });
+        campaigns.spawn(async move {
+            let leadership = node.elect("scheduler").campaign().await;
+            (number, leadership, node)
+        });
     }
 
     if let Some(elected) = campaigns.join_next().await {
         let (number, leadership, node) = elected?;
         println!("node {number} leads");
+
+        // A node leads until it drops its `Leadership`.
         drop(leadership?);
         node.shutdown().await;
         println!("node {number} has stopped");
     }
+
+    // One of the other two is elected next.
     if let Some(elected) = campaigns.join_next().await {
         let (number, leadership, _) = elected?;
         println!("node {number} leads");

@@ -10,7 +10,7 @@ use quorate::{Config, Locks};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // The locks of this setting hold in one process only: it is for a first try, and for tests.
+    // With `Locks::alone`, locks hold only within this process. Use it for a first try, and in tests.
     let cluster = quorate::start(Config::default().locks(Locks::alone())).await?;
 
     let guard = cluster.lock("orders/export").acquire().await?;

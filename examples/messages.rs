@@ -13,15 +13,16 @@ use quorate::Config;
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let nodes = quorate::start_test_nodes(Config::default(), 2).await?;
-    let (alice, bob) = (&nodes[0], &nodes[1]);
+    let alice = &nodes[0];
+    let bob = &nodes[1];
 
-    // With the feature `serde`, `topic` sends values of your own types.
+    // This topic carries bytes. With the `serde` feature, `topic` carries values of your own types.
     tokio::spawn(bob.byte_topic("chat").serve(|text, _| async move {
         println!("bob received {:?}", String::from_utf8_lossy(&text));
         Ok("fine".into())
     }));
 
-    // `send` and `request` address a single node.
+    // These two calls reach all other nodes. To address a single node, use `send` or `request`.
     let others = alice.byte_topic("chat").without_self();
     others.broadcast(&"good morning".into()).await?;
     for answer in others.request_all(&"how are you?".into()).await? {

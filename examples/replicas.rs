@@ -7,14 +7,16 @@ use std::time::Duration;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // A file is a witness for one machine. On several hosts, use Kubernetes or Postgres, and a key.
+    // A file works as a witness on one machine. Across hosts, use Kubernetes or Postgres, and set a key.
     let witness = format!("file:{}", std::env::temp_dir().join("quorate-replicas").display());
     let config = Config::default()
         .locks(Locks::witness(witness))
         .bind("127.0.0.1:0")
         .insecure();
-    // The first lock waits for `max_ttl`, because a lease from an earlier start may still be valid.
+
+    // The first lock waits for `max_ttl`, because a lease from an earlier run may still be valid.
     let cluster = quorate::start(config.max_ttl(Duration::from_secs(3))).await?;
+
     loop {
         let guard = cluster.lock("orders/export").acquire().await?;
         println!("holds {} under token {}", guard.key(), guard.token());

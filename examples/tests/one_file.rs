@@ -1,4 +1,4 @@
-//! Runs the examples of one file, and compares the examples with the README.
+//! Runs the single-file examples, and checks the demo output that the README quotes.
 
 mod programs;
 
@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 const README: &str = include_str!("../../README.md");
 
-/// Returns the path of a compiled example. `cargo test` compiles the examples, unless an option selects other targets.
+/// Returns the path of a compiled example. `cargo test` builds the examples unless an option selects other
+/// targets.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("examples").join(name)

@@ -1,4 +1,4 @@
-//! The test `output` of each example package whose program ends by itself.
+//! The `output` test, shared by the example packages whose programs exit on their own.
 
 mod programs;
 

@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The longest time that a program may take, on a busy machine.
+/// How long a program may take, allowing for a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs a program until it ends. Returns its output.
+/// Runs a program to completion, and returns its output.
 pub(crate) fn run(program: &Path) -> String {
     let mut child = Command::new(program)
         .stdout(Stdio::piped())
@@ -21,7 +21,7 @@ pub(crate) fn run(program: &Path) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Waits until a process ends. Kills it after [`LIMIT`].
+/// Waits for a process to exit, and kills it after [`LIMIT`].
 pub(crate) fn wait(child: &mut Child) {
     let start = Instant::now();
     while child.try_wait().unwrap().is_none() {
@@ -32,12 +32,12 @@ pub(crate) fn wait(child: &mut Child) {
     }
 }
 
-/// Removes all digits, because tokens, times and the order of nodes differ.
+/// Removes all digits, because tokens, times and the order of nodes vary from run to run.
 pub(crate) fn mask(text: &str) -> String {
     text.replace(|c: char| c.is_ascii_digit(), "")
 }
 
-/// Checks that a program prints the block of text at the beginning of its source.
+/// Checks that a program prints the `text` block at the top of its source.
 pub(crate) fn assert_prints_documentation(program: &Path, source: &str) {
     let lines = source.lines().skip_while(|line| *line != "//! ```text").skip(1);
     let shown = lines.take_while(|line| *line != "//! ```");

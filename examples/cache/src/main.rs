@@ -1,4 +1,4 @@
-//! Three replicas cache a row of a database. One of them is paused while another one writes.
+//! Three replicas cache a database row. One of them is paused while another one writes.
 //!
 //!     cargo run -p cache
 //!
@@ -9,7 +9,7 @@
 //! replica 3 reads "final" 1000 times; queries to the database so far: 2
 //! ```
 //!
-//! To keep the example small, all replicas run in this process, each on a runtime of its own.
+//! To keep the example small, all replicas run in this process, each on its own runtime.
 
 mod cache;
 
@@ -22,7 +22,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
-/// The key of the row.
+/// The key of the database's only row.
 const KEY: u64 = 7;
 
 /// The database, with a single row.
@@ -44,8 +44,10 @@ impl Replica {
             .enable_all()
             .build()?;
         let cluster = runtime.block_on(quorate::start(config))?;
+
         let (cache, follow) = Cache::new(cluster.clone());
         runtime.spawn(follow);
+
         Ok(Self {
             runtime,
             cluster,
@@ -65,6 +67,7 @@ impl Replica {
         for _ in 0..1000 {
             row = self.read(database);
         }
+
         let queries = database.queries.get();
         println!("replica 3 reads {row:?} 1000 times; queries to the database so far: {queries}");
     }
@@ -81,16 +84,17 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
-    // Without a secret key: for a first try only.
+    // Running without a secret key is only for a first try.
     let config = Config::default()
         .bind("127.0.0.1:0")
         .insecure()
         .locks(Locks::cluster_size(3))
-        // Only this example needs that: it pauses a node by blocking its runtime.
+        // Only this example needs this setting, because it pauses a node by blocking its runtime.
         .own_thread(false);
     let first = Replica::start(config.clone())?;
     let config = config.seed(first.cluster.local_addr().to_string());
-    let (second, third) = (Replica::start(config.clone())?, Replica::start(config)?);
+    let second = Replica::start(config.clone())?;
+    let third = Replica::start(config)?;
     third.runtime.block_on(third.cluster.ready())?;
 
     let database = Database {
@@ -99,16 +103,18 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     };
     third.read_often(&database);
 
-    // Blocks the only thread of this runtime, and so the node.
+    // Pause the third node by blocking its runtime's only thread, until the first node drops it as a member.
     let (resume, paused) = mpsc::channel::<()>();
     third.runtime.spawn(async move { paused.recv() });
     while first.cluster.members().len() > 1 {
         sleep(Duration::from_millis(50));
     }
+
     database.row.set("final");
     first.runtime.block_on(first.cache.invalidate(KEY))?;
     println!("replica 3 is paused, and replica 1 writes \"final\"");
 
+    // Closing the channel unblocks the thread.
     drop(resume);
     let resumed = Instant::now();
     while third.read(&database) == "draft" {
@@ -118,7 +124,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     println!("replica 3 continues, and notices after {elapsed} ms that it has missed messages");
     third.read_often(&database);
 
-    // All leave together. If one left first, it would wait for a replacement.
+    // The nodes leave together, because one that left first would wait for a replacement.
     let leave = |replica: &Replica| {
         let cluster = replica.cluster.clone();
         replica.runtime.spawn(async move { cluster.shutdown().await })

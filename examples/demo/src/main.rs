@@ -1,8 +1,10 @@
-//! Three processes share a lock, while holders and the coordinator fail. The demo fails if quorate breaks a promise.
+//! Three processes share a lock while holders and the coordinator fail. The demo fails if quorate breaks a
+//! promise.
 //!
 //!     cargo run -p demo
 //!
-//! This file has the steps. `replica.rs` has all calls of quorate, and `process.rs` controls the replicas.
+//! This file holds the script. `replica.rs` makes all calls to quorate, and `process.rs` controls the
+//! replicas.
 //!
 //! ```text
 //! 1. Three replicas of a service start. There is no server.
@@ -66,10 +68,10 @@ use store::Store;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// The lease of a holder that will fail. It is short, because the next holder must wait until it ends.
+/// The lease of a holder that is going to fail. It is short because the next holder has to wait it out.
 const SHORT_LEASE: Duration = Duration::from_secs(2);
 const LONG_LEASE: Duration = Duration::from_secs(15);
-/// Time limit for each wait. It is long because the machine may be busy.
+/// The timeout for each wait. It is generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
@@ -85,35 +87,49 @@ fn main() -> ExitCode {
 fn run() -> Result {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match &args[..] {
-        [] => {
-            // A new witness has never allowed a lease, so it can begin as released. The first lock then needs no wait.
-            let directory = std::env::temp_dir().join(format!("quorate-demo-{}", std::process::id()));
-            fs::create_dir(&directory)?;
-            fs::write(directory.join("witness"), quorate::witness::RELEASED)?;
-            let result = play(directory.join("witness"));
-            fs::remove_dir_all(directory)?;
-            result
-        }
+        [] => play_with_new_witness(),
+        // This is how `Process::start` runs the program.
         [role, bind, witness] if role == "replica" => replica::run(bind, witness),
         _ => Err("the demo takes no arguments".into()),
     }
 }
 
+/// Plays the demo with a witness in a temporary directory.
+fn play_with_new_witness() -> Result {
+    let directory = std::env::temp_dir().join(format!("quorate-demo-{}", std::process::id()));
+    fs::create_dir(&directory)?;
+
+    // A new witness has never allowed a lease, so it can start out as released. The first lock is then
+    // granted without a wait.
+    let witness = directory.join("witness");
+    fs::write(&witness, quorate::witness::RELEASED)?;
+
+    let result = play(witness);
+    fs::remove_dir_all(directory)?;
+    result
+}
+
 fn play(witness: PathBuf) -> Result {
     println!("1. Three replicas of a service start. There is no server.");
     let mut demo = Demo::start(witness)?;
+
     println!("\n2. They take turns at a lock. Each holder gets a higher number, its fencing token.");
     demo.take_turns()?;
+
     println!("\n3. A holder is killed. The lock becomes free when its lease of 2 s ends.");
     demo.kill_holder()?;
+
     println!("\n4. The coordinator is killed. The other two are a majority, so they go on.");
-    demo.kill_leader()?;
+    demo.kill_coordinator()?;
+
     println!("\n5. A holder freezes just before a write. Its token protects the store.");
     demo.freeze_holder()?;
+
     println!("\nAll promises held: one lease at a time, rising tokens, and no write of a stale holder.");
     Ok(())
 }
 
+/// Fails the demo unless the promise holds.
 fn ensure(holds: bool, promise: &str) -> Result {
     if !holds {
         return Err(format!("a promise was broken: {promise}").into());
@@ -139,16 +155,20 @@ impl Demo {
             store: Store::default(),
             last_token: 0,
         };
+
         for number in 1..=3 {
             let replica = Process::start(number, "127.0.0.1:0", &demo.witness, &demo.key)?;
             replica.say(format!("runs as process {} on {}", replica.id(), replica.addr()));
             demo.replicas.push(replica);
         }
+
         let [coordinator, other, _] = demo.await_roles()?;
         demo.replicas[coordinator].say("is elected as the coordinator, which orders the requests for locks");
+
         let replies: usize = demo.replicas[other].ask("greet")?;
         ensure(replies == 2, "all replicas answer a request")?;
         demo.replicas[other].say("sends an encrypted request to the others, and both reply");
+
         Ok(demo)
     }
 
@@ -160,8 +180,10 @@ impl Demo {
             self.replicas[waiter].is_silent(),
             "a held lock is not granted again",
         )?;
+
         self.write(holder)?;
         self.release(holder)?;
+
         self.await_grant(waiter)?;
         self.write(waiter)?;
         self.release(waiter)
@@ -171,6 +193,7 @@ impl Demo {
         let [_, holder, waiter] = self.await_roles()?;
         self.acquire(holder, SHORT_LEASE)?;
         self.enqueue(waiter)?;
+
         let lease_end = self.lease_end(holder)?;
         self.replicas[holder].kill()?;
         self.await_grant(waiter)?;
@@ -178,19 +201,23 @@ impl Demo {
             Instant::now() >= lease_end,
             "the next grant waits for the end of the lease",
         )?;
+
         self.release(waiter)?;
         self.restart(holder)
     }
 
-    fn kill_leader(&mut self) -> Result {
+    fn kill_coordinator(&mut self) -> Result {
         let [coordinator, holder, waiter] = self.await_roles()?;
         self.acquire(holder, LONG_LEASE)?;
+
         self.replicas[coordinator].kill()?;
         self.enqueue(waiter)?;
         self.replicas[holder].ask::<String>("await-new-coordinator")?;
+
         let is_kept = self.replicas[holder].ask("is-held")? && self.replicas[waiter].is_silent();
         ensure(is_kept, "a lock survives the coordinator")?;
         self.replicas[holder].say("still holds the lock after a new coordinator is elected");
+
         self.release(holder)?;
         self.await_grant(waiter)?;
         self.release(waiter)?;
@@ -201,10 +228,12 @@ impl Demo {
         let [_, holder, waiter] = self.await_roles()?;
         self.acquire(holder, SHORT_LEASE)?;
         self.enqueue(waiter)?;
+
         let lease_end = self.lease_end(holder)?;
         self.replicas[holder].ask::<String>("freeze")?;
         self.replicas[holder]
             .say("checks that it holds the lock, and freezes, as in a long garbage collection");
+
         self.await_grant(waiter)?;
         ensure(
             Instant::now() >= lease_end,
@@ -224,7 +253,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Waits until all three replicas vote. Returns their indices, the coordinator first.
+    /// Waits until all three replicas are voters, and returns their indices with the coordinator first.
     fn await_roles(&mut self) -> Result<[usize; 3]> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -232,10 +261,12 @@ impl Demo {
             for replica in &mut self.replicas {
                 roles.push(replica.ask::<String>("role")?);
             }
+
             let all_vote = roles.iter().all(|role| role != "starting");
             if all_vote && let Some(coordinator) = roles.iter().position(|role| role == "coordinator") {
                 return Ok([coordinator, (coordinator + 1) % 3, (coordinator + 2) % 3]);
             }
+
             ensure(Instant::now() < deadline, "three replicas elect a coordinator")?;
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -254,7 +285,7 @@ impl Demo {
         self.await_grant(index)
     }
 
-    /// Lets a replica ask for the lock while another replica holds it.
+    /// Tells a replica to request the lock while another replica holds it.
     fn enqueue(&mut self, index: usize) -> Result {
         self.replicas[index].say("waits for the lock");
         self.replicas[index].request_lock(LONG_LEASE)
@@ -268,10 +299,11 @@ impl Demo {
         Ok(())
     }
 
-    /// Returns a time until which the lease of a holder lasts for certain.
+    /// Returns a lower bound for the end of a holder's lease.
     fn lease_end(&mut self, index: usize) -> Result<Instant> {
         let asked = Instant::now();
-        Ok(asked + Duration::from_millis(self.replicas[index].ask("remaining-ms")?))
+        let remaining = Duration::from_millis(self.replicas[index].ask("remaining-ms")?);
+        Ok(asked + remaining)
     }
 
     fn write(&mut self, index: usize) -> Result {

@@ -10,10 +10,10 @@ use std::str::FromStr;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-/// Time to wait for an answer that must not come.
+/// How long to wait for an answer that must not come.
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// A replica. It is killed when this value is dropped.
+/// A replica's process, which is killed when this value is dropped.
 pub struct Process {
     number: usize,
     addr: String,
@@ -23,7 +23,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts this program again, as a replica. It finds the others through the witness.
+    /// Starts another copy of this program as a replica, which finds the others through the witness.
     pub fn start(number: usize, bind: &str, witness: &Path, key: &SecretKey) -> Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .args(["replica", bind, &format!("file:{}", witness.display())])
@@ -33,10 +33,12 @@ impl Process {
             .spawn()?;
         let orders = child.stdin.take().ok_or("the replica has no input")?;
         let output = child.stdout.take().ok_or("the replica has no output")?;
-        // Reading a pipe has no time limit, but reading a channel has.
+
+        // A read from a pipe cannot time out, so a thread forwards the lines to a channel.
         let (sender, answers) = mpsc::channel();
         let mut lines = BufReader::new(output).lines().map_while(std::io::Result::ok);
         std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+
         let mut process = Self {
             number,
             addr: String::new(),
@@ -44,6 +46,7 @@ impl Process {
             orders,
             answers,
         };
+        // A replica starts by printing its address.
         process.addr = process.answer()?;
         Ok(process)
     }
@@ -67,20 +70,24 @@ impl Process {
         self.answer()
     }
 
-    /// Lets the replica ask for the lock. Its next answer is the token.
+    /// Tells the replica to request the lock. Its next answer is the token.
     pub fn request_lock(&mut self, lease: Duration) -> Result {
         Ok(writeln!(self.orders, "acquire {}", lease.as_secs())?)
     }
 
+    /// Waits for the replica's next answer, and parses it.
     pub fn answer<T: FromStr>(&self) -> Result<T> {
         let number = self.number;
-        let line = self.answers.recv_timeout(TIMEOUT);
-        let line = line.map_err(|error| format!("replica {number} did not answer: {error}"))?;
+        let line = self
+            .answers
+            .recv_timeout(TIMEOUT)
+            .map_err(|error| format!("replica {number} did not answer: {error}"))?;
+
         line.parse()
             .map_err(|_| format!("replica {number} answered {line:?}").into())
     }
 
-    /// Waits briefly. Returns whether the replica still runs and has not answered.
+    /// Waits briefly, and returns whether the replica is still running and has not answered.
     pub fn is_silent(&self) -> bool {
         self.answers.recv_timeout(SILENCE) == Err(RecvTimeoutError::Timeout)
     }
@@ -96,7 +103,9 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // An error means that the process has ended already.
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        // An error means that the process has already exited.
+        if self.child.kill().is_ok() {
+            let _ = self.child.wait();
+        }
     }
 }

@@ -6,7 +6,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Returns whether the write is accepted. It is refused if a later holder of the lock has already written.
+    /// Returns whether the write is accepted. It is refused once a later lock holder has written.
     pub fn write(&mut self, token: u64) -> bool {
         if token < self.highest_token {
             return false;

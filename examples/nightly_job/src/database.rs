@@ -1,4 +1,4 @@
-//! The database that all replicas share. Its table `fence` has the highest token that it has seen.
+//! The database that all replicas share. Its `fence` table stores the highest token that it has seen.
 
 use rusqlite::Connection;
 use std::path::Path;
@@ -9,10 +9,10 @@ const SCHEMA: &str = "
     create table if not exists reports (night bigint not null, total bigint not null);
 ";
 
-/// A report was not written.
+/// The reason why a report was not written.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Another replica has used the lock since.
+    /// Another replica has held the lock since this token was granted.
     #[error("token {0} is refused: a later holder was here")]
     Stale(u64),
     /// The database failed.
@@ -22,37 +22,44 @@ pub enum Error {
 
 /// A connection to the database.
 #[derive(Debug)]
-pub struct Database(pub Connection);
+pub struct Database {
+    /// The underlying SQLite connection.
+    pub connection: Connection,
+}
 
 impl Database {
-    /// Opens the file, and creates the tables if they do not exist. With the path `:memory:`, creates a database in
-    /// memory.
+    /// Opens the database file, and creates any missing tables. The path `:memory:` creates an in-memory
+    /// database.
     ///
     /// # Errors
     /// [`Error::Sql`] if the file cannot be opened or written.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
         let connection = Connection::open(path)?;
         connection.execute_batch(SCHEMA)?;
-        Ok(Self(connection))
+        Ok(Self { connection })
     }
 
-    /// Returns whether a night has a report. From now on, former holders cannot write. Otherwise a late report could
-    /// arrive after this answer, and the night would have two.
+    /// Returns whether a night has a report.
+    ///
+    /// This also fences off former holders. Otherwise a late report could arrive after this answer, and the
+    /// night would end up with two.
     ///
     /// # Errors
     /// [`Error::Stale`] if the database has seen a higher token.
     pub fn has_report(&mut self, token: u64, night: u32) -> Result<bool, Error> {
-        raise_fence(&self.0, token)?;
+        raise_fence(&self.connection, token)?;
+
         let query = "select exists (select * from reports where night = ?1)";
-        Ok(self.0.query_row(query, [night], |row| row.get(0))?)
+        Ok(self.connection.query_row(query, [night], |row| row.get(0))?)
     }
 
-    /// Writes the report of a night.
+    /// Writes a night's report.
     ///
     /// # Errors
     /// [`Error::Stale`] if the database has seen a higher token. Nothing was written.
     pub fn insert_report(&mut self, token: u64, night: u32, total: i64) -> Result<(), Error> {
-        let transaction = self.0.transaction()?;
+        // The token check and the write share a transaction, so that no later holder can get in between.
+        let transaction = self.connection.transaction()?;
         raise_fence(&transaction, token)?;
         transaction.execute("insert into reports values (?1, ?2)", (night, total))?;
         Ok(transaction.commit()?)
@@ -63,17 +70,21 @@ impl Database {
     /// # Errors
     /// [`Error::Sql`] if the database failed.
     pub fn nights(&self) -> Result<Vec<u32>, Error> {
-        let mut query = self.0.prepare("select night from reports order by night")?;
+        let mut query = self
+            .connection
+            .prepare("select night from reports order by night")?;
         let nights = query.query_map([], |row| row.get(0))?;
         Ok(nights.collect::<Result<_, _>>()?)
     }
 }
 
+/// Records `token` as the highest one seen, or fails if the database has seen a higher one.
 fn raise_fence(connection: &Connection, token: u64) -> Result<(), Error> {
     // Tokens are below 2^63, so they fit a signed column.
     let update = "update fence set token = ?1 where name = 'jobs/nightly' and token <= ?1";
-    match connection.execute(update, [token as i64])? {
-        0 => Err(Error::Stale(token)),
-        _ => Ok(()),
+    let updated_rows = connection.execute(update, [token as i64])?;
+    if updated_rows == 0 {
+        return Err(Error::Stale(token));
     }
+    Ok(())
 }

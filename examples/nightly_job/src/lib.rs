@@ -1,7 +1,7 @@
 //! The replicas of a service write one report for each night.
 //!
-//! `once` lets one replica do the work. If it dies, the next one does it again. A write that is already on its way can
-//! then arrive late. So the [`Database`] refuses writes of former holders.
+//! `Job::once` lets one replica do the work. If that replica dies, the next one starts over. A write that was
+//! already in flight can then arrive late, so the [`Database`] refuses writes from former holders.
 
 mod database;
 
@@ -9,7 +9,7 @@ pub use database::{Database, Error};
 use quorate::{Cluster, JobError, Lease};
 use std::time::SystemTime;
 
-/// Everything that the job uses besides the cluster. A simulation has its own.
+/// Everything that the job uses besides the cluster. The simulation has its own implementation.
 pub trait Outside {
     /// Runs a transaction in the database.
     fn query<T: 'static>(
@@ -17,30 +17,34 @@ pub trait Outside {
         transaction: impl FnOnce(&mut Database) -> Result<T, Error> + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>>;
 
-    /// Returns for when the job of a night is planned. All replicas have the same time.
+    /// Returns when a night's job is due. All replicas get the same answer.
     fn due(&self, night: u32) -> SystemTime;
 
-    /// Calculates the report of a night, which takes a while.
+    /// Calculates a night's report, which takes a while.
     fn calculate(&self, night: u32, lease: &Lease) -> impl Future<Output = i64>;
 }
 
-/// Makes sure that the report of a night exists. All replicas call this each night: one writes the report, and the
-/// others wait for it.
+/// Makes sure that a night's report exists.
+///
+/// Every replica calls this each night. One of them writes the report, and the others wait for it.
 ///
 /// # Errors
-/// After any error, another call may succeed.
+/// Any error is worth a retry.
 pub async fn report(cluster: &Cluster, outside: &impl Outside, night: u32) -> Result<(), JobError<Error>> {
     let work = |lease: Lease| async move {
         let token = lease.token();
+
         // After a restart of all replicas, only the database knows which nights are done.
         if outside.query(move |db| db.has_report(token, night)).await? {
             return Ok(());
         }
+
         let total = outside.calculate(night, &lease).await;
         outside
             .query(move |db| db.insert_report(token, night, total))
             .await
     };
+
     cluster.job("jobs/nightly").once(outside.due(night), work).await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Three replicas write the reports of three nights. The one that works in the second night is killed.
+//! Three replicas write the reports for three nights. The one that works on the second night is killed.
 //!
 //!     cargo run -p nightly_job
 //!
@@ -12,7 +12,7 @@
 //! reports of the nights [1, 2, 3]
 //! ```
 //!
-//! To keep the example small, all replicas run in this process, each on a runtime of its own.
+//! To keep the example small, all replicas run in this process, each on its own runtime.
 
 use nightly_job::{Database, Error, Outside, report};
 use quorate::{Cluster, Config, Lease, Locks};
@@ -26,7 +26,7 @@ use tokio::runtime::Builder;
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
-/// A replica begins to calculate.
+/// Tells the main thread that a replica has begun to calculate.
 struct Begun {
     night: u32,
     replica: u32,
@@ -42,7 +42,7 @@ struct Real {
 }
 
 impl Outside for Real {
-    /// To keep the example short, a night follows each second. `Job::every` plans real nights.
+    /// To keep the example short, a night passes every second. Use `Job::every` to schedule real nights.
     fn due(&self, night: u32) -> SystemTime {
         self.start + Duration::from_secs(night.into())
     }
@@ -51,17 +51,18 @@ impl Outside for Real {
         &self,
         transaction: impl FnOnce(&mut Database) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        // While the database is busy, other tasks continue. One of them renews the lock.
+        // The database call blocks, so let the runtime's other tasks continue on another thread.
         block_in_place(|| transaction(&mut Database::open(&self.path)?))
     }
 
     async fn calculate(&self, night: u32, lease: &Lease) -> i64 {
-        // `main` reads until all replicas have ended.
+        // This cannot fail, because the main thread keeps receiving until all replicas have ended.
         let _ = self.begun.send(Begun {
             night,
             replica: self.replica,
             token: lease.token(),
         });
+
         sleep(Duration::from_secs(1)).await;
         42
     }
@@ -91,18 +92,22 @@ fn main() -> ExitCode {
 fn play() -> Result<(), Box<dyn std::error::Error>> {
     let directory = env::temp_dir().join(format!("nightly_job-{}", process::id()));
     fs::create_dir(&directory)?;
-    let (path, witness) = (directory.join("database"), directory.join("witness"));
+    let path = directory.join("database");
     let mut database = Database::open(&path)?;
 
-    // A new witness can begin as released. Without a secret key: for a first try only.
+    // A new witness has never allowed a lease, so it can start out as released.
+    let witness = directory.join("witness");
     fs::write(&witness, quorate::witness::RELEASED)?;
     let locks = Locks::witness(format!("file:{}", witness.display()));
-    // After a crash of the holder, the others wait up to `lock_ttl`.
+
+    // Running without a secret key is only for a first try. If the holder crashes, the others wait for up to
+    // `lock_ttl`.
     let config = Config::default()
         .bind("127.0.0.1:0")
         .insecure()
         .locks(locks)
         .lock_ttl(Duration::from_secs(5));
+
     let mut runtimes = BTreeMap::new();
     let start = SystemTime::now();
     let (sender, begun) = mpsc::channel();
@@ -123,21 +128,25 @@ fn play() -> Result<(), Box<dyn std::error::Error>> {
     }
     drop(sender);
 
+    // This loop ends when all replicas have ended, and so dropped their senders.
     let mut killed = None;
     for begun in begun {
         println!("night {}: replica {} calculates", begun.night, begun.replica);
         if begun.night == 2 && killed.is_none() {
-            // Its node stops without a word to the others, as in a crash.
+            // Dropping the runtime stops the node without notifying the others, as a crash would.
             drop(runtimes.remove(&begun.replica));
             println!("replica {} is killed", begun.replica);
             killed = Some(begun);
         }
     }
+
+    // Pretend that the killed replica's write was still in flight. The fence refuses it.
     if let Some(killed) = killed
         && let Err(refused) = database.insert_report(killed.token, killed.night, 42)
     {
         println!("a late write of replica {}: {refused}", killed.replica);
     }
+
     println!("reports of the nights {:?}", database.nights()?);
     fs::remove_dir_all(directory)?;
     Ok(())

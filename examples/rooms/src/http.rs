@@ -1,4 +1,4 @@
-//! The HTTP interface. Each replica answers for all rooms.
+//! The HTTP interface. Any replica can answer for any room.
 //!
 //! | path | answer |
 //! |---|---|
@@ -28,13 +28,15 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Maximum sizes of a message, and of a name or an id, in bytes.
+/// The maximum size of a message, in bytes.
 const MAX_TEXT: usize = 4096;
+/// The maximum size of a room name or a message id, in bytes.
 const MAX_NAME: usize = 64;
-/// The number of old messages that a new watcher gets, and the maximum for a watcher that catches up.
+/// The number of old messages that a new watcher gets.
 const RECENT: i64 = 50;
+/// The maximum number of old messages in one response, for a watcher that is catching up.
 const PAGE: i64 = 1000;
-/// Time after which a browser connects again.
+/// How long a browser waits before it reconnects.
 const RETRY: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
@@ -42,12 +44,14 @@ pub struct Service {
     pub cluster: Cluster,
     pub rooms: Entities<Request, Response>,
     pub db: Database,
+    /// Completes when the process is told to stop.
     pub stop: Shared<BoxFuture<'static, ()>>,
 }
 
+/// An error response.
 type Refusal = (StatusCode, String);
 
-/// Serves until the stop, and then answers the open requests.
+/// Serves until the process is told to stop, and then finishes the requests in flight.
 pub async fn serve(listener: TcpListener, service: Service) {
     let stop = service.stop.clone();
     let router = Router::new()
@@ -60,11 +64,13 @@ pub async fn serve(listener: TcpListener, service: Service) {
         .route("/metrics", get(metrics))
         .layer(DefaultBodyLimit::max(MAX_TEXT))
         .with_state(service);
+
     // axum handles all errors itself, and never returns one.
     let _ = axum::serve(listener, router).with_graceful_shutdown(stop).await;
 }
 
-/// Postgres refuses U+0000, and that error would fail all requests of a batch.
+/// Validates user input up front. Postgres rejects U+0000, and that error would fail every request in the
+/// batch.
 fn check(field: &str, text: &str, max: usize) -> Result<(), Refusal> {
     if !(1..=max).contains(&text.len()) || text.contains(['\0', '\r']) {
         let error = format!("the {field} is {text:?}; allowed: 1 to {max} bytes without U+0000 and U+000D\n");
@@ -85,42 +91,43 @@ async fn message(
     Query(When { at }): Query<When>,
     text: String,
 ) -> Result<String, Refusal> {
-    check("id", &id, MAX_NAME).and(check("text", &text, MAX_TEXT))?;
-    ask(
-        &service,
-        &name,
-        Request::Post(Message {
-            id,
-            text,
-            due: at,
-            number: None,
-        }),
-    )
-    .await
+    check("id", &id, MAX_NAME)?;
+    check("text", &text, MAX_TEXT)?;
+
+    let post = Message {
+        id,
+        text,
+        due: at,
+        number: None,
+    };
+    ask(&service, &name, Request::Post(post)).await
 }
 
 async fn visit(State(service): State<Service>, Path(name): Path<String>) -> Result<String, Refusal> {
     ask(&service, &name, Request::Visit).await
 }
 
-/// A client can safely send a message again after any error, and a visit after the status 503.
+/// Sends a request to a room, and turns the reply into a response.
+///
+/// A client can safely retry a message after any error, but a visit only after a 503.
 async fn ask(service: &Service, name: &str, request: Request) -> Result<String, Refusal> {
     check("name", name, MAX_NAME)?;
+
     match service.rooms.request(name, &request).await {
-        Ok(
-            Response::Count(number)
-            | Response::Message(Message {
-                number: Some(number), ..
-            }),
-        ) => Ok(format!("{number}\n")),
-        Ok(Response::Message(_)) => Ok("scheduled\n".into()),
+        Ok(Response::Count(count)) => Ok(format!("{count}\n")),
+        Ok(Response::Message(message)) => match message.number {
+            Some(number) => Ok(format!("{number}\n")),
+            None => Ok("scheduled\n".into()),
+        },
         Err(error) if error.may_have_run() => Err((StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))),
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"))),
     }
 }
 
-/// The response ends when the room moves or this replica stops. The browser then connects again, and names its last event.
-/// It would give up after any other status than 200, so an error is only a comment.
+/// Streams a room's messages as server-sent events.
+///
+/// The response ends when the room moves or this replica stops. The browser then reconnects, and sends the id
+/// of the last event that it saw.
 async fn watch(
     State(service): State<Service>,
     Path(name): Path<String>,
@@ -130,13 +137,21 @@ async fn watch(
     let last_seen = headers
         .get("last-event-id")
         .and_then(|id| id.to_str().ok()?.parse().ok());
-    let events = subscribe(&service, &name, last_seen).await;
-    let events = events.unwrap_or_else(|error| stream::once(ready(comment(&error))).boxed());
-    let events = stream::once(ready(Event::default().retry(RETRY))).chain(events);
-    let events = events.take_until(service.stop).map(Ok::<_, Infallible>);
+
+    // A browser stops reconnecting after any status but 200, so an error is sent as a comment.
+    let messages = match subscribe(&service, &name, last_seen).await {
+        Ok(messages) => messages,
+        Err(error) => stream::once(ready(comment(&error))).boxed(),
+    };
+
+    let events = stream::once(ready(Event::default().retry(RETRY)))
+        .chain(messages)
+        .take_until(service.stop)
+        .map(Ok::<_, Infallible>);
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 
+/// Returns the old messages that a watcher has not seen, followed by the new ones.
 async fn subscribe(
     service: &Service,
     name: &str,
@@ -146,7 +161,8 @@ async fn subscribe(
     let Some(Response::Count(count)) = values.next().await.transpose()? else {
         return Err("the first value is not a count".into());
     };
-    // The old messages come from the database, so that the room need not wait for them.
+
+    // Old messages come straight from the database, so that the room does not have to wait for them.
     let after = last_seen.unwrap_or(count - RECENT).clamp(0, count);
     let last = count.min(after + PAGE);
     let old = if after < last {
@@ -154,7 +170,8 @@ async fn subscribe(
     } else {
         Vec::new()
     };
-    // This id also moves a watcher past deleted messages.
+
+    // The final id also moves a watcher past deleted messages.
     let old = stream::iter(old)
         .map(to_event)
         .chain(stream::once(ready(Event::default().id(last.to_string()))));
@@ -163,12 +180,12 @@ async fn subscribe(
         Ok(Response::Count(_)) => Event::default(),
         Err(error) => comment(&error),
     });
-    // A watcher that is more than a page behind connects again for the next page.
-    Ok(if last < count {
-        old.boxed()
-    } else {
-        old.chain(new).boxed()
-    })
+
+    // A watcher that is more than a page behind reconnects for the next page.
+    if last < count {
+        return Ok(old.boxed());
+    }
+    Ok(old.chain(new).boxed())
 }
 
 fn to_event(message: Message) -> Event {
@@ -181,27 +198,29 @@ fn comment(error: &impl ToString) -> Event {
     Event::default().comment(error.to_string().replace(['\r', '\n'], " "))
 }
 
-/// A lost quorum is no reason for a restart: that would take another voter from the cluster.
+/// The liveness probe. It ignores a lost quorum, because a restart would cost the cluster another voter.
 async fn live(State(service): State<Service>) -> StatusCode {
     status(service.cluster.health().await.is_ok())
 }
 
-/// Readiness does not depend on locks, because all replicas lose their locks together. But a new replica that cannot use
-/// the witness has to stop its rollout.
+/// The readiness probe. It does not depend on locks, because all replicas lose their locks together. But a
+/// new replica that cannot use the witness has to halt its rollout.
 async fn ready_to_serve(State(service): State<Service>) -> StatusCode {
     let health = service.cluster.health().await;
     status(health.is_ok_and(|health| health.ready || health.lock_mode != LockMode::Witness))
 }
 
 async fn metrics(State(service): State<Service>) -> Result<String, StatusCode> {
-    let stats = service.cluster.stats().await;
-    let stats = stats.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-    Ok(stats.to_string())
+    match service.cluster.stats().await {
+        Ok(stats) => Ok(stats.to_string()),
+        Err(_) => Err(StatusCode::SERVICE_UNAVAILABLE),
+    }
 }
 
-fn status(ok: bool) -> StatusCode {
-    match ok {
-        true => StatusCode::OK,
-        false => StatusCode::SERVICE_UNAVAILABLE,
+fn status(is_healthy: bool) -> StatusCode {
+    if is_healthy {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
     }
 }

@@ -1,5 +1,5 @@
-//! Runs the code of `nightly_job` in the simulator, in virtual time. Replicas crash, are paused, replaced and lose their
-//! connections, differently for each seed.
+//! Runs the `nightly_job` example in the simulator, in virtual time. Replicas crash, pause, get replaced and
+//! lose their connections, in a different way for each seed.
 //!
 //!     cargo run --release -p simulated
 //!
@@ -8,8 +8,8 @@
 //! 5 late calls of former holders were refused
 //! ```
 //!
-//! With `-- --forget`, the database accepts late calls. The simulator finds a night that was done twice, searches for a
-//! short schedule with the same result, and draws it.
+//! With `-- --forget`, the database accepts late calls. The simulator then finds a night that was done twice,
+//! shrinks the fault schedule that led to it, and draws it.
 
 use nightly_job::{self as job, Database, Outside};
 use quorate_sim::quorate::{Cluster, Config, Lease};
@@ -19,38 +19,45 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 use tokio::time::sleep;
 
-/// Names of the counted situations.
+// The situations that the simulator counts.
 const REPORTS: &str = "reports written";
 const REFUSED: &str = "late calls refused";
 
-/// A call reaches the database after one of these delays. The slow call outlasts a lease, so the calls of the next
-/// holder can overtake it.
+/// The delays with which a call can reach the database. The longest outlasts a lease, so the next holder's
+/// calls can overtake it.
 const DELAYS_MS: [u64; 4] = [10, 20, 50, 8_000];
 
-/// Changes the database, so that it accepts all tokens.
+/// Breaks the database, so that it accepts any token.
 const FORGET: &str =
     "create trigger if not exists forget after update on fence begin update fence set token = 0; end";
 
-/// The database of all replicas. Each run begins with an empty database.
-struct Shared(Mutex<Database>);
+/// The database that all replicas share. Each run starts with an empty one.
+struct Shared {
+    database: Mutex<Database>,
+}
 
 impl Default for Shared {
     fn default() -> Self {
-        Self(Mutex::new(
-            Database::open(":memory:").expect("a database in memory"),
-        ))
+        let database = Database::open(":memory:").expect("a database in memory");
+        Self {
+            database: Mutex::new(database),
+        }
     }
 }
 
 fn with_database<T>(env: &Env, act: impl FnOnce(&mut Database) -> T) -> T {
-    act(&mut env.shared::<Shared>().0.lock().expect("no call has panicked"))
+    let shared = env.shared::<Shared>();
+    let mut database = shared.database.lock().expect("no call has panicked");
+    act(&mut database)
 }
 
 /// A database behind a slow network.
-struct Simulated(Env);
+struct Simulated {
+    env: Env,
+}
 
 impl Outside for Simulated {
-    /// The clocks of the simulator begin with the year 2026.
+    /// The simulator's clocks start at the beginning of 2026.
     fn due(&self, night: u32) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600 + u64::from(night))
     }
@@ -59,18 +66,20 @@ impl Outside for Simulated {
         &self,
         transaction: impl FnOnce(&mut Database) -> Result<T, job::Error> + Send + 'static,
     ) -> Result<T, job::Error> {
-        let env = self.0.clone();
+        let env = self.env.clone();
         let call = async move {
             let delay = DELAYS_MS[env.random() as usize % DELAYS_MS.len()];
             sleep(Duration::from_millis(delay)).await;
+
             let result = with_database(&env, transaction);
             if matches!(result, Err(job::Error::Stale(_))) {
                 env.cover(REFUSED);
             }
             result
         };
-        // A task of its own, because a call that was sent arrives even if its caller is stopped.
-        self.0.spawn(call).await
+
+        // The call gets its own task, because once it is sent, it arrives even if its caller is stopped.
+        self.env.spawn(call).await
     }
 
     async fn calculate(&self, _: u32, _: &Lease) -> i64 {
@@ -79,12 +88,13 @@ impl Outside for Simulated {
     }
 }
 
-/// Runs one replica. After a crash, the next process begins with the first night, and finds its report.
+/// Runs one replica. After a crash, the next process starts again at the first night, and finds its report.
 async fn replica(cluster: Cluster, env: Env, forget: bool) {
     if forget {
-        with_database(&env, |database| database.0.execute_batch(FORGET)).expect("a valid trigger");
+        with_database(&env, |database| database.connection.execute_batch(FORGET)).expect("a valid trigger");
     }
-    let outside = Simulated(env);
+
+    let outside = Simulated { env };
     for night in 1.. {
         while job::report(&cluster, &outside, night).await.is_err() {
             sleep(Duration::from_secs(1)).await;
@@ -92,7 +102,7 @@ async fn replica(cluster: Cluster, env: Env, forget: bool) {
     }
 }
 
-/// Checks that the nights have one report each, without a gap.
+/// Checks that each night has exactly one report, with no gaps.
 fn check_reports(env: Env) -> Result<(), String> {
     let nights = with_database(&env, |database| database.nights()).map_err(|error| error.to_string())?;
     for (expected, &night) in (1..).zip(&nights) {
@@ -104,6 +114,7 @@ fn check_reports(env: Env) -> Result<(), String> {
         }
         env.cover(REPORTS);
     }
+
     if nights.is_empty() {
         return Err("no night has a report".to_owned());
     }
@@ -111,11 +122,12 @@ fn check_reports(env: Env) -> Result<(), String> {
 }
 
 fn run(forget: bool) -> Result<Summary, Box<Failure>> {
-    // A lease is shorter than many faults, so a holder can lose the lock.
+    // Many faults outlast this lease, so a holder can lose the lock.
     let config = Config::new("reports.svc.local")
         .locks(Locks::cluster_size(3))
         .max_ttl(Duration::from_secs(2));
-    // Few runs have a late call at the wrong moment. The search ends with the first of them.
+
+    // Only a few runs have a late call at just the wrong moment. The search stops at the first of them.
     let runs = if forget { 400 } else { 40 };
     simulate(config)
         .seeds(0..runs)
@@ -125,10 +137,12 @@ fn run(forget: bool) -> Result<Summary, Box<Failure>> {
 }
 
 fn main() -> ExitCode {
-    match run(std::env::args().any(|arg| arg == "--forget")) {
+    let forget = std::env::args().any(|arg| arg == "--forget");
+    match run(forget) {
         Ok(summary) => {
             let count = |name| summary.coverage.get(name).copied().unwrap_or_default();
-            let (runs, reports) = (summary.runs, count(REPORTS));
+            let runs = summary.runs;
+            let reports = count(REPORTS);
             println!("{runs} runs: {reports} nights have a report, and none has two");
             println!("{} late calls of former holders were refused", count(REFUSED));
             ExitCode::SUCCESS

@@ -1,18 +1,17 @@
-//! A service that divides the tenants of a table among its replicas. Each tenant has work that runs all the time, and a
-//! state in memory, which requests reach.
+//! A service that divides the tenants in a table among its replicas. Each tenant has work that runs
+//! continuously, and in-memory state that requests can reach.
 
-use quorate::RequestError;
 use quorate::messages::HandlerError;
-use quorate::{Cluster, Lease, Topic};
+use quorate::{Cluster, Lease, RequestError, Topic};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The tenants of a replica that dies pause this long.
+/// How long a replica's tenants pause if it dies.
 const TTL: Duration = Duration::from_secs(5);
-/// Interval at which each replica reads the table of tenants, and the time limit for that.
+/// How often each replica reads the tenant table, and the timeout for that read.
 const REFRESH: Duration = Duration::from_secs(5);
 
-/// A step of the service, for its log.
+/// Something that the service did, for its log.
 #[derive(Debug)]
 pub enum Event {
     Begin { tenant: String, token: u64 },
@@ -22,7 +21,8 @@ pub enum Event {
     Steps(Result<u64, RequestError>),
 }
 
-/// Runs one replica until `stop` ends and its work has finished. `table` returns the names of all tenants.
+/// Runs one replica until `stop` completes and its work has finished. `table` returns the names of all
+/// tenants.
 pub async fn run<T, R>(
     cluster: Cluster,
     table: impl Fn() -> T,
@@ -34,6 +34,8 @@ where
     R: Fn(Event),
 {
     let report = &report;
+
+    // There are no shards at first. `refresh` adds one for each tenant.
     let shards = cluster.named_shards("tenants", [""; 0]).ttl(TTL);
     let steps = &cluster.topic::<(), u64>("steps");
     let tenants = shards
@@ -47,11 +49,14 @@ where
                 shards.set_names(&tenants)?;
                 Ok::<_, HandlerError>(tenants)
             };
-            // After a failure, the earlier tenants stay.
+
+            // If the read fails, the shards keep their previous names.
             let tenants = read.await.unwrap_or_else(|error| {
                 report(Event::TableFailed(error.to_string()));
                 Vec::new()
             });
+
+            // Until the next read, ask one tenant per second for its step count, wherever it runs.
             for second in 0..REFRESH.as_secs() as usize {
                 sleep(Duration::from_secs(1)).await;
                 if let Some(tenant) = tenants.iter().cycle().nth(second) {
@@ -60,6 +65,7 @@ where
             }
         }
     };
+
     let shutdown = async {
         tokio::select! {
             biased;
@@ -69,17 +75,19 @@ where
         cluster.shutdown_within(Duration::from_secs(10)).await;
         Ok(())
     };
+
     tokio::try_join!(tenants, shutdown)?;
     Ok(())
 }
 
-/// Takes a step every 50 ms, and answers requests in between.
-async fn work(name: String, lease: Lease, topic: &Topic<(), u64>, report: impl Fn(Event)) {
-    let (token, tenant) = (lease.token(), || name.clone());
+/// Does one tenant's work: takes a step every 50 ms, and answers requests in between.
+async fn work(tenant: String, lease: Lease, topic: &Topic<(), u64>, report: impl Fn(Event)) {
+    let token = lease.token();
     report(Event::Begin {
-        tenant: tenant(),
+        tenant: tenant.clone(),
         token,
     });
+
     let mut inbox = topic.inbox(&lease);
     let mut tick = tokio::time::interval(Duration::from_millis(50));
     let mut steps = 0;
@@ -88,12 +96,14 @@ async fn work(name: String, lease: Lease, topic: &Topic<(), u64>, report: impl F
             biased;
             request = inbox.next() => match request {
                 Some(((), reply)) => reply.send(steps),
-                None => return report(Event::End { tenant: tenant() }),
+                None => break,
             },
             _ = tick.tick() => {
                 steps += 1;
-                report(Event::Work { tenant: tenant(), token });
+                report(Event::Work { tenant: tenant.clone(), token });
             }
         }
     }
+
+    report(Event::End { tenant });
 }

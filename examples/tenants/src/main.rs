@@ -1,4 +1,4 @@
-//! Runs one replica, with the settings from the environment. Start two replicas with the ports 5001 and 5002:
+//! Runs one replica, configured from the environment. Start two of them, on ports 5001 and 5002:
 //!
 //! ```sh
 //! export QUORATE_INSECURE=true QUORATE_WITNESS=file:/tmp/tenants QUORATE_MAX_TTL=5s
@@ -31,12 +31,16 @@ async fn run() -> Result<(), HandlerError> {
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     #[cfg(not(unix))]
     let mut terminate = tokio::signal::windows::ctrl_c()?;
+
     let cluster = quorate::start(quorate::Config::from_env()?).await?;
+
+    // Each tenant takes 20 steps per second, which is too many to print.
     let report = |event| {
         if !matches!(event, Event::Work { .. }) {
             let now = UNIX_EPOCH.elapsed().unwrap_or_default();
             println!("{:.6} {event:?}", now.as_secs_f64());
         }
     };
+
     tenants::run(cluster, read_tenants, terminate.recv(), report).await
 }

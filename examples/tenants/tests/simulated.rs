@@ -1,4 +1,4 @@
-//! Runs the service in the simulator, while replicas crash, pause, are cut off, scaled and replaced.
+//! Runs the service in the simulator, while replicas crash, pause, and are partitioned, scaled and replaced.
 
 use quorate::{Config, Locks};
 use quorate_sim::{Env, Instant, simulate};
@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tenants::Event;
 
-/// Returns the table of tenants. In the first minute, it gains one tenant and loses one every 20 s.
+/// Returns the tenant table. During the first minute, it gains one tenant and loses one every 20 s.
 fn table(env: &Env) -> Vec<String> {
     let first = ((env.true_time() - Instant::ZERO).as_secs() / 20).min(3);
     (first..first + 16)
@@ -24,8 +24,10 @@ struct Seen {
 }
 
 fn record(env: &Env, event: Event) {
-    let (seen, now) = (env.shared::<Mutex<Seen>>(), env.true_time());
+    let seen = env.shared::<Mutex<Seen>>();
+    let now = env.true_time();
     let mut seen = seen.lock().unwrap();
+
     match event {
         Event::Work { tenant, token } => {
             let (newest, _) = seen.steps.get(&tenant).copied().unwrap_or_default();
@@ -45,16 +47,16 @@ fn each_tenant_has_one_replica_under_faults() {
     simulate(Config::default().locks(Locks::witness("kubernetes:tenants")))
         .replicas(2..=8)
         .run(|cluster, env: Env| {
-            let (stop, database) = (env.stop_requested(), env.clone());
+            let stop = env.stop_requested();
+            let database = env.clone();
             let table = move || ready(Ok(table(&database)));
             tenants::run(cluster, table, stop, move |event| record(&env, event))
         })
         .finally(|env: Env| {
-            let (seen, recently) = (
-                env.shared::<Mutex<Seen>>(),
-                env.true_time() - Duration::from_secs(2),
-            );
+            let seen = env.shared::<Mutex<Seen>>();
+            let recently = env.true_time() - Duration::from_secs(2);
             let seen = seen.lock().unwrap();
+
             let mut tenants = table(&env);
             tenants.sort();
             let working = seen.steps.iter().filter(|(_, (_, last))| *last > recently);

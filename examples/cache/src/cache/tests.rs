@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 const CHAOS: Duration = Duration::from_secs(60);
-/// Time that a call needs to reach the database, and that its answer needs.
+/// The one-way latency between a replica and the database.
 const DELAY: Duration = Duration::from_millis(20);
 
-/// The database, with the number of writes of each row, and the cache of the last process on each host.
+/// The database, whose rows count their writes, and the cache of each host's latest process.
 #[derive(Default)]
 struct World {
     rows: RefCell<BTreeMap<u64, u64>>,
@@ -24,11 +24,12 @@ async fn fetch(env: &Env, world: &World, key: u64) -> u64 {
     row
 }
 
-/// Reads and writes random rows until the faults end. Then only reads.
+/// Reads and writes random rows until the faults end, and only reads after that.
 async fn replica(cluster: Cluster, env: Env, world: Rc<World>) {
     let (cache, follow) = Cache::new(cluster);
     env.spawn(follow);
     world.caches.borrow_mut().insert(env.host(), cache.clone());
+
     // A service writes nothing after its node has left.
     while cache.cluster.stats().await.is_ok() {
         let key = env.random() % 8;
@@ -56,9 +57,11 @@ fn no_cache_keeps_old_rows() {
             .schedule(Schedule::draw(seed, &draw))
             .program(move |cluster, env| replica(cluster, env, Rc::clone(&shared)))
             .build();
+
         sim.run_for(CHAOS);
         sim.heal();
         sim.run_for(Duration::from_secs(90));
+
         let written = world.rows.borrow();
         for (host, cache) in &*world.caches.borrow() {
             if !cache.cluster.has_quorum() {

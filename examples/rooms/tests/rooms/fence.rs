@@ -1,4 +1,4 @@
-//! The fence, on a real Postgres.
+//! Tests the fence against a real Postgres.
 
 #[allow(dead_code, reason = "only the fence is tested here")]
 #[path = "../../src/database.rs"]
@@ -23,6 +23,7 @@ async fn save_of_dropped_instance_changes_nothing_when_it_lands_late() {
     let db = Database::connect(&url).await.unwrap();
     let mut first = db.load("lobby".into(), 7).await.unwrap();
     db.save(&mut first, &[]).await.unwrap();
+
     // The server delays the save of 13 visits before it touches the row, until this session ends.
     let mut gate = PgConnection::connect(&url).await.unwrap();
     let delay = "select pg_advisory_lock(2);
@@ -34,6 +35,7 @@ async fn save_of_dropped_instance_changes_nothing_when_it_lands_late() {
         end $$;
         create trigger delay before insert on rooms for each statement execute function delay()";
     sqlx::raw_sql(delay).execute(&mut gate).await.unwrap();
+
     let mut watcher = PgConnection::connect(&url).await.unwrap();
     let mut count = async |query: &'static str, expected: i64| {
         while sqlx::query_scalar::<_, i64>(query)
@@ -54,10 +56,12 @@ async fn save_of_dropped_instance_changes_nothing_when_it_lands_late() {
         result = db.save(&mut dropped, &[]) => panic!("the save was not delayed: {result:?}"),
         () = count("select count(*) from pg_locks where locktype = 'advisory' and objid = 2 and not granted", 1) => {}
     }
+
     // The next instance is on the same owner, so it has the same token.
     let mut next = db.load("lobby".into(), 7).await.unwrap();
     next.visits = 1;
     db.save(&mut next, &[]).await.unwrap();
+
     gate.close().await.unwrap();
     count(saves, 0).await;
 

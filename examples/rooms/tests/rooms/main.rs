@@ -1,5 +1,5 @@
-//! Runs `rooms` with the commands, environments, probes and signals from the files in `deploy/`. These tests need
-//! Postgres: `.ci/witnesses cargo test -p rooms`.
+//! Runs `rooms` with the commands, environments, probes and signals from the files in `deploy/`. These tests
+//! need Postgres: `.ci/witnesses cargo test -p rooms`.
 #![cfg(unix)]
 
 mod fence;
@@ -33,7 +33,7 @@ struct Deployment {
     stop: Signal,
 }
 
-/// Reads the manifest. Checks that its parts refer to each other.
+/// Reads the manifest, and checks that its parts refer to each other.
 fn kubernetes() -> Deployment {
     let objects = Yaml::load_from_str(KUBERNETES).unwrap();
     let find = |kind: &str, name: &str| {
@@ -43,6 +43,7 @@ fn kubernetes() -> Deployment {
         });
         found.unwrap_or_else(|| panic!("no {kind} {name}"))
     };
+
     let set = &find("StatefulSet", "rooms")["spec"];
     let pod = &set["template"]["spec"];
     let container = &pod["containers"][0];
@@ -114,7 +115,8 @@ struct Replica {
 }
 
 impl Replica {
-    /// Starts a replica. Only its addresses, its database, `max_ttl` and the directory of its key differ from the deployment.
+    /// Starts a replica. Only its addresses, its database, `max_ttl` and the directory of its key differ from
+    /// the deployment.
     fn start(
         deployment: &Deployment,
         index: i64,
@@ -124,6 +126,7 @@ impl Replica {
     ) -> Self {
         let program = Path::new(env!("CARGO_BIN_EXE_rooms"));
         assert_eq!(Path::new(&deployment.command).file_name(), program.file_name());
+
         let mut command = Command::new(program);
         command.envs(&deployment.env);
         assert!(deployment.env.contains_key("QUORATE_NAME"));
@@ -131,12 +134,14 @@ impl Replica {
         // A new cluster waits this long before it grants locks.
         command.env("QUORATE_MAX_TTL", "10s");
         command.env("DATABASE_URL", database);
+
         let key = &deployment.env["QUORATE_KEY_FILE"];
         let key = key
             .strip_prefix(&deployment.secrets)
             .unwrap()
             .trim_start_matches('/');
         command.env("QUORATE_KEY_FILE", secrets.join(key));
+
         for variable in ["HTTP_BIND", "QUORATE_BIND"] {
             assert!(deployment.env.contains_key(variable));
             command.env(variable, "127.0.0.1:0");
@@ -145,8 +150,10 @@ impl Replica {
             Some(seed) => command.env("QUORATE_SEEDS", seed),
             None => command.env_remove("QUORATE_SEEDS"),
         };
+
         let log = fs::File::create(secrets.join(format!("{index}.log"))).unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let mut line = String::new();
         output.read_line(&mut line).unwrap();
@@ -194,7 +201,7 @@ fn read(mut stream: TcpStream) -> String {
     response
 }
 
-/// Repeats a request until it succeeds. Returns the response.
+/// Retries a request until it succeeds, and returns the response.
 fn until_ok(http: &str, request: &str) -> String {
     let start = Instant::now();
     loop {
@@ -207,7 +214,7 @@ fn until_ok(http: &str, request: &str) -> String {
     }
 }
 
-/// Reads the events of a room, and connects again when they end, as a browser does.
+/// Reads a room's events, and reconnects when they end, as a browser does.
 struct Watcher {
     http: String,
     request: String,
@@ -256,11 +263,14 @@ fn visit(http: &str, room: usize) -> usize {
 /// Starts three replicas, and stops one while it has unsaved rooms under load, and an open stream.
 async fn start_and_stop(deployment: &Deployment, database: &str) {
     const ROOMS: usize = 30;
-    let (secrets, database) = (Secrets::new(), fence::new_database(database).await);
+    let secrets = Secrets::new();
+    let database = fence::new_database(database).await;
     let start = |index, seed| Replica::start(deployment, index, &secrets.0, &database, seed);
+
     let mut first = start(0, None);
     // One of three replicas has no quorum, but it is ready.
     until_ok(&first.http, &format!("GET {}", deployment.ready));
+
     let seed = first.node.clone();
     let mut others = [1, 2].map(|index| start(index, Some(&seed)));
     for replica in others.iter().chain([&first]) {
@@ -272,20 +282,25 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
 
     let mut watcher = Watcher::new(&first.http, "news");
     assert_eq!(watcher.next(), Some(1));
+
     let soon = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() + 500;
     for request in ["new", "old", "new", &format!("scheduled?at={soon}")] {
         until_ok(&others[0].http, &format!("PUT /rooms/news/messages/{request}"));
     }
     assert_eq!([watcher.next(), watcher.next()], [Some(2), Some(3)]);
     assert!(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() >= soon);
+
     let mut unused = Watcher::new(&first.http, "unused");
     assert!(unused.lines.any(|line| line.unwrap() == "id: 0"));
 
     let mut rounds = 0;
     let mut visit_all = || {
         rounds += 1;
-        (0..ROOMS).for_each(|room| assert_eq!(visit(&others[0].http, room), rounds));
+        for room in 0..ROOMS {
+            assert_eq!(visit(&others[0].http, room), rounds);
+        }
     };
+
     // The replica owns the rooms `news` and `unused` at most, so a further instance has unsaved visits.
     let is_owner = |metrics: String| {
         let count = metrics
@@ -298,6 +313,7 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
         assert!(began.elapsed() < LIMIT, "the first replica gets no rooms");
         visit_all();
     }
+
     scope(|scope| {
         let stopped = scope.spawn(|| stop(&mut first, deployment));
         while !stopped.is_finished() {
@@ -315,6 +331,7 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
             scope.spawn(|| stop(replica, deployment));
         }
     });
+
     let mut connection = PgConnection::connect(&database).await.unwrap();
     let saved = sqlx::query_as::<_, (i64, i64, i64)>(
         "select sum(visits)::bigint, sum(messages)::bigint, count(*) from rooms",
