@@ -1,12 +1,12 @@
-//! Elections: an election is a lock whose holder is the leader and publishes a value.
+//! Leader election. An election is a lock whose holder is the leader, and publishes a value in the lock's
+//! metadata.
 
 use crate::cluster::Cluster;
 use crate::error::{Closed, LockError, MessageError, WorkError};
 use crate::locking::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::mailbox::Endpoint;
 use crate::shared::concurrent::unless;
-use crate::shared::work::RESTART_PAUSE;
-use crate::shared::work::{Work, end_of_loop};
+use crate::shared::work::{RESTART_PAUSE, Work, end_of_loop};
 use crate::topics::{Route, Topic};
 use futures_core::Stream;
 use quorate_core::{Duration, NodeId};
@@ -16,12 +16,14 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-/// Name of the leader's value in the metadata of the lock.
+/// The name of the leader's value in the lock's metadata.
 const VALUE: &str = "value";
 
 impl Cluster {
-    /// Prepares an election. An election is a lock with this key: its holder is the leader, and all members can read
-    /// its value.
+    /// Prepares an election.
+    ///
+    /// An election is a lock with this key. Its holder is the leader, and any member can read the leader's
+    /// value.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -43,8 +45,9 @@ impl Cluster {
     }
 }
 
-/// An election, to campaign in or to observe. It can be cloned and used again. It is a [handle](crate::Cluster) that
-/// keeps the node running.
+/// An election to campaign in or observe, from [`Cluster::elect`].
+///
+/// It can be cloned and reused, and is a [handle](crate::Cluster) that keeps the node running.
 #[derive(Clone, Debug)]
 #[must_use = "no campaign starts until `campaign` or `lead` is awaited"]
 pub struct Election {
@@ -56,22 +59,24 @@ pub struct Election {
 }
 
 impl Election {
-    /// Sets the value that others can read while this candidate leads, for example its address. At most 503 bytes.
-    /// Default empty.
+    /// Sets the value that others can read while this candidate leads, such as its address.
+    ///
+    /// The value may be at most 503 bytes long, and is empty by default.
     pub fn value(mut self, value: impl Into<String>) -> Self {
         self.value = value.into();
         self
     }
 
-    /// Sets the length of the lease, as [`LockBuilder::ttl`] does. If the leader dies, its successor has to wait this
+    /// Sets the lease duration, like [`LockBuilder::ttl`]. If the leader dies, its successor has to wait this
     /// long.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.lock = self.lock.ttl(ttl);
         self
     }
 
-    /// Sets the priority. Candidates with a higher priority are elected first, but do not replace an elected leader.
-    /// Default 0.
+    /// Sets this candidate's priority, which defaults to 0.
+    ///
+    /// Candidates with a higher priority are elected first, but never replace a sitting leader.
     pub fn priority(mut self, priority: u8) -> Self {
         self.lock = self.lock.priority(priority);
         self
@@ -80,7 +85,7 @@ impl Election {
     /// Campaigns until this process is the leader.
     ///
     /// # Errors
-    /// Those of [`LockBuilder::acquire`].
+    /// The same as for [`LockBuilder::acquire`].
     ///
     /// # Cancel safety
     /// Dropping the future ends the campaign. If this process was already elected, it steps down.
@@ -91,6 +96,7 @@ impl Election {
         let Self {
             cluster, lock, value, ..
         } = self;
+
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
         let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
         Ok(Leadership {
@@ -100,14 +106,16 @@ impl Election {
         })
     }
 
-    /// Campaigns, and runs `work` whenever this process is the leader, until the node shuts down. Then it returns `Ok`,
-    /// as all [loops](WorkError#loops) do.
+    /// Campaigns until the node shuts down, and runs `work` whenever this process is the leader. Returns `Ok`
+    /// after the shutdown, like all [loops](WorkError#loops).
     ///
-    /// The work runs as in [`LockBuilder::run`]: it is dropped if the leadership is lost. If it returns by itself, this
-    /// process steps down, and campaigns again after 1 s. For one leadership only, use [`campaign`](Self::campaign).
+    /// As in [`LockBuilder::run`], the work is dropped if leadership is lost. If the work returns on its own,
+    /// this process steps down, and campaigns again after 1 s. To lead only once, use
+    /// [`campaign`](Self::campaign).
     ///
     /// # Errors
-    /// [`WorkError::NotAcquired`] with an error that has no [`retry_after`](LockError::retry_after).
+    /// [`WorkError::NotAcquired`] if a campaign fails with an error that has no
+    /// [`retry_after`](LockError::retry_after).
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then ends the leadership.
@@ -118,41 +126,49 @@ impl Election {
         let cluster = &self.cluster;
         loop {
             let campaign = cluster.retry(|| self.clone().campaign());
-            let (counted, leadership) = match Work::begin(&cluster.handle.shared, campaign).await {
+            let (tracked_work, leadership) = match Work::begin(&cluster.handle.shared, campaign).await {
                 Err(Closed) | Ok((_, Err(LockError::Closed))) => {
                     return end_of_loop(&cluster.handle.shared).await;
                 }
-                Ok((counted, leadership)) => (counted, leadership?),
+                Ok((tracked_work, leadership)) => (tracked_work, leadership?),
             };
-            if leadership.run(pin!(work(leadership.lease()))).await.is_none() {
+
+            let output = leadership.run(pin!(work(leadership.lease()))).await;
+            if output.is_none() {
+                // Leadership was lost, so there is nothing to step down from.
                 continue;
             }
+
+            // The work has ended whether or not the release succeeds. A shutdown waits for `tracked_work`, so
+            // drop that only after the release.
             let has_returned_early = !leadership.should_finish();
-            // The work has ended, whatever the result of the release.
             let _ = leadership.step_down().await;
-            drop(counted);
+            drop(tracked_work);
+
             if has_returned_early {
                 unless(cluster.leaving(), cluster.sleep(RESTART_PAUSE)).await;
             }
         }
     }
 
-    /// Returns the lease of this node if it is the leader now. It only reads local state and the clock, so a handler of
-    /// requests can call it each time. The lease has the token for the writes of the leader.
+    /// Returns this node's lease if it is currently the leader. The lease has the token for the leader's
+    /// writes.
+    ///
+    /// This reads only local state and the clock, so a request handler can call it on every request.
     pub fn lease(&self) -> Option<Lease> {
         self.cluster.mailboxes.lease(&self.key)
     }
 
-    /// Sends a request to the leader, which may be this node, and returns the reply from its [inbox](Topic::inbox) for
-    /// `topic`.
+    /// Sends a request to the leader, which may be this node, and returns the reply from its
+    /// [inbox](Topic::inbox) for `topic`.
     ///
-    /// While there is no leader, or its inbox is not open, the request waits within the [timeout](Topic::timeout) of
-    /// the topic. It runs at most once.
+    /// While there is no leader, or its inbox is not open, the request waits, up to the topic's
+    /// [timeout](Topic::timeout). It runs at most once.
     ///
-    /// The election and its clones remember the leader, so only their first request needs a round trip more.
+    /// The election and its clones cache the leader, so only their first request needs an extra round trip.
     ///
     /// # Errors
-    /// Those of [`Topic::request`], [`MessageError::NoHolder`] and [`MessageError::Lookup`].
+    /// [`MessageError::NoHolder`], [`MessageError::Lookup`], and the errors of [`Topic::request`].
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
@@ -163,19 +179,19 @@ impl Election {
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let request = topic.encode_for_holder(&self.key, "", request);
         let look_up = move || async move { Ok(self.leader().await?.map(|leader| leader.node)) };
+
         async move {
-            let (reply, _) = topic
-                .request_holder(&self.route, request?, look_up)
-                .await
-                .result?;
+            let delivery = topic.request_holder(&self.route, request?, look_up).await;
+            let (reply, _) = delivery.result?;
             topic.read_reply(reply)
         }
     }
 
-    /// Asks the coordinator for the current leader. [`lease`](Self::lease) is cheaper if only this node matters.
+    /// Asks the coordinator for the current leader. To check whether this node leads, [`lease`](Self::lease)
+    /// is cheaper.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`].
+    /// The same as for [`Cluster::lock_info`].
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -187,7 +203,7 @@ impl Election {
     /// Returns a stream of the current leader and each later one.
     ///
     /// # Errors
-    /// Those of [`Cluster::watch_lock`].
+    /// The same as for [`Cluster::watch_lock`].
     ///
     /// # Cancel safety
     /// Cancel safe: if the future is dropped before it completes, nothing is observed.
@@ -199,8 +215,10 @@ impl Election {
     }
 }
 
-/// The leadership of this process in an election. It ends when this value is dropped or the lock is lost. It
-/// dereferences to the [`LockGuard`] of the election.
+/// This process's leadership in an election, from [`Election::campaign`].
+///
+/// Leadership ends when this value is dropped or the lock is lost. It dereferences to the election's
+/// [`LockGuard`].
 #[derive(Debug)]
 #[must_use = "a leadership ends as soon as it is dropped"]
 pub struct Leadership {
@@ -215,13 +233,15 @@ impl Leadership {
         &self.value
     }
 
-    /// Ends the leadership, and waits until the group has confirmed that. Its [inboxes](Topic::inbox) end at once.
-    /// Otherwise it works like [`LockGuard::release`].
+    /// Ends the leadership, and waits for the cluster to confirm it.
+    ///
+    /// The leader's [inboxes](Topic::inbox) close immediately. Apart from that, this works like
+    /// [`LockGuard::release`].
     ///
     /// # Errors
-    /// - [`LockError::Lost`] if the leadership was lost before.
-    /// - [`LockError::Unconfirmed`] if the group has not confirmed the end within `message_timeout`. The next leader
-    ///   may have to wait until the lease ends.
+    /// - [`LockError::Lost`] if the leadership had already been lost.
+    /// - [`LockError::Unconfirmed`] if the cluster does not confirm within `message_timeout`. The next leader
+    ///   may have to wait until the lease expires.
     ///
     /// # Cancel safety
     /// The leadership ends even if the future is dropped.
@@ -243,16 +263,16 @@ impl Deref for Leadership {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// The node of the leader.
+    /// The leader's node.
     pub node: NodeId,
-    /// The token of the leader's lock, higher than the token of every earlier leader.
+    /// The token of the leader's lock, which is higher than that of any earlier leader.
     pub token: u64,
     /// The value that the leader has set.
     pub value: String,
 }
 
 impl Leader {
-    /// Reads a leader from a row of the lock table. Returns `None` if the row belongs to a candidate that waits.
+    /// Reads a leader from a row of the lock table. Returns `None` if the row belongs to a waiting candidate.
     pub(crate) fn of(row: &LockRow) -> Option<Self> {
         Some(Self {
             node: row.owner,
@@ -262,26 +282,27 @@ impl Leader {
     }
 }
 
-/// A stream of the leaders of an election: the one at the call of [`Election::observe`], and each later one. An item is
-/// `None` while there is no leader.
+/// A stream of an election's leaders, from [`Election::observe`]: first the current one, then each later one.
+/// An item is `None` while there is no leader.
 ///
-/// It ends when the node leaves the cluster.
-/// It is a [handle](crate::Cluster) that keeps the node running.
+/// The stream ends when the node leaves the cluster. It is a [handle](crate::Cluster) that keeps the node
+/// running.
 ///
 /// # Limits
-/// A new leader is reported two round trips after its election. Without a quorum, the last report can be outdated. If
-/// leaders change faster than they are reported or read, only the newest one is reported.
+/// A new leader is reported two round trips after its election. Without a quorum, the last report can be
+/// stale. If leaders change faster than they are reported or read, only the latest one is reported.
 #[derive(Debug)]
 pub struct Leaders {
     watch: LockWatch,
+    /// The last item that was returned, or `None` before the first.
     last: Option<Option<Leader>>,
 }
 
 impl Leaders {
-    /// Waits until the leader differs from the last one reported, and returns it. The first call returns as soon as
-    /// the current state is known.
+    /// Waits until the leader differs from the last one reported, and returns it. The first call returns as
+    /// soon as the current state is known.
     ///
-    /// Returns `Some(None)` if there is no leader, and `None` at the end.
+    /// Returns `Some(None)` if there is no leader, and `None` once the stream has ended.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no change.
@@ -291,6 +312,7 @@ impl Leaders {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Option<Leader>>> {
         while let Some(info) = ready!(self.watch.poll(cx)) {
+            // The watch also reports changes to the lock that leave the leader as it is.
             let leader = info.holders.first().and_then(Leader::of);
             if self.last.as_ref() != Some(&leader) {
                 self.last = Some(leader.clone());

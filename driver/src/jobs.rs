@@ -1,4 +1,4 @@
-//! Planned jobs, whose runs one replica does.
+//! Scheduled jobs. Each run of a job is performed by one replica, under the job's lock.
 
 mod every;
 mod records;
@@ -20,12 +20,14 @@ use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::time::SystemTime;
 
-/// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the meantime.
+/// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the
+/// meantime.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Prepares a planned job: work that one of the replicas does for each planned time. The key is that of a lock, and
-    /// has 1 to 255 bytes.
+    /// Prepares a scheduled job: work that one of the replicas does at each planned time.
+    ///
+    /// The key names the job's lock, and must be 1 to 255 bytes long.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -41,16 +43,18 @@ impl Cluster {
             lock: self.lock(key),
             max_delay: None,
             timeout: None,
-            backoff: (Duration::from_secs(1), Duration::from_secs(300)),
+            first_backoff: Duration::from_secs(1),
+            longest_backoff: Duration::from_secs(300),
             schedule: (),
         }
     }
 }
 
-/// A planned job, from [`Cluster::job`]. It can be cloned, and is a [handle](Cluster) that keeps the node running.
+/// A scheduled job, from [`Cluster::job`]. It can be cloned, and is a [handle](Cluster) that keeps the node
+/// running.
 ///
-/// [`every`](Job::every) gives it a schedule, and [`run`](Job::run) then does all runs. [`once`](Job::once) does one run
-/// whose time the caller knows.
+/// Give it a schedule with [`every`](Job::every), and then call [`run`](Job::run) to perform all of its runs.
+/// Or call [`once`](Job::once) for a single run whose time you know.
 #[derive(Clone, Debug)]
 #[must_use = "no run begins until `run` or `once` is awaited"]
 pub struct Job<S = ()> {
@@ -58,8 +62,10 @@ pub struct Job<S = ()> {
     lock: LockBuilder,
     max_delay: Option<Duration>,
     timeout: Option<Duration>,
-    /// The first and the longest wait after a failed attempt.
-    backoff: (Duration, Duration),
+    /// The wait after the first failed attempt at a run.
+    first_backoff: Duration,
+    /// The longest wait after a failed attempt.
+    longest_backoff: Duration,
     schedule: S,
 }
 
@@ -67,14 +73,36 @@ pub struct Job<S = ()> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RunPlan {
-    /// The run that is planned for this time. It is skipped if a run for this time or a later time has finished.
+    /// The run planned for this time. It is skipped if a run for this time or a later one has finished.
     At(SystemTime),
-    /// A run that is planned for the moment at which it starts, by the time of the cluster. It is skipped if a finished
-    /// run was planned for at most this long before the request, or for a later time.
+    /// A run planned for the moment it starts, in cluster time. It is skipped if a finished run was planned
+    /// for at most this long before the request, or for any later time.
     UnlessWithin(Duration),
-    /// The run for this time, whose work has ended under an earlier lock without a record. It is skipped as [`At`](Self::At)
-    /// is. No later run replaces it, and its record has no duration.
+    /// The run for this time, whose work has already ended under an earlier lock but was not recorded. It is
+    /// skipped in the same cases as [`At`](Self::At). No later run replaces it, and its record has no
+    /// duration.
     Ended(SystemTime),
+}
+
+/// How the work of one attempt ended.
+enum AttemptEnd<T, E> {
+    Succeeded(T),
+    Failed(E),
+    /// The work was dropped after this timeout.
+    TimedOut(Duration),
+    /// The work was dropped because the lock was lost.
+    LockLost,
+}
+
+impl<T, E> AttemptEnd<T, E> {
+    /// Converts the output of work that ran under a lock, which is `None` if the lock was lost.
+    fn from_output(output: Option<Result<T, E>>) -> Self {
+        match output {
+            Some(Ok(value)) => Self::Succeeded(value),
+            Some(Err(error)) => Self::Failed(error),
+            None => Self::LockLost,
+        }
+    }
 }
 
 impl RunPlan {
@@ -86,8 +114,8 @@ impl RunPlan {
         }
     }
 
-    /// Returns the `due` of the run if the run may start, and `None` if it has succeeded. The request was made the time
-    /// `waited` ago.
+    /// Returns the run's `due` if it may start, or `None` if it has already succeeded. `waited` is the time
+    /// since the request.
     fn check<E>(
         self,
         state: &RunState,
@@ -97,13 +125,15 @@ impl RunPlan {
         let (earliest, due, max_delay) = match self {
             Self::At(due) | Self::Ended(due) => (due.into(), due.into(), max_delay),
             Self::UnlessWithin(span) => {
-                // The span ends at the request. Otherwise each waiter would repeat a run that takes longer than the span.
+                // Count back from the request, not from now. Otherwise every waiter would repeat a run that
+                // takes longer than the span.
                 let earliest = before(state.now, span.saturating_add(waited));
-                // Whole milliseconds, so that a client in another language can name this run exactly.
+                // Round down to milliseconds, so that a client in another language can name this run exactly.
                 let due = WallTime::from_unix_micros(state.now.as_unix_micros() / 1000 * 1000);
                 (earliest, due, Duration::MAX)
             }
         };
+
         match state.check(earliest, max_delay) {
             Ok(()) => Ok(Some(due)),
             Err(Refusal::RunFinished) if state.succeeded >= Some(earliest) => Ok(None),
@@ -116,109 +146,115 @@ impl RunPlan {
 }
 
 impl<S> Job<S> {
-    /// Sets how long after its planned time a run may still start, by the time of the cluster. With a schedule, it is at
-    /// least 1 ms, and 1 hour by default. So a first deployment at noon does not do last night's run. A single run has no
-    /// limit by default.
+    /// Sets how long after its planned time a run may still start, in cluster time.
     ///
-    /// The limit applies to each attempt, and does not stop running work. If another replica has to repeat a long run
-    /// after a crash, choose more than the length of the work plus the `ttl`.
+    /// With a schedule, the limit must be at least 1 ms. It defaults to 1 hour, so a first deployment at noon
+    /// does not perform last night's run. A single run has no limit by default.
+    ///
+    /// The limit applies to each attempt, and does not stop work that is already running. If you want another
+    /// replica to retry a long run after a crash, allow more than the work's duration plus the `ttl`.
     pub const fn max_delay(mut self, max_delay: Duration) -> Self {
         self.max_delay = Some(max_delay);
         self
     }
 
-    /// Sets the timeout of the work in [`run`](Job::run) and [`once`](Job::once). Work that takes longer is dropped,
-    /// and the attempt counts as failed. There is no limit by default.
+    /// Sets a timeout for the work in [`run`](Job::run) and [`once`](Job::once). There is none by default.
+    ///
+    /// Work that takes longer is dropped, and the attempt counts as failed.
     pub const fn timeout(mut self, limit: Duration) -> Self {
         self.timeout = Some(limit);
         self
     }
 
-    /// Sets the length of the lease, as [`LockBuilder::ttl`] does. If a replica dies during a run, the next one waits this long.
+    /// Sets the lease duration, like [`LockBuilder::ttl`]. If a replica dies during a run, the next one waits
+    /// this long.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.lock = self.lock.ttl(ttl);
         self
     }
 
-    /// Sets the maximum time to wait for the lock of the job, as [`LockBuilder::wait`] does. Reading the record of the
-    /// job can take `message_timeout` more.
+    /// Sets how long to wait for the job's lock, like [`LockBuilder::wait`]. Reading the job's record can
+    /// take another `message_timeout`.
     pub fn wait(mut self, at_most: Duration) -> Self {
         self.lock = self.lock.wait(at_most);
         self
     }
 
-    /// Sets the priority of this replica, as [`LockBuilder::priority`] does.
+    /// Sets this replica's priority, like [`LockBuilder::priority`].
     pub fn priority(mut self, priority: u8) -> Self {
         self.lock = self.lock.priority(priority);
         self
     }
 
-    /// Adds a name and a value to the lock of the job, as [`LockBuilder::metadata`] does.
+    /// Attaches a name and a value to the job's lock, like [`LockBuilder::metadata`].
     pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.lock = self.lock.metadata(name, value);
         self
     }
 
-    /// Returns the last attempt at a run of the job. `None` if the cluster knows no attempt.
+    /// Returns the job's last attempt at a run, or `None` if the cluster knows of none.
     ///
     /// # Errors
-    /// Those of [`Cluster::list_jobs`].
+    /// The same as for [`Cluster::list_jobs`].
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     pub async fn last_run(&self) -> Result<Option<LastRun>, LockError> {
         let key = &self.lock.request.key;
-        // Each prefix of a key precedes the key.
+
+        // A list starts after a given key, so start from this key's longest prefix, which sorts before it.
         let prefix = key
             .char_indices()
             .last()
             .and_then(|(end, _)| LockKey::new(&key[..end]));
-        Ok(self
-            .cluster
-            .list_runs(prefix, Some(lock_key(key)?))
-            .await?
-            .remove(key))
+
+        let mut runs = self.cluster.list_runs(prefix, Some(lock_key(key)?)).await?;
+        Ok(runs.remove(key))
     }
 
-    /// Removes the record of the job, so that its runs can be done again. This repairs a job after
-    /// [`JobError::InFuture`]. Returns the time of the last finished run, or `None` if no run had finished.
+    /// Removes the job's record, so that its runs can be performed again. Returns the planned time of the
+    /// last finished run, or `None` if no run had finished.
     ///
-    /// The call takes the lock of the job, so it waits for a run that is in progress. Runs that fail with
-    /// [`JobError::Forgotten`] still fail afterwards.
+    /// Use this to repair a job after [`JobError::InFuture`]. Runs that fail with [`JobError::Forgotten`]
+    /// still fail afterwards. The call acquires the job's lock, so it waits for a run in progress.
     ///
     /// # Errors
-    /// Those of [`LockBuilder::acquire`]. [`LockError::Timeout`] if the cluster has not confirmed the removal before the
-    /// lease ended. The record may still be removed then.
+    /// The errors of [`LockBuilder::acquire`], and [`LockError::Timeout`] if the cluster does not confirm the
+    /// removal before the lease expires. The record may still be removed in that case.
     ///
     /// # Cancel safety
     /// If the future is dropped, the record may or may not be removed.
     pub async fn remove_run(&self) -> Result<Option<SystemTime>, LockError> {
         let (guard, state) = self.acquire(self.cluster.instant()).await?;
-        if !guard.write_run(None).await {
+        let is_confirmed = guard.write_run(None).await;
+        if !is_confirmed {
             return Err(LockError::Timeout);
         }
         Ok(state.finished.and_then(system_time))
     }
 
-    /// Takes the lock of the job, and reads its record. The first attempt of the caller was at `began`.
+    /// Acquires the job's lock, and reads its record. `began` is the time of the caller's first attempt.
     async fn acquire(&self, began: Instant) -> Result<(LockGuard, RunState), LockError> {
         loop {
             let guard = self.lock.clone().wait(self.wait_left(began)).acquire().await?;
+
             let read = guard.run(pin!(guard.read_run())).await;
             let error = match read {
                 Some(Ok(state)) => return Ok((guard, state)),
-                // The lock was lost before the work began, so it is requested again.
+                // The lock was lost before the work began, so request it again.
                 None | Some(Err(Refusal::UnknownId)) => continue,
                 Some(Err(error)) => error,
             };
+
+            // Don't hold the lock while waiting to retry.
             drop(guard);
             let pause = self.pause_after(error.retry_after(), began).ok_or(error)?;
             self.cluster.sleep(pause).await?;
         }
     }
 
-    /// Does the work of a run under the lock of its job, and records the outcome before the lock is released. `describe`
-    /// returns the text of an error for the log.
+    /// Does a run's work under the job's lock, and records the outcome before the lock is released.
+    /// `describe` formats an error for the log.
     async fn work<T, E, F>(
         &self,
         guard: LockGuard,
@@ -228,37 +264,47 @@ impl<S> Job<S> {
     where
         F: Future<Output = Result<T, E>>,
     {
-        let result = {
+        let end = {
             let work = pin!(work(guard.lease()));
             match self.timeout {
-                Some(limit) => self.cluster.within(limit, guard.run(work)).await.ok_or(limit),
-                None => Ok(guard.run(work).await),
+                Some(limit) => match self.cluster.within(limit, guard.run(work)).await {
+                    Some(output) => AttemptEnd::from_output(output),
+                    None => AttemptEnd::TimedOut(limit),
+                },
+                None => AttemptEnd::from_output(guard.run(work).await),
             }
         };
-        let (text, error) = match result {
-            Ok(Some(Ok(output))) => {
+
+        let (text, error) = match end {
+            AttemptEnd::Succeeded(output) => {
                 return match guard.finish_run(RunOutcome::Succeeded).await {
                     Ok(()) => Ok(output),
                     Err(_) => Err(JobError::NotRecorded),
                 };
             }
-            Ok(Some(Err(error))) => (describe(&error), JobError::Failed(error)),
-            Err(limit) if guard.is_held() => (
-                format!("{}", JobError::<&str>::TimedOut(limit)),
-                JobError::TimedOut(limit),
-            ),
-            Ok(None) | Err(_) => return Err(WorkError::Lost(guard.stop_reason()).into()),
+            AttemptEnd::Failed(error) => (describe(&error), JobError::Failed(error)),
+            AttemptEnd::TimedOut(limit) if guard.is_held() => {
+                // `E` need not implement `Display`, so format the same error with a type that does.
+                let text = JobError::<&str>::TimedOut(limit).to_string();
+                (text, JobError::TimedOut(limit))
+            }
+            AttemptEnd::TimedOut(_) | AttemptEnd::LockLost => {
+                return Err(WorkError::Lost(guard.stop_reason()).into());
+            }
         };
-        // Work that stops early for a shutdown returns an error too.
+
+        // Work that stops early for a shutdown returns an error too, but counts as interrupted, not failed.
         if !self.cluster.handle.shared.works.is_finishing()
             && let Some(run) = &mut *guard.open_run()
         {
             run.set_outcome(RunOutcome::Failed { retry: true }, text);
         }
-        // The driver records the outcome when the guard is dropped, so that the caller need not wait for a quorum.
+
+        // The driver records the outcome when the guard is dropped, so the caller does not wait for a quorum.
         Err(error)
     }
 
+    /// Returns how much longer a caller that started at `began` may wait for the lock.
     fn wait_left(&self, began: Instant) -> Duration {
         match self.lock.request.wait.unwrap_or_default() {
             Duration::MAX => Duration::MAX,
@@ -266,73 +312,81 @@ impl<S> Job<S> {
         }
     }
 
-    /// Returns the time until the next attempt; `None` if an attempt cannot help, or if no time is left.
+    /// Returns the pause before the next attempt, or `None` if retrying cannot help or no time is left.
     fn pause_after(&self, retry_after: Option<Duration>, began: Instant) -> Option<Duration> {
         let left = self.wait_left(began);
-        let pause = retry_after?.min(left).min(MAX_PAUSE);
-        (!left.is_zero()).then_some(pause)
+        if left.is_zero() {
+            return None;
+        }
+        Some(retry_after?.min(left).min(MAX_PAUSE))
     }
 }
 
 impl Job {
-    /// Gives the job one run for each time of a schedule: a period, or a [`Schedule`] from a cron expression. Give all
-    /// replicas the same schedule.
+    /// Sets the job's schedule: a period, or a [`Schedule`] built from a cron expression. Give all replicas
+    /// the same schedule.
     pub fn every(self, schedule: impl Into<Schedule>) -> Job<Schedule> {
         Job {
             cluster: self.cluster,
             lock: self.lock,
             max_delay: self.max_delay,
             timeout: self.timeout,
-            backoff: self.backoff,
+            first_backoff: self.first_backoff,
+            longest_backoff: self.longest_backoff,
             schedule: schedule.into(),
         }
     }
 
-    /// Returns the latest multiple of `period` since 1970-01-01 UTC, for [`Job::once`]. Replicas whose clocks agree get
-    /// the same time. With a period of one day, that is the last midnight in UTC.
+    /// Returns the latest multiple of `period` since 1970-01-01 UTC, for [`Job::once`]. Replicas whose clocks
+    /// agree get the same time. With a period of one day, that is the last midnight in UTC.
     ///
-    /// A period counts in whole microseconds. A period of zero returns the present time.
+    /// The period is rounded down to whole microseconds. A period of zero returns the current time.
     pub fn due(&self, period: Duration) -> SystemTime {
         let now = self.cluster.system_time();
         let latest = Schedule::from(period).latest(now.into());
         latest.and_then(system_time).unwrap_or(now)
     }
 
-    /// Does one run, unless another replica has done it. All replicas call this with the same `due`: the time for which
-    /// the run is planned, for example from [`Job::due`].
+    /// Performs one run, unless another replica already has.
     ///
-    /// The call waits for the lock of the job. Then it returns `None` if a run for `due` or a later time has succeeded,
-    /// however long ago. Otherwise it does `work` under the lock, as [`LockBuilder::run`] does, and the cluster records
-    /// the [outcome](RunOutcome) before the lock is released. The next replica repeats the run unless it has succeeded.
+    /// All replicas call this with the same `due`, the time for which the run is planned. [`Job::due`] is one
+    /// way to get it.
     ///
-    /// | end of the work | outcome |
+    /// The call waits for the job's lock. If a run for `due` or a later time has succeeded, however long ago,
+    /// it returns `None`. Otherwise it runs `work` under the lock, like [`LockBuilder::run`], and the cluster
+    /// records the [outcome](RunOutcome) before the lock is released. The next replica retries the run unless
+    /// it succeeded.
+    ///
+    /// | how the work ends | outcome |
     /// |---|---|
     /// | it returns `Ok` | succeeded |
     /// | it returns an error, or exceeds the [`timeout`](Job::timeout) | failed |
     /// | the same while the node shuts down; the lock is lost; the future is dropped | interrupted |
     ///
-    /// Work that stops early, for example after [`Lease::should_finish`], has to return an error.
+    /// Work that stops early, for example after [`Lease::should_finish`], must return an error.
     ///
-    /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
-    /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
-    /// ended or are cut off. A witness keeps the records of about 50 jobs through a shutdown of all
-    /// replicas, except for the last seconds before a crash. A job for which that matters also stores `due` in its database, in the transaction of its
-    /// result.
+    /// A finished run is not repeated as long as a process that knows about it is alive and reachable. **So a
+    /// run can happen twice**: if its process dies or is partitioned before the run is recorded, or if all
+    /// processes that have the record have exited or are partitioned. A witness preserves the records of
+    /// about 50 jobs across a shutdown of all replicas, except for the last few seconds before a crash. If
+    /// that matters for your job, also store `due` in your database, in the same transaction as the result.
     ///
     /// # Errors
-    /// Any [`JobError`]. After every error except [`NotRecorded`](JobError::NotRecorded), the run is not done.
+    /// Any [`JobError`]. After every error except [`NotRecorded`](JobError::NotRecorded), the run is not
+    /// done.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may still be
-    /// recorded.
+    /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may
+    /// still be recorded.
     ///
     /// # Limits
-    /// At the first start and after a restart of most voters, runs wait until each member has sent its records or has
-    /// failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach the coordinator.
+    /// At the first start, and after most voters have restarted, runs wait until every member has either sent
+    /// its records or failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach
+    /// the coordinator.
     ///
-    /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 11,000 keys
-    /// by default. Beyond that, the record with the oldest `due` is dropped. So use one key for each job, not one for
-    /// each run.
+    /// The cluster keeps the last run of each key, using at most a quarter of `max_lock_bytes`. By default,
+    /// that is about 11,000 keys. Beyond that, it drops the record with the oldest `due`. So use one key per
+    /// job, not one per run.
     ///
     /// # Examples
     ///
@@ -356,73 +410,95 @@ impl Job {
     where
         F: Future<Output = Result<T, E>>,
     {
-        let (plan, began) = (RunPlan::At(due), self.cluster.instant());
+        let plan = RunPlan::At(due);
+        let began = self.cluster.instant();
         let run = self.open(plan)?;
+
         let acquired = unless(run.replaced(&self.cluster), self.acquire(began)).await;
         let (guard, state) = acquired.ok_or(JobError::Replaced)??;
         let _work = Work::new(&self.cluster.handle.shared);
-        let Some(due) = plan.check(&state, Duration::ZERO, self.max_delay.unwrap_or(Duration::MAX))? else {
+
+        let max_delay = self.max_delay.unwrap_or(Duration::MAX);
+        let Some(due) = plan.check(&state, Duration::ZERO, max_delay)? else {
             return Ok(None);
         };
+
         run.begin(&guard, due, Some(self.cluster.instant()), 1);
         let describe = |_: &E| "the work has returned an error".into();
         self.work(guard, work, describe).await.map(Some)
     }
 
-    /// Starts a run whose work is not a future of this process. Returns the guard of the job's lock, and the time for
-    /// which the run is planned; `None` if the run is skipped, because it has succeeded.
+    /// Starts a run whose work is not a future in this process.
     ///
-    /// Call [`LockGuard::finish_run`] after the work. If the guard is dropped instead, or its lock is lost, the run is
-    /// interrupted. [`LockGuard::release`] records nothing, for work that has not started. [`Job::once`] describes the
-    /// guarantees.
+    /// Returns the guard of the job's lock and the run's planned time, or `None` if the run is skipped
+    /// because it has already succeeded.
     ///
-    /// A run that is more than 5 s ahead of the time of the cluster waits without the lock. That time counts towards
-    /// [`wait`](Job::wait).
+    /// Call [`LockGuard::finish_run`] after the work. If the guard is dropped instead, or the lock is lost,
+    /// the run counts as interrupted. If the work never started, call [`LockGuard::release`], which records
+    /// nothing. See [`Job::once`] for the guarantees.
+    ///
+    /// A run that is more than 5 s ahead of cluster time waits without holding the lock. That time counts
+    /// towards [`wait`](Job::wait).
     ///
     /// # Errors
-    /// The errors of [`Job::once`] after which the work has not started.
+    /// The errors that [`Job::once`] can return before the work starts.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future cancels the request, or releases the lock.
     pub async fn begin_run(self, plan: RunPlan) -> Result<Option<(LockGuard, SystemTime)>, JobError> {
-        let (run, has_ended) = (self.open(plan)?, matches!(plan, RunPlan::Ended(_)));
-        let acquired = match has_ended {
-            true => Some(self.acquire_when_due(plan).await),
-            false => unless(run.replaced(&self.cluster), self.acquire_when_due(plan)).await,
+        let run = self.open(plan)?;
+        let has_ended = matches!(plan, RunPlan::Ended(_));
+
+        // Work that has already ended still needs its record, so no later run may replace it.
+        let acquired = if has_ended {
+            Some(self.acquire_when_due(plan).await)
+        } else {
+            unless(run.replaced(&self.cluster), self.acquire_when_due(plan)).await
         };
         let Some((guard, due)) = acquired.ok_or(JobError::Replaced)?? else {
             return Ok(None);
         };
-        run.begin(&guard, due, (!has_ended).then(|| self.cluster.instant()), 1);
+
+        let began = if has_ended {
+            None
+        } else {
+            Some(self.cluster.instant())
+        };
+        run.begin(&guard, due, began, 1);
         Ok(Some((guard, time(due))))
     }
 
+    /// Registers a run that is about to wait for the job's lock.
     fn open(&self, plan: RunPlan) -> Result<OpenRun, LockError> {
         let times = plan.times(self.cluster.handle.shared.wall());
-        Ok(OpenRun::new(
-            &self.cluster,
-            lock_key(&self.lock.request.key)?,
-            times,
-        ))
+        let key = lock_key(&self.lock.request.key)?;
+        Ok(OpenRun::new(&self.cluster, key, times))
     }
 
-    /// Takes the lock when the run may start, and returns the `due` of the run. `None` if the run has succeeded.
+    /// Acquires the lock once the run may start, and returns the run's `due`. Returns `None` if the run has
+    /// already succeeded.
     async fn acquire_when_due(&self, plan: RunPlan) -> Result<Option<(LockGuard, WallTime)>, JobError> {
-        let (cluster, began) = (&self.cluster, self.cluster.instant());
+        let cluster = &self.cluster;
+        let began = cluster.instant();
+        let max_delay = self.max_delay.unwrap_or(Duration::MAX);
+
         loop {
             let (guard, state) = self.acquire(began).await?;
-            let max_delay = self.max_delay.unwrap_or(Duration::MAX);
-            let refusal = match plan.check(&state, cluster.instant() - began, max_delay) {
-                Ok(Some(due)) => return Ok(Some((guard, due))),
-                refusal => refusal,
-            };
-            // The caller may start the next request at once, and that request has to find the lock free.
+            let checked: Result<_, JobError> = plan.check(&state, cluster.instant() - began, max_delay);
+            if let Ok(Some(due)) = checked {
+                return Ok(Some((guard, due)));
+            }
+
+            // Wait for the release, because the caller's next request may follow immediately, and has to find
+            // the lock free.
             let _ = guard.release().await;
-            let Err(error) = refusal else {
+            let Err(error) = checked else {
                 return Ok(None);
             };
+
             let pause = self.pause_after(error.retry_after(), began).ok_or(error)?;
-            if unless(cluster.leaving(), cluster.sleep(pause)).await != Some(Ok(())) {
+            let slept = unless(cluster.leaving(), cluster.sleep(pause)).await;
+            if slept != Some(Ok(())) {
                 return Err(LockError::Closed.into());
             }
         }

@@ -1,4 +1,4 @@
-//! Reads the records of jobs.
+//! Reads the job records that the cluster keeps.
 
 use super::runs::time;
 use crate::cluster::Cluster;
@@ -8,28 +8,30 @@ use quorate_core::{Duration, LockKey, RunOutcome, RunRecord};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-/// The last attempt at a run of a job, from [`Cluster::list_jobs`].
+/// A job's last attempt at a run, from [`Cluster::list_jobs`].
 ///
-/// After a full shutdown, a witness supplies the last finished run without its host and its duration.
+/// After a full shutdown, a witness restores the last finished run, but not its host or duration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastRun {
     /// When the run was planned.
     pub due: SystemTime,
-    /// How the attempt has ended.
+    /// How the attempt ended.
     pub outcome: RunOutcome,
-    /// The `name` of the node of the attempt, if it is known and not empty.
+    /// The `name` of the node that made the attempt, if it is known and not empty.
     pub host: Option<String>,
     /// How long the attempt took, in whole milliseconds, if that is known.
     pub took: Option<Duration>,
-    /// When a run of the job last succeeded, by the clock of its node. `None` if the cluster knows no success.
+    /// When the job last succeeded, by the clock of the node that ran it. `None` if the cluster knows of no
+    /// success.
     pub last_success: Option<SystemTime>,
 }
 
 impl LastRun {
-    /// Returns `None` for a removed record.
+    /// Converts a record. Returns `None` if the record was removed.
     pub(crate) fn of(record: &RunRecord) -> Option<Self> {
-        let (last, success) = (record.last_attempt()?, record.success.as_ref());
+        let last = record.last_attempt()?;
+        let success = record.success.as_ref();
         Some(Self {
             due: time(last.due),
             outcome: last.outcome,
@@ -41,27 +43,28 @@ impl LastRun {
 }
 
 impl Cluster {
-    /// Returns the key of each [job](Cluster::job), with the last attempt at one of its runs. Every node that has a
-    /// setting for locks gets the same list, also if it runs no job.
+    /// Returns the last attempt of each [job](Cluster::job), by key. Every node with a `locks` setting gets
+    /// the same list, even if it runs no jobs.
     ///
-    /// A job is missing if no attempt has ended, or if its record was removed or lost, see [`Job::once`](crate::Job::once).
-    /// A node that dies cannot record its attempt. During a change of coordinator, the list can lack the newest runs.
-    /// [`Cluster::lock_info`] shows a run in progress.
+    /// A job is missing if none of its attempts has ended, or if its record was removed or lost (see
+    /// [`Job::once`](crate::Job::once)). A node that dies cannot record its attempt, and the latest runs can
+    /// be missing while the coordinator changes. To see a run in progress, use [`Cluster::lock_info`].
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`]. After a start of most voters, the cluster answers only when each member has sent
-    /// its records or has failed.
+    /// The same as for [`Cluster::lock_info`]. After most voters have just started, the cluster answers only
+    /// once every member has either sent its records or failed.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// The list arrives in pages of 1 to 24 jobs, each from its own moment. A page takes at most `message_timeout`.
+    /// The list arrives in pages of 1 to 24 jobs, so it is not a snapshot of a single moment. Each page takes
+    /// at most `message_timeout`.
     pub async fn list_jobs(&self) -> Result<BTreeMap<String, LastRun>, LockError> {
         self.list_runs(None, None).await
     }
 
-    /// Lists the jobs whose keys are above `after`, at least up to the key `until`.
+    /// Lists the jobs whose keys sort after `after`, at least up to the key `until`.
     pub(super) async fn list_runs(
         &self,
         mut after: Option<LockKey>,
@@ -71,14 +74,19 @@ impl Cluster {
         while until.is_none() || after < until {
             let list = |slot| Command::Lock(LockCommand::ListRuns(after.clone(), slot));
             let page: Vec<_> = self.call(list).await??;
+
+            // The list ends with an empty page, or when a faulty leader repeats a page.
             let last = page.last().map(|(key, _)| key.clone());
-            // The list ends with an empty page, or when a broken leader repeats a page.
             if last <= after {
                 break;
             }
             after = last;
-            let convert = |(key, record): (LockKey, _)| Some((String::from(&*key), LastRun::of(&record)?));
-            runs.extend(page.into_iter().filter_map(convert));
+
+            for (key, record) in page {
+                if let Some(run) = LastRun::of(&record) {
+                    runs.insert(String::from(&*key), run);
+                }
+            }
         }
         Ok(runs)
     }

@@ -1,4 +1,4 @@
-//! The times for which the runs of a job are planned.
+//! The times for which a job's runs are planned.
 
 #[cfg(feature = "cron")]
 mod cron;
@@ -8,11 +8,11 @@ use std::time::SystemTime;
 
 /// The times for which the runs of a [`Job`](crate::Job) are planned.
 ///
-/// A [`Duration`] converts into a schedule. Its runs are planned for the multiples of that period since 1970-01-01 UTC,
-/// so all replicas agree on them: one hour means each full hour, and one day means midnight in UTC. A period is at least
-/// 1 ms, and counts in whole microseconds.
+/// A [`Duration`] converts into a schedule whose runs are planned for the multiples of that period since
+/// 1970-01-01 UTC, so all replicas agree on them. One hour means on the hour, and one day means midnight UTC.
+/// A period must be at least 1 ms, and is rounded down to whole microseconds.
 ///
-/// For local times and days of the calendar, there is `Schedule::cron` with the feature `cron`.
+/// For local times and calendar days, enable the `cron` feature and use `Schedule::cron`.
 #[derive(Clone, Debug)]
 pub struct Schedule(Kind);
 
@@ -23,7 +23,7 @@ enum Kind {
     Cron(Box<cron::Cron>),
 }
 
-/// A schedule is invalid.
+/// The reason why a schedule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {
@@ -34,7 +34,7 @@ pub enum ScheduleError {
     Cron {
         /// The expression.
         expression: String,
-        /// The fault of the expression.
+        /// What is wrong with the expression.
         reason: String,
     },
     /// No time zone has this name.
@@ -51,7 +51,8 @@ impl From<Duration> for Schedule {
 }
 
 impl Schedule {
-    /// Returns the time of the first run after `time`. `None` if there is no such run, or the period is zero.
+    /// Returns the time of the first run after `time`, or `None` if there is no such run or the period is
+    /// zero.
     pub fn next_after(&self, time: SystemTime) -> Option<SystemTime> {
         self.after(time.into()).and_then(system_time)
     }
@@ -61,9 +62,8 @@ impl Schedule {
         match &self.0 {
             Kind::Period(period) => {
                 let latest = self.latest(time)?.as_unix_micros();
-                latest
-                    .checked_add(micros(*period))
-                    .map(WallTime::from_unix_micros)
+                let next = latest.checked_add(micros(*period))?;
+                Some(WallTime::from_unix_micros(next))
             }
             #[cfg(feature = "cron")]
             Kind::Cron(cron) => cron.after(time),
@@ -75,15 +75,15 @@ impl Schedule {
         match &self.0 {
             Kind::Period(period) => {
                 let time = time.as_unix_micros();
-                Some(WallTime::from_unix_micros(
-                    time - time.checked_rem(micros(*period))?,
-                ))
+                let into_period = time.checked_rem(micros(*period))?;
+                Some(WallTime::from_unix_micros(time - into_period))
             }
             #[cfg(feature = "cron")]
             Kind::Cron(cron) => cron.latest(time),
         }
     }
 
+    /// Returns the period, or `None` for a cron schedule.
     pub(crate) const fn period(&self) -> Option<Duration> {
         match self.0 {
             Kind::Period(period) => Some(period),
@@ -97,7 +97,7 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Returns the time for the application; `None` if the system cannot represent it.
+/// Converts a time for the application. Returns `None` if the system cannot represent it.
 pub(crate) fn system_time(time: WallTime) -> Option<SystemTime> {
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(time.as_unix_micros()))
 }

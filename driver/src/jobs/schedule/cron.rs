@@ -9,18 +9,19 @@ use quorate_core::WallTime;
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
 impl Schedule {
-    /// Returns the schedule of a cron expression in a time zone. Needs the feature `cron`.
+    /// Creates a schedule from a cron expression and a time zone. Requires the `cron` feature.
     ///
-    /// The fields are minute, hour, day of the month, month and weekday (0 or 7 is Sunday). An optional field before
-    /// them is the second. A field has `*`, values, names, lists, ranges or steps, as in `*/15 8-17 * * MON-FRI`. `L` is
-    /// the last day of a month, and `@daily` and its relatives work too. If both the day of the month and the weekday
-    /// are given, one of them has to match.
+    /// The fields are minute, hour, day of the month, month and weekday (0 or 7 is Sunday), with an optional
+    /// seconds field in front. A field can contain `*`, values, names, lists, ranges and steps, as in
+    /// `*/15 8-17 * * MON-FRI`. `L` is the last day of the month, and shorthands such as `@daily` work too.
+    /// If both the day of the month and the weekday are given, either one may match.
     ///
-    /// Quartz counts the weekdays from 1 for Sunday. So an expression in its style, with a second or with `?`, must give
-    /// the weekdays by name.
+    /// Quartz numbers the weekdays differently, from 1 for Sunday. So a Quartz-style expression, meaning one
+    /// with a seconds field or a `?`, must give weekdays by name.
     ///
-    /// `time_zone` is a name of the IANA database, such as `Europe/Berlin` or `UTC`. This call reads its rules from the
-    /// system, or from a built-in copy if the system has no database. Replicas with different rules plan different runs.
+    /// `time_zone` is an IANA name, such as `Europe/Berlin` or `UTC`. This call reads the zone's rules from
+    /// the system, or from a built-in copy if the system has no time zone database. Replicas with different
+    /// rules plan different runs.
     ///
     /// # Daylight saving time
     /// | time of day | in a skipped hour | in a repeated hour |
@@ -29,8 +30,8 @@ impl Schedule {
     /// | with `*` or a step, as in `30 * * * *` | no run | a run in each pass |
     ///
     /// # Errors
-    /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or has a weekday that Quartz reads
-    ///   differently.
+    /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or has a weekday that Quartz
+    ///   reads differently.
     /// - [`ScheduleError::TimeZone`] if the time zone is unknown.
     ///
     /// # Examples
@@ -50,17 +51,18 @@ impl Schedule {
             expression: expression.into(),
             reason,
         };
+
         let parser = CronParser::builder()
             .year(Year::Disallowed)
             // With the default rule, `30 2,14 * * *` would run twice in a repeated hour.
             .fixed_time_rule(FixedTimeRule::NoWildcard)
             .build();
-        let cron = Cron {
-            pattern: parser
-                .parse(expression)
-                .map_err(|error| invalid(error.to_string()))?,
-            zone: TimeZone::get(time_zone).map_err(|_| ScheduleError::TimeZone(time_zone.into()))?,
-        };
+        let pattern = parser
+            .parse(expression)
+            .map_err(|error| invalid(error.to_string()))?;
+        let zone = TimeZone::get(time_zone).map_err(|_| ScheduleError::TimeZone(time_zone.into()))?;
+        let cron = Cron { pattern, zone };
+
         if has_ambiguous_weekday(expression) {
             let reason = "Quartz counts weekdays from 1 for Sunday and cron from 0, so with a second or with ?, give them by name";
             return Err(invalid(reason.into()));
@@ -68,18 +70,25 @@ impl Schedule {
         if cron.after(WallTime::default()).is_none() {
             return Err(invalid("it matches no date".into()));
         }
+
         Ok(Self(Kind::Cron(Box::new(cron))))
     }
 }
 
-/// Returns whether an expression has the style of Quartz, and a weekday as a number.
+/// Returns whether a Quartz-style expression gives a weekday as a number.
 fn has_ambiguous_weekday(expression: &str) -> bool {
-    let fields = || expression.split_whitespace();
-    let is_quartz = fields().count() > 5 || expression.contains('?');
-    // The numbers of a step and of the week in a month mean the same in both.
-    let days = fields().last().into_iter().flat_map(|field| field.split(','));
-    let mut days = days.filter_map(|days| days.split(['/', '#']).next());
-    is_quartz && days.any(|days| days.contains(|char: char| char.is_ascii_digit()))
+    let is_quartz = expression.split_whitespace().count() > 5 || expression.contains('?');
+    if !is_quartz {
+        return false;
+    }
+
+    // Skip the numbers after `/` (a step) and `#` (the week of the month), which mean the same in both
+    // dialects.
+    let weekdays = expression.split_whitespace().last().unwrap_or_default();
+    weekdays
+        .split(',')
+        .filter_map(|item| item.split(['/', '#']).next())
+        .any(|days| days.contains(|char: char| char.is_ascii_digit()))
 }
 
 /// A cron expression in a time zone.
@@ -90,32 +99,25 @@ pub(super) struct Cron {
 }
 
 impl Cron {
+    /// Returns the first run after `time`.
     pub(super) fn after(&self, time: WallTime) -> Option<WallTime> {
-        wall_time(
-            &self
-                .pattern
-                .find_next_occurrence(&self.local(time)?, false)
-                .ok()?,
-        )
+        let local = self.local(time)?;
+        let next = self.pattern.find_next_occurrence(&local, false).ok()?;
+        wall_time(&next)
     }
 
+    /// Returns the last run at or before `time`.
     pub(super) fn latest(&self, time: WallTime) -> Option<WallTime> {
-        wall_time(
-            &self
-                .pattern
-                .find_previous_occurrence(&self.local(time)?, true)
-                .ok()?,
-        )
+        let local = self.local(time)?;
+        let latest = self.pattern.find_previous_occurrence(&local, true).ok()?;
+        wall_time(&latest)
     }
 
-    /// Returns the local time, rounded down to a whole second as all runs are.
+    /// Returns the local time, rounded down because all runs fall on whole seconds.
     fn local(&self, time: WallTime) -> Option<ZonedDateTime> {
         let second = i64::try_from(time.as_unix_micros() / MICROS_PER_SECOND).ok()?;
-        Some(
-            Timestamp::from_second(second)
-                .ok()?
-                .to_zoned_datetime(self.zone.clone()),
-        )
+        let timestamp = Timestamp::from_second(second).ok()?;
+        Some(timestamp.to_zoned_datetime(self.zone.clone()))
     }
 }
 
@@ -129,8 +131,8 @@ mod tests {
     use super::*;
     use std::iter::successors;
 
-    /// Berlin skips 02:00 to 03:00 on the first of these days, and repeats that hour on the second day. Both changes
-    /// are at 01:00 UTC.
+    /// Berlin skips 02:00 to 03:00 on the first of these days, and repeats that hour on the second day. Both
+    /// changes are at 01:00 UTC.
     const SPRING: &str = "2025-03-30";
     const AUTUMN: &str = "2025-10-26";
 
@@ -209,6 +211,7 @@ mod tests {
             "*/20 * * * *",
             "10 */2 * * *",
         ];
+
         for ((zone, days), expression) in changes
             .iter()
             .flat_map(|change| expressions.map(|text| (change, text)))
@@ -223,6 +226,7 @@ mod tests {
                     while let Some(run) = runs.next_if(|&run| run <= time) {
                         latest = Some(run);
                     }
+
                     let found = (schedule.latest(time), schedule.after(time));
                     assert_eq!(
                         found,

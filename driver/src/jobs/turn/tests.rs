@@ -1,4 +1,5 @@
-//! Tests of a job with a run every 100 s, a `max_delay` of 30 s, and a backoff from 2 s to 10 s. Times are in seconds.
+//! Tests of a job with a run every 100 s, a `max_delay` of 30 s, and a backoff from 2 s to 10 s. Times are in
+//! seconds.
 
 use super::*;
 
@@ -24,7 +25,7 @@ fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs()
 }
 
-fn facts(schedule: &Schedule, now: u64, record: Record) -> Facts<'_> {
+fn facts(schedule: &Schedule, now: u64, record: Record) -> TurnFacts<'_> {
     let mut state = RunState::default();
     state.now = wall(now);
     match record {
@@ -36,11 +37,11 @@ fn facts(schedule: &Schedule, now: u64, record: Record) -> Facts<'_> {
         Failed(due) => state.finished = Some(wall(due)),
         Forgotten(due) => state.forgotten = Some(wall(due)),
     }
-    Facts {
+    TurnFacts {
         key: "job",
         schedule,
         max_delay: Duration::from_secs(30),
-        backoff: (Duration::from_secs(2), Duration::from_secs(10)),
+        backoff: Backoff::new(Duration::from_secs(2), Duration::from_secs(10)),
         state,
         began: instant(now),
     }
@@ -51,6 +52,7 @@ fn take_turn(progress: &mut Progress, now: u64, record: Record, fails: bool) -> 
     let schedule = Schedule::from(Duration::from_secs(100));
     let facts = facts(&schedule, now, record);
     let mut turn = progress.plan_turn(&facts);
+
     let mut steps = Vec::new();
     for event in turn.events {
         steps.push(match event {
@@ -59,6 +61,7 @@ fn take_turn(progress: &mut Progress, now: u64, record: Record, fails: bool) -> 
             event => panic!("{event:?}"),
         });
     }
+
     if let Some(attempt) = turn.attempt {
         steps.push(format!(
             "attempt {} #{}",
@@ -71,6 +74,7 @@ fn take_turn(progress: &mut Progress, now: u64, record: Record, fails: bool) -> 
             progress.finish(attempt);
         }
     }
+
     steps.push(format!("pause {:?}", turn.pause));
     steps.join(", ")
 }
