@@ -1,7 +1,8 @@
 //! Shards: pieces of work that the replicas divide among themselves.
 //!
-//! The lock `NAME/SHARD` decides who works on a shard. Each replica lists those locks, and computes a plan that moves as
-//! few shards as possible. The plan only decides who requests which lock, so an outdated plan does no harm.
+//! The lock `NAME/SHARD` decides who works on a shard. Each replica lists those locks, and computes a plan
+//! that moves as few shards as possible. The plan only decides who requests which lock, so a stale plan does
+//! no harm.
 
 mod calls;
 mod log;
@@ -35,19 +36,23 @@ use twox_hash::XxHash64;
 
 /// Maximum number of shards: half of the default `max_locks`.
 const MAX_COUNT: usize = 10_000;
-/// Maximum length of the name of a set, in bytes. It leaves room for the rest of each key.
+/// Maximum length of a set's name, in bytes. It leaves room for the rest of each key.
 const MAX_NAME: usize = 200;
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 255;
-/// The name of an application's set begins with neither of these texts.
+/// The prefixes that an application may not use for a set's name.
 const RESERVED: [&str; 2] = [PREFIX, "entities:"];
-/// The name of the number of moves in the metadata of a shard's lock.
+/// The metadata entry of a shard's lock that counts how often the shard has moved.
 const MOVES: &str = "moves";
 
 impl Cluster {
-    /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
-    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:` or
-    /// `entities:`. Use no other locks or shards whose keys begin with `NAME/`.
+    /// Prepares `count` shards, numbered from 0 to `count - 1`.
+    ///
+    /// `count` must be from 1 to 10,000. The name must be 1 to 200 bytes long, and must not begin with
+    /// `shards:` or `entities:`.
+    ///
+    /// The shards use the locks `NAME/0`, `NAME/1` and so on, as well as `shards:NAME`. Don't use any other
+    /// locks or shards whose keys begin with `NAME/`.
     ///
     /// [`Shards::shard_of`] maps any number of keys to these shards.
     ///
@@ -70,8 +75,10 @@ impl Cluster {
         }
     }
 
-    /// Prepares one shard for each of the `names`, such as tenants. [`Shards::set_names`] replaces them later, and has the
-    /// limits. Otherwise the shards are as those of [`Cluster::shards`], with the locks `NAME/SHARD`.
+    /// Prepares one shard for each of `names`, such as the names of tenants.
+    ///
+    /// [`Shards::set_names`] replaces the names later, and documents their limits. Otherwise these shards
+    /// work like those of [`Cluster::shards`], and use the locks `NAME/SHARD`.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -92,22 +99,24 @@ impl Cluster {
     }
 }
 
-/// Pieces of work that the replicas divide among themselves. `S` is the number or the name of a shard. It can be cloned,
-/// and is a [handle](crate::Cluster) that keeps the node running.
+/// Pieces of work that the replicas divide among themselves. `S` is the type of a shard's number or name.
+///
+/// This value can be cloned, and is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// Each shard runs on at most one replica at a time, under a lock, and stays there as long as it can:
 ///
-/// - A shard without an owner goes at once to the replica with the fewest shards. After the death of a replica, that is a
-///   replica that has taken part for 30 s, if there is one.
-/// - A healthy replica gives up shards only to even out the numbers, a few at a time, and only to a replica that has taken
-///   part for 30 s. If all replicas are newer than that, they even out at once.
+/// - A shard without an owner goes straight to the replica with the fewest shards. After a replica has died,
+///   replicas that have taken part for 30 s are preferred.
+/// - A healthy replica gives up shards only to even out the counts, a few at a time, and only to a replica
+///   that has taken part for 30 s. If all replicas are newer than that, they even out immediately.
 ///
-/// So the numbers differ by at most one soon after those 30 s, and a rollout moves each shard about once. Later versions
-/// may divide the shards differently.
+/// So soon after those 30 s the counts differ by at most one, and a rollout moves each shard about once.
+/// Future versions may divide the shards differently.
 #[derive(Clone, Debug)]
 #[must_use = "this node runs no shard until `run` is awaited"]
 pub struct Shards<S = usize> {
     set: ShardSet,
+    /// Converts a shard's name to the type that the work gets.
     parse: fn(&str) -> S,
 }
 
@@ -118,7 +127,8 @@ struct ShardSet {
     name: String,
     ttl: Option<Duration>,
     finish_within: Option<Duration>,
-    /// Whether the shards are those of entities. Their name is [`RESERVED`], and their leases are resumable.
+    /// Whether the shards hold entities. If so, their name may be [`RESERVED`], and their leases are
+    /// resumable.
     has_entities: bool,
     known: Arc<Known>,
 }
@@ -128,11 +138,11 @@ struct ShardSet {
 struct Known {
     names: Mutex<Arc<Names>>,
     names_changed: Event,
-    /// The way to the owner of each shard that has got a request. It has at most [`MAX_COUNT`] entries.
+    /// The route to the owner of each shard that has been sent a request. At most [`MAX_COUNT`] entries.
     routes: Mutex<BTreeMap<String, Arc<Route>>>,
 }
 
-/// The shards of a set.
+/// The names of a set's shards.
 #[derive(Debug)]
 struct Names {
     /// Sorted, and without duplicates.
@@ -145,31 +155,39 @@ impl Names {
         let mut list: Vec<Arc<str>> = names.into_iter().map(|name| name.as_ref().into()).collect();
         list.sort_unstable();
         list.dedup();
+
+        // Replicas compare this hash to find out whether they have the same names.
         let hash = list
             .iter()
             .fold(0, |seed, name| XxHash64::oneshot(seed, name.as_bytes()));
         let id = SetId {
             count: list.len(),
-            names: Some(hash),
+            names_hash: Some(hash),
         };
         Self { list, id }
     }
 
     fn numbered(count: usize) -> Self {
         Self {
-            id: SetId { count, names: None },
+            id: SetId {
+                count,
+                names_hash: None,
+            },
             ..Self::new((0..count.min(MAX_COUNT)).map(|number| number.to_string()))
         }
     }
 
-    fn place(&self, name: &str) -> Option<usize> {
+    /// Returns the index of a name in the list.
+    fn position(&self, name: &str) -> Option<usize> {
         self.list.binary_search_by(|known| (**known).cmp(name)).ok()
     }
 }
 
 impl Shards {
-    /// Returns the shard of a key: XXH64 of the key with the seed 0, modulo the number of shards. The result is the same
-    /// on all platforms and in all versions.
+    /// Returns the shard that a key belongs to.
+    ///
+    /// That is the key's XXH64 hash with seed 0, modulo the number of shards. The result is the same on all
+    /// platforms and in all versions.
     ///
     /// ```
     /// # fn example(cluster: quorate_driver::Cluster) {
@@ -189,11 +207,12 @@ impl Shards {
     /// Returns the number of shards, if it is in range.
     pub(crate) fn checked_count(&self) -> Result<usize, LockError> {
         let id = self.set.names().id;
-        self.set.check_set(id).map(|()| id.count)
+        self.set.check_set(id)?;
+        Ok(id.count)
     }
 
-    /// Sends a request to the mailbox with the name `key`, in the shard of that key. `request` is an error if the key is not
-    /// valid.
+    /// Sends a request to the mailbox named `key`, in that key's shard. `request` is an error if the key is
+    /// invalid.
     pub(crate) fn request_by_key<'a, Q, R>(
         &'a self,
         key: &str,
@@ -227,14 +246,15 @@ impl Shards {
         async move { call.await.into_subscription(topic) }
     }
 
-    /// Returns the key of the lock of a shard.
+    /// Returns the key of a shard's lock.
     pub(crate) fn lock_of(&self, shard: usize) -> String {
         self.set.key(&shard.to_string())
     }
 
-    /// Returns a function that recognises the keys of the locks of these shards, and that of the lock of their replicas.
+    /// Returns a predicate that matches the keys of these shards' locks, and of their replica lock.
     pub(crate) fn lock_filter(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
-        let (prefix, replicas) = (self.set.key(""), self.set.replicas_key());
+        let prefix = self.set.key("");
+        let replicas = self.set.replicas_key();
         move |key| {
             key == replicas
                 || key
@@ -244,24 +264,28 @@ impl Shards {
     }
 }
 
+/// Returns which of `count` shards a key belongs to, or 0 if there are no shards.
 pub(crate) fn shard_of(key: &[u8], count: usize) -> usize {
     // The remainder is below `count`, so it fits.
     XxHash64::oneshot(0, key).checked_rem(count as u64).unwrap_or(0) as usize
 }
 
 impl Shards<String> {
-    /// Replaces the names, for this value and its clones. The work of a removed shard stops as if the shard had moved.
+    /// Replaces the names, for this value and its clones. A removed shard's work stops as if the shard had
+    /// moved.
     ///
-    /// Each replica sets its own names, and they may differ for a while. A shard runs if any replica has its name. Only
-    /// replicas with the same names plan together. So the first replica that adds a name runs that shard, and the numbers
-    /// even out when the others have the name too.
+    /// Each replica sets its own names, and they may differ for a while. A shard runs as long as any replica
+    /// has its name, but only replicas with the same names plan together. So the first replica to add a name
+    /// runs that shard, and the counts even out once the others have the name too.
     ///
     /// # Errors
-    /// [`LockError::Invalid`] for more than 10,000 names, for an empty name, and if `NAME/SHARD` has more than 255 bytes.
-    /// The earlier names stay then.
+    /// [`LockError::Invalid`] if there are more than 10,000 names, a name is empty, or `NAME/SHARD` is longer
+    /// than 255 bytes. The previous names then stay in effect.
     pub fn set_names(&self, names: impl IntoIterator<Item: AsRef<str>>) -> Result<(), LockError> {
-        let (names, known) = (Names::new(names), &self.set.known);
+        let names = Names::new(names);
         self.set.check(&names)?;
+
+        let known = &self.set.known;
         *lock(&known.names) = Arc::new(names);
         known.names_changed.notify(usize::MAX);
         Ok(())
@@ -269,15 +293,16 @@ impl Shards<String> {
 }
 
 impl<S> Shards<S> {
-    /// Sets the length of the leases, as [`LockBuilder::ttl`] does. If a replica dies, its shards pause this long.
+    /// Sets the lease duration, like [`LockBuilder::ttl`]. If a replica dies, its shards pause this long.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.set.ttl = Some(ttl);
         self
     }
 
-    /// Sets how long the work of a shard may continue when the shard moves to another replica. The work learns of the
-    /// move from [`Lease::should_finish`]. By default, the work is dropped at once, or after 10 s if it has opened an
-    /// [inbox](Topic::inbox).
+    /// Sets how long a shard's work may continue once the shard has to move to another replica.
+    ///
+    /// The work learns of the move from [`Lease::should_finish`]. By default, it is dropped immediately, or
+    /// after 10 s if it has opened an [inbox](Topic::inbox).
     ///
     /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
     pub fn finish_within(mut self, limit: Duration) -> Self {
@@ -285,22 +310,25 @@ impl<S> Shards<S> {
         self
     }
 
-    /// Takes part in the division of the shards, and calls `work` for each shard that this replica gets. Returns `Ok`
-    /// when the node shuts down and all work has ended, as all [loops](WorkError#loops) do.
+    /// Takes part in dividing the shards, and calls `work` for each shard that this replica gets. Returns
+    /// `Ok` once the node shuts down and all work has ended, like all [loops](WorkError#loops).
     ///
-    /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
-    /// starts only after it has ended or was dropped. If it returns although the shard stays here, it starts again after
-    /// 1 s, with a new token. All work runs in the task of this future. A task that the work spawns is not stopped, so
-    /// that task has to check the lease. The work takes [requests](Self::request) from an [inbox](Topic::inbox).
+    /// As in [`LockBuilder::run`], a shard's work is dropped if its lock is lost, and the next replica starts
+    /// only after the work has returned or was dropped. If the work returns while the shard stays here, it
+    /// restarts after 1 s with a new token. It can take [requests](Self::request) from an
+    /// [inbox](Topic::inbox).
+    ///
+    /// All work runs in this future's task. A task that the work spawns is not stopped, so it has to check
+    /// the lease itself.
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`] with
-    /// - [`LockError::OtherShardCount`] if earlier replicas use another number of shards. To change the number, stop all
-    ///   of them first;
-    /// - another error that no other attempt can correct, such as an invalid ttl, name or number of shards.
+    /// - [`LockError::OtherShardCount`] if older replicas use a different number of shards. To change the
+    ///   number, stop all of them first;
+    /// - any other error that a retry cannot fix, such as an invalid ttl, name or number of shards.
     ///
     /// # Panics
-    /// If `work` panics. The other replicas then take all shards of this replica.
+    /// If `work` panics. The other replicas then take over all of this replica's shards.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
@@ -314,28 +342,34 @@ impl<S> Shards<S> {
         slice.run(shards).await
     }
 
-    /// Works like [`run`](Self::run). The lock of a shard is released only when its work has dropped all clones of the guard.
+    /// Works like [`run`](Self::run). A shard's lock is released only once its work has dropped all clones of
+    /// the guard.
     pub(crate) async fn run_with_guards<F: Future<Output = ()>>(
         self,
         work: impl Fn(S, &Arc<LockGuard>) -> F,
     ) -> Result<(), WorkError> {
         let Self { set, parse } = self;
         set.check(&set.names())?;
+
         let shared = &set.cluster.handle.shared;
         let running = Running::new(Arc::clone(shared));
         let work = move |name: &str, guard: &Arc<LockGuard>| work(parse(name), guard);
-        // The box keeps the future of the application small, which an executor may move on its stack.
+
+        // The box keeps the application's future small, because an executor may move that future on its
+        // stack.
         let take_part = Box::pin(async { Err(set.take_part(&running).await) });
         first_of(take_part, running.run(&set, &work)).await?;
         end_of_loop(shared).await
     }
 
-    /// Returns the replica that holds the lock of a shard, or `None` if the shard has no owner now. This node does not have
-    /// to take part itself, and need not know the name of the shard. Each call asks the coordinator.
+    /// Returns the replica that holds a shard's lock, or `None` if the shard currently has no owner.
+    ///
+    /// Each call asks the coordinator. This node does not have to take part itself, or have the shard among
+    /// its names.
     ///
     /// # Errors
-    /// [`LockError::Invalid`] if the number or name is out of range, [`LockError::OtherShardCount`], and the errors of
-    /// [`Cluster::lock_info`].
+    /// [`LockError::Invalid`] if the number or name is out of range, [`LockError::OtherShardCount`], and the
+    /// errors of [`Cluster::lock_info`].
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -348,14 +382,15 @@ impl<S> Shards<S> {
         async move { set.owner(&shard).await }
     }
 
-    /// Sends a request to the work of a shard, which may run on this node, and returns the reply from its
+    /// Sends a request to a shard's work, which may be running on this node, and returns the reply from its
     /// [inbox](Topic::inbox) for `topic`.
     ///
-    /// While the shard moves or its inbox is not open, the request waits, within the timeout of the topic. It runs at
-    /// most once. This value and its clones remember the owners, so most requests need no query.
+    /// While the shard is moving, or its inbox is not open, the request waits, up to the topic's timeout. It
+    /// runs at most once. This value and its clones cache the owners, so most requests need no lookup.
     ///
     /// # Errors
-    /// The error names the shard and the replica. Its cause is an error of [`Election::request`](crate::Election::request).
+    /// The error names the shard and the replica. Its cause is one of the errors of
+    /// [`Election::request`](crate::Election::request).
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
@@ -392,9 +427,10 @@ impl ShardSet {
         Arc::clone(&lock(&self.known.names))
     }
 
-    /// Waits until the names are not those of `set_id`. Cancel safe.
+    /// Waits until the names differ from those that `set_id` identifies. Cancel safe.
     async fn names_differ(&self, set_id: SetId) {
         loop {
+            // Listen first, so that a change right after the check is not missed.
             let listener = self.known.names_changed.listen();
             if self.names().id != set_id {
                 return;
@@ -403,22 +439,29 @@ impl ShardSet {
         }
     }
 
-    /// Returns the replicas that have this replica's number of shards. The oldest replica decides that number.
+    /// Returns the replicas that agree with this one on the number of shards. The oldest replica decides that
+    /// number, so this fails if it disagrees.
     fn replicas(&self, info: &LockInfo) -> Result<Vec<ReplicaInfo>, LockError> {
-        let (mut replicas, own) = (ReplicaInfo::all(info), self.names().id.numbered());
-        match replicas.first().map(|oldest| oldest.set_id.numbered()) {
-            Some(others) if others != own => return Err(LockError::OtherShardCount { own, others }),
-            _ => replicas.retain(|replica| replica.set_id.numbered() == own),
+        let mut replicas = ReplicaInfo::all(info);
+        let own = self.names().id.numbered();
+
+        if let Some(oldest) = replicas.first() {
+            let others = oldest.set_id.numbered();
+            if others != own {
+                return Err(LockError::OtherShardCount { own, others });
+            }
         }
+
+        replicas.retain(|replica| replica.set_id.numbered() == own);
         Ok(replicas)
     }
 
-    /// Returns the lock of each of the names.
+    /// Lists the shards' locks, in the order of `names`.
     async fn list(&self, names: &Names) -> Result<Vec<ShardLock>, LockError> {
         let mut locks = vec![ShardLock::default(); names.list.len()];
         let add = |shard: &str, row: &LockRow| {
-            if let Some(place) = names.place(shard) {
-                locks[place].add(row);
+            if let Some(index) = names.position(shard) {
+                locks[index].add(row);
             }
         };
         for_each_lock(&self.cluster, &self.name, add).await?;
@@ -427,21 +470,26 @@ impl ShardSet {
 
     async fn owner(&self, shard: &str) -> Result<Option<NodeId>, LockError> {
         self.check_shard(shard)?;
-        if self.names().id.names.is_none() {
-            // With another number, `shard_of` has chosen the wrong shard.
-            self.replicas(&self.cluster.lock_info(self.replicas_key()).await?)?;
+
+        // If the replicas use a different number of shards, `shard_of` has chosen the wrong shard.
+        if self.names().id.is_numbered() {
+            let info = self.cluster.lock_info(self.replicas_key()).await?;
+            self.replicas(&info)?;
         }
+
         let info = self.cluster.lock_info(self.key(shard)).await?;
         Ok(info.holders.first().map(|holder| holder.owner))
     }
 
+    /// Validates the set and all of its names.
     fn check(&self, names: &Names) -> Result<(), LockError> {
         self.check_set(names.id)?;
         names.list.iter().try_for_each(|shard| self.check_length(shard))
     }
 
-    fn check_set(&self, SetId { count, names }: SetId) -> Result<(), LockError> {
-        let (name, least) = (&self.name, usize::from(names.is_none()));
+    /// Validates the set's name and its number of shards.
+    fn check_set(&self, id: SetId) -> Result<(), LockError> {
+        let name = &self.name;
         let is_reserved = !self.has_entities && RESERVED.iter().any(|prefix| name.starts_with(prefix));
         if !(1..=MAX_NAME).contains(&name.len()) || is_reserved {
             let allowed = format!(
@@ -452,32 +500,41 @@ impl ShardSet {
                 "the name of the shards is {name:?}; allowed: {allowed}"
             )));
         }
-        if !(least..=MAX_COUNT).contains(&count) {
-            let text = format!("the number of shards is {count}; allowed: {least} to {MAX_COUNT}");
+
+        // A set of named shards may be empty, because it can get its names later.
+        let min = usize::from(id.is_numbered());
+        let count = id.count;
+        if !(min..=MAX_COUNT).contains(&count) {
+            let text = format!("the number of shards is {count}; allowed: {min} to {MAX_COUNT}");
+            return Err(LockError::Invalid(text));
+        }
+
+        Ok(())
+    }
+
+    /// Checks that a shard's name is not empty, and that `NAME/SHARD` fits into a key.
+    fn check_length(&self, shard: &str) -> Result<(), LockError> {
+        let len = shard.len();
+        let max = MAX_KEY.saturating_sub(self.name.len() + 1);
+        if !(1..=max).contains(&len) {
+            let text = format!("the name of the shard {shard:?} has {len} bytes; allowed: 1 to {max}");
             return Err(LockError::Invalid(text));
         }
         Ok(())
     }
 
-    fn check_length(&self, shard: &str) -> Result<(), LockError> {
-        let most = MAX_KEY.saturating_sub(self.name.len() + 1);
-        match shard.len() {
-            len if (1..=most).contains(&len) => Ok(()),
-            len => Err(LockError::Invalid(format!(
-                "the name of the shard {shard:?} has {len} bytes; allowed: 1 to {most}"
-            ))),
-        }
-    }
-
+    /// Validates a shard that a caller addresses. A named shard need not be among this replica's names.
     fn check_shard(&self, shard: &str) -> Result<(), LockError> {
         let names = self.names();
         self.check_set(names.id)?;
-        if names.id.names.is_none() && names.place(shard).is_none() {
+
+        if names.id.is_numbered() && names.position(shard).is_none() {
             let count = names.id.count;
             return Err(LockError::Invalid(format!(
                 "there is no shard {shard}; allowed: below {count}"
             )));
         }
+
         self.check_length(shard)
     }
 
@@ -489,7 +546,7 @@ impl ShardSet {
         replicas::key(&self.name)
     }
 
-    /// Adds the settings that all locks of these shards have.
+    /// Applies the settings that all locks of this set share.
     fn configure(&self, mut lock: LockBuilder) -> LockBuilder {
         lock.request.ttl = self.ttl;
         lock.request.is_resumable = self.has_entities;
@@ -497,7 +554,8 @@ impl ShardSet {
     }
 }
 
-/// Calls `visit` with the name of the shard for each holder and waiter of the shards `name`.
+/// Calls `visit` for each holder and waiter in the set called `name`, with the shard's name and the lock's
+/// row.
 async fn for_each_lock(
     cluster: &Cluster,
     name: &str,
@@ -507,7 +565,7 @@ async fn for_each_lock(
     let mut pages = cluster.list_locks(LockFilter::new().key(&format!("{prefix}*")));
     while let Some(rows) = pages.next().await {
         for row in &rows? {
-            // The filter treats `*` and `?` in the name as wildcards.
+            // The filter treats `*` and `?` in the set's name as wildcards, so it can match other keys too.
             if let Some(shard) = row.key.strip_prefix(&prefix) {
                 visit(shard, row);
             }

@@ -7,7 +7,7 @@ use crate::topics::{Delivery, Route, Subscription, Topic};
 use quorate_core::{MessageKind, NewMessage};
 use std::sync::Arc;
 
-/// The end of a request, with the names that an error needs.
+/// The outcome of a call to a shard, along with the names that an error needs.
 pub(super) struct ShardCall {
     delivery: Delivery,
     lock: String,
@@ -15,6 +15,7 @@ pub(super) struct ShardCall {
 }
 
 impl ShardSet {
+    /// Sends a request or a subscription to a shard's owner.
     pub(super) fn call<'a, Q, R>(
         &'a self,
         shard: String,
@@ -24,18 +25,21 @@ impl ShardSet {
         request: Result<&Q, MessageError>,
     ) -> impl Future<Output = ShardCall> + use<'a, Q, R> {
         let lock = self.key(&shard);
+
+        // Encode the request now, so that the future does not borrow it. An error surfaces when the future is
+        // awaited.
         let request = request.and_then(|request| {
             self.check_shard(&shard).map_err(MessageError::Lookup)?;
             let request = topic.encode_for_holder(&lock, entity.unwrap_or_default(), request)?;
             Ok(NewMessage { kind, ..request })
         });
         let entity = entity.map(Box::from);
+
         async move {
             let delivery = match request {
                 Ok(request) => {
-                    topic
-                        .request_holder(&self.route(&shard), request, || self.owner(&shard))
-                        .await
+                    let route = self.route(&shard);
+                    topic.request_holder(&route, request, || self.owner(&shard)).await
                 }
                 Err(error) => error.into(),
             };
@@ -47,11 +51,14 @@ impl ShardSet {
         }
     }
 
+    /// Returns the cached route to a shard's owner, or caches a new one.
     fn route(&self, shard: &str) -> Arc<Route> {
         let mut routes = lock(&self.known.routes);
         if let Some(route) = routes.get(shard) {
             return Arc::clone(route);
         }
+
+        // Callers can address any number of named shards, so the cache needs a bound.
         if routes.len() >= MAX_COUNT {
             routes.clear();
         }
@@ -72,6 +79,7 @@ impl ShardCall {
         self,
         topic: &Topic<Q, R>,
     ) -> Result<Subscription<R>, RequestError> {
+        // The subscription keeps this error for its names, to report a later failure.
         let error = self.error(topic, MessageError::Dropped);
         match self.delivery.result {
             Ok((first, rest)) => Ok(Subscription::new(topic, first, rest, error)),

@@ -1,4 +1,4 @@
-//! The log of shards.
+//! Log events for shards.
 
 use crate::log::{SHARDS, warn_limited};
 use crate::shared::Shared;

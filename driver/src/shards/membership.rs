@@ -1,4 +1,4 @@
-//! Takes part in a set of shards: holds the lock of the replicas, and follows the plan while that lock is held.
+//! Takes part in a set of shards: holds the shared replica lock, and follows the plan while it is held.
 
 use super::ShardSet;
 use super::planner::Planner;
@@ -11,11 +11,11 @@ use quorate_core::Duration;
 use std::convert::Infallible;
 use std::future::pending;
 
-/// Time after which a replica gets shards from healthy replicas. It is longer than a usual step of a rollout, and than the
-/// life of a process that keeps crashing.
+/// How long a replica has to take part before it gets shards from healthy replicas. This outlasts a typical
+/// step of a rollout, and the life of a process in a crash loop.
 const SETTLES_AFTER: Duration = Duration::from_secs(30);
 
-/// The lock of the replicas, and the facts in its metadata.
+/// This replica's hold on the replica lock, and what it has published in the lock's metadata.
 struct Published {
     guard: LockGuard,
     info: ReplicaInfo,
@@ -23,7 +23,7 @@ struct Published {
 
 /// Why a replica no longer follows the plan.
 enum End {
-    /// It has lost the lock of the replicas, and starts again as a new replica.
+    /// It has lost the replica lock, and starts over as a new replica.
     LockLost,
     Shutdown,
     Failed(LockError),
@@ -39,7 +39,7 @@ impl From<LockError> for End {
 }
 
 impl ShardSet {
-    /// Returns only after an error.
+    /// Follows the plan until the node shuts down, and then lets the work finish. Returns only on an error.
     pub(super) async fn take_part(&self, running: &Running) -> LockError {
         let mut published = None;
         loop {
@@ -48,74 +48,89 @@ impl ShardSet {
                 Err(End::Shutdown)
             };
             let Err(end) = first_of(shutdown, self.follow_plan(running, &mut published)).await;
+
             match end {
+                // Give up every shard.
                 End::LockLost => running.stop_unless(StopReason::NoShare, |_| false),
                 End::Shutdown => break,
                 End::Failed(error) => return error,
             }
         }
-        // The other replicas may request the shards now. But no replica with another number of shards may begin while
-        // the work finishes here.
+
+        // The other replicas may request the shards now. But keep holding the replica lock, so that no
+        // replica with a different number of shards can start while the work finishes here.
         let _finishing = match published {
-            Some(Published { guard: _guard, info }) => Some(
-                self.publish(ReplicaInfo {
+            Some(Published {
+                guard: _previous,
+                info,
+            }) => {
+                let finishing = ReplicaInfo {
                     stage: Stage::Finishing,
                     ..info
-                })
-                .await,
-            ),
+                };
+                Some(self.publish(finishing).await)
+            }
             None => None,
         };
         pending().await
     }
 
+    /// Joins as a new replica, and runs the planner. The lock goes into `published`, so that it outlives this
+    /// future.
     async fn follow_plan(
         &self,
         running: &Running,
         published: &mut Option<Published>,
     ) -> Result<Infallible, End> {
-        let mut first = self
-            .publish(ReplicaInfo {
-                id: self.cluster.id(),
-                since: None,
-                set_id: self.names().id,
-                stage: Stage::New,
-            })
-            .await?;
+        let info = ReplicaInfo {
+            id: self.cluster.id(),
+            since: None,
+            set_id: self.names().id,
+            stage: Stage::New,
+        };
+        let mut first = self.publish(info).await?;
+
+        // Later locks carry the first token, so the replica keeps its age when it replaces its lock.
         first.info.since = Some(first.guard.token());
+
         let plan = async { Ok(Planner::new(self, running).run().await?) };
         first_of(self.keep_published(published.insert(first)), plan).await
     }
 
+    /// Acquires the replica lock with `info` as its metadata.
     async fn publish(&self, info: ReplicaInfo) -> Result<Published, LockError> {
         let request = info.describe(self.configure(self.cluster.lock_shared(self.replicas_key())));
         let guard = self.cluster.retry(|| request.clone().acquire()).await?;
         Ok(Published { guard, info })
     }
 
-    /// Replaces the lock of this replica whenever its metadata has changed.
+    /// Replaces this replica's lock whenever its metadata has to change: when the replica settles, and when
+    /// its names change.
     async fn keep_published(&self, published: &mut Published) -> Result<Infallible, End> {
         let cluster = &self.cluster;
         let settles_at = cluster.instant() + SETTLES_AFTER;
+
         loop {
             let mut info = published.info;
             let replace = async move {
                 let changed = self.names_differ(info.set_id);
-                if info.stage != Stage::New {
+                if info.stage == Stage::New {
+                    let until_settled = settles_at.saturating_since(cluster.instant());
+                    if cluster.within(until_settled, changed).await.is_none() {
+                        info.stage = Stage::Settled;
+                    }
+                } else {
                     changed.await;
-                } else if cluster
-                    .within(settles_at.saturating_since(cluster.instant()), changed)
-                    .await
-                    .is_none()
-                {
-                    info.stage = Stage::Settled;
                 }
+
                 info.set_id = self.names().id;
                 self.publish(info).await
             };
-            *published = unless(published.guard.lost(), replace)
-                .await
-                .ok_or(End::LockLost)??;
+
+            // The old lock is released only once the new one is held, so the replica never drops off the
+            // list.
+            let replacement = unless(published.guard.lost(), replace).await;
+            *published = replacement.ok_or(End::LockLost)??;
         }
     }
 }

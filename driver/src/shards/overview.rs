@@ -13,54 +13,64 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardsInfo {
-    /// The number of shards. If the replicas have different names, it is that of the oldest replica.
+    /// The number of shards. If the replicas have different names, this is the oldest replica's count.
     pub count: usize,
     /// The number of shards that each replica runs. A replica that may have died is left out.
     pub running: BTreeMap<NodeId, usize>,
     /// The number of shards without an owner, or whose owner may have died.
     pub unowned: usize,
-    /// Those shards. A shard with a name is missing if no process holds its lock or waits for it.
+    /// The names of those shards. A named shard is missing if no process holds its lock or waits for it.
     pub unowned_names: Vec<String>,
-    /// How often the present shards have moved from one replica to another. A full shutdown resets it.
+    /// How often the current shards have moved between replicas. A full shutdown resets the count.
     pub moves: u64,
 }
 
 impl Cluster {
-    /// Returns each set of [shards](Cluster::shards) that has a replica, by its name. This node need not take part.
+    /// Returns each set of [shards](Cluster::shards) that has at least one replica, by name. This node need
+    /// not take part.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`].
+    /// The same as for [`Cluster::lock_info`].
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// It takes a round trip for about each 12 shards, and each part of the result is from its own moment.
+    /// This takes about one round trip per 12 shards, and the result is not a snapshot of a single moment.
     pub async fn list_shards(&self) -> Result<BTreeMap<String, ShardsInfo>, LockError> {
+        // Find the sets through their replica locks.
         let mut holders: BTreeMap<String, LockInfo> = BTreeMap::new();
         let filter = LockFilter::new().key(&format!("{PREFIX}*")).held();
         for row in self.list_locks(filter).all().await? {
             let name = row.key.strip_prefix(PREFIX).unwrap_or_default();
             holders.entry(name.into()).or_default().holders.push(row);
         }
+
         let mut sets = BTreeMap::new();
         for (name, info) in holders {
             let replicas = ReplicaInfo::all(&info);
-            if let Some(oldest) = replicas.first() {
-                let numbers = 0..oldest.set_id.numbered().min(MAX_COUNT);
-                let mut locks: BTreeMap<String, ShardLock> = numbers
-                    .map(|number| (number.to_string(), ShardLock::default()))
-                    .collect();
-                for_each_lock(self, &name, |shard, row| {
-                    locks.entry(shard.into()).or_default().add(row)
-                })
-                .await?;
-                sets.insert(name, self.summarise(oldest.set_id.count, &replicas, locks));
-            }
+            let Some(oldest) = replicas.first() else {
+                continue;
+            };
+
+            // A lock without a holder or a waiter is not listed, so start with an entry for every numbered
+            // shard.
+            let numbers = 0..oldest.set_id.numbered().min(MAX_COUNT);
+            let mut locks: BTreeMap<String, ShardLock> = numbers
+                .map(|number| (number.to_string(), ShardLock::default()))
+                .collect();
+            for_each_lock(self, &name, |shard, row| {
+                locks.entry(shard.into()).or_default().add(row);
+            })
+            .await?;
+
+            sets.insert(name, self.summarise(oldest.set_id.count, &replicas, locks));
         }
+
         Ok(sets)
     }
 
+    /// Counts the shards of one set by owner.
     fn summarise(
         &self,
         count: usize,
@@ -73,6 +83,7 @@ impl Cluster {
             running: alive.map(|replica| (replica.id, 0)).collect(),
             ..ShardsInfo::default()
         };
+
         for (name, lock) in locks {
             info.moves += u64::from(lock.moves);
             match lock.holder.and_then(|holder| info.running.get_mut(&holder)) {
@@ -80,6 +91,8 @@ impl Cluster {
                 None => info.unowned_names.push(name),
             }
         }
+
+        // A named shard that nobody holds or waits for shows only in the total.
         let missing = count.saturating_sub(info.running.values().sum());
         info.unowned = missing.max(info.unowned_names.len());
         info

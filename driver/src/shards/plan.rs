@@ -1,8 +1,8 @@
 //! Decides which replica should run which shard, from the holders and waiters of the shards' locks.
 //!
-//! Each replica plans for itself, and lists the locks at another moment than the others. So the plan has one property:
-//! it stays the same when any part of it has been carried out. Replicas therefore get their shards in blocks, in a
-//! fixed order.
+//! Each replica plans for itself, and lists the locks at a different moment than the others. So the plan must
+//! stay the same when any part of it has been carried out. That is why replicas get their shards in blocks,
+//! in a fixed order.
 
 use quorate_core::NodeId;
 use std::cmp::Reverse;
@@ -19,7 +19,8 @@ pub(super) struct Taker {
     pub(super) evens_out: bool,
 }
 
-/// The replicas at the lock of one shard. Processes that are not replicas, or only finish their work, are left out.
+/// The holder and the first waiter of one shard's lock. Processes that are not replicas, or are only
+/// finishing their work, are left out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Shard {
     pub(super) owner: Option<NodeId>,
@@ -27,36 +28,37 @@ pub(super) struct Shard {
     pub(super) next: Option<NodeId>,
 }
 
-/// Returns the replica for each shard. `takers` begins with the oldest replica.
+/// How far each taker is from its share of the shards.
+struct Imbalance {
+    /// The number of shards that it has above its share.
+    surplus: Vec<usize>,
+    /// The number of shards that it lacks.
+    deficit: Vec<usize>,
+}
+
+/// Returns the replica that should run each shard. `takers` is ordered by age, oldest first.
 pub(super) fn plan(takers: &[Taker], shards: &[Shard]) -> Vec<Option<NodeId>> {
-    let places: BTreeMap<NodeId, usize> = takers.iter().map(|taker| taker.id).zip(0..).collect();
-    let place = |id: Option<NodeId>| places.get(&id?).copied();
+    let indices: BTreeMap<NodeId, usize> = takers.iter().map(|taker| taker.id).zip(0..).collect();
+    let index_of = |id: Option<NodeId>| indices.get(&id?).copied();
+
+    // By default, a shard stays with its owner, or goes to its first waiter if it has none.
     let mut plan: Vec<_> = shards.iter().map(|shard| shard.owner.or(shard.next)).collect();
     let mut loads = vec![0; takers.len()];
-    for taker in plan.iter().filter_map(|&id| place(id)) {
+    for taker in plan.iter().filter_map(|&id| index_of(id)) {
         loads[taker] += 1;
     }
 
-    // Of equal replicas, the newest one gets a shard, because in a rollout the others leave first.
-    let mut gains = vec![0; takers.len()];
-    for _ in plan.iter().filter(|id| id.is_none()) {
-        let adopters = (0..takers.len()).filter(|&taker| takers[taker].adopts);
-        if let Some(taker) = adopters.min_by_key(|&taker| (loads[taker], Reverse(taker))) {
-            loads[taker] += 1;
-            gains[taker] += 1;
-        }
-    }
-    for (slot, id) in plan
-        .iter_mut()
-        .filter(|id| id.is_none())
-        .zip(blocks(takers, &gains))
-    {
-        *slot = Some(id);
-    }
+    assign_unclaimed(takers, &mut plan, &mut loads);
 
-    let (mut surplus, mut deficit) = imbalance(takers, &loads);
+    // Even out the loads, starting with the moves that are under way: their receiver already waits for the
+    // lock.
+    let Imbalance {
+        mut surplus,
+        mut deficit,
+    } = imbalance(takers, &loads);
     for (shard, slot) in shards.iter().zip(&mut plan) {
-        if let (Some(owner), Some(next)) = (place(shard.owner), place(shard.next))
+        if let Some(owner) = index_of(shard.owner)
+            && let Some(next) = index_of(shard.next)
             && surplus[owner] > 0
             && deficit[next] > 0
         {
@@ -65,40 +67,73 @@ pub(super) fn plan(takers: &[Taker], shards: &[Shard]) -> Vec<Option<NodeId>> {
             *slot = shard.next;
         }
     }
+
+    // Move the remaining surplus, using shards that nobody waits for.
     let mut receivers = blocks(takers, &deficit);
     for (shard, slot) in shards.iter().zip(&mut plan) {
-        if let (Some(owner), None) = (place(shard.owner), shard.next)
-            && surplus[owner] > 0
-            && let Some(receiver) = receivers.next()
-        {
+        let Some(owner) = index_of(shard.owner) else {
+            continue;
+        };
+        if shard.next.is_some() || surplus[owner] == 0 {
+            continue;
+        }
+
+        if let Some(receiver) = receivers.next() {
             surplus[owner] -= 1;
             *slot = Some(receiver);
         }
     }
+
     plan
 }
 
-/// Returns the id of each replica as often as its count demands.
-fn blocks(takers: &[Taker], counts: &[usize]) -> impl Iterator<Item = NodeId> {
-    let takers = takers.iter().zip(counts);
-    takers.flat_map(|(taker, &count)| repeat_n(taker.id, count))
+/// Gives the shards that have no replica in `plan` to the least loaded adopters, and adds them to `loads`.
+fn assign_unclaimed(takers: &[Taker], plan: &mut [Option<NodeId>], loads: &mut [usize]) {
+    // Decide how many shards each replica gains. A tie goes to the newest, because in a rollout the others
+    // leave first.
+    let unclaimed = plan.iter().filter(|id| id.is_none()).count();
+    let mut gains = vec![0; takers.len()];
+    for _ in 0..unclaimed {
+        let adopters = (0..takers.len()).filter(|&taker| takers[taker].adopts);
+        if let Some(taker) = adopters.min_by_key(|&taker| (loads[taker], Reverse(taker))) {
+            loads[taker] += 1;
+            gains[taker] += 1;
+        }
+    }
+
+    let free_slots = plan.iter_mut().filter(|id| id.is_none());
+    for (slot, id) in free_slots.zip(blocks(takers, &gains)) {
+        *slot = Some(id);
+    }
 }
 
-/// Returns how many shards each replica has above its share, and how many below.
-fn imbalance(takers: &[Taker], loads: &[usize]) -> (Vec<usize>, Vec<usize>) {
+/// Returns the takers' ids in order, each repeated as often as its entry in `counts` says.
+fn blocks(takers: &[Taker], counts: &[usize]) -> impl Iterator<Item = NodeId> {
+    takers
+        .iter()
+        .zip(counts)
+        .flat_map(|(taker, &count)| repeat_n(taker.id, count))
+}
+
+/// Compares each replica's load with its share. A replica that does not even out has neither a surplus nor a
+/// deficit.
+fn imbalance(takers: &[Taker], loads: &[usize]) -> Imbalance {
     let mut order: Vec<_> = (0..takers.len())
         .filter(|&taker| takers[taker].evens_out)
         .collect();
     // The larger shares go to the replicas that have the most, so that the fewest shards move.
     order.sort_by_key(|&taker| Reverse((loads[taker], taker)));
+
     let total: usize = order.iter().map(|&taker| loads[taker]).sum();
-    let (mut surplus, mut deficit) = (vec![0; takers.len()], vec![0; takers.len()]);
+    let mut surplus = vec![0; takers.len()];
+    let mut deficit = vec![0; takers.len()];
     for (rank, &taker) in order.iter().enumerate() {
         let share = total / order.len() + usize::from(rank < total % order.len());
         surplus[taker] = loads[taker].saturating_sub(share);
         deficit[taker] = share.saturating_sub(loads[taker]);
     }
-    (surplus, deficit)
+
+    Imbalance { surplus, deficit }
 }
 
 #[cfg(test)]
@@ -137,16 +172,26 @@ mod tests {
         for (count, replicas) in [(16, 3), (120, 2), (120, 6), (125, 20), (1000, 7)] {
             for has_surge in [true, false] {
                 let mut takers: Vec<_> = (0..replicas).map(|number| taker(number, true)).collect();
-                let (mut shards, mut moves) = (vec![Shard::default(); count], vec![0; count]);
+                let mut shards = vec![Shard::default(); count];
+                let mut moves = vec![0; count];
                 settle(&takers, &mut shards, &mut vec![0; count]);
+
                 for new in replicas..2 * replicas {
-                    takers.extend(has_surge.then(|| taker(new, false)));
+                    if has_surge {
+                        takers.push(taker(new, false));
+                    }
                     takers.remove(0);
                     settle(&takers, &mut shards, &mut moves);
-                    takers.extend((!has_surge).then(|| taker(new, false)));
+                    if !has_surge {
+                        takers.push(taker(new, false));
+                    }
                 }
-                takers.iter_mut().for_each(|taker| taker.evens_out = true);
+
+                for taker in &mut takers {
+                    taker.evens_out = true;
+                }
                 settle(&takers, &mut shards, &mut moves);
+
                 let mean = moves.iter().sum::<usize>() as f64 / count as f64;
                 let bound = if has_surge {
                     1.0

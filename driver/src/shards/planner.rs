@@ -1,31 +1,34 @@
-//! Lists the locks of the shards when something has changed, and starts and stops the shards of this replica.
+//! Lists the shards' locks whenever something has changed, and starts and stops this replica's shards.
 
 use super::replicas::ReplicaInfo;
 use super::running::{Running, StopReason};
-use super::steps::{Facts, Memory, ShardLock, Step};
+use super::steps::{ListFacts, Memory, ShardLock, Step};
 use super::{Names, ShardSet, log};
 use crate::error::LockError;
 use crate::locking::LockWatch;
-use crate::shared::concurrent::unless;
-use quorate_core::{Duration, MemberState};
+use crate::shared::concurrent::first_of;
+use quorate_core::{Backoff, Duration, MemberState};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-/// The shortest and the longest pause between two lists while shards have to move.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// A longer list has waited for a coordinator, and the next list will be faster.
+/// The pause between two lists while shards have to move. It grows while nothing changes.
+const LIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// The cap on a list's measured duration. A slower list has waited for a coordinator, so the next one will be
+/// faster.
 const MAX_LIST_TIME: Duration = Duration::from_secs(2);
-/// Interval at which a replica looks for lost replicas and lost locks. That sends no message.
+/// How often a replica checks for lost replicas and lost locks. The check sends no messages.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum time between two lists without a known change, and the further time for each shard.
-const ROUTINE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(5));
+/// The minimum time between two lists when no change is known.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// What each shard adds to [`IDLE_INTERVAL`].
+const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(5);
 
-/// The loop of one replica that collects the [`Facts`] and takes the steps.
+/// One replica's loop that collects the [`ListFacts`], and carries out the steps that follow from them.
 pub(super) struct Planner<'a> {
     set: &'a ShardSet,
     running: &'a Running,
     names: Arc<Names>,
-    /// The replicas of the last list.
+    /// The replicas as of the last list.
     replicas: Vec<ReplicaInfo>,
     memory: Memory,
 }
@@ -42,66 +45,95 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Follows the replicas and the names. Returns only after an error.
+    /// Follows changes to the replicas and the names. Returns only on an error.
     pub(super) async fn run(mut self) -> Result<Infallible, LockError> {
         let cluster = &self.set.cluster;
         let key = self.set.replicas_key();
         let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
-        // The first report of a watch is no change.
+
+        // A watch starts by reporting the current state, which is not a change.
         watch.next().await;
-        let mut pause = PAUSES.0;
-        let mut was_open = 0;
+
+        let mut backoff = LIST_BACKOFF;
+        let mut last_unsettled = 0;
         let mut logged_count = 0;
         loop {
             self.follow_names();
+
+            // Read the replicas last, because they would go stale during a long list.
             let began = cluster.instant();
             let shards = cluster.retry(|| self.set.list(&self.names)).await?;
-            // The replicas come last, because a long list would make them outdated.
             let info = cluster.retry(|| cluster.lock_info(&key)).await?;
             let replicas = self.set.replicas(&info)?;
             let took = (cluster.instant() - began).min(MAX_LIST_TIME);
-            let open = self.carry_out(replicas, &shards, took);
-            pause = if open == was_open {
-                (pause * 2).min(PAUSES.1)
+
+            let unsettled = self.carry_out(replicas, &shards, took);
+            if unsettled == last_unsettled {
+                backoff.advance();
             } else {
-                PAUSES.0
-            };
-            was_open = open;
+                backoff = LIST_BACKOFF;
+            }
+            last_unsettled = unsettled;
+
+            // Log only the settled count, because a line per shard would flood the log at every start.
             let count = self.running.count();
-            // A line for each shard would flood the log at each start.
             if count != logged_count && !self.running.has_requests() {
                 log::shards_settled(cluster.id(), &self.set.name, count);
                 logged_count = count;
             }
-            // The pause keeps long lists from taking all the time of the coordinator.
-            self.wait(&mut watch, (open > 0).then_some(pause.max(took)))
-                .await?;
+
+            // Pause for at least as long as the list took, so that long lists cannot monopolise the
+            // coordinator.
+            let pause = if unsettled > 0 {
+                Some(backoff.delay().max(took))
+            } else {
+                None
+            };
+            self.wait(&mut watch, pause).await?;
         }
     }
 
+    /// Switches to the set's latest names, and stops the shards that were removed.
     fn follow_names(&mut self) {
         let names = self.set.names();
         if names.id != self.names.id {
             self.memory.follow_names(&self.names, &names);
             self.running
-                .stop_unless(StopReason::Removed, |name| names.place(name).is_some());
+                .stop_unless(StopReason::Removed, |name| names.position(name).is_some());
             self.names = names;
         }
     }
 
-    /// Waits until the next list is due: after `pause`, or without it when something has changed.
+    /// Waits until the next list is due: after `pause`, or the idle interval if there is none, or as soon as
+    /// something changes.
     async fn wait(&self, watch: &mut LockWatch, pause: Option<Duration>) -> Result<(), LockError> {
         let set = self.set;
         let set_id = self.names.id;
         let cluster = &set.cluster;
-        let routine = ROUTINE.0 + ROUTINE.1 * u32::try_from(set_id.count).unwrap_or(u32::MAX);
-        let until = cluster.instant() + pause.unwrap_or(routine);
+
+        let shard_count = u32::try_from(set_id.count).unwrap_or(u32::MAX);
+        let idle_interval = IDLE_INTERVAL + IDLE_INTERVAL_PER_SHARD * shard_count;
+        let until = cluster.instant() + pause.unwrap_or(idle_interval);
+
         loop {
             let step = until.saturating_since(cluster.instant()).min(CHECK_INTERVAL);
-            let change = cluster.within(step, unless(set.names_differ(set_id), watch.next()));
-            if let Some(change) = change.await {
-                return change.map_or(Ok(()), |info| info.map(drop).ok_or(LockError::Closed));
+            let names_changed = async {
+                set.names_differ(set_id).await;
+                Ok(())
+            };
+            let replicas_changed = async {
+                match watch.next().await {
+                    Some(_) => Ok(()),
+                    None => Err(LockError::Closed),
+                }
+            };
+            let changed = first_of(names_changed, replicas_changed);
+            if let Some(result) = cluster.within(step, changed).await {
+                return result;
             }
+
+            // The watch reports neither a lost shard lock nor a replica that has died but still holds its
+            // lease, so poll for those.
             let is_lost = |replica: &ReplicaInfo| replica.is_lost(cluster);
             let has_trouble = self.running.has_requests() || self.replicas.iter().any(is_lost);
             if until <= cluster.instant() || (pause.is_none() && has_trouble) {
@@ -110,8 +142,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Starts and stops shards as the plan for this list demands. The list has taken the time `took`. Returns the number
-    /// of things that may still change.
+    /// Starts and stops shards according to the plan for this list, which took the time `took`. Returns the
+    /// number of things that may still change.
     fn carry_out(&mut self, replicas: Vec<ReplicaInfo>, locks: &[ShardLock], took: Duration) -> usize {
         let cluster = &self.set.cluster;
         let lost = replicas.iter().filter(|replica| replica.is_lost(cluster));
@@ -119,8 +151,9 @@ impl<'a> Planner<'a> {
             let member = cluster.member(replica.id);
             member.is_some_and(|member| member.state == MemberState::Suspect)
         };
+
         let names = &self.names.list;
-        let decision = self.memory.decide(&Facts {
+        let decision = self.memory.decide(&ListFacts {
             me: cluster.id(),
             now: cluster.instant(),
             set_id: self.names.id,
@@ -132,6 +165,7 @@ impl<'a> Planner<'a> {
             kept: names.iter().map(|name| self.running.is_kept(name)).collect(),
             stopping: self.running.count_stopping(),
         });
+
         for (name, step) in names.iter().zip(decision.steps) {
             match step {
                 Step::Request { moves, is_move } => self.running.start(name, moves, is_move),
@@ -140,6 +174,7 @@ impl<'a> Planner<'a> {
                 Step::Wait => {}
             }
         }
+
         self.running.set_unowned(decision.unowned);
         self.replicas = replicas;
         decision.unsettled + usize::from(self.running.has_requests())

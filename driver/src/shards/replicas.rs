@@ -1,25 +1,26 @@
-//! The replicas of a set of shards. Each holds the shared lock `shards:NAME`, whose metadata describes the replica.
+//! The replicas of a set of shards. Each one holds the shared lock `shards:NAME`, the *replica lock*, and
+//! describes itself in the lock's metadata.
 
 use crate::cluster::Cluster;
 use crate::locking::{LockBuilder, LockInfo, LockRow};
 use quorate_core::NodeId;
 
-/// The start of the key of that lock. No name of a set may begin with it, so no shard has such a key.
+/// The prefix of the replica lock's key. No set's name may begin with it, so no shard has such a key.
 pub(super) const PREFIX: &str = "shards:";
 
-// Names in the metadata.
+// The names of the metadata entries.
 const SINCE: &str = "since";
 const COUNT: &str = "count";
 const NAMES: &str = "names";
 const STAGE: &str = "stage";
 
-/// How long a replica has taken part. A replica declares its stage itself, because the age of a lock can restart with a
-/// new coordinator.
+/// How long a replica has taken part. Each replica declares its own stage, because a lock's age can restart
+/// under a new coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     New,
     Settled,
-    /// It only finishes its work.
+    /// The replica is shutting down, and only finishes its work.
     Finishing,
 }
 
@@ -37,14 +38,18 @@ pub(super) struct ReplicaInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SetId {
     pub(super) count: usize,
-    /// The hash of the names. `None` for numbered shards.
-    pub(super) names: Option<u64>,
+    /// The hash of the names, or `None` for numbered shards.
+    pub(super) names_hash: Option<u64>,
 }
 
 impl SetId {
-    /// Returns the number of shards, on which all replicas have to agree. 0 stands for shards with names.
+    pub(super) const fn is_numbered(self) -> bool {
+        self.names_hash.is_none()
+    }
+
+    /// Returns the number of shards on which all replicas have to agree, or 0 for named shards.
     pub(super) const fn numbered(self) -> usize {
-        match self.names {
+        match self.names_hash {
             Some(_) => 0,
             None => self.count,
         }
@@ -52,22 +57,26 @@ impl SetId {
 }
 
 impl ReplicaInfo {
+    /// Adds these facts to the metadata of a request for the replica lock.
     pub(super) fn describe(self, mut request: LockBuilder) -> LockBuilder {
         let stage = match self.stage {
             Stage::New => "new",
             Stage::Settled => "settled",
             Stage::Finishing => "finishing",
         };
-        for (name, number) in [(SINCE, self.since), (NAMES, self.set_id.names)] {
-            if let Some(number) = number {
-                request = request.metadata(name, number.to_string());
-            }
+
+        if let Some(since) = self.since {
+            request = request.metadata(SINCE, since.to_string());
+        }
+        if let Some(hash) = self.set_id.names_hash {
+            request = request.metadata(NAMES, hash.to_string());
         }
         request
             .metadata(COUNT, self.set_id.count.to_string())
             .metadata(STAGE, stage)
     }
 
+    /// Reads the facts from a row of the replica lock. Returns `None` if the row does not describe a replica.
     fn of(row: &LockRow) -> Option<Self> {
         let number = |name| row.get(name).and_then(|text| text.parse().ok());
         Some(Self {
@@ -75,7 +84,7 @@ impl ReplicaInfo {
             since: number(SINCE).or(row.token),
             set_id: SetId {
                 count: row.get(COUNT)?.parse().ok()?,
-                names: number(NAMES),
+                names_hash: number(NAMES),
             },
             stage: match row.get(STAGE)? {
                 "settled" => Stage::Settled,
@@ -85,24 +94,27 @@ impl ReplicaInfo {
         })
     }
 
-    /// Returns the replicas that hold the lock, the oldest first. A replica has two locks while it changes its metadata.
+    /// Returns the replicas that hold the lock, oldest first.
     pub(super) fn all(info: &LockInfo) -> Vec<Self> {
+        // A replica holds the lock twice while it changes its metadata. Use the later entry.
         let mut replicas: Vec<Self> = Vec::new();
         for replica in info.holders.iter().rev().filter_map(Self::of) {
             if replicas.iter().all(|known| known.id != replica.id) {
                 replicas.push(replica);
             }
         }
+
         replicas.sort_by_key(|replica| replica.since);
         replicas
     }
 
-    /// Returns whether this replica may have died. It keeps its locks until their leases end.
+    /// Returns whether this replica may have died. Even then, it keeps its locks until their leases expire.
     pub(super) fn is_lost(&self, cluster: &Cluster) -> bool {
         self.stage != Stage::Finishing && !cluster.is_alive(self.id)
     }
 }
 
+/// Returns the key of the replica lock for the set called `name`.
 pub(super) fn key(name: &str) -> String {
     format!("{PREFIX}{name}")
 }

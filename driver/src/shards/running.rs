@@ -6,8 +6,7 @@ use crate::locking::LockGuard;
 use crate::mailbox::Endpoint;
 use crate::shared::concurrent::{Tasks, first_of, unless};
 use crate::shared::slot::lock;
-use crate::shared::work::RESTART_PAUSE;
-use crate::shared::work::Work;
+use crate::shared::work::{RESTART_PAUSE, Work};
 use crate::shared::{Extension, Shared};
 use crate::sync::{AtomicU64, Event, Mutex, Ordering};
 use crate::topics::SAVE_WITHIN;
@@ -19,7 +18,8 @@ use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
 
-/// Maximum number of open requests for the locks of all shards on a node: half of the limit of a node.
+/// Maximum number of shard lock requests in flight on a node, across all sets. This is half of the node's
+/// limit.
 const MAX_REQUESTS: usize = 512;
 
 /// The state that all sets of shards on a node have in common.
@@ -58,26 +58,31 @@ impl Extension for AllShards {
 pub(super) enum StopReason {
     EvensOut,
     Removed,
-    /// The replica has lost the lock of the replicas, or the plan gives a shard that has not started to another replica.
+    /// The replica has lost the replica lock, or the plan gives a shard that has not started to another
+    /// replica.
     NoShare,
 }
 
-/// How the work of a shard has ended.
+/// How a shard's work ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorkEnd {
     Returned,
     LockLost,
-    /// The shard was given up, and the time to finish has ended.
+    /// The shard was given up, and its work did not finish in time.
     Overdue,
 }
 
+/// A shard that this replica requests or runs.
 #[derive(Debug)]
 struct Entry {
     is_running: bool,
+    /// Why the shard has to be given up, if it does.
     stop: Option<StopReason>,
-    /// How often the shard has moved, and whether it comes from another replica.
+    /// How often the shard has moved.
     moves: u32,
+    /// Whether the shard is coming from another replica.
     is_move: bool,
+    /// Notified when `stop` is set.
     changed: Arc<Event>,
 }
 
@@ -90,11 +95,12 @@ struct State {
     unowned: u64,
 }
 
-/// The shards of one call of [`Shards::run`](super::Shards::run).
+/// The shards of one call to [`Shards::run`](super::Shards::run).
 pub(super) struct Running {
     shared: Arc<Shared>,
     all: Arc<AllShards>,
     state: Mutex<State>,
+    /// Notified when a shard is added to [`State::new`].
     added: Event,
 }
 
@@ -108,24 +114,26 @@ impl Running {
         }
     }
 
-    /// Requests a shard, unless it is requested or runs. It has moved `moves` times, without this move.
+    /// Requests a shard, unless it is already requested or running. `moves` does not include this move.
     pub(super) fn start(&self, name: &Arc<str>, moves: u32, is_move: bool) {
         let mut state = lock(&self.state);
-        if !state.entries.contains_key(name) {
-            let entry = Entry {
-                is_running: false,
-                stop: None,
-                moves: moves.saturating_add(is_move.into()),
-                is_move,
-                changed: Arc::default(),
-            };
-            state.entries.insert(Arc::clone(name), entry);
-            state.new.push(Arc::clone(name));
-            self.added.notify(usize::MAX);
+        if state.entries.contains_key(name) {
+            return;
         }
+
+        let entry = Entry {
+            is_running: false,
+            stop: None,
+            moves: moves.saturating_add(is_move.into()),
+            is_move,
+            changed: Arc::default(),
+        };
+        state.entries.insert(Arc::clone(name), entry);
+        state.new.push(Arc::clone(name));
+        self.added.notify(usize::MAX);
     }
 
-    /// Returns whether a shard is requested or runs, and has not been given up.
+    /// Returns whether a shard is requested or running, and has not been given up.
     pub(super) fn is_kept(&self, name: &str) -> bool {
         self.with_entry(name, |entry| entry.stop.is_none()) == Some(true)
     }
@@ -135,27 +143,27 @@ impl Running {
         self.with_entry(name, |entry| entry.stop(reason));
     }
 
-    /// Gives up a shard whose work has not started. A list can be older than the grant of a lock.
+    /// Gives up a shard unless its work has started, which it may have since the list was made.
     pub(super) fn cancel_request(&self, name: &str) {
-        if let Some(entry) = lock(&self.state)
-            .entries
-            .get_mut(name)
-            .filter(|entry| !entry.is_running)
+        let mut state = lock(&self.state);
+        if let Some(entry) = state.entries.get_mut(name)
+            && !entry.is_running
         {
             entry.stop(StopReason::NoShare);
         }
     }
 
+    /// Gives up all shards except those for which `stays` returns `true`.
     pub(super) fn stop_unless(&self, reason: StopReason, stays: impl Fn(&str) -> bool) {
-        for (_, entry) in lock(&self.state)
-            .entries
-            .iter_mut()
-            .filter(|(name, _)| !stays(name))
-        {
-            entry.stop(reason);
+        let mut state = lock(&self.state);
+        for (name, entry) in &mut state.entries {
+            if !stays(name) {
+                entry.stop(reason);
+            }
         }
     }
 
+    /// Returns whether any shard is waiting for its lock, or is being given up.
     pub(super) fn has_requests(&self) -> bool {
         lock(&self.state)
             .entries
@@ -163,11 +171,12 @@ impl Running {
             .any(|entry| !entry.is_running || entry.stop.is_some())
     }
 
-    /// Returns the number of shards that are requested or run.
+    /// Returns the number of shards that are requested or running.
     pub(super) fn count(&self) -> usize {
         lock(&self.state).entries.len()
     }
 
+    /// Returns the number of shards that were given up, but whose work is still running.
     pub(super) fn count_stopping(&self) -> usize {
         let state = lock(&self.state);
         state
@@ -177,6 +186,7 @@ impl Running {
             .count()
     }
 
+    /// Updates this set's part of the node's count of unowned shards.
     pub(super) fn set_unowned(&self, count: usize) {
         let before = mem::replace(&mut lock(&self.state).unowned, count as u64);
         // The addition wraps, so it also subtracts.
@@ -188,17 +198,24 @@ impl Running {
         lock(&self.state).entries.get_mut(name).map(act)
     }
 
-    /// Waits until a shard has to be given up. Cancel safe.
+    /// Waits until a shard has to be given up. Returns `None` if the shard is unknown. Cancel safe.
     async fn stop_requested(&self, name: &str) -> Option<StopReason> {
         loop {
-            match self.with_entry(name, |entry| entry.stop.ok_or_else(|| entry.changed.listen()))? {
-                Ok(reason) => return Some(reason),
-                Err(listener) => listener.await,
-            }
+            // Start listening under the mutex, so that no notification is missed.
+            let listener = {
+                let state = lock(&self.state);
+                let entry = state.entries.get(name)?;
+                if entry.stop.is_some() {
+                    return entry.stop;
+                }
+                entry.changed.listen()
+            };
+            listener.await;
         }
     }
 
-    /// Runs the shards that are started. Returns `Ok` when the node shuts down and all work has ended.
+    /// Runs each shard that [`start`](Self::start) adds. Returns `Ok` once the node shuts down and all work
+    /// has ended.
     pub(super) async fn run<F: Future<Output = ()>>(
         &self,
         set: &ShardSet,
@@ -208,14 +225,18 @@ impl Running {
         loop {
             let added = self.added.listen();
             let new = mem::take(&mut lock(&self.state).new);
-            tasks.extend(
-                new.into_iter()
-                    .map(|name| Box::pin(self.run_shard(set, name, work))),
-            );
-            if !tasks.is_empty() {
-                unless(added, tasks.next()).await.flatten().transpose()?;
-            } else if unless(self.shared.leaving(), added).await.is_none() {
-                return Ok(());
+            for name in new {
+                tasks.push(Box::pin(self.run_shard(set, name, work)));
+            }
+
+            // The tasks end on their own during a shutdown, so check for one only when none are left.
+            if tasks.is_empty() {
+                let is_leaving = unless(self.shared.leaving(), added).await.is_none();
+                if is_leaving {
+                    return Ok(());
+                }
+            } else if let Some(Some(result)) = unless(added, tasks.next()).await {
+                result?;
             }
         }
     }
@@ -229,21 +250,27 @@ impl Running {
     ) -> Result<(), LockError> {
         while let Some((_work, guard)) = self.acquire(set, &name).await? {
             let guard = Arc::new(guard);
-            if self.work_on(set, &name, &guard, work).await == WorkEnd::Returned && !guard.should_finish() {
-                // The lock stays held, because another replica would take a free shard.
+            let has_returned_early =
+                self.work_on(set, &name, &guard, work).await == WorkEnd::Returned && !guard.should_finish();
+
+            // Keep the lock during the pause, because another replica would take a free shard.
+            if has_returned_early {
                 let pause = unless(guard.finish_requested(), set.cluster.sleep(RESTART_PAUSE));
                 unless(self.stop_requested(&name), pause).await;
             }
+
             self.with_entry(&name, |entry| entry.is_running = false);
         }
+
         lock(&self.state).entries.remove(&name);
         Ok(())
     }
 
-    /// Waits for the lock of a shard. Returns `None` if the shard is given up before, or the node shuts down.
+    /// Waits for a shard's lock. Returns `None` if the shard is given up first, or the node shuts down.
     async fn acquire(&self, set: &ShardSet, name: &str) -> Result<Option<(Work, LockGuard)>, LockError> {
         let request = async {
-            let _turn = self.all.requests.acquire().await;
+            let _permit = self.all.requests.acquire().await;
+
             let moves = self.with_entry(name, |entry| entry.moves).unwrap_or(0);
             let mut request = set.configure(set.cluster.lock(set.key(name)));
             if moves > 0 {
@@ -251,17 +278,19 @@ impl Running {
             }
             set.cluster.retry(|| request.clone().acquire()).await
         };
+
         let begin = async {
             let (work, guard) = Work::begin(&self.shared, request).await?;
             Ok((work, guard?))
         };
+
         match unless(self.stop_requested(name), begin).await {
             Some(Err(LockError::Closed)) => Ok(None),
             begun => begun.transpose(),
         }
     }
 
-    /// Does the work of a shard under its lock.
+    /// Does a shard's work under its lock.
     async fn work_on<F: Future<Output = ()>>(
         &self,
         set: &ShardSet,
@@ -272,9 +301,12 @@ impl Running {
         let cluster = &set.cluster;
         let mut report = Report::begin(self, set, name, guard.token());
         let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
+
+        // Once the shard is given up, ask the work to finish, and allow it some time for that.
         let overdue = async {
             self.stop_requested(name).await;
             guard.request_finish();
+
             let default = if endpoint.has_inbox() {
                 SAVE_WITHIN
             } else {
@@ -286,23 +318,31 @@ impl Running {
             }
             WorkEnd::Overdue
         };
+
         let run = async {
             match guard.run(pin!(work(name, guard))).await {
                 Some(()) => WorkEnd::Returned,
                 None => WorkEnd::LockLost,
             }
         };
+
         let end = first_of(overdue, run).await;
         if endpoint.has_inbox() && end != WorkEnd::Returned {
             log::shard_dropped(&self.shared, cluster.id(), &set.name, name);
         }
-        report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
-            _ if self.shared.works.is_finishing() => "this replica stops",
-            _ if end == WorkEnd::LockLost => "its lock was lost",
-            Some(StopReason::EvensOut) => "it moves to a replica that has fewer shards",
-            Some(StopReason::Removed) => "its name was removed",
-            Some(StopReason::NoShare) => "this replica has lost contact with the cluster",
-            None => "the work has returned",
+
+        let stop = self.with_entry(name, |entry| entry.stop).flatten();
+        report.reason = if self.shared.works.is_finishing() {
+            "this replica stops"
+        } else if end == WorkEnd::LockLost {
+            "its lock was lost"
+        } else {
+            match stop {
+                Some(StopReason::EvensOut) => "it moves to a replica that has fewer shards",
+                Some(StopReason::Removed) => "its name was removed",
+                Some(StopReason::NoShare) => "this replica has lost contact with the cluster",
+                None => "the work has returned",
+            }
         };
         end
     }
@@ -315,35 +355,43 @@ impl Drop for Running {
 }
 
 impl Entry {
+    /// Marks the shard as given up. The first reason wins.
     fn stop(&mut self, reason: StopReason) {
         self.stop.get_or_insert(reason);
         self.changed.notify(usize::MAX);
     }
 }
 
-/// Counts and logs the work of a shard, also if the work is dropped or panics.
+/// Counts and logs a shard's work, even if the work is dropped or panics.
 struct Report<'a> {
     running: &'a Running,
     set: &'a ShardSet,
     name: &'a str,
+    /// Why the work stopped, for the log.
     reason: &'static str,
 }
 
 impl<'a> Report<'a> {
+    /// Marks the shard as running, and reports that its work begins.
     fn begin(running: &'a Running, set: &'a ShardSet, name: &'a str, token: u64) -> Self {
+        // Only the first start counts as a move, not a restart on the same replica.
         let is_move = running.with_entry(name, |entry| {
             entry.is_running = true;
             mem::take(&mut entry.is_move)
         });
-        let (counts, is_move) = (&running.all, is_move == Some(true));
+        let is_move = is_move.unwrap_or(false);
+
+        let counts = &running.all;
         counts.running.fetch_add(1, Ordering::Relaxed);
         counts.moved.fetch_add(is_move.into(), Ordering::Relaxed);
+
         let reason = if is_move {
             "it has moved here"
         } else {
             "it had no owner"
         };
         log::shard_began(set.cluster.id(), &set.name, name, token, reason);
+
         Self {
             running,
             set,

@@ -11,12 +11,16 @@ use quorate_core::{Duration, Instant, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Minimum time without progress after which a replica takes the shards that its plan gives to others. Their plans may differ.
+/// Minimum time without progress before a replica takes the unclaimed shards that its plan gives to others,
+/// whose plans may differ.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// A replica gives up this many shards at a time, or this fraction of its shards if that is more.
-const FEW: (usize, usize) = (4, 8);
+/// The number of shards that a replica gives up at a time, unless [`BATCH_DIVISOR`] allows more.
+const MIN_BATCH: usize = 4;
+/// A replica's load divided by this is the number of shards that it gives up at a time, if that exceeds
+/// [`MIN_BATCH`].
+const BATCH_DIVISOR: usize = 8;
 
-/// The lock of one shard in a list.
+/// One shard's lock, as a list shows it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ShardLock {
     pub(super) holder: Option<NodeId>,
@@ -27,6 +31,7 @@ pub(super) struct ShardLock {
 }
 
 impl ShardLock {
+    /// Adds a row of this lock: its holder, or one of its waiters in queue order.
     pub(super) fn add(&mut self, row: &LockRow) {
         if row.token.is_some() {
             self.holder = Some(row.owner);
@@ -37,32 +42,32 @@ impl ShardLock {
     }
 }
 
-/// The knowledge of a replica after a list.
-pub(super) struct Facts<'a> {
+/// What a replica knows after a list.
+pub(super) struct ListFacts<'a> {
     pub(super) me: NodeId,
     pub(super) now: Instant,
     /// The shards that this replica knows.
     pub(super) set_id: SetId,
-    /// All replicas, the oldest first.
+    /// All replicas, oldest first.
     pub(super) replicas: &'a [ReplicaInfo],
     /// The replicas that may have died.
     pub(super) lost: BTreeSet<NodeId>,
-    /// Whether a replica of the previous list is suspected now.
+    /// Whether any replica from the previous list is now suspected.
     pub(super) has_suspect: bool,
     /// The lock of each shard.
     pub(super) locks: &'a [ShardLock],
-    /// The time that the list has taken.
+    /// How long the list took.
     pub(super) took: Duration,
     /// For each shard, whether this replica requests or runs it, and has not given it up.
     pub(super) kept: Vec<bool>,
-    /// The number of shards that this replica has given up, and whose work still runs.
+    /// The number of shards that this replica has given up, but whose work is still running.
     pub(super) stopping: usize,
 }
 
-/// The action of this replica for one shard.
+/// What this replica does with one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Requests the shard, unless it is requested or runs. It has moved `moves` times, without this move.
+    /// Requests the shard, unless it is already requested or running. `moves` does not include this move.
     Request { moves: u32, is_move: bool },
     /// Cancels the request for the shard, if there is one.
     CancelRequest,
@@ -101,7 +106,7 @@ pub(super) struct Memory {
     has_death: bool,
     /// The number of shards that no replica requests.
     unclaimed: usize,
-    /// The time since which that number has not fallen.
+    /// When that number last fell, or was zero.
     unclaimed_since: Instant,
 }
 
@@ -116,46 +121,52 @@ impl Memory {
         }
     }
 
-    /// Keeps the history of the shards that have both an `old` and a `new` name.
+    /// Switches from the `old` names to the `new` ones, keeping the history of the shards that are in both.
     pub(super) fn follow_names(&mut self, old: &Names, new: &Names) {
-        let history = |name: &Arc<str>| match old.place(name) {
-            Some(place) => self.history[place],
+        let history = |name: &Arc<str>| match old.position(name) {
+            Some(index) => self.history[index],
             None => History::default(),
         };
         self.history = new.list.iter().map(history).collect();
     }
 
     /// Returns the steps that follow from a list.
-    pub(super) fn decide(&mut self, facts: &Facts<'_>) -> Decision {
+    pub(super) fn decide(&mut self, facts: &ListFacts<'_>) -> Decision {
         debug_assert_eq!(facts.locks.len(), self.history.len());
         debug_assert_eq!(facts.kept.len(), self.history.len());
-        // A replica that leaves is never suspected. It is listed without being a member only for a moment.
+
+        // Tell a death from a graceful exit. A replica that leaves is never suspected, and is listed without
+        // being a member for only a moment, so it is not lost in two lists in a row.
         self.has_death |= facts.has_suspect || !facts.lost.is_disjoint(&self.lost);
         self.lost.clone_from(&facts.lost);
 
         let shards = facts.shards();
         let plan = plan(&facts.takers(self.has_death), &shards);
         let takes_unclaimed = self.is_stuck(&shards, facts);
+
         let me = Some(facts.me);
-        let mut room = facts.room(shards.iter().filter(|shard| shard.owner == me).count());
+        let load = shards.iter().filter(|shard| shard.owner == me).count();
+        let mut may_give_up = facts.give_up_limit(load);
         let mut steps = Vec::with_capacity(shards.len());
-        for (place, &shard) in shards.iter().enumerate() {
-            let lock = facts.locks[place];
-            let history = &mut self.history[place];
+        for (index, &shard) in shards.iter().enumerate() {
+            let lock = facts.locks[index];
+            let history = &mut self.history[index];
             if lock.holder.is_some() {
                 history.holder = lock.holder;
                 history.moves = lock.moves;
             }
-            let step = if plan[place] == me || (takes_unclaimed && shard == Shard::default()) {
+
+            let step = if plan[index] == me || (takes_unclaimed && shard == Shard::default()) {
                 Step::Request {
                     moves: history.moves,
                     is_move: history.holder.is_some() && history.holder != me,
                 }
             } else if shard.owner != me {
                 Step::CancelRequest
-            } else if room > 0 && plan[place] == shard.next && facts.kept[place] {
-                // The next owner waits for the lock already, so the shard pauses for one round trip.
-                room -= 1;
+            } else if may_give_up > 0 && plan[index] == shard.next && facts.kept[index] {
+                // The next owner is already waiting for the lock, so the shard pauses for only one round
+                // trip.
+                may_give_up -= 1;
                 Step::GiveUp
             } else {
                 Step::Wait
@@ -165,13 +176,16 @@ impl Memory {
 
         let is_unowned = |shard: &&Shard| shard.owner.is_none_or(|owner| facts.lost.contains(&owner));
         let unowned = shards.iter().filter(is_unowned).count();
+        // A death is over once every shard has a live owner again.
         self.has_death &= unowned > 0;
+
         let moving = shards.iter().zip(&plan).filter(|&(shard, &id)| shard.owner != id);
         // A replica with other names can give up a shard at any time.
         let differing = facts
             .replicas
             .iter()
             .filter(|replica| replica.set_id != facts.set_id);
+
         Decision {
             steps,
             unowned,
@@ -179,19 +193,21 @@ impl Memory {
         }
     }
 
-    /// Returns whether shards without an owner have stayed without a request for too long.
-    fn is_stuck(&mut self, shards: &[Shard], facts: &Facts<'_>) -> bool {
+    /// Updates the count of unclaimed shards, and returns whether it has failed to fall for too long.
+    fn is_stuck(&mut self, shards: &[Shard], facts: &ListFacts<'_>) -> bool {
         let count = shards.iter().filter(|&&shard| shard == Shard::default()).count();
         if count == 0 || self.unclaimed == 0 || count < self.unclaimed {
             self.unclaimed_since = facts.now;
         }
         self.unclaimed = count;
+
+        // The other replicas need a list to notice their shards, so be more patient when lists are slow.
         facts.now - self.unclaimed_since >= PATIENCE.max(facts.took * 8)
     }
 }
 
-impl Facts<'_> {
-    /// Returns the replicas that do more than finish their work.
+impl ListFacts<'_> {
+    /// Returns the replicas that are not shutting down.
     fn active(&self) -> impl Iterator<Item = &ReplicaInfo> {
         self.replicas
             .iter()
@@ -222,11 +238,15 @@ impl Facts<'_> {
 
     /// Returns the replicas that may get shards.
     fn takers(&self, has_death: bool) -> Vec<Taker> {
-        // A replica with other names may not know a shard. It plans together with the replicas that have its names.
+        // A replica with different names may not know a shard, so only replicas with the same names plan
+        // together.
         let agrees = |replica: &&ReplicaInfo| replica.set_id == self.set_id || replica.id == self.me;
-        // A replica that keeps crashing is always new, and would take the shards of its last process down again.
+
+        // After a death, avoid new replicas. One that keeps crashing is always new, and would take its
+        // previous process's shards down with it again.
         let avoids_new = has_death && self.present().filter(agrees).any(is_settled);
         let is_cold = self.is_cold();
+
         let to_taker = |replica: &ReplicaInfo| Taker {
             id: replica.id,
             adopts: is_settled(replica) || !avoids_new,
@@ -236,12 +256,12 @@ impl Facts<'_> {
     }
 
     /// Returns how many of its `load` shards this replica may give up now.
-    fn room(&self, load: usize) -> usize {
+    fn give_up_limit(&self, load: usize) -> usize {
         // After a cold start, no shard has state that is worth keeping.
         let limit = if self.is_cold() {
             load
         } else {
-            FEW.0.max(load / FEW.1)
+            MIN_BATCH.max(load / BATCH_DIVISOR)
         };
         limit.saturating_sub(self.stopping)
     }

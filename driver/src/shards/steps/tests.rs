@@ -9,8 +9,8 @@ fn id(letter: u8) -> NodeId {
 /// One list, as text.
 #[derive(Clone, Copy, Debug, Default)]
 struct List {
-    /// A word for each replica, the oldest first: its letter, and `n` if it is new, `f` if it finishes, `l` if it is lost,
-    /// `o` if it has other names.
+    /// A word for each replica, the oldest first: its letter, and `n` if it is new, `f` if it finishes, `l`
+    /// if it is lost, `o` if it has other names.
     replicas: &'static str,
     /// The holder of each shard, or `-`.
     holders: &'static str,
@@ -34,6 +34,7 @@ fn list(replicas: &'static str, holders: &'static str, waiters: &'static str) ->
 
 fn decide(memory: &mut Memory, list: List) -> Decision {
     let set_id = Names::numbered(list.holders.len()).id;
+
     let mut replicas = Vec::new();
     let mut lost = BTreeSet::new();
     for word in list.replicas.split(' ') {
@@ -47,26 +48,28 @@ fn decide(memory: &mut Memory, list: List) -> Decision {
         match &word[1..] {
             "n" => replica.stage = Stage::New,
             "f" => replica.stage = Stage::Finishing,
-            "o" => replica.set_id.names = Some(1),
+            "o" => replica.set_id.names_hash = Some(1),
             "l" => lost.extend([id]),
             mark => assert_eq!(mark, ""),
         }
         replicas.push(replica);
     }
-    let node = |text: &str, place: usize| {
+
+    let node = |text: &str, index: usize| {
         text.as_bytes()
-            .get(place)
+            .get(index)
             .copied()
             .filter(|&letter| letter != b'-')
             .map(id)
     };
-    let to_lock = |place| ShardLock {
-        holder: node(list.holders, place),
-        next: node(list.waiters, place),
+    let to_lock = |index| ShardLock {
+        holder: node(list.holders, index),
+        next: node(list.waiters, index),
         moves: 3,
     };
     let locks: Vec<_> = (0..set_id.count).map(to_lock).collect();
-    memory.decide(&Facts {
+
+    memory.decide(&ListFacts {
         me: id(b'a'),
         now: Instant::from_millis(list.at_ms),
         set_id,
@@ -75,7 +78,7 @@ fn decide(memory: &mut Memory, list: List) -> Decision {
         has_suspect: list.has_suspect,
         locks: &locks,
         took: Duration::from_millis(list.took_ms),
-        kept: (0..set_id.count).map(|place| place >= list.stopping).collect(),
+        kept: (0..set_id.count).map(|index| index >= list.stopping).collect(),
         stopping: list.stopping,
     })
 }
@@ -87,7 +90,8 @@ fn decide_all(lists: &[List]) -> Decision {
     decisions.pop().unwrap()
 }
 
-/// Returns a letter for each step after the last of the lists: `R` requests, `.` cancels, `G` gives up, `w` waits.
+/// Returns a letter for each step after the last of the lists: `R` requests, `.` cancels, `G` gives up, `w`
+/// waits.
 fn steps(lists: &[List]) -> String {
     let letter = |step| match step {
         Step::Request { .. } => 'R',
