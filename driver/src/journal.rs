@@ -1,4 +1,4 @@
-//! A node that records its commands and outputs, in order. For simulators: their checkers need to know them.
+//! A node that records its commands and outputs in order, so that a simulator's checkers can inspect them.
 
 use bytes::Bytes;
 use quorate_core::{
@@ -7,7 +7,7 @@ use quorate_core::{
 };
 use std::ops::{Deref, DerefMut};
 
-/// A command of the application, and its immediate result.
+/// A command from the application, and its immediate result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// See [`Node::send`](quorate_core::Node::send).
@@ -75,9 +75,9 @@ pub enum Command {
     SetLockTtl {
         /// The lock.
         id: LockId,
-        /// The new length of its leases.
+        /// The new lease duration.
         ttl: Duration,
-        /// The result of the call: the present end of the lease.
+        /// The result of the call: when the lease currently ends.
         result: Result<Instant, LockError>,
     },
     /// See [`Node::stop_renewing`](quorate_core::Node::stop_renewing).
@@ -98,7 +98,7 @@ pub enum Command {
     },
     /// See [`Node::revoke_lock`](quorate_core::Node::revoke_lock).
     RevokeLock {
-        /// The token of the holder.
+        /// The holder's token.
         token: u64,
         /// The result of the call.
         result: Result<LockId, LockError>,
@@ -116,12 +116,12 @@ pub enum Command {
     Leave,
 }
 
-/// One record of the journal.
+/// One entry in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// The node received a command.
     Command(Command),
-    /// The node handled a timer, with this delay.
+    /// The node handled a timer, this long after it was due.
     Woke(Duration),
     /// The node returned an event.
     Event(Event),
@@ -135,13 +135,16 @@ pub enum Keep {
     /// Nothing.
     #[default]
     Nothing,
-    /// Only commands. For callers that read events and messages themselves.
+    /// Only commands, for callers that read events and messages themselves.
     Commands,
     /// Commands, timers, events and messages.
     All,
 }
 
-/// A [`Node`](quorate_core::Node) with a journal. Its own methods record what they do. All others are those of the node.
+/// A [`Node`](quorate_core::Node) with a journal.
+///
+/// The methods defined here record what they do. All others reach the inner node through `Deref`, and are not
+/// recorded.
 #[derive(Debug)]
 pub struct Node {
     node: quorate_core::Node,
@@ -201,7 +204,8 @@ impl Node {
 
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.keep == Keep::All
-            && let Some(due) = self.node.poll_timeout().filter(|&due| due <= now)
+            && let Some(due) = self.node.poll_timeout()
+            && due <= now
         {
             self.entries.push(Entry::Woke(now - due));
         }
@@ -355,15 +359,18 @@ mod tests {
     /// Locks a key and reads the event of the grant. Returns the journal.
     fn journal_of_a_lock(keep: Keep) -> Vec<Entry> {
         let mut node = node(keep);
-        let (start, end) = (Instant::from_millis(1), Instant::from_millis(60_000));
+        let start = Instant::from_millis(1);
+        let end = Instant::from_millis(60_000);
         let request = LockRequest::new("key");
         let result = node.lock(start, request.clone());
         assert!(result.is_ok());
+
         while node.poll_event().is_none() {
             let due = node.poll_timeout().expect("a timer is set");
             assert!(due < end, "no event");
             node.handle_timeout(due + Duration::from_millis(5));
         }
+
         let mut entries = Vec::new();
         node.take_journal(&mut entries);
         assert!(!node.has_journal());

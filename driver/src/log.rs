@@ -1,8 +1,8 @@
-//! Events for the log of the application, with the crate `tracing`.
+//! Writes events to the application's log, using `tracing`.
 //!
-//! The text of a message never changes, so that people can search for it and count it. The data are in the fields.
-//! `warn` is for events that an operator should act on. This module logs the events of the node. Locks, shards and
-//! entities log their own events.
+//! A message's text is constant, so that people can search for it and count it. The data goes into fields.
+//! `warn` is for events that an operator should act on. This module logs the node's events, while locks,
+//! shards and entities log their own.
 
 mod limit;
 
@@ -23,15 +23,18 @@ pub(crate) const LOCKS: &str = "quorate::locks";
 pub(crate) const MESSAGES: &str = "quorate::messages";
 pub(crate) const SHARDS: &str = "quorate::shards";
 
-/// Converts a duration to a number that subscribers can store: most of them know no `u128`.
+/// Converts a duration to milliseconds as a `u64`, because most subscribers cannot store a `u128`.
 pub(crate) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
-    let (cluster_name, role, locks) = (config.cluster_name.as_str(), config.role, config.locks.mode());
+    let cluster_name = config.cluster_name.as_str();
+    let role = config.role;
+    let locks = config.locks.mode();
     let witness = config.locks.witness_url().map(WitnessUrl::name);
     info!(target: CLUSTER, %node, %addr, cluster_name, %role, %locks, witness, "this node starts");
+
     if locks == LockMode::Alone {
         warn!(target: CLUSTER, %node, "this node is alone: its locks hold in this process only");
     }
@@ -51,22 +54,25 @@ pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
     }
 }
 
-/// Logs an event of the cluster. Events of locks have functions of their own, with more fields.
+/// Logs a cluster event. Lock events are logged elsewhere, with more fields.
 pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
     macro_rules! log {
         ($level:ident, $($field:tt)+) => { $level!(target: CLUSTER, %node, $($field)+) };
     }
+
     match event {
         ClusterEvent::MemberJoined(member) => {
-            let (id, addr, name, role) = (member.id, member.addr, member.name.as_str(), member.role);
-            log!(info, member = %id, %addr, name, %role, "a process became a member");
+            let name = member.name.as_str();
+            log!(info, member = %member.id, addr = %member.addr, name, role = %member.role, "a process became a member");
         }
         ClusterEvent::MemberUpdated(member) => {
-            let (id, addr, name) = (member.id, member.addr, member.name.as_str());
-            log!(debug, member = %id, %addr, name, "the details of a member were updated");
+            let name = member.name.as_str();
+            log!(debug, member = %member.id, addr = %member.addr, name, "the details of a member were updated");
         }
         ClusterEvent::MemberLeft { member, reason } => {
-            let (id, addr, name) = (member.id, member.addr, member.name.as_str());
+            let id = member.id;
+            let addr = member.addr;
+            let name = member.name.as_str();
             match reason {
                 LeaveReason::Left | LeaveReason::Replaced => {
                     log!(info, member = %id, %addr, name, %reason, "a process is no longer a member");
@@ -76,6 +82,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
                 }
             }
         }
+
         ClusterEvent::QuorumChanged {
             has_quorum: true,
             present,
@@ -85,6 +92,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::MessagesLost { from } => {
             warn!(target: MESSAGES, %node, %from, "messages from a member were lost, or may have been");
         }
+
         ClusterEvent::ResolveFailed { host } => {
             log!(warn, host = host.as_str(), "the name of a seed was not resolved");
         }
@@ -100,6 +108,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::UnknownKey { addr, key } => log!(warn, %addr, %key, "a process uses an unknown key"),
         ClusterEvent::NotReady(reason) => log!(warn, %reason, "this node is not ready"),
         ClusterEvent::Rejected { addr, reason } => log!(warn, %addr, %reason, "a process refused this node"),
+
         ClusterEvent::CoordinatorChanged {
             coordinator: Some(coordinator),
             term,
@@ -133,6 +142,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
                 "too many eligible nodes are alive, so a network failure can give one lock to two holders"
             );
         }
+
         ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "the witness fails"),
         ClusterEvent::WitnessFull => log!(warn, "{event}"),
         &ClusterEvent::WitnessCopied { addr } => {
@@ -140,6 +150,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             log!(warn, %addr, %problem, "another process uses a copy of the record");
         }
         ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
+
         ClusterEvent::LargeDatagramsLost { addr } => {
             log!(warn, %addr, "the path to a member loses datagrams of full size: raise the MTU of the network or VPN to 1280");
         }
@@ -149,6 +160,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
+
         ClusterEvent::RunFinished { key, due, took } => {
             info!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took), "a run has succeeded");
         }
@@ -170,12 +182,13 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::RunsMissed { key, last, count } => {
             warn!(target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count, "runs were missed");
         }
+
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
         event => log!(info, "{event}"),
     }
 }
 
-/// Logs a change of the reason why the group cannot decide.
+/// Logs a change in the reason why the group cannot decide.
 pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, is_urgent: bool) {
     match problem {
         None => info!(target: CLUSTER, %node, "the group can decide"),
@@ -184,13 +197,13 @@ pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, 
     }
 }
 
-/// Logs for how long a new group grants no locks, and why.
+/// Logs how long a new group will grant no locks, and why.
 pub(crate) fn grace_began(node: NodeId, left: Duration) {
     let left_ms = ms(left);
     info!(target: CLUSTER, %node, left_ms, "locks wait, because holders from before the start of this group may still be at work. A restart can start this wait again");
 }
 
-/// Logs that calls wait for an answer of the group.
+/// Logs that lock calls are waiting for the group to answer.
 pub(crate) fn calls_wait(
     node: NodeId,
     calls: usize,

@@ -1,17 +1,17 @@
-//! Code that the runtimes on an operating system share.
+//! Code shared by the runtimes that run on an operating system.
 
 #[cfg(feature = "ring")]
 mod aead;
-mod alarm;
 mod clock;
+mod lazy_timer;
 mod test_nodes;
 mod udp;
 
 use crate::error::StartError;
 #[cfg(feature = "ring")]
 pub use aead::RingAead;
-pub use alarm::{Alarm, MAX_SLEEP, Timer};
 pub use clock::Clock;
+pub use lazy_timer::{LazyTimer, MAX_SLEEP, Timer};
 use quorate_core::{Config, LockMode, MAX_NAME};
 use std::collections::BTreeSet;
 use std::io;
@@ -21,12 +21,14 @@ use tracing::subscriber::NoSubscriber;
 pub use udp::Udp;
 use zeroize::Zeroizing;
 
-/// Returns the name of this machine, shortened to the maximum length of the `name` of a node.
+/// Returns this machine's host name, truncated to the maximum length of a node's `name`.
 pub fn host_name() -> String {
     #[cfg(unix)]
     let name = rustix::system::uname().nodename().to_owned();
     #[cfg(not(unix))]
     let name = gethostname::gethostname();
+
+    // Remove whole characters, because the limit is in bytes and may fall inside one.
     let mut name = name.to_string_lossy().into_owned();
     while name.len() > MAX_NAME {
         name.pop();
@@ -34,8 +36,9 @@ pub fn host_name() -> String {
     name
 }
 
-/// Validates the settings and prepares a node: its random seed, encryption, and the bound socket. A node without a
-/// `name` gets the host name.
+/// Validates the settings, and prepares what a node needs: a random seed, encryption, and a bound socket.
+///
+/// A node without a `name` gets the host name.
 ///
 /// # Errors
 /// Invalid settings, an address that cannot be bound, or a failure of the system's random number generator.
@@ -44,6 +47,8 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
         config.name = host_name();
     }
     config.validate()?;
+
+    // A node that is alone has no peers, so it ignores `bind` and accepts datagrams from nobody else.
     let (addr, udp) = if config.locks.mode() == LockMode::Alone {
         let addr = (Ipv4Addr::LOCALHOST, 0).into();
         (addr, Udp::bind(addr).and_then(Udp::close_to_others))
@@ -52,90 +57,116 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
         (addr, Udp::bind(addr))
     };
     let udp = udp.map_err(|error| StartError::Bind { addr, error })?;
+
     let mut seed = Zeroizing::new([0; 32]);
     fill_random(&mut *seed).map_err(|error| StartError::System {
         what: "random seed",
         error,
     })?;
+
     let setup = crate::runtime::Setup::new(config, *seed).entropy(fill_random);
     #[cfg(feature = "ring")]
     let setup = setup.aead(Box::new(RingAead));
     Ok((setup, udp))
 }
 
-/// Reads the system's random number generator. That can block only early during boot, and never after one call has
-/// succeeded.
+/// Reads the system's random number generator. That can block only early during boot, and never after one
+/// call has succeeded.
 fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
     Ok(getrandom::fill(bytes)?)
 }
 
-/// Runs a function on a new thread for a node. The thread has the caller's subscriber of `tracing`.
+/// Runs a function on a new thread for a node. The thread inherits the caller's `tracing` subscriber.
 ///
 /// # Errors
 /// [`StartError::System`] if the system refuses the thread.
 pub fn spawn_thread(run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
     let dispatch = tracing::dispatcher::get_default(Clone::clone);
     let spawned = std::thread::Builder::new().name("quorate".into()).spawn(move || {
-        // Without a subscriber, the thread follows a global one that is set later.
-        let _default = (!dispatch.is::<NoSubscriber>()).then(|| tracing::dispatcher::set_default(&dispatch));
+        // If the caller has no subscriber, set none, so that the thread picks up a global one that is
+        // installed later.
+        let _default = if dispatch.is::<NoSubscriber>() {
+            None
+        } else {
+            Some(tracing::dispatcher::set_default(&dispatch))
+        };
         run();
     });
-    spawned.map(drop).map_err(|error| StartError::System {
-        what: "thread",
-        error,
-    })
+
+    match spawned {
+        Ok(_) => Ok(()),
+        Err(error) => Err(StartError::System {
+            what: "thread",
+            error,
+        }),
+    }
 }
 
-/// Resolves a host name with the resolver of the operating system. Blocks for many seconds in the worst case, so it
-/// needs a thread that may block.
+/// Resolves a host name with the system resolver. This can block for many seconds, so call it on a thread
+/// that may block.
 ///
 /// # Errors
-/// The error of the resolver.
+/// The resolver's error.
 pub fn resolve_blocking(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
 }
 
-/// Returns the addresses of this machine for a socket that is bound to `any`: the source address of the route to a
-/// witness, and then one address of each other interface and family. Other replicas may be on any of these networks.
+/// Returns this machine's addresses, for a socket that is bound to the wildcard address `any`.
+///
+/// The source address of the route to the witness comes first, followed by one address for each other
+/// interface and family. Other replicas may be on any of these networks.
 pub(crate) fn local_ips(any: IpAddr, witness: Option<IpAddr>) -> Vec<IpAddr> {
     let first = source_ip(any, witness);
+
     let mut addrs = if_addrs::get_if_addrs().unwrap_or_default();
-    addrs.retain(|it| it.is_oper_up() && !it.is_loopback() && !it.is_link_local());
-    addrs.retain(|it| any.is_ipv6() || it.ip().is_ipv4());
-    addrs.sort_by_key(|it| it.ip() != first);
-    // An interface can have many IPv6 addresses, and the record has room for few.
+    addrs.retain(|addr| addr.is_oper_up() && !addr.is_loopback() && !addr.is_link_local());
+    addrs.retain(|addr| any.is_ipv6() || addr.ip().is_ipv4());
+    // Move `first` to the front, so that it is the one that represents its interface.
+    addrs.sort_by_key(|addr| addr.ip() != first);
+
+    // An interface can have many IPv6 addresses, but the witness record has room for only a few.
+    let mut ips = vec![first];
     let mut networks = BTreeSet::new();
-    addrs.retain(|it| networks.insert((it.name.clone(), it.ip().is_ipv4())));
-    let others = addrs
-        .iter()
-        .map(if_addrs::Interface::ip)
-        .filter(|&ip| ip != first);
-    [first].into_iter().chain(others).collect()
+    for addr in &addrs {
+        let ip = addr.ip();
+        let is_new_network = networks.insert((addr.name.clone(), ip.is_ipv4()));
+        if is_new_network && ip != first {
+            ips.push(ip);
+        }
+    }
+    ips
 }
 
-/// Returns the source address of the route to a witness, for a socket that is bound to `any`. If the witness is unknown
-/// or on loopback, returns that of the default route. Without one, returns loopback. Sends nothing.
+/// Returns the source address of the route to the witness, for a socket that is bound to the wildcard address
+/// `any`.
+///
+/// If the witness is unknown or on loopback, this falls back to the default route, and then to loopback.
 fn source_ip(any: IpAddr, witness: Option<IpAddr>) -> IpAddr {
     // These addresses are reserved for documentation, so they have no route of their own.
     let elsewhere = [
         Ipv4Addr::new(203, 0, 113, 1).into(),
         Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
     ];
-    let source_to = |to: IpAddr| {
-        let unspecified: IpAddr = if to.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
-        let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-        socket.connect((to, 9)).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    };
     let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+
     let targets = witness.into_iter().chain(elsewhere);
     targets
         .filter(|to| any.is_ipv6() || to.is_ipv4())
-        .filter_map(source_to)
+        .filter_map(route_source)
         .find(|&source| !source.is_loopback() && !is_link_local(source))
         .unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Returns the source address that the system would use to reach `to`. Sends nothing.
+fn route_source(to: IpAddr) -> Option<IpAddr> {
+    let unspecified: IpAddr = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+
+    // Connecting a UDP socket only looks up the route.
+    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
+    socket.connect((to, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }

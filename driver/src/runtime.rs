@@ -1,14 +1,15 @@
-//! For authors of a runtime or an executor: everything that runs a node, and that applications do not need.
+//! The building blocks for running a node on a new runtime or executor. Applications do not need this module.
 //!
-//! An [`Io`] gives a node its clock, timer, socket and resolver. [`Driver::new`] takes it and returns the
-//! [`Cluster`](crate::Cluster) handle and the [`Driver`], whose future runs the node.
+//! An [`Io`] gives a node its clock, timer, socket and resolver. Pass it to [`Driver::new`], which returns
+//! the [`Cluster`](crate::Cluster) handle and the [`Driver`] whose future runs the node.
 
 pub use crate::io::{Io, ResolveFuture, Run, SendBatch, SteadyClock};
 #[cfg(feature = "ring")]
 pub use crate::os::RingAead;
 #[cfg(feature = "os")]
 pub use crate::os::{
-    Alarm, Clock, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, spawn_thread, start_test_nodes,
+    Clock, LazyTimer, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, spawn_thread,
+    start_test_nodes,
 };
 pub use crate::task::{Driver, Setup};
 pub use quorate_core::{

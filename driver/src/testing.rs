@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 type Predicate = dyn FnMut(SocketAddr, &[u8]) -> bool + Send;
 
-/// Decides for each outgoing datagram whether it is sent. Exists only with the feature `testing`.
+/// Decides whether each outgoing datagram is sent. Requires the `testing` feature.
 pub struct PacketFilter(Box<Predicate>);
 
 impl PacketFilter {
@@ -14,20 +14,22 @@ impl PacketFilter {
         Self(Box::new(f))
     }
 
-    /// Drops each datagram with a probability of `permille` thousandths. Equal seeds drop the same datagrams.
+    /// Drops each datagram with a probability of `permille` in 1,000. The same seed drops the same datagrams.
     pub fn loss(permille: u32, seed: u64) -> Self {
-        // splitmix64 accepts any seed.
+        // The generator is SplitMix64, which accepts any seed.
         let mut state = seed;
         Self::new(move |_, _| {
             state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = state;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            (z ^ (z >> 31)) % 1000 >= u64::from(permille)
+            let mut mixed = state;
+            mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            mixed ^= mixed >> 31;
+
+            mixed % 1000 >= u64::from(permille)
         })
     }
 
-    /// Returns whether a datagram is sent. Must be called once for each datagram, in the order of sending.
+    /// Returns whether to send a datagram. Call this once per datagram, in the order in which they are sent.
     pub fn passes(&mut self, to: SocketAddr, datagram: &[u8]) -> bool {
         (self.0)(to, datagram)
     }

@@ -16,6 +16,7 @@ fn config_is_read_from_a_file() {
         }"#,
     )
     .unwrap();
+
     assert_eq!(config.seeds, ["a.example"]);
     assert_eq!(config.bind, "7000");
     assert_eq!(config.advertise, "10.0.0.1:5000".parse().ok());
@@ -50,6 +51,7 @@ fn status_and_stats_have_stable_names() {
         .locks(Locks::cluster_size(3));
     let now = Instant::from_millis(1);
     let node = Node::new(config, [1; 32], now, WallTime::default()).unwrap();
+
     let id = node.id().to_string();
     let status = to_value(node.status(now)).unwrap();
     assert_eq!(status["id"], json!(id));
@@ -58,6 +60,7 @@ fn status_and_stats_have_stable_names() {
     assert_eq!(status["consensus"]["role"], "none");
     assert_eq!(status["consensus"]["raft_id"], json!(format!("{id}.0")));
     assert_eq!(status["consensus"]["grace_left"], json!(null));
+
     let stats = to_value(node.stats()).unwrap();
     assert_eq!(stats["handshakes"], 0);
     assert_eq!(stats["drops"]["bad_seal"], 0);
@@ -74,6 +77,7 @@ fn events_have_exact_tokens_and_durations_with_units() {
         id: NodeId::from_bytes([1; 16]),
         by: Duration::from_millis(3_600_500),
     };
+
     for (event, expected) in [
         (
             lost,

@@ -1,20 +1,11 @@
-//! quorate for smol. A node has a thread of its own, so the crate also works inside any other executor.
+//! quorate for smol. A node runs on its own thread, so this crate also works under any other executor.
 //! `docs/guide/runtimes.md` in the repository compares the runtimes.
 #![forbid(unsafe_code)]
 
-extern crate alloc;
-
-use alloc::boxed::Box;
-use alloc::string::String;
-use alloc::sync::Arc;
-use core::net::SocketAddr;
-use core::pin::Pin;
-use core::task::{Context, Poll, ready};
-use core::time::Duration;
 #[cfg(feature = "testing")]
 use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{
-    Alarm, Clock, Driver, Instant, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
+    Clock, Driver, Instant, Io, LazyTimer, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
     prepare, resolve_blocking, spawn_thread,
 };
 use quorate_driver::witness::Witness;
@@ -22,19 +13,27 @@ use quorate_driver::{Cluster, Config, StartError};
 use smol::future::Boxed;
 use smol::{Async, Executor, Task, Timer};
 use std::io;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-/// Starts a node, and returns a handle to it. The node has a thread of its own, or runs on smol's global executor if
-/// [`Config::own_thread`] is false.
+/// Starts a node, and returns a handle to it.
+///
+/// This returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the
+/// cluster.
+///
+/// The node runs on its own thread, or on smol's global executor if [`Config::own_thread`] is false.
 ///
 /// The watchdog takes the global executor as the sign that the service is alive. Once that executor has been
-/// unresponsive for 10 s, the node renews no locks until it responds again. If the service has its own executor,
-/// use [`start_on`].
+/// unresponsive for 10 s, the node renews no locks until it responds again. If the service has its own
+/// executor, use [`start_on`].
 ///
-/// Returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the cluster.
+/// # Errors
+/// A [`StartError`] that names all invalid settings, or the resource that the system refused.
 ///
-/// [`StartError`] names all invalid settings, or the resource that the system refused.
-///
+/// # Cancel safety
 /// Cancel safe: if the future is dropped before it completes, no node is started.
 pub async fn start(config: Config) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
@@ -43,51 +42,54 @@ pub async fn start(config: Config) -> Result<Cluster, StartError> {
 
 /// Works like [`start`], but uses `executor` instead of smol's global executor.
 ///
-/// The executor must keep running: the watchdog withholds all renewals while it is blocked, and dropping it stops
-/// the node.
-///
-/// Cancel safe: if the future is dropped before it completes, no node is started.
+/// The executor must keep running: the watchdog withholds all renewals while it is blocked, and dropping it
+/// stops the node.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
+///
+/// # Cancel safety
+/// Cancel safe: if the future is dropped before it completes, no node is started.
 pub async fn start_on(executor: &Executor<'_>, config: Config) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch_with(setup, udp, |task| executor.spawn(task))
 }
 
-/// Starts a node with a witness of your own. For the witnesses that a URL can name, use [`start`] and
-/// [`Locks::witness`](quorate_driver::Locks::witness).
+/// Starts a node with your own witness implementation. For the witnesses that a URL can name, use [`start`]
+/// and [`Locks::witness`](quorate_driver::Locks::witness).
 ///
-/// Set such a URL here too if a rollout could mix different witnesses: nodes compare that text. Any other value of `locks`
-/// is ignored.
-///
-/// Cancel safe: if the future is dropped before it completes, no node is started.
+/// If a rollout could mix different witnesses, set such a URL here too, because nodes compare that text. Any
+/// other value of `locks` is ignored.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
+///
+/// # Cancel safety
+/// Cancel safe: if the future is dropped before it completes, no node is started.
 pub async fn start_with_witness(config: Config, witness: impl Witness) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch(setup.witness(witness), udp)
 }
 
-/// Starts a cluster of `count` nodes in this process, for a test. Returns within a second, when all nodes know each other
-/// and grant locks.
+/// Starts a cluster of `count` nodes in this process, for a test. Returns within a second, once all nodes
+/// know each other and grant locks.
 ///
-/// The nodes have the names `node-0`, `node-1` and so on. They use ports on loopback that the system chooses, a new key,
-/// and a witness in memory, so tests can run side by side. The other settings are those of `config`.
-///
-/// If the future is dropped before it completes, the nodes leave.
+/// The nodes are named `node-0`, `node-1` and so on. They use ephemeral loopback ports, a new key and an
+/// in-memory witness, so tests can run in parallel. All other settings come from `config`.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
+///
+/// # Cancel safety
+/// If the future is dropped before it completes, the nodes leave.
 pub async fn start_test_nodes(config: Config, count: usize) -> Result<Vec<Cluster>, StartError> {
     quorate_driver::runtime::start_test_nodes(config, count, launch).await
 }
 
-/// Starts a node whose outgoing datagrams pass through a filter. Exists only with the feature `testing`.
+/// Starts a node whose outgoing datagrams pass through a filter. Requires the `testing` feature.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
 #[cfg(feature = "testing")]
 pub async fn start_filtered(config: Config, filter: PacketFilter) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
@@ -98,6 +100,7 @@ fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
     launch_with(setup, udp, smol::spawn)
 }
 
+/// Starts a node. `spawn` runs a task on the application's executor.
 fn launch_with(
     setup: Setup,
     udp: Udp,
@@ -107,6 +110,8 @@ fn launch_with(
     let (cluster, driver) = create(setup, udp)?;
 
     if has_own_thread {
+        // The pulse stays on the application's executor, where it shows the watchdog that the service is
+        // alive.
         let (driver, pulse) = driver.run_apart();
         spawn_thread(|| smol::block_on(driver))?;
         spawn(Box::pin(pulse)).detach();
@@ -119,8 +124,9 @@ fn launch_with(
 /// Creates a node and the future that drives it. Use this instead of [`start`] to run the future yourself,
 /// for example on your own executor.
 ///
-/// The node runs only while the future is polled. Dropping the future stops the node without notifying the other
-/// members, and [`Cluster::closed`] returns [`DriverError::Aborted`](quorate_driver::status::DriverError::Aborted).
+/// The node runs only while the future is polled. Dropping the future stops the node without notifying the
+/// other members, and [`Cluster::closed`] returns
+/// [`DriverError::Aborted`](quorate_driver::status::DriverError::Aborted).
 ///
 /// ```no_run
 /// # use quorate_driver::{Config, StartError, runtime::prepare};
@@ -134,7 +140,7 @@ fn launch_with(
 /// ```
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
 pub fn node(
     setup: Setup,
     udp: Udp,
@@ -151,15 +157,18 @@ fn create(setup: Setup, udp: Udp) -> Result<(Cluster, Driver<SmolIo>), StartErro
     Ok(Driver::new(setup, io)?)
 }
 
+/// An [`Io`] on smol's reactor.
 struct SmolIo {
     clock: Clock,
     udp: Udp,
+    /// A second handle to the socket of `udp`, used only to wait for readiness.
     socket: Async<UdpSocket>,
-    /// Whether the socket may have datagrams. `false` after `WouldBlock`, until the reactor reports the socket as
-    /// readable. The reactor does not store this itself.
+    /// Whether the socket may have datagrams. This is `false` from a `WouldBlock` until the reactor reports
+    /// the socket as readable, because the reactor does not remember readiness itself.
     readable: bool,
+    /// Like `readable`, for sending.
     writable: bool,
-    alarm: Alarm<SmolTimer>,
+    timer: LazyTimer<SmolTimer>,
 }
 
 impl SmolIo {
@@ -170,7 +179,7 @@ impl SmolIo {
             udp,
             readable: true,
             writable: true,
-            alarm: Alarm::new(SmolTimer(Timer::never())),
+            timer: LazyTimer::new(SmolTimer(Timer::never())),
         })
     }
 }
@@ -202,6 +211,7 @@ impl Io for SmolIo {
                 ready!(self.socket.poll_readable(cx))?;
                 self.readable = true;
             }
+
             match self.udp.recv() {
                 Ok(()) => {
                     self.udp.deliver(sink);
@@ -216,11 +226,12 @@ impl Io for SmolIo {
     fn poll_send(&mut self, cx: &mut Context<'_>, batch: &mut SendBatch) -> Poll<()> {
         while !batch.is_empty() {
             if !self.writable {
-                // An error of the reactor is ignored. The next attempt to send shows whether the socket works.
+                // Ignore a reactor error, because the next send shows whether the socket works.
                 let _ = ready!(self.socket.poll_writable(cx));
                 self.writable = true;
             }
-            // Fails only with `WouldBlock`.
+
+            // This fails only with `WouldBlock`.
             self.writable = self.udp.send_front(batch).is_ok();
         }
         Poll::Ready(())
@@ -231,7 +242,7 @@ impl Io for SmolIo {
     }
 
     fn poll_sleep(&mut self, cx: &mut Context<'_>, until: Instant) -> Poll<()> {
-        self.alarm.poll(cx, until, || self.clock.now())
+        self.timer.poll(cx, until, || self.clock.now())
     }
 
     fn resolve(&self, host: String) -> ResolveFuture {

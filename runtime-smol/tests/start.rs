@@ -54,15 +54,18 @@ fn node_ends_when_driver_is_dropped() {
     let (setup, udp) = quorate_driver::runtime::prepare(config()).unwrap();
     let (cluster, driver) = quorate_smol::node(setup, udp).unwrap();
     let addr = cluster.local_addr();
+
     let executor = smol::Executor::new();
     executor.spawn(driver).detach();
     let status = smol::block_on(executor.run(cluster.status()));
     assert_eq!(status.unwrap().id, cluster.id());
+
     drop(executor);
     smol::block_on(async {
         assert!(matches!(cluster.closed().await, Err(DriverError::Aborted)));
         assert!(cluster.status().await.is_err());
     });
+
     // Another socket may have the port for a moment.
     let is_free = || std::net::UdpSocket::bind(addr).is_ok();
     let mut tries = (0..250).inspect(|_| std::thread::sleep(Duration::from_millis(20)));

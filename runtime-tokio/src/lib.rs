@@ -1,84 +1,89 @@
-//! quorate for tokio: [`start`] runs a node beside the current runtime.
+//! quorate for tokio: [`start`] runs a node alongside the current runtime.
 #![forbid(unsafe_code)]
 
-extern crate alloc;
-
-use alloc::boxed::Box;
-use alloc::string::String;
-use alloc::sync::Arc;
-use core::net::SocketAddr;
-use core::pin::{Pin, pin};
-use core::task::{Context, Poll, ready};
-use core::time::Duration;
 #[cfg(feature = "testing")]
 use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{
-    Alarm, Clock, Driver, Instant, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
+    Clock, Driver, Instant, Io, LazyTimer, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
     prepare, spawn_thread,
 };
 use quorate_driver::witness::Witness;
 use quorate_driver::{Cluster, Config, StartError};
 use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::unconstrained;
 use tokio::time::Sleep;
 
-/// Starts a node, and returns a handle to it. The node has a thread of its own, unless [`Config::own_thread`] is false. It
-/// stops when the current runtime shuts down.
+/// Starts a node, and returns a handle to it.
 ///
-/// The current runtime must keep running, because the watchdog takes it as the sign that the service is alive.
-/// Once it has been unresponsive for 10 s, the node renews no locks until it responds again.
+/// This returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the
+/// cluster.
 ///
-/// Returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the cluster.
+/// The node runs on its own thread, unless [`Config::own_thread`] is false. It stops when the current runtime
+/// shuts down.
 ///
-/// [`StartError`] names all invalid settings, or the resource that the system refused. Outside a tokio runtime,
-/// it is [`StartError::NoRuntime`].
+/// The current runtime must keep running, because the watchdog takes it as the sign that the service is
+/// alive. Once it has been unresponsive for 10 s, the node renews no locks until it responds again.
 ///
-/// Without its own thread, tokio panics if the runtime was built without I/O or without time. `enable_all` enables both.
+/// # Errors
+/// A [`StartError`] that names all invalid settings, or the resource that the system refused. Outside a tokio
+/// runtime, it is [`StartError::NoRuntime`].
 ///
+/// # Panics
+/// If the node does not have its own thread, and the runtime was built without I/O or without time.
+/// `enable_all` enables both.
+///
+/// # Cancel safety
 /// Cancel safe: if the future is dropped before it completes, no node is started.
 pub async fn start(config: Config) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch(setup, udp)
 }
 
-/// Starts a node with a witness of your own. For the witnesses that a URL can name, use [`start`] and
-/// [`Locks::witness`](quorate_driver::Locks::witness).
+/// Starts a node with your own witness implementation. For the witnesses that a URL can name, use [`start`]
+/// and [`Locks::witness`](quorate_driver::Locks::witness).
 ///
-/// Set such a URL here too if a rollout could mix different witnesses: nodes compare that text. Any other value of `locks`
-/// is ignored.
+/// If a rollout could mix different witnesses, set such a URL here too, because nodes compare that text. Any
+/// other value of `locks` is ignored.
 ///
-/// The node polls the calls of the witness on its own thread, in a tokio runtime that ends with the node.
-///
-/// Cancel safe: if the future is dropped before it completes, no node is started.
+/// The node polls the witness's calls on its own thread, in a tokio runtime that ends with the node.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
+///
+/// # Cancel safety
+/// Cancel safe: if the future is dropped before it completes, no node is started.
 pub async fn start_with_witness(config: Config, witness: impl Witness) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch(setup.witness(witness), udp)
 }
 
-/// Starts a cluster of `count` nodes in this process, for a test. Returns within a second, when all nodes know each other
-/// and grant locks.
+/// Starts a cluster of `count` nodes in this process, for a test. Returns within a second, once all nodes
+/// know each other and grant locks.
 ///
-/// The nodes have the names `node-0`, `node-1` and so on. They use ports on loopback that the system chooses, a new key,
-/// and a witness in memory, so tests can run side by side. The other settings are those of `config`.
-///
-/// If the future is dropped before it completes, the nodes leave.
+/// The nodes are named `node-0`, `node-1` and so on. They use ephemeral loopback ports, a new key and an
+/// in-memory witness, so tests can run in parallel. All other settings come from `config`.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
+///
+/// # Cancel safety
+/// If the future is dropped before it completes, the nodes leave.
 pub async fn start_test_nodes(config: Config, count: usize) -> Result<Vec<Cluster>, StartError> {
     quorate_driver::runtime::start_test_nodes(config, count, launch).await
 }
 
-/// Starts a node whose outgoing datagrams pass through a filter. Exists only with the feature `testing`.
+/// Starts a node whose outgoing datagrams pass through a filter. Requires the `testing` feature.
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
 #[cfg(feature = "testing")]
 pub async fn start_filtered(config: Config, filter: PacketFilter) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
@@ -92,6 +97,7 @@ fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
         application.spawn(driver);
         return Ok(cluster);
     }
+
     let built = Builder::new_current_thread().enable_all().build();
     let runtime = built.map_err(|error| StartError::System {
         what: "runtime",
@@ -99,8 +105,12 @@ fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
     })?;
     let handle = runtime.handle().clone();
     let runtime = OwnRuntime(Some(runtime));
+
+    // Create the node inside its own runtime, so that the socket and the timer register there.
     let _context = handle.enter();
     let (cluster, driver) = create(setup, udp)?;
+
+    // The pulse stays on the application's runtime, where it shows the watchdog that the service is alive.
     let (driver, pulse) = driver.run_apart();
     let driver = handle.spawn(unconstrained(driver));
     spawn_thread(move || runtime.block_on(driver))?;
@@ -108,7 +118,8 @@ fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
     Ok(cluster)
 }
 
-/// The runtime of a node's thread. Unlike a [`Runtime`], it may be dropped in async code, and does not wait for a name lookup.
+/// The runtime on a node's thread. Unlike a [`Runtime`], it may be dropped in async code, and does not wait
+/// for a name lookup when dropped.
 struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {
@@ -130,9 +141,9 @@ impl Drop for OwnRuntime {
 /// Creates a node and the future that drives it. Use this instead of [`start`] to run the future yourself,
 /// for example on your own executor.
 ///
-/// The node runs only while the future is polled. Dropping the future stops the node without notifying the other
-/// members, and [`Cluster::closed`] returns [`DriverError::Aborted`](quorate_driver::status::DriverError::Aborted).
-///
+/// The node runs only while the future is polled. Dropping the future stops the node without notifying the
+/// other members, and [`Cluster::closed`] returns
+/// [`DriverError::Aborted`](quorate_driver::status::DriverError::Aborted).
 ///
 /// ```no_run
 /// # use quorate_driver::{Config, StartError, runtime::prepare};
@@ -146,18 +157,19 @@ impl Drop for OwnRuntime {
 /// ```
 ///
 /// # Errors
-/// Those of [`start`].
+/// The same as for [`start`].
 ///
 /// # Panics
-/// Those of [`start`].
+/// If the current runtime was built without I/O or without time.
 pub fn node(
     setup: Setup,
     udp: Udp,
 ) -> Result<(Cluster, impl Future<Output = ()> + Send + 'static), StartError> {
     Handle::try_current().map_err(|_| StartError::NoRuntime("tokio"))?;
     let (cluster, driver) = create(setup, udp)?;
-    // The driver limits its own work. With tokio's limit for each task, the socket could seem empty too early. Timers
-    // would then run before the driver has processed the datagrams that arrived during a pause.
+
+    // The driver limits its own work. Under tokio's per-task budget, the socket could seem empty too early,
+    // and timers would fire before the driver has processed the datagrams that arrived during a pause.
     Ok((cluster, unconstrained(driver.run())))
 }
 
@@ -169,14 +181,16 @@ fn create(setup: Setup, udp: Udp) -> Result<(Cluster, Driver<TokioIo>), StartErr
     Ok(Driver::new(setup, io)?)
 }
 
+/// An [`Io`] on tokio's reactor.
 struct TokioIo {
     clock: Clock,
     udp: Udp,
+    /// A second handle to the socket of `udp`, used only to wait for readiness.
     socket: Arc<UdpSocket>,
-    /// Ends when the socket has an ICMP error. tokio does not count that as readable.
+    /// Completes when the socket has an ICMP error, which tokio does not count as readable.
     has_error: Pin<Box<dyn Future<Output = ()> + Send>>,
     runtime: Handle,
-    alarm: Alarm<TokioTimer>,
+    timer: LazyTimer<TokioTimer>,
 }
 
 impl TokioIo {
@@ -188,8 +202,28 @@ impl TokioIo {
             socket,
             runtime: Handle::current(),
             udp,
-            alarm: Alarm::new(TokioTimer(Box::pin(tokio::time::sleep(Duration::ZERO)))),
+            timer: LazyTimer::new(TokioTimer(Box::pin(tokio::time::sleep(Duration::ZERO)))),
         })
+    }
+
+    /// Reads the socket's ICMP errors, and starts waiting for the next one.
+    fn read_errors(&mut self) {
+        self.has_error = Box::pin(await_error(Arc::clone(&self.socket)));
+
+        // Returning `WouldBlock` clears tokio's error flag.
+        let _ = self
+            .socket
+            .try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+        self.udp.read_errors();
+    }
+
+    /// Replaces the socket's registration with the reactor. If that fails, the old one stays.
+    fn register_again(&mut self) {
+        let _context = self.runtime.enter();
+        if let Ok(socket) = self.udp.try_clone_socket().and_then(UdpSocket::from_std) {
+            self.socket = Arc::new(socket);
+            self.has_error = Box::pin(await_error(Arc::clone(&self.socket)));
+        }
     }
 }
 
@@ -223,14 +257,10 @@ impl Io for TokioIo {
         loop {
             if self.socket.poll_recv_ready(cx)?.is_pending() {
                 ready!(self.has_error.as_mut().poll(cx));
-                self.has_error = Box::pin(await_error(Arc::clone(&self.socket)));
-                // `WouldBlock` clears tokio's flag.
-                let _ = self
-                    .socket
-                    .try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
-                self.udp.read_errors();
+                self.read_errors();
                 return Poll::Ready(Ok(()));
             }
+
             // `try_io` clears tokio's readiness flag if there is nothing left to receive.
             match self.socket.try_io(Interest::READABLE, || self.udp.recv()) {
                 Ok(()) => {
@@ -249,18 +279,17 @@ impl Io for TokioIo {
                 // The runtime has shut down its reactor, so nothing can be sent.
                 return Poll::Pending;
             }
-            // Fails only with `WouldBlock`. Then the next iteration waits until the socket is ready again.
+
+            // This fails only with `WouldBlock`, and the next iteration then waits until the socket is ready
+            // again.
             let sent = self
                 .socket
                 .try_io(Interest::WRITABLE, || self.udp.send_front(batch));
+
+            // After an ICMP error, tokio considers the socket closed for writing, and therefore always ready.
+            // Only a new registration can wait again. It gets the waker in the next pass.
             if sent.is_err() && self.socket.poll_send_ready(cx).is_ready() {
-                // After an ICMP error, tokio counts the socket as closed for writing, and so as always ready. Only a
-                // new registration can wait again. The next pass gives it the waker.
-                let _context = self.runtime.enter();
-                if let Ok(socket) = self.udp.try_clone_socket().and_then(UdpSocket::from_std) {
-                    self.socket = Arc::new(socket);
-                    self.has_error = Box::pin(await_error(Arc::clone(&self.socket)));
-                }
+                self.register_again();
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -273,7 +302,7 @@ impl Io for TokioIo {
     }
 
     fn poll_sleep(&mut self, cx: &mut Context<'_>, until: Instant) -> Poll<()> {
-        self.alarm.poll(cx, until, || self.clock.now())
+        self.timer.poll(cx, until, || self.clock.now())
     }
 
     fn resolve(&self, host: String) -> ResolveFuture {

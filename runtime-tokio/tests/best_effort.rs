@@ -23,7 +23,8 @@ async fn pause() {
     tokio::time::sleep(Duration::from_millis(20)).await;
 }
 
-/// One of the three nodes grants all locks. When it leaves, another one takes over, and holders keep their locks.
+/// One of the three nodes grants all locks. When it leaves, another one takes over, and holders keep their
+/// locks.
 #[tokio::test]
 async fn another_node_takes_over_with_all_locks() {
     let scenario = async {
@@ -31,11 +32,10 @@ async fn another_node_takes_over_with_all_locks() {
         while !follows(&first, &first).await {
             pause().await;
         }
+
         let joining_config = || config().seed(first.local_addr().to_string());
-        let (second, third) = (
-            start(joining_config()).await.unwrap(),
-            start(joining_config()).await.unwrap(),
-        );
+        let second = start(joining_config()).await.unwrap();
+        let third = start(joining_config()).await.unwrap();
         for node in [&second, &third] {
             while !follows(node, &first).await {
                 pause().await;
@@ -52,6 +52,7 @@ async fn another_node_takes_over_with_all_locks() {
         let held = second.lock("held").acquire().await.unwrap();
         let lead = first.lock("lead").acquire().await.unwrap();
         assert!(third.lock("held").try_acquire().await.is_err());
+
         let waiter = tokio::spawn({
             let third = third.clone();
             async move { third.lock("lead").acquire().await }
@@ -59,6 +60,7 @@ async fn another_node_takes_over_with_all_locks() {
         while second.lock_info("lead").await.unwrap().waiters.is_empty() {
             pause().await;
         }
+
         while second.member(third.id()).is_none() {
             pause().await;
         }
@@ -70,6 +72,7 @@ async fn another_node_takes_over_with_all_locks() {
             .send(third.id(), &"there?".into())
             .await
             .unwrap();
+
         let token = lead.token();
         let holder = async {
             lead.lost().await;
@@ -79,10 +82,12 @@ async fn another_node_takes_over_with_all_locks() {
         let next = waiter.await.unwrap().unwrap();
         assert!(held.check().is_ok() && next.check().is_ok());
         assert!(next.token() > token);
+
         let token = held.token();
         held.release().await.unwrap();
         let last = third.lock("held").acquire().await.unwrap();
         assert!(last.token() > token);
+
         // Each of the two may lead a group of its own at first, until they receive each other's messages.
         while !(follows(&second, &third).await && follows(&third, &third).await
             || follows(&second, &second).await && follows(&third, &second).await)
@@ -90,6 +95,7 @@ async fn another_node_takes_over_with_all_locks() {
             pause().await;
         }
     };
+
     tokio::time::timeout(Duration::from_secs(60), scenario)
         .await
         .unwrap();

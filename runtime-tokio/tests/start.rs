@@ -91,17 +91,20 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
     // The calls are made on another runtime, which also runs the other node.
     let other_runtime = tokio::runtime::Runtime::new().unwrap();
     let peer = other_runtime.block_on(start(config())).unwrap();
+
     // One seed is the peer. The other one never answers, so that the node is not ready for a while.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let seeded_config = config()
         .seed(peer.local_addr().to_string())
         .seed(silent.local_addr().unwrap().to_string());
     let cluster = runtime.block_on(start(seeded_config)).unwrap();
+
     // This node waits for a quorum that never forms.
     let quorum_config = config()
         .locks(Locks::cluster_size(5))
         .message_timeout(Duration::from_secs(600));
     let without_quorum = runtime.block_on(start(quorum_config)).unwrap();
+
     runtime.block_on(async {
         for _ in 0..3000 {
             if cluster.members().len() == 1 {
@@ -112,9 +115,11 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         panic!("the two nodes never connect");
     });
 
-    let (to, long) = (peer.id(), Duration::from_secs(600));
+    let to = peer.id();
+    let long = Duration::from_secs(600);
     let topic = move |node: quorate_driver::Cluster| node.byte_topic("t").without_self().timeout(long);
     let _never_read = topic(peer.clone()).serve(|_, _| core::future::pending());
+
     let mut tasks = Vec::new();
     macro_rules! wait {
         ($name:literal, $clone:ident of $node:ident, $call:expr, $end:pat) => {
@@ -125,6 +130,7 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
             }));
         };
     }
+
     for _ in 0..50 {
         wait!("request", node of cluster, topic(node).request(to, &"?".into()).await, Err(MessageError::Closed));
     }
@@ -151,6 +157,7 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         while events.next().await.is_some() {}
     }, ());
     wait!("closed", node of cluster, node.closed().await, Err(DriverError::Aborted));
+
     // These calls race with the shutdown, and may wait for room in the command queue.
     for _ in 0..4 {
         wait!("status", node of cluster, loop {
@@ -160,6 +167,7 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
             }
         }, Err(Closed));
     }
+
     std::thread::sleep(Duration::from_millis(200));
     assert!(
         tasks.iter().all(|task| !task.is_finished()),

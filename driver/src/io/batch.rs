@@ -5,15 +5,16 @@ use std::net::SocketAddr;
 
 /// Maximum number of datagrams in a batch.
 const MAX_DATAGRAMS: usize = 64;
-/// Maximum number of runs in a batch. Their buffers are kept, so this also bounds their memory (64 x 1,200 bytes each).
+/// Maximum number of runs in a batch. Their buffers are kept, so this also bounds their memory (64 x 1,200
+/// bytes each).
 const MAX_RUNS: usize = 16;
-/// Maximum length of a run in bytes. The system treats a run as one datagram until it splits it, so a run must fit
-/// into a UDP datagram over IPv6.
+/// Maximum length of a run in bytes. The system treats a run as one datagram until it splits it, so a run
+/// must fit into a UDP datagram over IPv6.
 const MAX_RUN_BYTES: usize = 65_535 - 40 - 8;
 
-/// Datagrams to send.
+/// A batch of datagrams to send.
 ///
-/// Datagrams on the same path stay in order. Those of equal length lie side by side, as GSO requires.
+/// Datagrams on the same path stay in order. Those of equal length are stored contiguously, as GSO requires.
 #[derive(Debug, Default)]
 pub struct SendBatch {
     /// The first `len` runs are in use. The others keep their buffers for reuse.
@@ -21,23 +22,27 @@ pub struct SendBatch {
     len: usize,
     /// Index of the first run that is not completely sent.
     front: usize,
+    /// The number of datagrams added since the batch was last cleared.
     datagrams: usize,
     failures: Vec<(SocketAddr, TransmitError)>,
 }
 
+/// The storage behind a [`Run`].
 #[derive(Debug)]
 struct Buffer {
     path: Path,
     bytes: Vec<u8>,
+    /// The length of each datagram. The last one may be shorter.
     segment: usize,
+    /// The number of bytes that have been sent.
     sent: usize,
 }
 
-/// Consecutive datagrams on one path. All have `segment` bytes, except for the last one, which may be shorter.
+/// Consecutive datagrams on one path. Each is `segment` bytes long, except that the last one may be shorter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Run<'a> {
-    /// Destination and, if given, the local address to send from.
+    /// The destination and, optionally, the local address to send from.
     pub path: Path,
     /// The datagrams, without gaps.
     pub bytes: &'a [u8],
@@ -58,7 +63,8 @@ impl SendBatch {
         self.front == self.len
     }
 
-    /// Returns the next datagrams, all on one path: at most `max`, but at least one. `None` if the batch is empty.
+    /// Returns the next datagrams, all on one path: at most `max`, but at least one. Returns `None` if the
+    /// batch is empty.
     pub fn front(&self, max: usize) -> Option<Run<'_>> {
         let run = self.runs[..self.len].get(self.front)?;
         let rest = &run.bytes[run.sent..];
@@ -95,7 +101,9 @@ impl SendBatch {
             return;
         }
         self.datagrams += 1;
-        // Only the last run on a path may grow. Otherwise its datagrams could overtake each other.
+
+        // Only the last run on a path may grow, or its datagrams could overtake each other. A run is complete
+        // once it ends with a short datagram.
         let last = self.runs[..self.len]
             .iter_mut()
             .rev()
@@ -108,6 +116,8 @@ impl SendBatch {
             run.bytes.extend_from_slice(datagram);
             return;
         }
+
+        // Start a new run, reusing a spare buffer if there is one.
         if self.len == self.runs.len() {
             self.runs.push(Buffer {
                 path,
@@ -137,6 +147,7 @@ impl SendBatch {
         self.datagrams = 0;
     }
 
+    /// Returns the destination of a refused run, and the reason.
     pub(crate) fn take_failure(&mut self) -> Option<(SocketAddr, TransmitError)> {
         self.failures.pop()
     }
@@ -198,11 +209,13 @@ mod tests {
             pushed += 1;
         }
         assert_eq!(pushed, MAX_DATAGRAMS);
+
         let runs = drain(&mut batch, usize::MAX);
         assert!(
             runs.iter()
                 .all(|(_, lens)| lens.iter().sum::<usize>() <= MAX_RUN_BYTES)
         );
+
         for port in 1.. {
             if batch.is_full() {
                 assert_eq!(usize::from(port) - 1, MAX_RUNS);

@@ -1,4 +1,4 @@
-//! Limits the warnings that one fault can cause by the thousand.
+//! Rate-limits the warnings that a single fault can cause by the thousand.
 
 use super::{CLUSTER, ENTITIES, LOCKS, MESSAGES, SHARDS};
 use crate::shared::slot::lock;
@@ -6,11 +6,12 @@ use crate::sync::Mutex;
 use quorate_core::{Duration, Instant, NodeId};
 use std::collections::BTreeMap;
 
-/// The log gets this many warnings with the same message and topic in each window.
+/// The number of warnings with the same message and topic that are logged per window.
 const LINES: u64 = 5;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Logs a warning unless there are too many of its kind: `warn_limited!(shared, target, topic, message, fields..)`.
+/// Logs a warning unless there are too many of its kind:
+/// `warn_limited!(shared, target, topic, message, fields..)`.
 macro_rules! warn_limited {
     ($shared:expr, $target:expr, $topic:expr, $message:literal, $($field:tt)+) => {
         if $shared.warnings.admit($shared.now(), $target, $message, $topic) {
@@ -20,12 +21,33 @@ macro_rules! warn_limited {
 }
 pub(crate) use warn_limited;
 
-/// The target, the message and the topic of a warning. The topic is empty if it has none.
-type Kind = (&'static str, &'static str, String);
+/// Identifies the warnings that share a limit.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WarningKind {
+    target: &'static str,
+    message: &'static str,
+    /// Empty if the warning has no topic.
+    topic: String,
+}
 
-/// For each kind of warning, the start of its window and its number since then.
+/// Counts the warnings of one kind, for [`WINDOW`] after the first.
+#[derive(Clone, Copy, Debug)]
+struct WarningWindow {
+    began: Instant,
+    count: u64,
+}
+
+impl WarningWindow {
+    fn has_ended(&self, now: Instant) -> bool {
+        self.began + WINDOW <= now
+    }
+}
+
+/// Decides which warnings are logged, and counts the rest.
 #[derive(Debug, Default)]
-pub(crate) struct Limiter(Mutex<BTreeMap<Kind, (Instant, u64)>>);
+pub(crate) struct Limiter {
+    windows: Mutex<BTreeMap<WarningKind, WarningWindow>>,
+}
 
 impl Limiter {
     /// Counts a warning, and returns whether to log it.
@@ -36,32 +58,42 @@ impl Limiter {
         message: &'static str,
         topic: &str,
     ) -> bool {
-        let mut windows = lock(&self.0);
-        let (_, count) = windows.entry((target, message, topic.into())).or_insert((now, 0));
-        *count += 1;
-        *count <= LINES
+        let kind = WarningKind {
+            target,
+            message,
+            topic: topic.into(),
+        };
+
+        let mut windows = lock(&self.windows);
+        let window = windows
+            .entry(kind)
+            .or_insert(WarningWindow { began: now, count: 0 });
+        window.count += 1;
+        window.count <= LINES
     }
 
-    /// Ends the windows that are over at `now`, and logs how many warnings they have left out.
+    /// Closes the windows that have ended by `now`, and logs how many warnings each of them suppressed.
     pub(crate) fn sum_up(&self, now: Instant, node: NodeId) {
-        let mut ended = Vec::new();
-        lock(&self.0).retain(|kind, &mut (since, count)| {
-            ended.extend((since + WINDOW <= now).then(|| (kind.clone(), count)));
-            now < since + WINDOW
-        });
-        for ((target, warning, topic), count) in ended {
-            let (count, topic) = (
-                count.saturating_sub(LINES),
-                Some(&*topic).filter(|it| !it.is_empty()),
-            );
-            // A target has to be a constant.
+        for (kind, window) in self.take_ended(now) {
+            let count = window.count.saturating_sub(LINES);
+            if count == 0 {
+                continue;
+            }
+
+            let warning = kind.message;
+            let topic = if kind.topic.is_empty() {
+                None
+            } else {
+                Some(kind.topic.as_str())
+            };
+
+            // `tracing` needs the target to be a constant.
             macro_rules! log {
                 ($target:ident) => {
                     tracing::warn!(target: $target, %node, warning, topic, count, "further warnings of one kind were left out")
                 };
             }
-            match target {
-                _ if count == 0 => {}
+            match kind.target {
                 ENTITIES => log!(ENTITIES),
                 LOCKS => log!(LOCKS),
                 MESSAGES => log!(MESSAGES),
@@ -69,6 +101,18 @@ impl Limiter {
                 _ => log!(CLUSTER),
             }
         }
+    }
+
+    /// Removes and returns the windows that have ended by `now`.
+    fn take_ended(&self, now: Instant) -> Vec<(WarningKind, WarningWindow)> {
+        let mut windows = lock(&self.windows);
+        let ended = windows
+            .iter()
+            .filter(|(_, window)| window.has_ended(now))
+            .map(|(kind, window)| (kind.clone(), *window))
+            .collect();
+        windows.retain(|_, window| !window.has_ended(now));
+        ended
     }
 }
 
@@ -78,7 +122,8 @@ mod tests {
 
     #[test]
     fn each_topic_has_five_lines_in_ten_seconds() {
-        let (limiter, node) = (Limiter::default(), NodeId::from_bytes([1; 16]));
+        let limiter = Limiter::default();
+        let node = NodeId::from_bytes([1; 16]);
         let admitted = |millis, topic| {
             let now = Instant::from_millis(millis);
             limiter.sum_up(now, node);

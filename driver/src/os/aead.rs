@@ -1,4 +1,4 @@
-//! ChaCha20-Poly1305 of ring, which is several times faster than the core's portable implementation.
+//! ring's ChaCha20-Poly1305, which is several times faster than the core's portable implementation.
 
 use quorate_core::{Aead, AeadFailed, AeadProvider};
 use ring::aead;
@@ -18,8 +18,8 @@ impl fmt::Debug for RingKey {
 
 impl Drop for RingKey {
     fn drop(&mut self) {
-        // ring does not wipe keys, and freed memory can stay untouched for days. So overwrite the key with a blank one.
-        // `black_box` keeps the compiler from removing that write.
+        // ring does not wipe keys, and freed memory can stay untouched for days. So overwrite the key with a
+        // blank one. `black_box` keeps the compiler from removing that write.
         if let Ok(blank) = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, &[0; 32]) {
             self.0 = aead::LessSafeKey::new(blank);
             std::hint::black_box(&mut self.0);
@@ -29,7 +29,7 @@ impl Drop for RingKey {
 
 impl AeadProvider for RingAead {
     fn create(&self, key: &[u8; 32]) -> Box<dyn Aead> {
-        // Fails only for a key that does not have 32 bytes.
+        // This fails only if the key is not 32 bytes long.
         let key = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, key).expect("the key has 32 bytes");
         Box::new(RingKey(aead::LessSafeKey::new(key)))
     }
@@ -49,6 +49,7 @@ impl Aead for RingKey {
             .seal_in_place_separate_tag(nonce(counter), aead::Aad::from(aad), text);
         // Fails only for more than 256 GiB.
         let tag = sealed.expect("a datagram is short");
+
         let mut out = [0; 16];
         out.copy_from_slice(tag.as_ref());
         out
@@ -61,10 +62,15 @@ impl Aead for RingKey {
         text: &mut [u8],
         tag: &[u8; 16],
     ) -> Result<(), AeadFailed> {
-        self.0
-            .open_in_place_separate_tag(nonce(counter), aead::Aad::from(aad), (*tag).into(), text, 0..)
-            .map(drop)
-            .map_err(|_| AeadFailed)
+        let aad = aead::Aad::from(aad);
+        let tag = aead::Tag::from(*tag);
+        let opened = self
+            .0
+            .open_in_place_separate_tag(nonce(counter), aad, tag, text, 0..);
+        match opened {
+            Ok(_) => Ok(()),
+            Err(_) => Err(AeadFailed),
+        }
     }
 }
 

@@ -1,10 +1,10 @@
-//! The clocks of the operating system.
+//! The operating system's clocks.
 
 use crate::io::SteadyClock;
 use quorate_core::{Duration, Instant, WallTime};
 use std::time::SystemTime;
 
-/// A monotonic clock that also runs while the machine is suspended.
+/// A monotonic clock that keeps running while the machine is suspended.
 ///
 /// | system | clock |
 /// |---|---|
@@ -43,7 +43,7 @@ impl Clock {
         const CLOCK: ClockId = ClockId::Monotonic;
 
         let time = clock_gettime(CLOCK);
-        // Neither value is negative, because this clock counts from the start of the machine.
+        // Neither value is negative, because this clock counts from boot.
         Duration::new(
             u64::try_from(time.tv_sec).unwrap_or(0),
             u32::try_from(time.tv_nsec).unwrap_or(0),
@@ -55,7 +55,7 @@ impl Clock {
         self.origin.elapsed()
     }
 
-    /// Returns the current time of the wall clock.
+    /// Returns the current wall-clock time.
     pub fn wall(&self) -> WallTime {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let micros = since.map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX));

@@ -7,10 +7,10 @@ use crate::runtime::Setup;
 use quorate_core::{Config, Locks, Role, SecretKey};
 use quorate_witness::Memory;
 
-/// Starts the nodes of a runtime's `start_test_nodes`. `launch` runs one node on that runtime.
+/// Implements a runtime's `start_test_nodes`. `launch` runs one node on that runtime.
 ///
 /// # Errors
-/// Those of [`prepare`] and of `launch`.
+/// The errors of [`prepare`] and `launch`.
 pub async fn start_test_nodes(
     config: Config,
     count: usize,
@@ -30,18 +30,21 @@ pub async fn start_test_nodes(
         let max_members = tuning.max_members.max(count);
         tuning.max_members(max_members)
     });
+
+    // A released witness lets the new cluster grant locks without waiting for earlier leases.
     let witness = Memory::released();
     let mut nodes: Vec<Cluster> = Vec::new();
     for number in 0..count {
         let mut config = config.clone().name(format!("node-{number}"));
-        config.seeds = nodes
-            .first()
-            .map(|first| first.local_addr().to_string())
-            .into_iter()
-            .collect();
+        config.seeds = match nodes.first() {
+            Some(first) => vec![first.local_addr().to_string()],
+            None => Vec::new(),
+        };
+
         let (setup, udp) = prepare(config)?;
         nodes.push(launch(setup.witness(witness.clone()), udp)?);
     }
+
     for node in &nodes {
         node.wait_until_complete(count).await;
     }

@@ -1,4 +1,5 @@
-//! A UDP socket that sends and receives many datagrams with one system call (GSO and GRO, if the system has them).
+//! A UDP socket that sends and receives many datagrams with one system call (GSO and GRO, if the system has
+//! them).
 
 use crate::io::SendBatch;
 use quinn_udp::{RecvMeta, UdpSockRef, UdpSocketState};
@@ -13,23 +14,25 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 const BUFFERS: usize = 8;
 /// Size of a receive buffer: the maximum length of a UDP datagram, and of the datagrams that GRO combines.
 const BUFFER_LEN: usize = 65_536;
-/// Requested size of the socket's own buffers, which the system may limit. They store datagrams while the driver's
-/// thread is busy.
+/// The requested size of the kernel's socket buffers, which the system may cap. They hold datagrams while the
+/// driver's thread is busy.
 const SOCKET_BUFFER: usize = 4 << 20;
-/// Maximum number of ICMP errors that are read at once, and of those that wait for their report.
+/// Maximum number of ICMP errors that are read at once, and that wait to be reported.
 const MAX_ERRORS: usize = 64;
-/// Maximum number of attempts to send one datagram. An ICMP error about any earlier datagram fails one attempt.
+/// Maximum number of attempts to send one datagram. An ICMP error about any earlier datagram fails one
+/// attempt.
 const ATTEMPTS: usize = 8;
 
 /// A non-blocking UDP socket and its receive buffers (512 KiB, of which unused pages need no memory).
 ///
-/// The runtime waits for readiness with a [second handle](Udp::try_clone_socket) of the same socket.
+/// The runtime waits for readiness on a [second handle](Udp::try_clone_socket) to the same socket.
 pub struct Udp {
     socket: UdpSocket,
     state: UdpSocketState,
     local_addr: SocketAddr,
     buffers: Box<[u8]>,
     metas: [RecvMeta; BUFFERS],
+    /// The number of buffers that the last receive filled, until they are delivered.
     received: usize,
     /// The destinations of datagrams that have caused ICMP errors.
     undelivered: Vec<SocketAddr>,
@@ -47,7 +50,7 @@ impl Udp {
     /// Binds a socket. `[::]` also accepts IPv4, and becomes `0.0.0.0` if the system has no IPv6.
     ///
     /// # Errors
-    /// The error of the operating system: the address is in use, does not belong to this machine, or is not permitted.
+    /// The system's error if the address is in use, does not belong to this machine, or is not permitted.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         bind_or_ipv4(addr, Self::bind_exactly)
     }
@@ -58,15 +61,19 @@ impl Udp {
             socket.set_only_v6(false)?;
         }
         socket.set_nonblocking(true)?;
-        // Not an error: the system may limit the size.
+
+        // Ignore errors, because the system may cap the sizes.
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
         let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+
         socket.bind(&addr.into())?;
         let socket = UdpSocket::from(socket);
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        // Not an error: without ICMP errors, a failover only takes longer.
+
+        // Ignore errors here too: without ICMP reports, a failover only takes longer.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         let _ = state.enable_transport_errors(UdpSockRef::from(&socket));
+
         Ok(Self {
             local_addr: socket.local_addr()?,
             socket,
@@ -78,7 +85,7 @@ impl Udp {
         })
     }
 
-    /// Connects the socket to itself, so that the system refuses the datagrams of all other sockets.
+    /// Connects the socket to itself, so that the system refuses datagrams from any other socket.
     pub(super) fn close_to_others(self) -> io::Result<Self> {
         self.socket.connect(self.local_addr)?;
         Ok(self)
@@ -89,10 +96,10 @@ impl Udp {
         self.local_addr
     }
 
-    /// Returns a second handle of the socket, for the reactor of a runtime.
+    /// Returns a second handle to the socket, for a runtime's reactor.
     ///
     /// # Errors
-    /// The error of the operating system.
+    /// The system's error.
     pub fn try_clone_socket(&self) -> io::Result<UdpSocket> {
         self.socket.try_clone()
     }
@@ -100,18 +107,18 @@ impl Udp {
     /// Receives a batch of datagrams into the buffers, for [`Udp::deliver`].
     ///
     /// # Errors
-    /// `WouldBlock` if there is nothing to receive, and other errors of the operating system. An ICMP error about an
-    /// earlier datagram is not an error: the call succeeds without a datagram.
+    /// `WouldBlock` if there is nothing to receive, or another system error. An ICMP error about an earlier
+    /// datagram does not count: the call then succeeds without a datagram.
     pub fn recv(&mut self) -> io::Result<()> {
         self.received = 0;
+
         let mut chunks = self.buffers.chunks_exact_mut(BUFFER_LEN);
         // There are exactly `BUFFERS` chunks. An empty slice would only receive less.
         let mut slices: [IoSliceMut<'_>; BUFFERS] =
             array::from_fn(|_| IoSliceMut::new(chunks.next().unwrap_or_default()));
-        match self
-            .state
-            .recv(UdpSockRef::from(&self.socket), &mut slices, &mut self.metas)
-        {
+
+        let socket = UdpSockRef::from(&self.socket);
+        match self.state.recv(socket, &mut slices, &mut self.metas) {
             Ok(count) => {
                 self.received = count;
                 Ok(())
@@ -126,21 +133,25 @@ impl Udp {
 
     /// Passes the received datagrams to `sink`, one at a time.
     pub fn deliver(&mut self, sink: &mut dyn FnMut(Path, &mut [u8])) {
-        // A socket that is bound to one address always answers from it.
+        // A socket that is bound to one address always answers from it, so its paths need no local address.
         let is_wildcard = self.local_addr.ip().is_unspecified();
         let buffers = self.buffers.chunks_exact_mut(BUFFER_LEN);
         for (meta, buffer) in self.metas.iter().zip(buffers).take(self.received) {
+            let local = if is_wildcard { meta.dst_ip } else { None };
             let from = Path {
                 remote: canonical(meta.addr),
-                local: meta.dst_ip.filter(|_| is_wildcard).map(|ip| ip.to_canonical()),
+                local: local.map(|ip| ip.to_canonical()),
             };
+
             let len = meta.len.min(buffer.len());
-            // An empty datagram has a stride of 0, which cannot split a buffer. It is passed on because the driver
-            // counts calls without a datagram.
+            // An empty datagram has a stride of 0, which cannot split a buffer. It is passed on because the
+            // driver counts calls without a datagram.
             if len == 0 || meta.stride == 0 {
                 sink(from, &mut []);
                 continue;
             }
+
+            // With GRO, one buffer can hold several datagrams.
             for datagram in buffer[..len].chunks_mut(meta.stride) {
                 sink(from, datagram);
             }
@@ -148,21 +159,22 @@ impl Udp {
         self.received = 0;
     }
 
-    /// Sends the datagrams at the front of the batch with one system call, and removes them. Returns at once if the
-    /// batch is empty.
+    /// Sends the datagrams at the front of the batch with one system call, and removes them. Does nothing if
+    /// the batch is empty.
     ///
-    /// Datagrams that cannot be sent are removed too, and the node is notified. If segmentation offload fails,
-    /// nothing is removed, and the next call sends the datagrams one by one.
+    /// Datagrams that cannot be sent are removed too, and the node is notified. If segmentation offload
+    /// fails, nothing is removed, and the next call sends the datagrams one by one.
     ///
     /// # Errors
-    /// Only `WouldBlock`. Then nothing was removed.
+    /// Only `WouldBlock`, in which case nothing was removed.
     pub fn send_front(&mut self, batch: &mut SendBatch) -> io::Result<()> {
-        // This changes to 1 at run time if the device does not support segmentation, so it is read for each call.
+        // Read this on every call, because it drops to 1 if the device turns out not to support segmentation.
         let max = self.state.max_gso_segments();
         let Some(run) = batch.front(max) else {
             return Ok(());
         };
         let len = run.bytes.len();
+
         let Some(to) = self.in_family(run.path.remote.ip()) else {
             batch.refuse(TransmitError::AddressFamily);
             return Ok(());
@@ -177,13 +189,18 @@ impl Udp {
             segment_size: (len > run.segment).then_some(run.segment),
             src_ip: run.path.local.and_then(|ip| self.in_family(ip)),
         };
+
         let mut sent = self.try_send(&transmit);
         if let Err(error) = &sent
             && error.kind() != io::ErrorKind::WouldBlock
-            && transmit.src_ip.take().is_some()
+            && transmit.src_ip.is_some()
         {
-            // This machine may have lost the address that the peer used, so the system chooses another one. `quinn_udp`
-            // has mistaken the error for a failure of segmentation, which would stay off without a new state.
+            // This machine may have lost the address that the peer used, so let the system choose another
+            // one.
+            transmit.src_ip = None;
+
+            // `quinn_udp` may have mistaken the error for a segmentation failure. Only a new state turns
+            // segmentation back on.
             if self.state.max_gso_segments() < max
                 && let Ok(state) = UdpSocketState::new(UdpSockRef::from(&self.socket))
             {
@@ -191,6 +208,7 @@ impl Udp {
             }
             sent = self.try_send(&transmit);
         }
+
         match sent {
             Ok(()) => batch.advance(len),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
@@ -203,7 +221,7 @@ impl Udp {
         Ok(())
     }
 
-    /// Sends datagrams. Repeats the attempt if its error may belong to an earlier datagram.
+    /// Sends datagrams, and retries if the error may belong to an earlier datagram.
     fn try_send(&mut self, transmit: &quinn_udp::Transmit<'_>) -> io::Result<()> {
         let mut result = Ok(());
         for _ in 0..ATTEMPTS {
@@ -217,8 +235,9 @@ impl Udp {
         result
     }
 
-    /// Reads the socket's queue of ICMP errors, for [`Udp::take_undelivered`]. Only Linux has such a queue. A send or
-    /// a receive that meets such an error does this too.
+    /// Reads the socket's queue of ICMP errors, for [`Udp::take_undelivered`].
+    ///
+    /// Only Linux has such a queue. A send or a receive that runs into an ICMP error reads it too.
     pub fn read_errors(&mut self) {
         for to in std::iter::from_fn(|| next_undelivered(&self.socket)).take(MAX_ERRORS) {
             if self.undelivered.len() < MAX_ERRORS && !self.undelivered.contains(&to) {
@@ -232,7 +251,7 @@ impl Udp {
         self.undelivered.pop()
     }
 
-    /// Converts an address to the family of the socket. Returns `None` for an IPv6 address if the socket has only IPv4.
+    /// Converts an address to the socket's family. Returns `None` for an IPv6 address on an IPv4 socket.
     fn in_family(&self, ip: IpAddr) -> Option<IpAddr> {
         match (self.local_addr, ip) {
             (SocketAddr::V6(_), IpAddr::V4(ip)) => Some(ip.to_ipv6_mapped().into()),
@@ -242,7 +261,7 @@ impl Udp {
     }
 }
 
-/// Converts an IPv4 address that is mapped to IPv6 back to IPv4.
+/// Converts an IPv4-mapped IPv6 address back to IPv4.
 fn canonical(addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         ip @ IpAddr::V4(_) => SocketAddr::new(ip, addr.port()),
@@ -250,12 +269,13 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Removes one ICMP error from the queue of a socket, and returns the destination of the datagram that caused it.
+/// Removes one ICMP error from a socket's queue, and returns the destination of the datagram that caused it.
 ///
 /// `quinn_udp` would return the sender of the error instead, which has no port and may be a router.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn next_undelivered(socket: &UdpSocket) -> Option<SocketAddr> {
     use rustix::net::{RecvFlags, recvfrom};
+
     let (_, _, to) = recvfrom(socket, &mut [0_u8; 1], RecvFlags::ERRQUEUE | RecvFlags::DONTWAIT).ok()?;
     let to = to.and_then(|to| SocketAddr::try_from(to).ok());
     Some(to.map_or((Ipv4Addr::UNSPECIFIED, 0).into(), canonical))
@@ -266,8 +286,8 @@ fn next_undelivered(_: &UdpSocket) -> Option<SocketAddr> {
     None
 }
 
-/// Returns whether the queue of the network device was full. That is an ordinary loss, which Linux reports only to
-/// sockets that want ICMP errors.
+/// Returns whether the network device's queue was full. That is ordinary packet loss, which Linux reports
+/// only to sockets that ask for ICMP errors.
 fn is_dropped_by_device(error: &io::Error) -> bool {
     #[cfg(unix)]
     return rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::NOBUFS);
@@ -278,17 +298,19 @@ fn is_dropped_by_device(error: &io::Error) -> bool {
     }
 }
 
-/// Binds `[::]`, or `0.0.0.0` if that fails for another reason than a port in use. Binds other addresses unchanged.
+/// Binds an address. If binding `[::]` fails for any reason but a port in use, falls back to `0.0.0.0`.
 fn bind_or_ipv4<T>(addr: SocketAddr, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
-    bind(addr).or_else(|error| match addr {
-        SocketAddr::V6(v6) if v6.ip().is_unspecified() && error.kind() != io::ErrorKind::AddrInUse => {
+    let is_ipv6_wildcard = addr.is_ipv6() && addr.ip().is_unspecified();
+    match bind(addr) {
+        Err(error) if is_ipv6_wildcard && error.kind() != io::ErrorKind::AddrInUse => {
             bind((Ipv4Addr::UNSPECIFIED, addr.port()).into())
         }
-        _ => Err(error),
-    })
+        result => result,
+    }
 }
 
-/// Returns whether an error reports the fate of an earlier datagram (ICMP). The system reports each only once.
+/// Returns whether an error reports the fate of an earlier datagram (ICMP). The system reports each only
+/// once.
 fn is_delayed_error(error: &io::Error) -> bool {
     use io::ErrorKind::{
         ConnectionAborted, ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted,
@@ -305,22 +327,25 @@ fn is_delayed_error(error: &io::Error) -> bool {
     )
 }
 
-/// Returns whether any ICMP error can have caused this error. Anybody can forge one, so it must not count as a failure
-/// of the socket. The queue of errors does not decide this: it stays empty while the receive buffer is full.
+/// Returns whether an ICMP error could have caused this error.
+///
+/// Anybody can forge an ICMP error, so it must not count as a socket failure. The error queue cannot settle
+/// the question, because it stays empty while the receive buffer is full.
 fn may_come_from_icmp(error: &io::Error) -> bool {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
-        use rustix::io::Errno as E;
+        use rustix::io::Errno;
+
         let others = [
-            E::ACCESS,
-            E::HOSTDOWN,
-            E::MSGSIZE,
-            E::NONET,
-            E::NOPROTOOPT,
-            E::OPNOTSUPP,
-            E::PROTO,
+            Errno::ACCESS,
+            Errno::HOSTDOWN,
+            Errno::MSGSIZE,
+            Errno::NONET,
+            Errno::NOPROTOOPT,
+            Errno::OPNOTSUPP,
+            Errno::PROTO,
         ];
-        if E::from_io_error(error).is_some_and(|errno| others.contains(&errno)) {
+        if Errno::from_io_error(error).is_some_and(|errno| others.contains(&errno)) {
             return true;
         }
     }
@@ -474,13 +499,16 @@ mod tests {
     #[test]
     fn answers_leave_from_address_that_received() {
         for bind in ["0.0.0.0:0", "[::]:0"] {
-            let (mut wildcard, mut peer) = (Udp::bind(bind.parse().unwrap()).unwrap(), loopback());
+            let mut wildcard = Udp::bind(bind.parse().unwrap()).unwrap();
+            let mut peer = loopback();
+
             // Only Linux has all addresses of 127.0.0.0/8 by default.
             for second in [[127, 0, 0, 1], [127, 0, 0, 2]] {
                 let to = SocketAddr::from((second, wildcard.local_addr().port()));
                 if UdpSocket::bind(SocketAddr::from((second, 0))).is_err() {
                     continue;
                 }
+
                 let mut batch = SendBatch::default();
                 batch.push(to, b"ping");
                 send_all(&mut peer, &mut batch);
@@ -489,6 +517,7 @@ mod tests {
                     local: Some(to.ip()),
                 };
                 assert_eq!(receive_on_paths(&mut wildcard, 1), [(path, b"ping".to_vec())]);
+
                 batch.push(path, b"pong");
                 send_all(&mut wildcard, &mut batch);
                 assert_eq!(receive(&mut peer, 1), [(to, b"pong".to_vec())]);
