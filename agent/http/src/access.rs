@@ -1,4 +1,4 @@
-//! Permissions: the requests that a service accepts.
+//! Access control: which requests a service accepts.
 
 use crate::problem::Problem;
 use core::fmt;
@@ -7,13 +7,15 @@ use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, ORIGIN, WWW_AUTH
 use http::{Method, StatusCode};
 use subtle::ConstantTimeEq as _;
 
-/// The requests that a service accepts. There is no default: a lock protects nothing if every program can take it.
+/// Determines which requests a service accepts. There is no default, because a lock protects nothing if every
+/// program can take it.
 ///
-/// Every request with an `Origin` header is refused: a page in a browser must not take locks. Over TCP, the `Host` must
-/// be an IP address, `localhost` or a [name of this server](Access::host). So a page cannot reach the service through a
-/// DNS name of its own (DNS rebinding).
+/// Every request with an `Origin` header is refused, because a web page must not take locks. Over TCP, the
+/// `Host` must be an IP address, `localhost` or [one of this server's names](Access::host), so that a page
+/// cannot reach the service through a DNS name of its own (DNS rebinding).
 ///
-/// The rules also hold for the probes and metrics. Only the page `/` needs no token, because it contains no data.
+/// These rules also apply to the probes and metrics. Only the page at `/` needs no token, because it contains
+/// no data.
 #[derive(Clone)]
 pub struct Access {
     scope: Scope,
@@ -29,31 +31,32 @@ enum Scope {
 }
 
 impl Access {
-    /// For a Unix socket: every process that can open it may do everything. The permissions of the file decide.
+    /// Grants full access to every process that can open the Unix socket, so the file's permissions decide.
     ///
-    /// If the connection of a lock is closed, its lease is no longer renewed. A client may ask for a release instead,
-    /// because on a Unix socket a closed connection proves that no process has it open any longer.
+    /// When a lock's connection closes, its lease is no longer renewed. A client may ask for a release
+    /// instead, because a closed Unix socket proves that no process has the connection open any longer.
     ///
-    /// **The server must keep a response until its client has closed both directions**, as `quorate agent` does. By
-    /// default, hyper and axum drop it when the client closes its sending side, and that releases the lock of such a client.
+    /// **The server must keep a response until its client has closed both directions**, as `quorate agent`
+    /// does. By default, hyper and axum drop the response when the client closes its sending side, which
+    /// releases that client's lock.
     pub fn unix_socket() -> Self {
         Self::new(Scope::Socket)
     }
 
-    /// For TCP: requests may do everything if they have the header `Authorization: Bearer` with this token.
-    /// Without it, `/livez` and `/readyz` answer with their status alone.
+    /// Grants full access over TCP to requests that carry this token in an `Authorization: Bearer` header.
+    /// Without the token, `/livez` and `/readyz` answer with only their status.
     ///
-    /// The traffic is not encrypted. If the connection of a lock breaks, its lease is no longer renewed.
+    /// The traffic is not encrypted. When a lock's connection breaks, its lease is no longer renewed.
     pub fn token(token: impl Into<String>) -> Self {
         Self::new(Scope::Token(token.into()))
     }
 
-    /// For TCP on a loopback address: requests may read, and change nothing.
+    /// Grants read-only access, for TCP on a loopback address.
     pub fn read_only() -> Self {
         Self::new(Scope::Reading)
     }
 
-    /// Only `/livez`, `/readyz` and `/metrics`, for every client.
+    /// Grants every client access to `/livez`, `/readyz` and `/metrics`, and to nothing else.
     pub(crate) fn probes() -> Self {
         Self::new(Scope::Probes)
     }
@@ -76,17 +79,18 @@ impl Access {
         self.scope == Scope::Probes
     }
 
-    /// Returns whether the end of a connection proves that its peer has closed it, and not the network.
+    /// Returns whether a closed connection proves that the peer closed it, rather than the network.
     pub(crate) fn ends_are_reliable(&self) -> bool {
         self.scope == Scope::Socket
     }
 
-    /// Refuses a request that a page of another site may have sent.
+    /// Refuses a request that may come from another site's web page.
     pub(crate) fn check_site(&self, headers: &HeaderMap) -> Result<(), Problem> {
         let host = headers
             .get(HOST)
             .and_then(|host| host.to_str().ok())
             .unwrap_or("");
+
         match self.scope {
             Scope::Probes => Ok(()),
             _ if headers.contains_key(ORIGIN) => Err(forbidden(
@@ -119,11 +123,12 @@ impl Access {
     }
 
     fn is_own_host(&self, host: &str) -> bool {
-        // An IPv6 address has brackets here, and colons inside them.
+        // Strip the port. An IPv6 address contains colons too, but they are inside its brackets.
         let name = match host.rsplit_once(':') {
             Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
             _ => host,
         };
+
         let ip = name.trim_start_matches('[').trim_end_matches(']');
         ip.parse::<IpAddr>().is_ok()
             || name.eq_ignore_ascii_case("localhost")
@@ -139,15 +144,17 @@ fn has_token(headers: &HeaderMap, token: &str) -> bool {
     let value = headers
         .get(AUTHORIZATION)
         .map_or(&b""[..], |value| value.as_bytes());
-    // The name of the scheme is not case-sensitive (RFC 9110, section 11.1).
+
+    // The scheme is case-insensitive (RFC 9110, section 11.1).
     let given = match value.split_first_chunk::<7>() {
         Some((scheme, given)) if scheme.eq_ignore_ascii_case(b"Bearer ") => given,
         _ => b"",
     };
+
     !token.is_empty() && given.ct_eq(token.as_bytes()).into()
 }
 
-/// Leaves out the token.
+/// Omits the token.
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scope = match self.scope {
@@ -156,6 +163,7 @@ impl fmt::Debug for Access {
             Scope::Reading => "read only",
             Scope::Token(_) => "token",
         };
+
         f.debug_struct("Access")
             .field("scope", &scope)
             .field("hosts", &self.hosts)
@@ -210,6 +218,7 @@ mod tests {
     fn changes_need_token() {
         let host = ("host", "127.0.0.1");
         assert_eq!(check(&Access::read_only(), Method::POST, &[host]), 403);
+
         let access = Access::token("secret");
         for (authorization, status) in [
             ("Bearer secret", 200),
@@ -221,6 +230,7 @@ mod tests {
             let headers = [host, ("authorization", authorization)];
             assert_eq!(check(&access, Method::POST, &headers), status, "{authorization}");
         }
+
         // An empty token file must not open the server to all clients.
         assert_eq!(
             check(

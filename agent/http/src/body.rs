@@ -1,4 +1,4 @@
-//! Bodies of responses.
+//! Response bodies.
 
 use bytes::Bytes;
 use core::convert::Infallible;
@@ -33,7 +33,7 @@ pub(crate) fn lines(lines: impl Stream<Item = Bytes> + Send + 'static) -> Respon
 
 /// Returns a value as one line of JSON.
 pub(crate) fn line(value: &impl Serialize) -> Bytes {
-    // Writing to a vector fails only for maps whose keys are no text, and there are none.
+    // Serializing into a vector fails only for maps with non-string keys, and no response has one.
     let mut line = serde_json::to_vec(value).unwrap_or_default();
     line.push(b'\n');
     line.into()
@@ -42,8 +42,10 @@ pub(crate) fn line(value: &impl Serialize) -> Bytes {
 fn response(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
+
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+
     response
 }

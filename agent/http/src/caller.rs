@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 /// The sender of a request, such as `uid 1000, pid 4711` or a TCP address.
 ///
-/// Only the server knows it, and can insert it into the extensions of each request. Revocations are logged with it,
-/// or else with `unknown`. It grants no rights.
+/// Only the server knows the sender, and it can insert a `Caller` into each request's extensions. Revocations
+/// are logged with the caller, or with `unknown` if there is none. A `Caller` grants no rights.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     description: Arc<str>,
@@ -13,7 +13,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns a caller that the log shows with this text.
+    /// Creates a caller that appears in the log as `description`.
     pub fn new(description: &str) -> Self {
         Self {
             description: description.into(),
@@ -21,10 +21,10 @@ impl Caller {
         }
     }
 
-    /// Adds the abstract name of the Unix socket at the other end of the connection, without the first zero byte.
+    /// Adds the abstract name of the peer's Unix socket, without the leading zero byte.
     ///
-    /// A client that names this socket in its request has no forwarder in between. Without the name, `quorate lock` and the
-    /// client for Python keep their locks after a crash until the leases end.
+    /// If a client names this socket in its request, there is no forwarder between it and the server. Without
+    /// the name, the locks of a crashed `quorate lock` or Python client stay held until their leases expire.
     #[must_use]
     pub fn with_socket_name(mut self, name: &[u8]) -> Self {
         self.socket_name = Some(name.into());

@@ -1,4 +1,4 @@
-//! The request about entities.
+//! `GET /v1/entities`.
 
 use crate::body::{self, Body};
 use crate::node::{JSON, Nodes};
@@ -7,8 +7,8 @@ use http::{Response, StatusCode};
 use quorate_driver::{Cluster, NodeId};
 use serde::Serialize;
 
-/// The number of instances in an answer, unless the request has a `limit`.
-const LIMIT: usize = 20;
+/// The number of instances in a response if the request has no `limit`.
+const DEFAULT_LIMIT: usize = 20;
 
 #[derive(Debug, Serialize)]
 struct List {
@@ -28,7 +28,7 @@ struct Instance {
     step_ms: Option<u128>,
 }
 
-/// A replica whose instances are missing.
+/// A replica that did not answer, so that its instances are missing from the list.
 #[derive(Debug, Serialize)]
 struct Unanswered {
     node: NodeId,
@@ -42,12 +42,18 @@ pub(crate) async fn list(
     topic: Option<String>,
     limit: Option<u64>,
 ) -> Result<Response<Body>, Problem> {
-    let limit = limit.map_or(LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    // A replica that does not answer may no longer be a member afterwards.
+    let limit = limit.map_or(DEFAULT_LIMIT, |limit| {
+        usize::try_from(limit).unwrap_or(usize::MAX)
+    });
+
+    // Take the snapshot of the members first: a replica that does not answer may no longer be one afterwards.
     let nodes = Nodes::new(cluster).await?;
-    let list = cluster.list_entities(topic.as_deref(), limit).await;
-    let list = list.map_err(|error| Problem::bad_request(error.to_string()))?;
-    let name = |node| nodes.find(node).0.to_owned();
+    let list = cluster
+        .list_entities(topic.as_deref(), limit)
+        .await
+        .map_err(|error| Problem::bad_request(error.to_string()))?;
+
+    let name = |node| nodes.name(node).to_owned();
     let instances = list.rows.into_iter().map(|row| Instance {
         topic: row.topic,
         key: row.key,
@@ -63,6 +69,7 @@ pub(crate) async fn list(
         name: name(node),
         error: error.to_string(),
     });
+
     let list = List {
         instances: instances.collect(),
         unanswered: unanswered.collect(),

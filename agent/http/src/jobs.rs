@@ -2,7 +2,7 @@
 
 use crate::body::{self, Body};
 use crate::locks;
-use crate::problem::Problem;
+use crate::problem::{Problem, Queueing};
 use futures_lite::stream;
 use http::{Response, StatusCode};
 use quorate_core::WallTime;
@@ -11,17 +11,25 @@ use quorate_driver::locks::{LastRun, RunOutcome, RunPlan};
 use serde::Serialize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The latest time for which a run can be planned, in milliseconds since 1970. It is the end of the year 9999.
+/// The latest time that a run can be planned for, in milliseconds since 1970: the end of the year 9999.
 const MAX_DUE_MS: u64 = 253_402_300_799_999;
-/// Maximum time that a removal waits for the lock of its job. Hosts that skip a run hold that lock for a moment.
+/// How long a removal waits for the job's lock. Hosts that skip a run hold that lock briefly.
 const REMOVAL_WAIT: Duration = Duration::from_secs(2);
 
-/// Returns the run that the fields of a request name, or `None` for a plain lock. `has_ended` is whether
-/// the request only records the outcome.
+/// The purpose for which a client requests a job's lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    /// To execute a run.
+    Run,
+    /// Only to record the outcome of a run that has already ended.
+    LateRecord,
+}
+
+/// Returns the run that a request's fields describe, or `None` for a plain lock.
 pub(crate) fn plan(
     due_ms: Option<u64>,
     within_ms: Option<u64>,
-    has_ended: bool,
+    purpose: Purpose,
 ) -> Result<Option<RunPlan>, Problem> {
     match (due_ms, within_ms) {
         (None, None) => Ok(None),
@@ -30,20 +38,24 @@ pub(crate) fn plan(
             "due_ms is {due_ms}; it must be 0 to {MAX_DUE_MS} milliseconds since 1970"
         ))),
         (Some(due_ms), None) => {
-            let plan = if has_ended { RunPlan::Ended } else { RunPlan::At };
-            Ok(Some(plan(UNIX_EPOCH + Duration::from_millis(due_ms))))
+            let due = UNIX_EPOCH + Duration::from_millis(due_ms);
+            match purpose {
+                Purpose::Run => Ok(Some(RunPlan::At(due))),
+                Purpose::LateRecord => Ok(Some(RunPlan::Ended(due))),
+            }
         }
         (None, Some(within_ms)) => Ok(Some(RunPlan::UnlessWithin(Duration::from_millis(within_ms)))),
     }
 }
 
-/// Returns the outcome that the parameters of a release name. While the node drains, a failure counts as an interruption.
+/// Returns the outcome that a release's parameters describe. While the node drains, a failure counts as an
+/// interruption.
 pub(crate) fn outcome(
     name: Option<&str>,
     is_finished: bool,
     is_draining: bool,
 ) -> Result<Option<RunOutcome>, Problem> {
-    Ok(Some(match (name, is_finished) {
+    let outcome = match (name, is_finished) {
         (None, false) => return Ok(None),
         (None | Some("succeeded"), _) => RunOutcome::Succeeded,
         (Some("failed"), _) if is_draining => RunOutcome::Interrupted,
@@ -58,13 +70,16 @@ pub(crate) fn outcome(
             let detail = format!("outcome is {name:?}; it must be succeeded, failed or interrupted");
             return Err(Problem::bad_request(detail));
         }
-    }))
+    };
+
+    Ok(Some(outcome))
 }
 
-/// Returns the answer to a request that is skipped because the run for `due` has failed.
+/// Returns the response to a request that is skipped because the run for `due` has already failed.
 pub(crate) async fn failure(cluster: &Cluster, key: &str, due: SystemTime) -> Problem {
     let last = cluster.job(key).last_run().await.ok().flatten();
     let host = last.filter(|last| last.due == due).and_then(|last| last.host);
+
     let detail = format!(
         "the run of {key:?} for {} has failed{}, and is not repeated: `quorate jobs rm` allows another attempt",
         WallTime::from(due),
@@ -83,10 +98,10 @@ pub(crate) fn unix_ms(time: SystemTime) -> u64 {
 struct Record {
     key: String,
     due_ms: u64,
-    /// The same time as a date.
+    /// `due_ms`, formatted as a date.
     due: String,
     outcome: String,
-    /// Whether the run is not repeated.
+    /// Whether the outcome is final, so that the run is not retried.
     finished: bool,
     host: Option<String>,
     took_ms: Option<u128>,
@@ -110,28 +125,34 @@ impl Record {
 
 /// Returns one line for each job whose key begins with `prefix`.
 pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<Body>, Problem> {
-    let runs = cluster.list_jobs().await;
-    let runs = runs.map_err(|error| Problem::of_lock(&error, false, cluster))?;
-    let runs = runs.into_iter().filter(move |(key, _)| key.starts_with(&prefix));
-    let lines = runs.map(|(key, run)| body::line(&Record::new(key, run)));
+    let runs = cluster
+        .list_jobs()
+        .await
+        .map_err(|error| Problem::of_lock(&error, cluster))?;
+
+    let lines = runs
+        .into_iter()
+        .filter(move |(key, _)| key.starts_with(&prefix))
+        .map(|(key, run)| body::line(&Record::new(key, run)));
     Ok(body::lines(stream::iter(lines)))
 }
 
-/// Removes the record of a job, and returns it.
+/// Removes a job's record and returns it.
 pub(crate) async fn remove(cluster: &Cluster, key: String) -> Result<Response<Body>, Problem> {
     let job = cluster.job(&key).wait(REMOVAL_WAIT);
     let removal = async {
         let last = job.last_run().await?;
         job.remove_run().await.map(|_| last)
     };
+
     let last = match removal.await {
         Ok(last) => last,
-        Err(error) => return Err(locks::refusal(cluster, &key, error, true).await),
+        Err(error) => return Err(locks::refusal(cluster, &key, error, Queueing::Allowed).await),
     };
-    let last = last.ok_or_else(|| Problem::not_found(format!("no run of {key:?} is recorded")))?;
-    Ok(body::json(
-        StatusCode::OK,
-        "application/json",
-        &Record::new(key, last),
-    ))
+    let Some(last) = last else {
+        return Err(Problem::not_found(format!("no run of {key:?} is recorded")));
+    };
+
+    let record = Record::new(key, last);
+    Ok(body::json(StatusCode::OK, "application/json", &record))
 }

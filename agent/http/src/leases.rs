@@ -22,25 +22,25 @@ use subtle::ConstantTimeEq as _;
 /// The locks that are held for clients.
 #[derive(Default)]
 pub(crate) struct Leases {
-    by_token: Mutex<BTreeMap<u64, Held>>,
-    /// Time of the last sweep, in whole seconds on the clock of the node.
+    by_token: Mutex<BTreeMap<u64, HeldLock>>,
+    /// The time of the last sweep, in whole seconds on the node's clock.
     last_sweep: AtomicU64,
 }
 
 /// A lock that is held for a client.
-struct Held {
+struct HeldLock {
     guard: LockGuard,
-    /// Known only to the client. The token cannot protect the lock, because lists of locks show it.
+    /// A secret that only the client knows. The token cannot protect the lock, because lock listings show it.
     secret: String,
     is_run: bool,
     offer: Arc<Offer>,
-    /// Number of open connections that hold the lock.
+    /// The number of open connections that hold the lock.
     connections: usize,
-    /// Whether a connection has ended in a way that does not prove the end of its client.
+    /// Whether a connection has closed in a way that does not prove that its client has stopped working.
     may_be_in_use: bool,
 }
 
-/// The first deadline of a lock. The client learns of no later deadline until it has confirmed the grant.
+/// A lock's first deadline. The client is told of no later deadline until it has confirmed the grant.
 struct Offer {
     /// `Duration::MAX` if the client has not asked for such a deadline.
     until: Duration,
@@ -53,13 +53,15 @@ impl Offer {
     }
 
     fn confirm(&self) {
-        // It fails only if it was called before. It does not block, because all calls hold the table of leases.
+        // This fails only if the grant is already confirmed. It never blocks, because all callers hold the
+        // mutex of the lease table.
         let _ = self.confirmed.set_blocking(());
     }
 
-    /// Returns a state as the client may learn it.
+    /// Caps the deadline in `state` at what the client may be told.
     fn limit(&self, state: LeaseState) -> LeaseState {
         let limit = if self.is_open() { self.until } else { Duration::MAX };
+
         match state {
             LeaseState::Held { until } => LeaseState::Held {
                 until: until.min(limit),
@@ -83,43 +85,45 @@ pub(crate) struct Terms {
     pub(crate) on_close: OnClose,
     /// Whether the connection stays open for more requests when the lock has ended.
     pub(crate) is_reused: bool,
-    /// Time from the grant to the first deadline, if the client will confirm the grant.
+    /// The time from the grant to the first deadline, if the client is going to confirm the grant.
     pub(crate) confirm_within: Option<Duration>,
 }
 
-/// The report of a client about its work, when it releases its lock.
+/// What a client reports about its work when it releases its lock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Report {
+pub(crate) struct ReleaseReport {
     pub(crate) outcome: Option<RunOutcome>,
-    /// Whether the client has stopped its work, because it saw no renewal in time.
+    /// Whether the client stopped its work because it saw no renewal in time.
     pub(crate) is_lost: bool,
 }
 
-/// The effect of the end of a connection that holds a lock.
+/// What happens to a lock when a connection that holds it closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnClose {
-    /// The client has promised that its work has ended by then.
+    /// Release the lock. The client has promised that its work will have ended by then.
     Release,
-    /// The client may work until its deadline. A timeout of its HTTP library or a forwarder can close the connection.
+    /// Let the lease run out. The client may work until its deadline, because a timeout in its HTTP library
+    /// or a forwarder can close the connection.
     StopRenewing,
 }
 
 impl Leases {
-    fn locks(&self) -> MutexGuard<'_, BTreeMap<u64, Held>> {
+    fn locks(&self) -> MutexGuard<'_, BTreeMap<u64, HeldLock>> {
         self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets the locks that have neither a connection nor a lease. A sweep visits all locks, so it happens at most once a
-    /// second.
+    /// Forgets the locks that have neither a connection nor a lease. A sweep visits every lock, so it runs at
+    /// most once a second.
     fn sweep(&self, now: Duration) {
-        if self.last_sweep.fetch_max(now.as_secs(), Ordering::Relaxed) < now.as_secs() {
+        let last_sweep = self.last_sweep.fetch_max(now.as_secs(), Ordering::Relaxed);
+        if last_sweep < now.as_secs() {
             self.locks()
                 .retain(|_, held| held.connections > 0 || !has_ended(held.guard.state()));
         }
     }
 
-    /// Keeps a lock for a client, and returns the response whose lines report its state. The lock is renewed as long as
-    /// the body of that response lives.
+    /// Holds a lock for a client, and returns a response whose lines report the lock's state. The lease is
+    /// renewed for as long as the response body lives.
     pub(crate) fn hold(
         self: Arc<Self>,
         guard: LockGuard,
@@ -128,14 +132,17 @@ impl Leases {
         api: &Api,
     ) -> Result<Response<Body>, Problem> {
         let lease = guard.lease();
-        let (secret, clock) = (new_secret()?, terms.clock);
+        let secret = new_secret()?;
+        let clock = terms.clock;
         let offer = Arc::new(Offer {
             until: terms
                 .confirm_within
                 .map_or(Duration::MAX, |time| api.cluster.now() + time),
             confirmed: OnceCell::new(),
         });
-        // The first line is always `granted`. Any other state needs a line of its own.
+
+        // The first line is always `granted`. If the lease is already in another state, a second line reports
+        // that.
         let until = match lease.state() {
             LeaseState::Held { until }
             | LeaseState::AtRisk { until }
@@ -150,7 +157,8 @@ impl Leases {
             warning: api.warning.as_deref(),
             ..Line::new(&lease, state, clock, &api.cluster)
         });
-        let mut held = Held {
+
+        let mut held = HeldLock {
             guard,
             secret,
             is_run: due.is_some(),
@@ -161,24 +169,29 @@ impl Leases {
         let connection = Connection::new(&self, &mut held, terms.on_close);
         self.sweep(api.cluster.now());
         self.locks().insert(lease.token(), held);
+
+        // The stream owns the connection, so dropping the response body counts as closing it.
         let start = (connection, api.cluster.clone(), state);
         let changes = stream::unfold(start, move |(connection, cluster, known)| async move {
             if has_ended(known) {
                 return None;
             }
+
             let state = connection.changed(known, &cluster).await;
             let line = body::line(&Line::new(&connection.lease, state, clock, &cluster));
             Some((line, (connection, cluster, state)))
         });
+
         let lines = stream::once(first).chain(changes);
-        Ok(if terms.is_reused {
-            body::lines(lines)
+        if terms.is_reused {
+            Ok(body::lines(lines))
         } else {
-            last_response(lines)
-        })
+            Ok(last_response(lines))
+        }
     }
 
-    /// Returns another response that holds a lock, and confirms the grant. The body is empty, and ends with the lease.
+    /// Confirms the grant and returns another response that holds the lock. Its body is empty and ends with
+    /// the lease.
     pub(crate) fn share(
         self: &Arc<Self>,
         token: u64,
@@ -187,19 +200,18 @@ impl Leases {
     ) -> Result<Response<Body>, Problem> {
         let connection = Connection::new(self, find(&mut self.locks(), token, secret)?, on_close);
         self.confirm(token, secret)?;
-        Ok(last_response(stream::unfold(
-            connection,
-            |connection| async move {
-                let mut state = connection.lease.state();
-                while !has_ended(state) {
-                    state = connection.lease.changed(state).await;
-                }
-                None
-            },
-        )))
+
+        let until_ended = stream::unfold(connection, |connection| async move {
+            let mut state = connection.lease.state();
+            while !has_ended(state) {
+                state = connection.lease.changed(state).await;
+            }
+            None
+        });
+        Ok(last_response(until_ended))
     }
 
-    /// Returns whether a client has the lock with this token, and need not stop.
+    /// Returns whether a client holds the lock with this token and does not have to stop.
     pub(crate) fn is_held(&self, token: u64) -> bool {
         let state = self.locks().get(&token).map(|held| held.guard.state());
         matches!(state, Some(LeaseState::Held { .. } | LeaseState::AtRisk { .. }))
@@ -212,58 +224,71 @@ impl Leases {
         cluster: &Cluster,
     ) -> Result<Response<Body>, Problem> {
         let locks = self.locks();
-        let Held { guard, offer, .. } = locks.get(&token).ok_or_else(|| unknown(token))?;
+        let HeldLock { guard, offer, .. } = locks.get(&token).ok_or_else(|| unknown(token))?;
         let line = Line::new(guard, offer.limit(guard.state()), clock, cluster);
         Ok(body::json(StatusCode::OK, "application/json", &line))
     }
 
-    /// Lifts the first deadline of a lock, if the secret is right.
+    /// Lifts a lock's first deadline, if the secret is correct.
     pub(crate) fn confirm(&self, token: u64, secret: Option<&str>) -> Result<(), Problem> {
         find(&mut self.locks(), token, secret)?.offer.confirm();
         Ok(())
     }
 
-    fn take_unconfirmed(&self, token: u64) -> Option<Held> {
+    /// Removes a lock from the table, unless its client has confirmed the grant.
+    fn take_unconfirmed(&self, token: u64) -> Option<HeldLock> {
         let mut locks = self.locks();
-        let is_open = locks.get(&token)?.offer.is_open();
-        is_open.then(|| locks.remove(&token))?
+        if !locks.get(&token)?.offer.is_open() {
+            return None;
+        }
+        locks.remove(&token)
     }
 
-    /// Removes a lock from the table, if the secret is right. Only the lock of a run can have an outcome.
-    fn take(&self, token: u64, secret: Option<&str>, report: Report) -> Result<Held, Problem> {
+    /// Removes a lock from the table, if the secret is correct. Only a run's lock can be released with an
+    /// outcome.
+    fn take(&self, token: u64, secret: Option<&str>, report: ReleaseReport) -> Result<HeldLock, Problem> {
         let mut locks = self.locks();
-        if !find(&mut locks, token, secret)?.is_run && report.outcome.is_some() {
+        let held = find(&mut locks, token, secret)?;
+        if !held.is_run && report.outcome.is_some() {
             return Err(Problem::bad_request(
                 "outcome and finished=true need a lock that was taken with due_ms or within_ms",
             ));
         }
+
         locks.remove(&token).ok_or_else(|| unknown(token))
     }
 
-    /// Releases a lock, and waits for the confirmation. An error means that another holder may have had it already.
-    /// The outcome of a run is recorded first.
+    /// Records the run's outcome, if any, then releases the lock and waits for the confirmation. An error
+    /// means that another holder may already have had the lock.
     pub(crate) async fn release(
         &self,
         token: u64,
         secret: Option<&str>,
-        report: Report,
+        report: ReleaseReport,
     ) -> Result<Response<Body>, Problem> {
-        let Held {
+        let HeldLock {
             guard, is_run, offer, ..
         } = self.take(token, secret, report)?;
         if report.is_lost {
             guard.give_up();
         }
-        // A client that has not confirmed the grant has not begun its run.
-        let default = (is_run && !offer.is_open()).then_some(RunOutcome::Interrupted);
-        let released = match report.outcome.or(default) {
-            // The loss of the lock may be the cause of the failure.
+
+        // A run that is released without an outcome was interrupted, unless it never began because the client
+        // had not confirmed the grant.
+        let default_outcome = if is_run && !offer.is_open() {
+            Some(RunOutcome::Interrupted)
+        } else {
+            None
+        };
+        let released = match report.outcome.or(default_outcome) {
+            // Losing the lock may have caused the failure.
             Some(RunOutcome::Failed { .. }) if report.is_lost || !guard.is_held() => {
                 guard.finish_run(RunOutcome::Interrupted).await
             }
             Some(outcome) => guard.finish_run(outcome).await,
             None => guard.release().await.map_err(JobError::from),
         };
+
         let confirmed = match released {
             Ok(()) => true,
             Err(JobError::Work(
@@ -278,6 +303,7 @@ impl Leases {
             // The client's work is valid, so this is not an error.
             Err(_) => false,
         };
+
         let released = Released {
             released: true,
             confirmed,
@@ -289,7 +315,7 @@ impl Leases {
 #[derive(Serialize)]
 struct Released {
     released: bool,
-    /// Whether the group has confirmed the release. Otherwise the lock may stay taken until its lease ends.
+    /// Whether the group has confirmed the release. If not, the lock may stay taken until its lease expires.
     confirmed: bool,
 }
 
@@ -303,21 +329,22 @@ fn unknown(token: u64) -> Problem {
     ))
 }
 
-/// Returns the lock with this token, if the secret is right.
+/// Returns the lock with this token, if the secret is correct.
 fn find<'a>(
-    locks: &'a mut BTreeMap<u64, Held>,
+    locks: &'a mut BTreeMap<u64, HeldLock>,
     token: u64,
     secret: Option<&str>,
-) -> Result<&'a mut Held, Problem> {
+) -> Result<&'a mut HeldLock, Problem> {
     let held = locks.get_mut(&token).ok_or_else(|| unknown(token))?;
     if secret.is_some_and(|secret| secret.as_bytes().ct_eq(held.secret.as_bytes()).into()) {
         return Ok(held);
     }
+
     let detail = "the secret of the lease is missing or wrong: add ?secret= from the line `granted`. To take a lock from another holder, revoke it";
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-/// Returns 128 random bits as text.
+/// Returns 128 random bits in hexadecimal.
 fn new_secret() -> Result<String, Problem> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
@@ -327,8 +354,8 @@ fn new_secret() -> Result<String, Problem> {
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
-/// Returns a response after which the server reads no further request from the connection. A process that inherits the
-/// connection may have fewer rights than the client that opened it.
+/// Returns a response after which the server reads no more requests from the connection, because a process
+/// that inherits the connection may have fewer rights than the client that opened it.
 fn last_response(lines: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> {
     let mut response = body::lines(lines);
     let close = HeaderValue::from_static("close");
@@ -336,8 +363,8 @@ fn last_response(lines: impl Stream<Item = Bytes> + Send + 'static) -> Response<
     response
 }
 
-/// A connection that holds a lock. After the last one has ended, the lock is released if each asked for that.
-/// Otherwise it is held until its lease ends.
+/// A connection that holds a lock. When the last one closes, the lock is released if all of them asked for
+/// that. Otherwise it stays held until its lease expires.
 struct Connection {
     leases: Arc<Leases>,
     lease: Lease,
@@ -346,7 +373,7 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(leases: &Arc<Leases>, held: &mut Held, on_close: OnClose) -> Self {
+    fn new(leases: &Arc<Leases>, held: &mut HeldLock, on_close: OnClose) -> Self {
         held.connections += 1;
         Self {
             leases: Arc::clone(leases),
@@ -356,33 +383,42 @@ impl Connection {
         }
     }
 
-    /// Waits until the state for the client is not `known`, and returns it. Releases the lock when the first deadline
-    /// passes without a confirmation.
+    /// Waits until the state that the client may see differs from `known`, and returns it. Releases the lock
+    /// if the first deadline passes without a confirmation.
     async fn changed(&self, known: LeaseState, cluster: &Cluster) -> LeaseState {
         loop {
-            let (is_open, state) = (self.offer.is_open(), self.lease.state());
+            let is_open = self.offer.is_open();
+            let state = self.lease.state();
             if self.offer.limit(state) != known {
                 return self.offer.limit(state);
             }
+
             let offer_ends = async {
                 if !is_open {
                     pending::<()>().await;
                 }
-                let confirmed = async { _ = self.offer.confirmed.wait().await };
+
+                let confirmed = async {
+                    self.offer.confirmed.wait().await;
+                };
                 let left = self.offer.until.saturating_sub(cluster.now());
                 let expired = async {
-                    // After the end of the node, the lease ends too.
+                    // If the node has stopped, the lease ends too, which wakes the loop.
                     if cluster.sleep(left).await.is_err() {
                         pending::<()>().await;
                     }
                 };
                 future::or(confirmed, expired).await;
             };
-            future::or(async { _ = self.lease.changed(state).await }, offer_ends).await;
+            let lease_changes = async {
+                self.lease.changed(state).await;
+            };
+            future::or(lease_changes, offer_ends).await;
             if self.offer.until <= cluster.now()
                 && let Some(held) = self.leases.take_unconfirmed(self.lease.token())
             {
-                let (key, token) = (self.lease.key(), self.lease.token());
+                let key = self.lease.key();
+                let token = self.lease.token();
                 tracing::warn!(target: "quorate::locks", key, token, "a lock is released, because its client has not confirmed the grant");
                 held.guard.give_up();
                 let _ = held.guard.release().await;
@@ -399,26 +435,29 @@ impl Drop for Connection {
         let Some(held) = locks.get_mut(&token) else {
             return;
         };
+
         held.connections -= 1;
         held.may_be_in_use |= self.on_close == OnClose::StopRenewing;
         if held.connections > 0 {
             return;
         }
+
         if held.may_be_in_use && !has_ended(self.lease.state()) {
             held.guard.stop_renewing();
         } else {
+            // Dropping the guard releases the lock.
             locks.remove(&token);
         }
     }
 }
 
-/// Converts times of the node to the clock of a client.
+/// Converts times on the node's clock to a client's clock.
 ///
-/// The client has read its clock before it sent the request. So its deadlines are early by the time that the request was
-/// on its way, and never late.
+/// The client read its clock before sending the request, so its deadlines are early by the request's transit
+/// time, and never late.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientClock {
-    /// When the request arrived, on the clock of the node.
+    /// When the request arrived, on the node's clock.
     pub(crate) arrived: Duration,
     /// The client's clock, from the request.
     pub(crate) now_ms: Option<u64>,
@@ -426,9 +465,9 @@ pub(crate) struct ClientClock {
 
 impl ClientClock {
     fn convert(self, time: Duration) -> Option<u64> {
-        let since = time.saturating_sub(self.arrived).as_millis();
-        let since = u64::try_from(since).unwrap_or(u64::MAX);
-        Some(self.now_ms?.saturating_add(since))
+        let since_arrival = time.saturating_sub(self.arrived);
+        let since_arrival_ms = u64::try_from(since_arrival.as_millis()).unwrap_or(u64::MAX);
+        Some(self.now_ms?.saturating_add(since_arrival_ms))
     }
 }
 
@@ -437,12 +476,12 @@ impl ClientClock {
 struct Line<'a> {
     event: &'static str,
     key: &'a str,
-    /// Text, because many readers of JSON round numbers above 2^53.
+    /// A string, because many JSON parsers round numbers above 2^53.
     token: String,
-    /// Only in the first line.
+    /// Only set in the first line.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret: Option<&'a str>,
-    /// Only in the first line about the lock of a run.
+    /// Only set in the first line, and only for a run's lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     due_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -450,10 +489,10 @@ struct Line<'a> {
     /// The reason as a sentence.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
-    /// When the next holder can get the lock, on the clock of the client.
+    /// When the next holder can get the lock, on the client's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     deadline_ms: Option<u64>,
-    /// Time until then.
+    /// The time left until the deadline.
     left_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'a str>,
@@ -469,6 +508,7 @@ impl<'a> Line<'a> {
             _ => ("released", None, None),
         };
         let left = until.unwrap_or_default().saturating_sub(cluster.now());
+
         Self {
             event,
             key: lease.key(),

@@ -1,8 +1,8 @@
-//! The HTTP interface of quorate, for programs in other languages, shell scripts, probes and operators.
+//! quorate's HTTP interface, for programs in other languages, shell scripts, probes and operators.
 //!
-//! [`health`] serves the probes and metrics of a node, and may stand on the public port of an application. [`api`] serves
-//! everything, and needs an [`Access`]. Both return a tower service over the types of the crate `http`, which axum, hyper
-//! and tonic can mount:
+//! [`health`] serves a node's probes and metrics, and can be exposed on an application's public port. [`api`]
+//! serves everything and needs an [`Access`]. Both return a tower service over the `http` crate's types,
+//! which axum, hyper and tonic can mount:
 //!
 //! ```no_run
 //! # async fn example(cluster: quorate_driver::Cluster) {
@@ -26,7 +26,7 @@
 //! | `GET /v1/shards` | which replica runs how many shards |
 //! | `GET /v1/entities` | the stuck and the busiest instances of entities |
 //! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
-//! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
+//! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the Prometheus text format |
 //! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
 //!
 //! `docs/guide/http.md` in the repository describes all fields, with a `curl` line for each request.
@@ -58,29 +58,30 @@ use core::time::Duration;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
-use leases::{ClientClock, Leases, OnClose, Report};
+use leases::{ClientClock, Leases, OnClose, ReleaseReport};
 use percent_encoding::percent_decode_str;
 use problem::Problem;
 use quorate_driver::Cluster;
 use std::sync::Arc;
 use tower_service::Service;
 
-/// Maximum length of a request body, in bytes.
+/// The maximum length of a request body, in bytes.
 const MAX_BODY: usize = 16 << 10;
 
-/// Returns a service with the probes `/livez` and `/readyz`, and with `/metrics`. It changes nothing and names no lock.
-/// It answers every client. Its metrics lack the gauge with the last success of each job, which [`api`] has.
+/// Returns a service with the `/livez` and `/readyz` probes and `/metrics`. It answers every client, changes
+/// nothing and reveals no lock names. Unlike those of [`api`], its metrics omit the gauge for each job's last
+/// success.
 pub fn health(cluster: &Cluster) -> Api {
     api(cluster, Access::probes())
 }
 
 /// Returns a service with the whole interface.
 ///
-/// Its `/readyz` answers with 200 only while locks work at this node. An application that is of use without locks
-/// serves [`health`] for its probes.
+/// Its `/readyz` answers with 200 only while locks work on this node. An application that is still useful
+/// without locks should serve [`health`] for its probes.
 ///
-/// It holds no locks on a node with [`Locks::alone`](quorate_driver::Locks::alone), because its clients can outlive the
-/// node, and the next node would grant their locks again at once. Such a request fails with the status 503.
+/// On a node with [`Locks::alone`](quorate_driver::Locks::alone), lock requests fail with status 503: clients
+/// can outlive the node, and the next node would immediately grant their locks again.
 pub fn api(cluster: &Cluster, access: Access) -> Api {
     Api {
         cluster: cluster.clone(),
@@ -94,8 +95,8 @@ pub fn api(cluster: &Cluster, access: Access) -> Api {
 
 /// The HTTP interface of one node, from [`api`] or [`health`]. Clones share their locks.
 ///
-/// It is a [handle](Cluster) that keeps the node running. Streams of events end when the node begins to leave the
-/// cluster. Streams of locks end when their locks are released, or when the leases have ended.
+/// It is a [handle](Cluster) that keeps the node running. Event streams end when the node starts to leave the
+/// cluster. A lock's stream ends when the lock is released or its lease ends.
 #[derive(Clone)]
 pub struct Api {
     cluster: Cluster,
@@ -108,14 +109,15 @@ pub struct Api {
 }
 
 impl Api {
-    /// Adds this `warning` to each lock, which `quorate lock` prints. `quorate agent --dev` uses it.
+    /// Attaches `warning` to every lock, for `quorate lock` to print. `quorate agent --dev` uses this.
     #[must_use]
     pub fn with_warning(mut self, warning: &str) -> Self {
         self.warning = Some(warning.into());
         self
     }
 
-    /// Returns the same interface for another listener. A lock that was taken at one can be released at the other.
+    /// Returns the same interface for another listener. A lock taken through one listener can be released
+    /// through the other.
     #[must_use]
     pub fn with_access(&self, access: Access) -> Self {
         Self {
@@ -124,9 +126,9 @@ impl Api {
         }
     }
 
-    /// Returns the effect of the end of the connection on which a request for a lock has arrived.
+    /// Decides what happens to a lock when the connection that requested it closes.
     fn on_close(&self, query: &Query<'_>, caller: Option<&Caller>) -> Result<OnClose, Problem> {
-        let asks = match query.text("release_on_close").as_deref() {
+        let wants_release = match query.text("release_on_close").as_deref() {
             None | Some("false") => false,
             Some("true") => true,
             Some(text) => {
@@ -137,12 +139,15 @@ impl Api {
                 caller.is_some_and(|caller| caller.has_socket_name(name))
             }
         };
-        Ok(match asks && self.access.ends_are_reliable() {
-            true => OnClose::Release,
-            false => OnClose::StopRenewing,
-        })
+
+        if wants_release && self.access.ends_are_reliable() {
+            Ok(OnClose::Release)
+        } else {
+            Ok(OnClose::StopRenewing)
+        }
     }
 
+    /// Checks the client's access and routes its request.
     async fn answer<B: http_body::Body>(
         &self,
         arrived: Duration,
@@ -154,89 +159,131 @@ impl Api {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         let is_get = matches!(head.method, Method::GET | Method::HEAD);
-        // The page contains no data. It reads them with requests of its own, which have the token.
-        let is_page = is_get && path == "/";
+
         self.access.check_site(&head.headers)?;
         let rights = self.access.check_rights(&head.method, &head.headers);
+
         if is_get && matches!(path, "/livez" | "/readyz") {
             let answer = match path {
                 "/livez" => node::live(&self.cluster).await,
                 _ => status::ready(self).await,
             };
-            // A client without the token learns only the status, which is all that the probe of a platform needs.
-            let status = answer
-                .as_ref()
-                .map_or_else(|problem| problem.status, Response::status);
-            return rights.map_or_else(|_| Ok(body::text(status, node::TEXT, "")), |()| answer);
+            if rights.is_ok() {
+                return answer;
+            }
+
+            // A client without the token learns only the status, which is all that a platform's probe needs.
+            let status = match &answer {
+                Ok(response) => response.status(),
+                Err(problem) => problem.status,
+            };
+            return Ok(body::text(status, node::TEXT, ""));
         }
+
+        // The page contains no data. It fetches that with requests of its own, which carry the token.
+        let is_page = is_get && path == "/";
         if !is_page {
             rights?;
         }
-        match path {
-            "/metrics" if is_get => {
-                return node::metrics(&self.cluster, !self.access.has_only_probes()).await;
-            }
-            _ if self.access.has_only_probes() => {
-                return Err(Problem::not_found("there are only probes here"));
-            }
-            _ if is_page => return Ok(page()),
-            _ => {}
+
+        if is_get && path == "/metrics" {
+            return node::metrics(&self.cluster, &self.access).await;
         }
+        if self.access.has_only_probes() {
+            return Err(Problem::not_found("there are only probes here"));
+        }
+        if is_page {
+            return Ok(page());
+        }
+
         let query = Query::new(head.uri.query().unwrap_or(""))?;
+        let caller = head.extensions.get::<Caller>();
+
         if let Some(key) = path.strip_prefix("/v1/locks/") {
             let key = decode(key)?;
             return match head.method {
                 Method::GET if query.text("watch").is_some() => locks::watch(&self.cluster, key).await,
                 Method::GET => locks::info(&self.cluster, &key).await,
                 Method::POST => {
-                    let body = Limited::new(body, MAX_BODY).collect().await;
-                    let body = body.map_err(|error| {
-                        Problem::bad_request(format!("the body is not readable: {error}"))
-                    })?;
-                    let body = body.to_bytes();
-                    let on_close = self.on_close(&query, head.extensions.get())?;
+                    let collected = Limited::new(body, MAX_BODY).collect().await;
+                    let body = collected
+                        .map_err(|error| Problem::bad_request(format!("the body is not readable: {error}")))?
+                        .to_bytes();
+
+                    let on_close = self.on_close(&query, caller)?;
                     let request = pin!(locks::acquire(self, arrived, &key, &body, on_close));
                     self.unless_sent_away(query.text("holding"), request).await
                 }
-                Method::DELETE => {
-                    locks::revoke(&self.cluster, &key, query.number("token")?, head.extensions.get()).await
-                }
+                Method::DELETE => locks::revoke(&self.cluster, &key, query.number("token")?, caller).await,
                 _ => Err(Problem::method("GET, POST, DELETE")),
             };
         }
+
         if let Some(token) = path.strip_prefix("/v1/leases/") {
             let token = number("token", token)?;
-            let secret = query.text("secret");
-            return match head.method {
-                Method::GET | Method::PUT => {
-                    let now_ms = query.number("now_ms")?;
-                    if head.method == Method::PUT {
-                        self.leases.confirm(token, secret.as_deref())?;
-                    }
-                    self.leases
-                        .state(token, ClientClock { arrived, now_ms }, &self.cluster)
-                }
-                Method::POST => {
-                    let on_close = self.on_close(&query, head.extensions.get())?;
-                    self.leases.share(token, secret.as_deref(), on_close)
-                }
-                Method::DELETE => {
-                    let (name, is_finished) = (query.text("outcome"), query.flag("finished")?);
-                    let report = Report {
-                        outcome: jobs::outcome(name.as_deref(), is_finished, self.is_draining())?,
-                        is_lost: query.flag("lost")?,
-                    };
-                    self.leases.release(token, secret.as_deref(), report).await
-                }
-                _ => Err(Problem::method("GET, PUT, POST, DELETE")),
-            };
+            return self
+                .answer_lease(arrived, &head.method, token, &query, caller)
+                .await;
         }
+
         if let Some(key) = path.strip_prefix("/v1/jobs/") {
             return match head.method {
                 Method::DELETE => jobs::remove(&self.cluster, decode(key)?).await,
                 _ => Err(Problem::method("DELETE")),
             };
         }
+
+        self.answer_overview(&head.method, path, &query).await
+    }
+
+    /// Answers a request for `/v1/leases/{token}`.
+    async fn answer_lease(
+        &self,
+        arrived: Duration,
+        method: &Method,
+        token: u64,
+        query: &Query<'_>,
+        caller: Option<&Caller>,
+    ) -> Result<Response<Body>, Problem> {
+        let secret = query.text("secret");
+
+        match *method {
+            Method::GET | Method::PUT => {
+                let now_ms = query.number("now_ms")?;
+                if *method == Method::PUT {
+                    self.leases.confirm(token, secret.as_deref())?;
+                }
+
+                let clock = ClientClock { arrived, now_ms };
+                self.leases.state(token, clock, &self.cluster)
+            }
+            Method::POST => {
+                let on_close = self.on_close(query, caller)?;
+                self.leases.share(token, secret.as_deref(), on_close)
+            }
+            Method::DELETE => {
+                let outcome_name = query.text("outcome");
+                let is_finished = query.flag("finished")?;
+                let report = ReleaseReport {
+                    outcome: jobs::outcome(outcome_name.as_deref(), is_finished, self.is_draining())?,
+                    is_lost: query.flag("lost")?,
+                };
+
+                self.leases.release(token, secret.as_deref(), report).await
+            }
+            _ => Err(Problem::method("GET, PUT, POST, DELETE")),
+        }
+    }
+
+    /// Answers a request for one of the read-only paths, which contain neither a key nor a token.
+    async fn answer_overview(
+        &self,
+        method: &Method,
+        path: &str,
+        query: &Query<'_>,
+    ) -> Result<Response<Body>, Problem> {
+        let is_get = matches!(*method, Method::GET | Method::HEAD);
+
         match path {
             "/v1/locks" | "/v1/jobs" | "/v1/shards" | "/v1/entities" | "/v1/status" | "/v1/members"
             | "/v1/events"
@@ -245,9 +292,11 @@ impl Api {
                 Err(Problem::method("GET"))
             }
             "/v1/locks" => {
-                let [prefix, after] =
-                    [query.text("prefix"), query.text("after")].map(Option::unwrap_or_default);
-                locks::list(&self.cluster, locks::Keys { prefix, after }).await
+                let keys = locks::Keys {
+                    prefix: query.text("prefix").unwrap_or_default(),
+                    after: query.text("after").unwrap_or_default(),
+                };
+                locks::list(&self.cluster, keys).await
             }
             "/v1/status" => status::status(self).await,
             "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix").unwrap_or_default()).await,
@@ -286,11 +335,13 @@ where
         Poll::Ready(Ok(()))
     }
 
-    /// Answers a request. Dropping the future cancels the request: a lock that it waits for is not taken.
+    /// Answers a request. Dropping the future cancels the request, so a lock that it was waiting for is not
+    /// taken.
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        // The deadlines of leases count from here, so that a slow request makes them earlier.
+        // Lease deadlines are measured from here, so a slow request can only make them earlier.
         let arrived = self.cluster.now();
         let api = self.clone();
+
         Box::pin(async move {
             let answer = api.answer(arrived, request).await;
             Ok(answer.unwrap_or_else(Problem::into_response))
@@ -304,6 +355,7 @@ fn page() -> Response<Body> {
         "text/html; charset=utf-8",
         include_str!("page.html"),
     );
+
     let policy =
         "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
     response
@@ -323,16 +375,17 @@ impl Problem {
     }
 }
 
-/// Decodes a part of a path, once.
+/// Removes one level of percent-encoding from part of a URL.
 fn decode(text: &str) -> Result<String, Problem> {
-    let text = percent_decode_str(text).decode_utf8();
-    let text = text.map_err(|_| Problem::bad_request("the URL is not UTF-8 after it was decoded"))?;
-    Ok(text.into_owned())
+    let decoded = percent_decode_str(text)
+        .decode_utf8()
+        .map_err(|_| Problem::bad_request("the URL is not UTF-8 after it was decoded"))?;
+    Ok(decoded.into_owned())
 }
 
+/// Parses the value of the parameter `name` as a number.
 fn number(name: &str, text: &str) -> Result<u64, Problem> {
-    let number = text.parse();
-    number.map_err(|_| {
+    text.parse().map_err(|_| {
         Problem::bad_request(format!(
             "{name} is {text:?}; it must be a number from 0 to 2^64 - 1"
         ))
@@ -343,7 +396,7 @@ fn number(name: &str, text: &str) -> Result<u64, Problem> {
 struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {
-    /// Refuses a query that is not UTF-8, because the parser would silently replace those bytes.
+    /// Wraps a query. Fails if it is not UTF-8, because the parser would silently replace the invalid bytes.
     fn new(query: &'a str) -> Result<Self, Problem> {
         decode(query)?;
         Ok(Self(query))

@@ -1,29 +1,30 @@
 //! Requests about locks.
 
 use crate::body::{self, Body};
-use crate::jobs;
+use crate::jobs::{self, Purpose};
 use crate::leases::{ClientClock, OnClose, Terms};
 use crate::node::Nodes;
-use crate::problem::Problem;
+use crate::problem::{Problem, Queueing};
 use crate::{Api, Caller};
 use bytes::Bytes;
 use futures_lite::{StreamExt as _, future, stream};
 use http::{Response, StatusCode};
 use quorate_driver::config::LockMode;
-use quorate_driver::locks::{LockFilter, LockInfo, LockPages, LockRow};
-use quorate_driver::{Cluster, Job, JobError, LockBuilder, LockError, WorkError};
+use quorate_driver::locks::{LockFilter, LockInfo, LockPages, LockRow, RunPlan};
+use quorate_driver::{Cluster, JobError, LockError, LockGuard, WorkError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-/// The range of `confirm_ms`.
+/// The allowed range of `confirm_ms`.
 const CONFIRM_MS: RangeInclusive<u64> = 100..=300_000;
-/// The name in the metadata of a request that only records the end of a run.
+/// The metadata key that marks a request which only records the end of a run.
 const LATE_RECORD: &str = "late_record";
 
-/// Returns why this node can hold no locks for clients, whatever the state of its cluster.
+/// Returns the reason if this node's settings prevent it from holding locks for clients, whatever the state
+/// of its cluster.
 pub(crate) fn wrong_setting(cluster: &Cluster) -> Option<&'static str> {
     match cluster.config().locks.mode() {
         LockMode::Off => Some("this node has no setting for locks"),
@@ -34,26 +35,78 @@ pub(crate) fn wrong_setting(cluster: &Cluster) -> Option<&'static str> {
     }
 }
 
-/// The body of a request for a lock. All fields can be left out.
+/// The body of a lock request. All fields are optional.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct LockRequest {
     /// The client's clock.
     now_ms: Option<u64>,
-    /// Maximum time in the queue. Without it, the request waits as long as the connection is open.
+    /// The maximum time in the queue. Without it, the request waits for as long as the connection is open.
     wait_ms: Option<u64>,
     ttl_ms: Option<u64>,
-    /// Time from the grant to the first deadline, which is extended when the client confirms the grant.
+    /// The time from the grant to the first deadline, which is extended once the client confirms the grant.
     confirm_ms: Option<u64>,
-    /// Whether the client uses the connection again after the lock, and passes it to no other process.
+    /// Whether the client will reuse the connection after the lock has ended, and will not pass it to another
+    /// process.
     reuse: bool,
     mode: Mode,
     priority: u8,
     metadata: BTreeMap<String, String>,
-    /// Time for which the run of a job is planned, since 1970.
+    /// The time that the job's run is planned for, since 1970.
     due_ms: Option<u64>,
-    /// The run of a job is skipped if a finished run began less than this time ago.
+    /// Skips the job's run if a finished run began less than this long ago.
     within_ms: Option<u64>,
+}
+
+impl LockRequest {
+    /// Parses a request body, which may be empty.
+    fn parse(body: &[u8]) -> Result<Self, Problem> {
+        let request: Self = match body.trim_ascii() {
+            b"" => Self::default(),
+            body => serde_json::from_slice(body)
+                .map_err(|error| Problem::bad_request(format!("the body: {error}")))?,
+        };
+
+        if let Some(confirm_ms) = request.confirm_ms
+            && !CONFIRM_MS.contains(&confirm_ms)
+        {
+            let (least, most) = CONFIRM_MS.into_inner();
+            let detail = format!("confirm_ms is {confirm_ms}; it must be {least} to {most}");
+            return Err(Problem::bad_request(detail));
+        }
+
+        Ok(request)
+    }
+
+    /// Returns the run that the request is for, or `None` for a plain lock.
+    fn run_plan(&self) -> Result<Option<RunPlan>, Problem> {
+        let purpose = if self.metadata.contains_key(LATE_RECORD) {
+            Purpose::LateRecord
+        } else {
+            Purpose::Run
+        };
+
+        let plan = jobs::plan(self.due_ms, self.within_ms, purpose)?;
+        if plan.is_some() && !matches!(self.mode, Mode::Exclusive) {
+            return Err(Problem::bad_request(
+                "with due_ms or within_ms, the mode must be exclusive",
+            ));
+        }
+
+        Ok(plan)
+    }
+
+    fn wait(&self) -> Duration {
+        self.wait_ms.map_or(Duration::MAX, Duration::from_millis)
+    }
+
+    fn queueing(&self) -> Queueing {
+        if self.wait().is_zero() {
+            Queueing::NotAllowed
+        } else {
+            Queueing::Allowed
+        }
+    }
 }
 
 /// How many holders a lock can have.
@@ -97,76 +150,96 @@ pub(crate) async fn acquire(
             reason,
         ));
     }
-    let request: LockRequest = match body.trim_ascii() {
-        b"" => LockRequest::default(),
-        body => serde_json::from_slice(body)
-            .map_err(|error| Problem::bad_request(format!("the body: {error}")))?,
-    };
-    if let Some(confirm_ms) = request.confirm_ms.filter(|time| !CONFIRM_MS.contains(time)) {
-        let (least, most) = CONFIRM_MS.into_inner();
-        let detail = format!("confirm_ms is {confirm_ms}; it must be {least} to {most}");
-        return Err(Problem::bad_request(detail));
-    }
-    let has_ended = request.metadata.contains_key(LATE_RECORD);
-    let plan = jobs::plan(request.due_ms, request.within_ms, has_ended)?;
-    if plan.is_some() && !matches!(request.mode, Mode::Exclusive) {
-        return Err(Problem::bad_request(
-            "with due_ms or within_ms, the mode must be exclusive",
-        ));
-    }
-    let cluster = &api.cluster;
-    let ttl = request.ttl_ms.map(Duration::from_millis);
-    let wait = request.wait_ms.map_or(Duration::MAX, Duration::from_millis);
-    let metadata = request.metadata.into_iter();
-    let acquired = if let Some(plan) = plan {
-        let mut job = cluster.job(key).priority(request.priority).wait(wait);
-        job = ttl.into_iter().fold(job, Job::ttl);
-        job = metadata.fold(job, |job, (name, value)| job.metadata(name, value));
-        // The box keeps this large future out of the future of each request, which is copied several times.
-        match Box::pin(job.begin_run(plan)).await {
-            Ok(Some((guard, due))) => Ok((guard, Some(due))),
-            Ok(None) => {
-                return Err(Problem::new(
-                    StatusCode::CONFLICT,
-                    "finished",
-                    "this run, or a later one, has succeeded",
-                ));
-            }
-            Err(JobError::Work(WorkError::NotAcquired(error))) => Err(error),
-            Err(JobError::FailedBefore { due }) => return Err(jobs::failure(cluster, key, due).await),
-            Err(error) => return Err(Problem::of_run(&error)),
-        }
-    } else {
-        let mut lock = match request.mode {
-            Mode::Exclusive => cluster.lock(key),
-            Mode::Shared => cluster.lock_shared(key),
-            Mode::Units { units, capacity } => cluster.semaphore(key, capacity).units(units),
-        };
-        lock = ttl
-            .into_iter()
-            .fold(lock.priority(request.priority).wait(wait), LockBuilder::ttl);
-        lock = metadata.fold(lock, |lock, (name, value)| lock.metadata(name, value));
-        lock.acquire().await.map(|guard| (guard, None))
-    };
-    let (guard, due) = match acquired {
-        Ok(acquired) => acquired,
-        Err(error) => return Err(refusal(cluster, key, error, !wait.is_zero()).await),
-    };
-    let now_ms = request.now_ms;
+
+    let request = LockRequest::parse(body)?;
+    let plan = request.run_plan()?;
     let terms = Terms {
-        clock: ClientClock { arrived, now_ms },
+        clock: ClientClock {
+            arrived,
+            now_ms: request.now_ms,
+        },
         on_close,
         is_reused: request.reuse,
         confirm_within: request.confirm_ms.map(Duration::from_millis),
     };
-    Arc::clone(&api.leases).hold(guard, due, terms, api)
+
+    match plan {
+        Some(plan) => {
+            let (guard, due) = begin_run(&api.cluster, key, request, plan).await?;
+            Arc::clone(&api.leases).hold(guard, Some(due), terms, api)
+        }
+        None => {
+            let guard = take_lock(&api.cluster, key, request).await?;
+            Arc::clone(&api.leases).hold(guard, None, terms, api)
+        }
+    }
 }
 
-/// Explains why a lock was not granted. `waits` is whether the request could wait in the queue.
-pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: LockError, waits: bool) -> Problem {
-    if !matches!(error, LockError::Timeout | LockError::NotOpen) {
-        return Problem::of_lock(&error, waits, cluster);
+/// Takes a job's lock for a run. Returns the guard and the time that the run is planned for.
+async fn begin_run(
+    cluster: &Cluster,
+    key: &str,
+    request: LockRequest,
+    plan: RunPlan,
+) -> Result<(LockGuard, SystemTime), Problem> {
+    let queueing = request.queueing();
+    let mut job = cluster.job(key).priority(request.priority).wait(request.wait());
+    if let Some(ttl_ms) = request.ttl_ms {
+        job = job.ttl(Duration::from_millis(ttl_ms));
     }
+    for (name, value) in request.metadata {
+        job = job.metadata(name, value);
+    }
+
+    // Boxing keeps this large future out of every request's future, which is copied several times.
+    let error = match Box::pin(job.begin_run(plan)).await {
+        Ok(Some(run)) => return Ok(run),
+        Ok(None) => {
+            return Err(Problem::new(
+                StatusCode::CONFLICT,
+                "finished",
+                "this run, or a later one, has succeeded",
+            ));
+        }
+        Err(JobError::Work(WorkError::NotAcquired(error))) => error,
+        Err(JobError::FailedBefore { due }) => return Err(jobs::failure(cluster, key, due).await),
+        Err(error) => return Err(Problem::of_run(&error)),
+    };
+
+    Err(refusal(cluster, key, error, queueing).await)
+}
+
+/// Takes a lock that does not belong to a job's run.
+async fn take_lock(cluster: &Cluster, key: &str, request: LockRequest) -> Result<LockGuard, Problem> {
+    let queueing = request.queueing();
+    let mut lock = match request.mode {
+        Mode::Exclusive => cluster.lock(key),
+        Mode::Shared => cluster.lock_shared(key),
+        Mode::Units { units, capacity } => cluster.semaphore(key, capacity).units(units),
+    };
+
+    lock = lock.priority(request.priority).wait(request.wait());
+    if let Some(ttl_ms) = request.ttl_ms {
+        lock = lock.ttl(Duration::from_millis(ttl_ms));
+    }
+    for (name, value) in request.metadata {
+        lock = lock.metadata(name, value);
+    }
+
+    let acquired = lock.acquire().await;
+    match acquired {
+        Ok(guard) => Ok(guard),
+        Err(error) => Err(refusal(cluster, key, error, queueing).await),
+    }
+}
+
+/// Explains why a lock was not granted.
+pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: LockError, queueing: Queueing) -> Problem {
+    if !matches!(error, LockError::Timeout | LockError::NotOpen) {
+        return Problem::of_refusal(&error, queueing, cluster);
+    }
+
+    // These two errors do not carry their cause, but the node's health may show it.
     let health = match cluster.health().await {
         Ok(health) => health,
         Err(closed) => return closed.into(),
@@ -174,23 +247,27 @@ pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: LockError, wait
     if let Some(left) = health.grace_left {
         return Problem::not_open(left);
     }
-    if !waits {
+
+    if queueing == Queueing::NotAllowed {
         return match error {
             LockError::Timeout => Problem::unanswered(health.problem.as_ref()),
-            _ => Problem::of_lock(&error, false, cluster),
+            _ => Problem::of_lock(&error, cluster),
         };
     }
+
     match cluster.lock_info(key).await {
-        // The request has waited for the cluster. A client must not conclude that another holder does the work.
+        // The request was waiting for the cluster, so the client must not conclude that another holder is
+        // doing the work.
         Err(LockError::Timeout) => Problem::unanswered(health.problem.as_ref()),
         info => {
             let holder = info.ok().as_ref().and_then(find_holder);
-            Problem::of_lock(&holder.unwrap_or(error), true, cluster)
+            Problem::of_refusal(&holder.unwrap_or(error), queueing, cluster)
         }
     }
 }
 
-/// Returns the error that names the holder, for a request that has waited. `None` if there is no holder now.
+/// Returns an error that names the holder, for a request that has waited, or `None` if the lock has no holder
+/// now.
 fn find_holder(info: &LockInfo) -> Option<LockError> {
     let holder = info.holders.first()?;
     Some(LockError::Held {
@@ -209,20 +286,20 @@ struct Row<'a> {
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     addr: Option<String>,
-    /// Only for holders. Text, because many readers of JSON round numbers above 2^53.
+    /// Only set for holders. It is a string because many JSON parsers round numbers above 2^53.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
     mode: Mode,
     ttl_ms: u128,
-    /// How long the lock is held or waited for, at least.
+    /// A lower bound on how long the lock has been held or waited for.
     age_ms: u128,
     #[serde(skip_serializing_if = "Option::is_none")]
     left_ms: Option<u128>,
     revoked: bool,
-    /// Place in the queue, from 1 on. Only in the answer about one lock.
+    /// The position in the queue, starting at 1. Only set in the response about a single lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     position: Option<usize>,
-    /// Values of a repeated name are joined by commas, as in headers of HTTP.
+    /// The values of a repeated name are joined with commas, as in HTTP headers.
     metadata: BTreeMap<&'a str, String>,
 }
 
@@ -236,13 +313,11 @@ impl<'a> Row<'a> {
             }
             values.push_str(value);
         }
-        let (name, addr) = nodes.find(row.owner);
-        let name = name.to_owned();
         Self {
             key: &row.key,
             node: row.owner.to_string(),
-            name,
-            addr: addr.map(|addr| addr.to_string()),
+            name: nodes.name(row.owner).to_owned(),
+            addr: nodes.addr(row.owner).map(|addr| addr.to_string()),
             token: row.token.map(|token| token.to_string()),
             mode: Mode::of(row),
             ttl_ms: row.ttl.as_millis(),
@@ -263,48 +338,61 @@ pub(crate) struct Keys {
 
 /// Returns one line for each holder and each waiter of these keys.
 ///
-/// A list of 20,000 locks takes about 2,000 round trips to the coordinator. So it is a stream, which the client reads at its
-/// own pace, and never in memory as a whole.
+/// Listing 20,000 locks takes about 2,000 round trips to the coordinator. The response is therefore a stream,
+/// which the client reads at its own pace and which is never in memory as a whole.
 pub(crate) async fn list(cluster: &Cluster, keys: Keys) -> Result<Response<Body>, Problem> {
     let filter = match keys.prefix.as_str() {
         "" => LockFilter::new(),
         prefix => LockFilter::new().key(&format!("{prefix}*")),
     };
-    let mut pages = cluster.list_locks(filter);
-    let nodes = Nodes::new(cluster).await?;
-    // The first page shows whether the group answers at all.
-    let first = next_page(&mut pages, &nodes, &keys, cluster).await?;
-    let rest = stream::unfold(Some((pages, nodes, keys, cluster.clone())), |state| async move {
-        let (mut pages, nodes, keys, cluster) = state?;
-        match next_page(&mut pages, &nodes, &keys, &cluster).await {
-            Ok(page) => Some((page?, Some((pages, nodes, keys, cluster)))),
-            // The status line was sent already, so the error is the last line.
+    let mut listing = Listing {
+        pages: cluster.list_locks(filter),
+        nodes: Nodes::new(cluster).await?,
+        keys,
+        cluster: cluster.clone(),
+    };
+
+    // Fetch the first page before sending the status line: it shows whether the group answers at all.
+    let first = listing.next_page().await?;
+
+    let rest = stream::unfold(Some(listing), |listing| async move {
+        let mut listing = listing?;
+        match listing.next_page().await {
+            Ok(Some(page)) => Some((page, Some(listing))),
+            Ok(None) => None,
+            // The status line has already been sent, so the error becomes the last line.
             Err(problem) => Some((body::line(&problem), None)),
         }
     });
     Ok(body::lines(stream::iter(first).chain(rest)))
 }
 
-/// Returns the rows of the next page as lines, or `None` after the last page.
-async fn next_page(
-    pages: &mut LockPages,
-    nodes: &Nodes,
-    keys: &Keys,
-    cluster: &Cluster,
-) -> Result<Option<Bytes>, Problem> {
-    let Some(page) = pages.next().await else {
-        return Ok(None);
-    };
-    let rows = page.map_err(|error| Problem::of_lock(&error, false, cluster))?;
-    // A prefix can contain `*` and `?`, which the filter treats as wildcards.
-    let rows = rows
-        .iter()
-        .filter(|row| row.key.starts_with(&keys.prefix) && *row.key > *keys.after);
-    let lines = rows.flat_map(|row| body::line(&Row::new(row, nodes)));
-    Ok(Some(lines.collect()))
+/// A list of locks that is being streamed to a client.
+struct Listing {
+    pages: LockPages,
+    nodes: Nodes,
+    keys: Keys,
+    cluster: Cluster,
 }
 
-/// The holders and waiters of one lock, in the order in which the waiters will get it.
+impl Listing {
+    /// Returns the rows of the next page as lines, or `None` after the last page.
+    async fn next_page(&mut self) -> Result<Option<Bytes>, Problem> {
+        let Some(page) = self.pages.next().await else {
+            return Ok(None);
+        };
+        let rows = page.map_err(|error| Problem::of_lock(&error, &self.cluster))?;
+
+        // Check the prefix again: it can contain `*` and `?`, which the filter treats as wildcards.
+        let lines = rows
+            .iter()
+            .filter(|row| row.key.starts_with(&self.keys.prefix) && *row.key > *self.keys.after)
+            .flat_map(|row| body::line(&Row::new(row, &self.nodes)));
+        Ok(Some(lines.collect()))
+    }
+}
+
+/// The holders and waiters of one lock. The waiters are in the order in which they will get it.
 #[derive(Debug, Serialize)]
 struct Info<'a> {
     key: &'a str,
@@ -327,21 +415,24 @@ impl<'a> Info<'a> {
 }
 
 pub(crate) async fn info(cluster: &Cluster, key: &str) -> Result<Response<Body>, Problem> {
-    let info = cluster.lock_info(key).await;
-    let info = info.map_err(|error| Problem::of_lock(&error, false, cluster))?;
+    let info = cluster
+        .lock_info(key)
+        .await
+        .map_err(|error| Problem::of_lock(&error, cluster))?;
     let nodes = Nodes::new(cluster).await?;
     let info = Info::new(key, &info, &nodes);
     Ok(body::json(StatusCode::OK, "application/json", &info))
 }
 
-/// Returns a stream with the holders and waiters of a lock: one line at once, and one after each change. It ends when
-/// the node begins to leave.
+/// Returns a stream of a lock's holders and waiters: one line immediately, and one after each change. It ends
+/// when the node starts to leave.
 pub(crate) async fn watch(cluster: &Cluster, key: String) -> Result<Response<Body>, Problem> {
-    // A watch waits for a quorum without a limit. This fails if there is none.
-    let info = cluster.lock_info(&key).await;
-    info.map_err(|error| Problem::of_lock(&error, false, cluster))?;
-    let watch = cluster.watch_lock(&key).await;
-    let watch = watch.map_err(|error| Problem::of_lock(&error, false, cluster))?;
+    let to_problem = |error| Problem::of_lock(&error, cluster);
+
+    // A watch would wait indefinitely for a quorum, whereas this call fails if there is none.
+    cluster.lock_info(&key).await.map_err(to_problem)?;
+    let watch = cluster.watch_lock(&key).await.map_err(to_problem)?;
+
     let state = (watch, key, cluster.clone());
     Ok(body::lines(stream::unfold(
         state,
@@ -351,6 +442,7 @@ pub(crate) async fn watch(cluster: &Cluster, key: String) -> Result<Response<Bod
                 None
             };
             let info = future::or(watch.next(), end).await?;
+
             let nodes = Nodes::new(&cluster).await.ok()?;
             let line = body::line(&Info::new(&key, &info, &nodes));
             Some((line, (watch, key, cluster)))
@@ -358,28 +450,37 @@ pub(crate) async fn watch(cluster: &Cluster, key: String) -> Result<Response<Bod
     )))
 }
 
-/// Revokes a lock, and returns its holder.
+/// Revokes a lock and returns its holder.
 pub(crate) async fn revoke(
     cluster: &Cluster,
     key: &str,
     token: Option<u64>,
     caller: Option<&Caller>,
 ) -> Result<Response<Body>, Problem> {
-    // Without the token, this could hit a holder that the caller has never seen.
-    let token = token.ok_or_else(|| Problem::bad_request("add ?token= with the token of the holder"))?;
-    let to_problem = |error| Problem::of_lock(&error, false, cluster);
+    // Without a token, the revocation could hit a holder that the caller has never seen.
+    let Some(token) = token else {
+        return Err(Problem::bad_request("add ?token= with the token of the holder"));
+    };
+
+    let to_problem = |error| Problem::of_lock(&error, cluster);
     let info = cluster.lock_info(key).await.map_err(to_problem)?;
-    let holder = info.holders.iter().find(|row| row.token == Some(token));
-    let holder =
-        holder.ok_or_else(|| Problem::not_found(format!("{key:?} is not held with the token {token}")))?;
-    // Logged first, because the caller can end this future by closing its connection.
+    let Some(holder) = info.holders.iter().find(|row| row.token == Some(token)) else {
+        return Err(Problem::not_found(format!(
+            "{key:?} is not held with the token {token}"
+        )));
+    };
+
+    // Log first, because the caller can cancel this future by closing its connection.
     let caller = caller.map_or("unknown", Caller::as_str);
     tracing::warn!(target: "quorate::locks", key, token, caller, "a client revokes a lock");
-    if !cluster.revoke(token).await.map_err(to_problem)? {
+
+    let was_revoked = cluster.revoke(token).await.map_err(to_problem)?;
+    if !was_revoked {
         return Err(Problem::not_found(format!(
             "{key:?} was released in the meantime"
         )));
     }
+
     let nodes = Nodes::new(cluster).await?;
     let row = Row {
         revoked: true,

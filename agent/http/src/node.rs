@@ -1,5 +1,6 @@
 //! Requests about the node and its members.
 
+use crate::Access;
 use crate::body::{self, Body};
 use crate::problem::Problem;
 use bytes::Bytes;
@@ -13,42 +14,46 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
-/// The text format of Prometheus.
+/// The Prometheus text format.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Answers with 200 while the node runs. It needs no quorum: a restart would take another voter from the group.
+/// Answers with 200 while the node is running. This does not require a quorum, because restarting the node
+/// would take yet another voter out of the group.
 pub(crate) async fn live(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     cluster.health().await?;
     Ok(body::text(StatusCode::OK, TEXT, "the node runs\n"))
 }
 
-/// Returns the metrics. `names_jobs` is whether the client may learn the keys of the jobs.
-pub(crate) async fn metrics(cluster: &Cluster, names_jobs: bool) -> Result<Response<Body>, Problem> {
+/// Returns the metrics that clients with this `access` may see.
+pub(crate) async fn metrics(cluster: &Cluster, access: &Access) -> Result<Response<Body>, Problem> {
     let mut stats = cluster.stats().await?;
-    if !names_jobs {
+
+    // The probes are open to every client, so they must not reveal the keys of jobs.
+    if access.has_only_probes() {
         stats.job_successes.clear();
     }
+
     Ok(body::text(StatusCode::OK, METRICS, stats.to_string()))
 }
 
-/// The members at one moment, this node included.
+/// A snapshot of the members, including this node.
 pub(crate) struct Nodes {
-    this: Row,
+    this: MemberRow,
     others: Vec<Member>,
     status: Status,
 }
 
 /// A member.
 #[derive(Clone, Debug, Serialize)]
-struct Row {
+struct MemberRow {
     id: NodeId,
     name: String,
     addr: Option<SocketAddr>,
     role: Role,
     state: MemberState,
-    /// The release of quorate; empty if it is not known.
+    /// The member's quorate version, or empty if it is unknown.
     version: String,
-    /// Whether the member is a voter, as this node knows it.
+    /// Whether the member is a voter, as far as this node knows.
     voter: bool,
     leader: bool,
     /// Whether this is the node that answers.
@@ -58,7 +63,8 @@ struct Row {
 impl Nodes {
     pub(crate) async fn new(cluster: &Cluster) -> Result<Self, Problem> {
         let status = cluster.status().await?;
-        let this = Row {
+
+        let this = MemberRow {
             id: status.id,
             name: cluster.config().name.clone(),
             addr: status
@@ -71,6 +77,7 @@ impl Nodes {
             leader: false,
             this: true,
         };
+
         Ok(Self {
             this,
             others: cluster.members(),
@@ -78,17 +85,31 @@ impl Nodes {
         })
     }
 
-    /// Returns the name and the address of a member. A process that has departed has none.
-    pub(crate) fn find(&self, id: NodeId) -> (&str, Option<SocketAddr>) {
+    /// Returns a member's name, which is empty if the process has departed.
+    pub(crate) fn name(&self, id: NodeId) -> &str {
         if id == self.this.id {
-            return (&self.this.name, self.this.addr);
+            return &self.this.name;
         }
-        let member = self.others.iter().find(|member| member.id == id);
-        member.map_or(("", None), |member| (&member.name, Some(member.addr)))
+        match self.other(id) {
+            Some(member) => &member.name,
+            None => "",
+        }
     }
 
-    fn rows(self) -> Vec<Row> {
-        let others = self.others.into_iter().map(|member| Row {
+    /// Returns a member's address. A process that has departed has none.
+    pub(crate) fn addr(&self, id: NodeId) -> Option<SocketAddr> {
+        if id == self.this.id {
+            return self.this.addr;
+        }
+        self.other(id).map(|member| member.addr)
+    }
+
+    fn other(&self, id: NodeId) -> Option<&Member> {
+        self.others.iter().find(|member| member.id == id)
+    }
+
+    fn rows(self) -> Vec<MemberRow> {
+        let others = self.others.into_iter().map(|member| MemberRow {
             id: member.id,
             name: member.name,
             addr: Some(member.addr),
@@ -99,12 +120,14 @@ impl Nodes {
             ..self.this.clone()
         });
         let mut rows: Vec<_> = core::iter::once(self.this.clone()).chain(others).collect();
+
         let group = &self.status.consensus;
         for row in &mut rows {
             let mut voters = group.voters.iter().chain(&group.announced_voters);
             row.leader = group.coordinator.or(group.announced_coordinator) == Some(row.id);
             row.voter = row.leader || voters.any(|voter| voter.node == row.id);
         }
+
         rows.sort_by_key(|row| row.id);
         rows
     }
@@ -119,7 +142,7 @@ pub(crate) async fn members(cluster: &Cluster) -> Result<Response<Body>, Problem
 /// An event, as a line of JSON.
 #[derive(Serialize)]
 struct EventLine {
-    /// Unix time of this process.
+    /// Unix time, by this process's clock.
     time_ms: u64,
     /// The event as a sentence.
     text: String,
@@ -135,16 +158,19 @@ fn event_line(event: ClusterEvent, age: Duration) -> Bytes {
     })
 }
 
-/// Returns the last events, the oldest first.
+/// Returns the recent events, oldest first.
 pub(crate) fn recent_events(cluster: &Cluster) -> Response<Body> {
-    let (events, now) = (cluster.events().recent(), cluster.now());
-    let lines = events
+    let events = cluster.events().recent();
+    let now = cluster.now();
+
+    let lines: Vec<_> = events
         .into_iter()
-        .map(|(time, event)| event_line(event, now.saturating_sub(time)));
-    body::lines(stream::iter(lines.collect::<Vec<_>>()))
+        .map(|(time, event)| event_line(event, now.saturating_sub(time)))
+        .collect();
+    body::lines(stream::iter(lines))
 }
 
-/// Returns a stream of the events from now on. It ends when the node begins to leave.
+/// Returns a stream of all future events. It ends when the node starts to leave.
 pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
     let events = cluster.events().without_initial_joins();
     body::lines(stream::unfold(
@@ -154,7 +180,8 @@ pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
                 cluster.leaving().await;
                 None
             };
-            // Events come first, so that the last ones are not lost.
+
+            // Poll the events first, so that the last ones are not lost.
             let event = future::or(events.next(), end).await?;
             Some((event_line(event, Duration::ZERO), (cluster, events)))
         },

@@ -15,7 +15,7 @@ const NO_ANSWER: &str =
 /// An error response.
 #[derive(Debug, Serialize)]
 pub(crate) struct Problem {
-    /// Name of the kind of the problem.
+    /// The kind of problem, which is serialized as a URN.
     #[serde(rename = "type", serialize_with = "kind")]
     kind: &'static str,
     #[serde(serialize_with = "status_code")]
@@ -28,6 +28,13 @@ pub(crate) struct Problem {
     header: Option<Box<(HeaderName, HeaderValue)>>,
 }
 
+/// Whether a lock request was allowed to wait in the queue, which determines what its timeout means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Queueing {
+    Allowed,
+    NotAllowed,
+}
+
 /// The first holder of a lock.
 #[derive(Debug, Serialize)]
 struct Holder {
@@ -35,6 +42,22 @@ struct Holder {
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
     token: String,
+}
+
+impl Holder {
+    fn new(node: NodeId, token: u64, cluster: &Cluster) -> Self {
+        let name = if node == cluster.id() {
+            Some(cluster.config().name.clone())
+        } else {
+            cluster.member(node).map(|member| member.name)
+        };
+
+        Self {
+            node,
+            name,
+            token: token.to_string(),
+        }
+    }
 }
 
 fn kind<S: serde::Serializer>(kind: &'static str, serializer: S) -> Result<S::Ok, S::Error> {
@@ -45,12 +68,12 @@ fn status_code<S: serde::Serializer>(status: &StatusCode, serializer: S) -> Resu
     serializer.serialize_u16(status.as_u16())
 }
 
-/// Rounds a time up to whole seconds.
+/// Rounds a duration up to the next whole second.
 const fn whole_seconds(time: Duration) -> u64 {
     time.as_secs() + 1
 }
 
-/// Says for how long a new group grants no locks, and why.
+/// Explains how long a new group will grant no locks, and why.
 pub(crate) fn describe_grace(left: Duration) -> String {
     format!(
         "the cluster grants no locks for another {} s, because holders from before its start may still be at work. A restart can start this wait again, so let a start wait for longer than max_ttl",
@@ -83,13 +106,15 @@ impl Problem {
         Self::new(StatusCode::NOT_FOUND, "not-found", detail)
     }
 
-    /// Returns the error for a request while the group waits for the leases of an earlier group, for the time `left`.
+    /// Returns the problem for a request that arrives while the group still has to wait `left` for an earlier
+    /// group's leases.
     pub(crate) fn not_open(left: Duration) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "not-open", describe_grace(left))
             .with_header(RETRY_AFTER, whole_seconds(left))
     }
 
-    /// Returns the problem of a request that the coordinator has not answered, with the cause if the node knows it.
+    /// Returns the problem for a request that the coordinator has not answered, with the cause if the node
+    /// knows it.
     pub(crate) fn unanswered(cause: Option<&ConsensusProblem>) -> Self {
         let detail = match cause {
             Some(cause) if cause.blocks_locks() => cause.to_string(),
@@ -98,16 +123,21 @@ impl Problem {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "no-quorum", detail).with_header(RETRY_AFTER, 1)
     }
 
-    /// Converts the error of a lock request. `waited` is whether the request could wait in the queue.
-    pub(crate) fn of_lock(error: &LockError, waited: bool, cluster: &Cluster) -> Self {
+    /// Converts the error of a call that does not wait in a lock's queue.
+    pub(crate) fn of_lock(error: &LockError, cluster: &Cluster) -> Self {
+        Self::of_refusal(error, Queueing::NotAllowed, cluster)
+    }
+
+    /// Converts the error of a lock request.
+    pub(crate) fn of_refusal(error: &LockError, queueing: Queueing, cluster: &Cluster) -> Self {
         let (status, kind) = match error {
             LockError::Held { .. } => (StatusCode::CONFLICT, "held"),
-            LockError::Timeout if waited => (StatusCode::CONFLICT, "held"),
+            LockError::Timeout if queueing == Queueing::Allowed => (StatusCode::CONFLICT, "held"),
             LockError::OtherCapacity(_) => (StatusCode::CONFLICT, "other-mode"),
             LockError::TooManyWaiters(_) | LockError::TableFull | LockError::TooManyRequests => {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }
-            // The text of this error fits only a wait in the queue.
+            // This error's own message only makes sense after a wait in the queue.
             LockError::Timeout => return Self::unanswered(None),
             LockError::NoQuorum { .. } | LockError::CannotStart(_) => {
                 (StatusCode::SERVICE_UNAVAILABLE, "no-quorum")
@@ -117,19 +147,15 @@ impl Problem {
             LockError::NotConfigured => (StatusCode::SERVICE_UNAVAILABLE, "not-configured"),
             _ => (StatusCode::BAD_REQUEST, "bad-request"),
         };
+
         let holder = match *error {
             // Without a token, the lock has only waiters.
-            LockError::Held { token, owner, .. } if token != 0 => Some(Box::new(Holder {
-                node: owner,
-                name: if owner == cluster.id() {
-                    Some(cluster.config().name.clone())
-                } else {
-                    cluster.member(owner).map(|member| member.name)
-                },
-                token: token.to_string(),
-            })),
+            LockError::Held { token, owner, .. } if token != 0 => {
+                Some(Box::new(Holder::new(owner, token, cluster)))
+            }
             _ => None,
         };
+
         let problem = Self {
             holder,
             ..Self::new(status, kind, error.to_string())
@@ -143,9 +169,10 @@ impl Problem {
             JobError::TooEarly { .. } => ("too-early", error.to_string()),
             JobError::Replaced => ("replaced", error.to_string()),
             JobError::Forgotten { .. } => ("forgotten", error.to_string()),
-            // The text of this error names a method of the library.
+            // This error's own message names a library method, which is of no use to an HTTP client.
             JobError::InFuture { finished, now } => {
-                let [finished, now] = [finished, now].map(WallTime::from);
+                let finished = WallTime::from(finished);
+                let now = WallTime::from(now);
                 let detail = format!(
                     "a run for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with `quorate jobs rm`"
                 );
@@ -153,12 +180,13 @@ impl Problem {
             }
             _ => return Self::bad_request(error.to_string()),
         };
+
         Self::new(StatusCode::CONFLICT, kind, detail).with_retry(error.retry_after())
     }
 
     fn with_retry(self, after: Option<Duration>) -> Self {
         match after {
-            // The header has whole seconds.
+            // The header only takes whole seconds.
             Some(time) => self.with_header(RETRY_AFTER, time.as_secs().max(1)),
             None => self,
         }

@@ -1,4 +1,4 @@
-//! The request about shards.
+//! `GET /v1/shards`.
 
 use crate::body::{self, Body};
 use crate::node::Nodes;
@@ -8,12 +8,12 @@ use http::Response;
 use quorate_driver::{Cluster, NodeId};
 use serde::Serialize;
 
-/// Maximum number of shards without an owner that a line names.
+/// The maximum number of unowned shards that a line lists by name.
 const MAX_NAMES: usize = 100;
 
 /// A set of shards.
 #[derive(Debug, Serialize)]
-struct Line {
+struct ShardSet {
     name: String,
     count: usize,
     replicas: Vec<Replica>,
@@ -31,18 +31,22 @@ struct Replica {
 
 /// Returns one line for each set of shards.
 pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
-    let sets = cluster.list_shards().await;
-    let sets = sets.map_err(|error| Problem::of_lock(&error, false, cluster))?;
+    let sets = cluster
+        .list_shards()
+        .await
+        .map_err(|error| Problem::of_lock(&error, cluster))?;
     let nodes = Nodes::new(cluster).await?;
+
     let lines = sets.into_iter().map(move |(name, info)| {
         let replica = |(node, running)| Replica {
             node,
-            name: nodes.find(node).0.to_owned(),
+            name: nodes.name(node).to_owned(),
             running,
         };
         let mut replicas: Vec<_> = info.running.into_iter().map(replica).collect();
-        replicas.sort_by(|a, b| a.name.cmp(&b.name));
-        body::line(&Line {
+        replicas.sort_by(|left, right| left.name.cmp(&right.name));
+
+        body::line(&ShardSet {
             name,
             count: info.count,
             replicas,
@@ -51,5 +55,6 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
             moves: info.moves,
         })
     });
+
     Ok(body::lines(stream::iter(lines)))
 }

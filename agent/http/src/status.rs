@@ -1,4 +1,4 @@
-//! Whether the node can be used, and why not: `/readyz` and `/v1/status`.
+//! `/readyz` and `/v1/status`: whether the node is usable, and if not, why.
 
 use crate::body::{self, Body};
 use crate::node::{JSON, TEXT};
@@ -13,31 +13,44 @@ use quorate_driver::status::{ConsensusProblem, Status};
 use quorate_driver::{Cluster, ClusterEvent, Health, LockError, Role};
 use serde::Serialize;
 
-/// Maximum time for the answer of the coordinator. It is longer than an election, and shorter than the 5 s that
-/// `quorate check` and the page wait.
+/// How long to wait for the coordinator's answer. This is longer than an election, but shorter than the 5 s
+/// that `quorate check` and the page wait.
 const PING_LIMIT: Duration = Duration::from_secs(3);
-/// Time for which the result of a ping is used, so that many probes cause no more load than one.
+/// How long the result of a ping is cached, so that many probes cause no more load than one.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// When the last ping of the coordinator ended, and whether it was answered.
+/// Pings the coordinator and caches the result.
 #[derive(Debug, Default)]
-pub(crate) struct Ping(Mutex<Option<(Duration, bool)>>);
+pub(crate) struct Ping {
+    last: Mutex<Option<PingResult>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PingResult {
+    ended_at: Duration,
+    is_answered: bool,
+}
 
 impl Ping {
     async fn is_answered(&self, cluster: &Cluster) -> bool {
-        let mut last = self.0.lock().await;
-        if let Some((ended, is_answered)) = *last
-            && cluster.now().saturating_sub(ended) < PING_INTERVAL
+        // The mutex stays locked during the ping, so that concurrent probes share its result.
+        let mut last = self.last.lock().await;
+        if let Some(result) = *last
+            && cluster.now().saturating_sub(result.ended_at) < PING_INTERVAL
         {
-            return is_answered;
+            return result.is_answered;
         }
+
         let is_answered = cluster.ping_coordinator(PING_LIMIT).await != Err(LockError::Timeout);
-        *last = Some((cluster.now(), is_answered));
+        *last = Some(PingResult {
+            ended_at: cluster.now(),
+            is_answered,
+        });
         is_answered
     }
 }
 
-/// The state of the node, as a summary and in detail.
+/// The node's state, both as a summary and in detail.
 struct State {
     health: Health,
     status: Status,
@@ -52,20 +65,26 @@ impl State {
     }
 }
 
-/// Returns the state of the node, and why the service is not ready. `None` if it is ready.
+/// Returns the node's state and, if the service is not ready, the reason.
 async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
     let state = State::read(&api.cluster).await?;
     if api.access.has_only_probes() {
         let reason = why_not_serving(&state);
         return Ok((state, reason));
     }
+
     let reason = why_no_locks(api, &state);
-    // A coordinator does not answer after its mandate has ended, and the probe would time out.
-    let has_outage = matches!(state.health.problem, Some(ConsensusProblem::WitnessFails { locks_lost_in: Some(left), .. }) if left < PING_LIMIT);
+
+    // A coordinator stops answering when its mandate ends, so a ping this close to the end would time out.
+    let has_outage = matches!(
+        state.health.problem,
+        Some(ConsensusProblem::WitnessFails { locks_lost_in: Some(left), .. }) if left < PING_LIMIT
+    );
     if reason.is_some() || has_outage || api.ping.is_answered(&api.cluster).await {
         return Ok((state, reason));
     }
-    // The node may have found the cause while it waited.
+
+    // The node may have found the cause while the ping was in flight.
     let state = State::read(&api.cluster).await?;
     let reason = why_no_locks(api, &state).unwrap_or_else(|| {
         format!(
@@ -75,7 +94,7 @@ async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
     Ok((state, Some(reason)))
 }
 
-/// Returns why a request for a lock would fail now, as far as the node knows without asking the coordinator.
+/// Returns why a lock request would fail now, as far as the node can tell without asking the coordinator.
 fn why_no_locks(api: &Api, state: &State) -> Option<String> {
     let health = &state.health;
     if api.is_draining() && !health.leaving {
@@ -87,6 +106,7 @@ fn why_no_locks(api: &Api, state: &State) -> Option<String> {
     if let Some(reason) = locks::wrong_setting(&api.cluster) {
         return Some(format!("this node takes no locks: {reason}"));
     }
+
     if health.can_lock() {
         None
     } else {
@@ -102,6 +122,7 @@ fn why_not_serving(state: &State) -> Option<String> {
     if health.leaving {
         return Some("this node is leaving the cluster".to_owned());
     }
+
     let not_ready = health.not_ready.as_ref().map(ToString::to_string);
     let reason = not_ready.or_else(|| describe_problem(state));
     Some(reason.unwrap_or_else(|| "this node is looking for the other members".to_owned()))
@@ -109,9 +130,10 @@ fn why_not_serving(state: &State) -> Option<String> {
 
 fn describe_problem(State { health, status }: &State) -> Option<String> {
     let problem = health.problem.as_ref()?;
-    Some(match (problem, health.grace_left) {
+
+    let description = match (problem, health.grace_left) {
         (ConsensusProblem::Grace, Some(left)) => describe_grace(left),
-        // The number in this problem leaves out each voter that still belongs to its old group.
+        // The count in this problem omits the voters that still belong to their old group.
         (ConsensusProblem::TooFewVoters { .. }, _) if status.eligible_present < status.quorum_size => {
             let too_few = ConsensusProblem::NoQuorum {
                 answering: status.eligible_present,
@@ -119,58 +141,72 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
             };
             too_few.to_string()
         }
-        // An observer with seeds does not read the witness, so it cannot distinguish an election from the other causes.
+        // An observer with seeds does not read the witness, so it cannot tell an election from the other
+        // causes.
         (ConsensusProblem::InProgress, _)
             if status.role == Role::Observer && health.lock_mode == LockMode::Witness =>
         {
             "this observer hears of no coordinator: start an eligible node, or check those nodes".to_owned()
         }
         _ => problem.to_string(),
-    })
+    };
+
+    Some(description)
 }
 
 /// Answers with 200 if the service can be used, otherwise with 503 and the reason.
 pub(crate) async fn ready(api: &Api) -> Result<Response<Body>, Problem> {
     let (State { health, .. }, reason) = examine(api).await?;
-    // An outage of the witness hits all replicas at once, so a probe would take the whole service out.
-    let rides_out = matches!(
+
+    // A witness outage hits all replicas at once, so failing the probe would take down the whole service.
+    let is_witness_outage = matches!(
         health.problem,
         Some(ConsensusProblem::WitnessFails {
             locks_lost_in: Some(_),
             ..
         })
-    ) && health.is_serving()
-        && !api.is_draining();
-    Ok(match reason {
-        Some(reason) if !rides_out => {
-            body::text(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n"))
-        }
-        _ => body::text(StatusCode::OK, TEXT, "ready\n"),
-    })
+    );
+    let rides_out = is_witness_outage && health.is_serving() && !api.is_draining();
+
+    if let Some(reason) = reason
+        && !rides_out
+    {
+        return Ok(body::text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            TEXT,
+            format!("{reason}\n"),
+        ));
+    }
+    Ok(body::text(StatusCode::OK, TEXT, "ready\n"))
 }
 
-/// Returns the full status of the node, the summary for people and probes, and warnings.
+/// The body of the response to `GET /v1/status`.
+#[derive(Serialize)]
+struct StatusResponse {
+    /// One sentence for each thing that needs an operator's attention, most important first.
+    warnings: Vec<String>,
+    /// Whether locks work here.
+    ready: bool,
+    draining: bool,
+    version: &'static str,
+    /// The witness URL, without its password.
+    witness: Option<String>,
+    /// The address that the node is bound to.
+    local_addr: SocketAddr,
+    health: Health,
+    status: Status,
+}
+
+/// Returns the node's full status, the summary for people and probes, and any warnings.
 pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
-    #[derive(Serialize)]
-    struct Answer {
-        /// A sentence for each thing that needs the attention of an operator, the most important first.
-        warnings: Vec<String>,
-        /// Whether locks work here.
-        ready: bool,
-        draining: bool,
-        version: &'static str,
-        /// The URL of the witness, without its password.
-        witness: Option<String>,
-        /// Address that the node is bound to.
-        local_addr: SocketAddr,
-        health: Health,
-        status: Status,
-    }
     let cluster = &api.cluster;
     let (state, not_ready) = examine(api).await?;
     let ready = not_ready.is_none();
+
+    // The reason for not being ready is often the consensus problem itself, which should appear only once.
     let mut warnings: Vec<_> = not_ready.into_iter().chain(describe_problem(&state)).collect();
     warnings.dedup();
+
     if matches!(cluster.config().security, Security::Insecure) {
         warnings.push(
             "this node is insecure: anyone who can reach it can join and read its traffic. Set a key, and unset \
@@ -178,15 +214,18 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
                 .to_owned(),
         );
     }
+
     let State { health, status } = state;
     warnings.extend(warnings_about_members(cluster, &health, &status));
+
     let late = cluster.stats().await?.runs_late;
     if late > 0 {
         warnings.push(format!(
             "jobs whose run has not ended although a later run is due: {late}. The log names them, and `quorate locks` shows their holders"
         ));
     }
-    let answer = Answer {
+
+    let response = StatusResponse {
         warnings,
         ready,
         draining: api.is_draining(),
@@ -196,12 +235,14 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
         health,
         status,
     };
-    Ok(body::json(StatusCode::OK, JSON, &answer))
+    Ok(body::json(StatusCode::OK, JSON, &response))
 }
 
 fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -> Vec<String> {
     let mut warnings = Vec::new();
-    let (present, size) = (status.eligible_present, status.settings.cluster_size);
+
+    let present = status.eligible_present;
+    let size = status.settings.cluster_size;
     let absent = absent_voters(cluster);
     if !absent.is_empty() {
         warnings.push(format!(
@@ -213,12 +254,14 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
             "{present} of {size} eligible nodes are members: start the others"
         ));
     }
+
     if status.members_suspect > 0 {
         let suspects = status.members_suspect;
         warnings.push(format!(
             "members that do not answer at present: {suspects}. Check their machines and the network"
         ));
     }
+
     if status.consensus.lacks_standby {
         warnings.push(
             "the second of two replicas is not the standby, so a crash of the coordinator costs all locks. If that lasts \
@@ -229,12 +272,14 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     if status.consensus.is_witness_full {
         warnings.push(ClusterEvent::WitnessFull.to_string());
     }
+
     for &addr in &status.narrow_paths {
         warnings.push(ClusterEvent::LargeDatagramsLost { addr }.to_string());
     }
     for &(id, addr) in &status.unreachable {
         warnings.push(ClusterEvent::MemberUnreachable { id, addr }.to_string());
     }
+
     if let Some(reason) = &status.unreachable_seeds
         && status.not_ready.is_none()
     {
@@ -245,20 +290,28 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     for &addr in &status.virtual_seeds {
         warnings.push(ClusterEvent::VirtualSeed { addr }.to_string());
     }
-    // Unknown keys are left out, because any host can send a datagram with an unknown key.
+
+    // Unknown keys get no warning, because any host can send a datagram with an unknown key.
     for process in &status.quarantined {
-        // A quarantine outlasts its process by 30 s. A member at the same address shows that the fault is repaired.
+        // A quarantine outlasts its process by 30 s. A member at the same address shows that the fault has
+        // been fixed.
         if cluster.members().iter().all(|member| member.addr != process.addr) {
-            let (id, addr, reasons) = (process.id, process.addr, process.reasons.clone());
-            warnings.push(ClusterEvent::Quarantined { id, addr, reasons }.to_string());
+            let event = ClusterEvent::Quarantined {
+                id: process.id,
+                addr: process.addr,
+                reasons: process.reasons.clone(),
+            };
+            warnings.push(event.to_string());
         }
     }
+
     warnings
 }
 
-/// Returns the names in `voters` that neither this node nor a member has.
+/// Returns the names in `voters` that belong neither to this node nor to another member.
 fn absent_voters(cluster: &Cluster) -> Vec<&str> {
-    let (config, members) = (cluster.config(), cluster.members());
+    let config = cluster.config();
+    let members = cluster.members();
     let is_present = |name: &str| config.name == name || members.iter().any(|member| member.name == name);
     config
         .locks

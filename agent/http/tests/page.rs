@@ -83,6 +83,7 @@ async fn page_needs_only_its_own_server() {
     for external in ["://", "src=", "<link", "url(", "@import", "import("] {
         assert!(!page.contains(external), "the page contains {external:?}");
     }
+
     let paths: Vec<_> = page
         .split(['"', '`'])
         .filter(|text| text.starts_with("v1/"))
@@ -93,11 +94,13 @@ async fn page_needs_only_its_own_server() {
         "a path is not a text of its own"
     );
     assert!(!paths.is_empty());
+
     for path in paths {
         // A template of JavaScript ends with the value of a parameter.
         let path = format!("/{}", path.split('$').next().unwrap_or(path));
         assert_eq!(get(&mut api, &path).await.status(), StatusCode::OK, "{path}");
     }
+
     drop(lock);
     cluster.shutdown().await;
 }
@@ -144,6 +147,7 @@ async fn shards_are_listed_with_their_replicas() {
             )
         })
         .collect();
+
     let mut api = quorate_http::api(&nodes[0], Access::unix_socket());
     let is_even = |line: &Value| {
         [0, 1]
@@ -163,6 +167,7 @@ async fn shards_are_listed_with_their_replicas() {
     let line = timeout(Duration::from_secs(60), even_line)
         .await
         .expect("even loads");
+
     let summary = json!([
         line["name"],
         line["count"],
@@ -197,6 +202,7 @@ async fn entities_are_listed_with_their_replicas() {
         Ok(())
     }));
     echoes(&nodes[0]).request("k", &"".into()).await.expect("a reply");
+
     let mut api = quorate_http::api(&nodes[0], Access::unix_socket());
     let list: Value =
         serde_json::from_str(&text(get(&mut api, "/v1/entities?topic=echoes").await).await).expect("JSON");
@@ -205,6 +211,7 @@ async fn entities_are_listed_with_their_replicas() {
         json!([row["key"], row["name"], row["stuck"], list["unanswered"]]),
         json!(["k", "node-1", false, []])
     );
+
     let problem = text(get(&mut api, "/v1/entities?limit=0").await).await;
     assert!(
         problem.contains("the limit of the list is 0; allowed: 1 to 1000"),
