@@ -1,4 +1,4 @@
-//! Arguments of the command. Their doc comments are the help texts.
+//! The command-line arguments. Their doc comments are the help text.
 
 use clap::{Parser, Subcommand};
 use clap_complete::Shell;

@@ -20,14 +20,14 @@ use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-/// Bytes that a path of a URL cannot contain.
+/// The bytes that are percent-encoded in a URL path.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
     .remove(b'_')
     .remove(b'~');
 
-/// An error that the agent has returned: a problem document (RFC 9457).
+/// An error returned by the agent, as a problem document (RFC 9457).
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Problem {
     #[serde(rename = "type")]
@@ -36,12 +36,12 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    /// Returns the kind of the problem, if the error is one.
+    /// Returns the problem's kind, if `error` is a problem.
     pub(crate) fn kind_of(error: &anyhow::Error) -> Option<&str> {
         error.downcast_ref().map(Self::kind)
     }
 
-    /// Returns the kind of the problem, such as `held`.
+    /// Returns the problem's kind, such as `held`.
     pub(crate) fn kind(&self) -> &str {
         self.kind.rsplit(':').next().unwrap_or("")
     }
@@ -49,7 +49,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The agent names the settings of the library.
+        // The agent's message names the library's settings rather than the command's flags.
         f.write_str(match self.kind() {
             "not-configured" => NEEDS_LOCK_SETTING,
             _ => &self.detail,
@@ -59,7 +59,7 @@ impl fmt::Display for Problem {
 
 impl core::error::Error for Problem {}
 
-/// The error that no agent runs, or that it has ended. The text is a sentence for the user.
+/// The error returned when no agent is running, or when it has exited. The text is a sentence for the user.
 #[derive(Debug)]
 pub(crate) struct NoAgent(pub(crate) String);
 
@@ -71,8 +71,8 @@ impl fmt::Display for NoAgent {
 
 impl core::error::Error for NoAgent {}
 
-/// Maximum wait for an answer that is no stream. It is longer than the `message_timeout` of all presets.
-const ANSWER: core::time::Duration = core::time::Duration::from_secs(15);
+/// How long to wait for a response that is not a stream. This is longer than any preset's `message_timeout`.
+const ANSWER_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(15);
 
 /// Finds the agent for each request, so that a command survives its restart.
 #[derive(Clone, Debug, Args)]
@@ -84,21 +84,24 @@ pub(crate) struct Client {
 
 /// Runs a command that waits for the agent.
 pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("cannot start")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start")?;
     let result = runtime.block_on(command);
-    // Without this, the process would wait for a DNS server that does not answer.
+
+    // Dropping the runtime instead would wait for a DNS server that does not answer.
     runtime.shutdown_background();
     result
 }
 
-/// Returns the path of a key, or of another text that a URL contains.
+/// Percent-encodes a key, or any other text, for use in a URL.
 pub(crate) fn encode(text: &str) -> impl fmt::Display {
     utf8_percent_encode(text, PATH)
 }
 
 impl Client {
-    /// Returns a client that uses `socket`, unless a flag or variable has named another socket.
+    /// Returns a client that uses `socket`, unless a flag or variable has named another one.
     pub(crate) fn or_socket(&self, socket: Option<PathBuf>) -> Self {
         Self {
             socket: self.socket.clone().or(socket),
@@ -110,7 +113,7 @@ impl Client {
         socket::connect(self.socket.as_deref())
     }
 
-    /// Returns the argument with which another process of this program finds the same agent.
+    /// Returns the argument that makes another `quorate` process use the same agent.
     pub(crate) fn to_argument(&self) -> Option<OsString> {
         let mut argument = OsString::from("--socket=");
         argument.push(self.socket.as_ref()?);
@@ -120,7 +123,8 @@ impl Client {
     /// Sends a request on a new connection.
     ///
     /// # Errors
-    /// A [`Problem`] if the agent has refused the request. Otherwise there is no agent, or the connection was lost.
+    /// A [`Problem`] if the agent refused the request. Any other error means that there is no agent, or that
+    /// the connection was lost.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -130,12 +134,16 @@ impl Client {
         send(self.connect()?, method, path, body).await
     }
 
-    /// Sends a request without a body, and reads the whole answer.
+    /// Sends a request without a body and reads the whole response.
     pub(crate) async fn read(&self, method: Method, path: &str) -> anyhow::Result<Bytes> {
-        let answer = async { read(self.send(method, path, Bytes::new()).await?).await };
-        let answer = tokio::time::timeout(ANSWER, answer).await.ok();
+        let exchange = async {
+            let response = self.send(method, path, Bytes::new()).await?;
+            read(response).await
+        };
+
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, exchange).await.ok();
         answer.with_context(|| {
-            format!("the agent has not answered within {ANSWER:?}: check whether it is paused")
+            format!("the agent has not answered within {ANSWER_TIMEOUT:?}: check whether it is paused")
         })?
     }
 
@@ -150,7 +158,7 @@ impl Client {
     }
 }
 
-/// Sends a request on this connection, which the body of the response keeps open.
+/// Sends a request on this connection, which the response body keeps open.
 pub(crate) async fn send(
     stream: UnixStream,
     method: Method,
@@ -160,8 +168,9 @@ pub(crate) async fn send(
     stream.set_nonblocking(true)?;
     let stream = TokioIo::new(tokio::net::UnixStream::from_std(stream)?);
     let (mut sender, connection) = http1::handshake(stream).await?;
-    // Errors of the connection also appear at the request or at its body.
+    // The task's result can be ignored, because connection errors also surface in the response or its body.
     tokio::spawn(connection);
+
     let request = Request::builder()
         .method(method)
         .uri(path)
@@ -174,6 +183,7 @@ pub(crate) async fn send(
     if response.status().is_success() {
         return Ok(response);
     }
+
     let status = response.status();
     let problem: Problem = parse(&read(response).await?).with_context(|| unexpected(status))?;
     Err(problem.into())
@@ -183,13 +193,13 @@ fn unexpected(status: StatusCode) -> String {
     format!("the agent has answered with {status} and no explanation")
 }
 
-/// Reads the whole body of an answer.
+/// Reads a whole response body.
 pub(crate) async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
     let body = response.into_body().collect().await;
     Ok(body.context("the answer of the agent is incomplete")?.to_bytes())
 }
 
-/// Reads an answer, or one line of it.
+/// Parses a response, or one line of it.
 pub(crate) fn parse<T: DeserializeOwned>(json: &[u8]) -> anyhow::Result<T> {
     serde_json::from_slice(json).context("the answer of the agent is not the expected JSON")
 }
@@ -209,10 +219,11 @@ impl Lines {
         }
     }
 
-    /// Waits for the next line and reads it as JSON. Returns `None` at the end.
+    /// Waits for the next line and parses it as JSON. Returns `None` at the end.
     ///
     /// # Errors
-    /// A [`Problem`] if the agent cannot continue. Otherwise the connection was lost, or the line has another form.
+    /// A [`Problem`] if the agent cannot continue. Any other error means that the connection was lost, or
+    /// that the line is malformed.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no line.
@@ -221,18 +232,20 @@ impl Lines {
         line.map(|line| parse(&line)).transpose()
     }
 
-    /// Like [`next`](Self::next), but returns the line as it is, with its end.
+    /// Like [`next`](Self::next), but returns the raw line, including its newline.
     pub(crate) async fn next_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         loop {
             if let Some(end) = self.unread.iter().position(|&byte| byte == b'\n') {
                 let rest = self.unread.split_off(end + 1);
                 let line = core::mem::replace(&mut self.unread, rest);
+
                 // After the status line, the agent can report an error only as the last line.
                 return match serde_json::from_slice::<Problem>(&line) {
                     Ok(problem) => Err(problem.into()),
                     Err(_) => Ok(Some(line)),
                 };
             }
+
             match self.body.frame().await {
                 Some(frame) => {
                     let frame = frame.context("the connection to the agent was lost")?;

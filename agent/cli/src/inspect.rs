@@ -26,7 +26,7 @@ pub(crate) enum Inspect {
     /// List the members of the cluster.
     Members(View),
     /// List, watch and revoke locks.
-    Locks(locks::Locks),
+    Locks(locks::LocksArgs),
     /// List and remove the records of planned jobs.
     Jobs(jobs::Jobs),
     /// Show which replica runs how many shards, which shards have no owner, and how many have moved.
@@ -56,9 +56,11 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Prints an answer as the agent has sent it.
+    /// Prints a response exactly as the agent sent it.
     async fn print_json(&self, method: Method, path: &str) -> anyhow::Result<()> {
-        Ok(io::stdout().write_all(&self.client.read(method, path).await?)?)
+        let body = self.client.read(method, path).await?;
+        io::stdout().write_all(&body)?;
+        Ok(())
     }
 }
 
@@ -85,15 +87,18 @@ async fn status(view: &View) -> anyhow::Result<()> {
     if view.json {
         return view.print_json(Method::GET, "/v1/status").await;
     }
+
     let status: Status = view.client.get("/v1/status").await?;
     let members: Vec<Member> = view.client.get("/v1/members").await?;
     let node = &status.status;
+
     let mut table = Table::default();
     let mut row = |name: &str, text: String| table.row(vec![name.into(), text]);
     if let Some(this) = members.iter().find(|member| member.this) {
         let state = if status.ready { "ready" } else { "not ready" };
         row("node", format!("{this}, {}, {state}", this.role));
     }
+
     row("version", status.version.to_string());
     row("cluster", node.cluster_name.to_string());
     row("members", members.len().to_string());
@@ -102,9 +107,12 @@ async fn status(view: &View) -> anyhow::Result<()> {
         row("witness", witness.to_string());
     }
     row("voters", voters(&status));
-    let coordinator = members.iter().find(|member| member.leader);
-    let coordinator = coordinator.map_or("none is known".to_owned(), ToString::to_string);
-    // Only the nodes with a copy of the locks belong to a group.
+
+    let coordinator = members
+        .iter()
+        .find(|member| member.leader)
+        .map_or("none is known".to_owned(), ToString::to_string);
+    // Only nodes with a copy of the lock table belong to a group.
     if node.consensus.group.is_some() {
         row(
             "coordinator",
@@ -115,6 +123,7 @@ async fn status(view: &View) -> anyhow::Result<()> {
     } else {
         row("coordinator", coordinator);
     }
+
     if status.witness.is_some()
         && let Some(standby) = standby(&status, &members)
     {
@@ -123,25 +132,37 @@ async fn status(view: &View) -> anyhow::Result<()> {
     for warning in &status.warnings {
         row("warning", warning.to_string());
     }
+
     Ok(table.print(&mut io::stdout())?)
 }
 
-/// Returns whether a standby covers a crash of the coordinator. `None` if more than two voters make it unnecessary.
+/// Describes whether a standby covers a crash of the coordinator. Returns `None` if there are more than two
+/// voters, which makes a standby unnecessary.
 fn standby(status: &Status, members: &[Member]) -> Option<String> {
-    let mut others = members.iter().filter(|member| member.voter && !member.leader);
-    match (others.next(), others.next(), status.health.has_standby) {
-        (Some(standby), None, true) => Some(standby.to_string()),
-        (_, _, true) => Some("is named".to_owned()),
-        (_, Some(_), false) => None,
-        // A node of a large cluster may not know the voters.
-        (None, _, false) if status.status.eligible_present > 2 && status.status.consensus.group.is_none() => {
-            None
-        }
-        (_, None, false) => Some("none: a crash of the coordinator ends all locks".to_owned()),
+    let followers: Vec<_> = members
+        .iter()
+        .filter(|member| member.voter && !member.leader)
+        .collect();
+
+    if status.health.has_standby {
+        return match followers.as_slice() {
+            [standby] => Some(standby.to_string()),
+            _ => Some("is named".to_owned()),
+        };
     }
+
+    // A node in a large cluster may not know the voters.
+    let node = &status.status;
+    let has_unknown_voters =
+        followers.is_empty() && node.eligible_present > 2 && node.consensus.group.is_none();
+    if followers.len() > 1 || has_unknown_voters {
+        return None;
+    }
+
+    Some("none: a crash of the coordinator ends all locks".to_owned())
 }
 
-/// Returns the number of voters, and of those that are needed.
+/// Describes how many voters there are, and how many a quorum needs.
 fn voters(status: &Status) -> String {
     let node = &status.status;
     match (node.eligible_present, node.settings.cluster_size) {
@@ -163,14 +184,18 @@ async fn members(view: &View) -> anyhow::Result<()> {
     if view.json {
         return view.print_json(Method::GET, "/v1/members").await;
     }
+
     let members: Vec<Member> = view.client.get("/v1/members").await?;
+
     let mut table = Table::with_header(&["node", "name", "address", "role", "state", "version", "group"]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
-        let group = match (member.leader, member.voter) {
-            (true, _) => "coordinator",
-            (_, true) => "voter",
-            _ => "-",
+        let group = if member.leader {
+            "coordinator"
+        } else if member.voter {
+            "voter"
+        } else {
+            "-"
         };
         table.row(vec![
             member.id,
@@ -182,20 +207,24 @@ async fn members(view: &View) -> anyhow::Result<()> {
             group.into(),
         ]);
     }
+
     Ok(table.print(&mut io::stdout())?)
 }
 
 async fn events(view: &View) -> anyhow::Result<()> {
     let mut lines = view.client.lines("/v1/events").await?;
     crate::output::note(format_args!("quorate: waits for events"));
+
     while let Some(line) = lines.next_line().await? {
         if view.json {
             io::stdout().write_all(&line)?;
             continue;
         }
+
         let event: Event = parse(&line)?;
         writeln!(io::stdout(), "{}  {}", time_of_day(event.time_ms), event.text)?;
     }
+
     anyhow::bail!("the agent has left the cluster")
 }
 
@@ -205,6 +234,7 @@ async fn keys(view: &View) -> anyhow::Result<()> {
         let keys = json!({ "key_usage": status.key_usage, "unknown_keys": status.unknown_keys });
         return json_line(&mut io::stdout(), &keys);
     }
+
     let mut table = Table::with_header(&["key", "use", "peers"]);
     for usage in status.key_usage {
         let name = if usage.sealing { "encrypts" } else { "accepted" };
@@ -213,17 +243,19 @@ async fn keys(view: &View) -> anyhow::Result<()> {
     for (addr, key) in status.unknown_keys {
         table.row(vec![key, format!("unknown, used by {addr}")]);
     }
+
     Ok(table.print(&mut io::stdout())?)
 }
 
 /// Returns the time of day in UTC.
 fn time_of_day(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
-    let (hours, minutes) = (seconds / 3600 % 24, seconds / 60 % 60);
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
     format!("{hours:02}:{minutes:02}:{:02}Z", seconds % 60)
 }
 
-/// Returns the wall clock, in milliseconds since 1970.
+/// Returns the wall-clock time, in milliseconds since 1970.
 fn unix_ms() -> u64 {
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)

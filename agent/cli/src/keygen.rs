@@ -1,4 +1,4 @@
-//! `quorate keygen`: makes a key for a cluster.
+//! `quorate keygen`: generates a key for a cluster.
 
 use anyhow::Context as _;
 use clap::Args;
@@ -19,18 +19,17 @@ pub(crate) fn run(args: &Keygen) -> anyhow::Result<()> {
     let Some(path) = &args.output else {
         return Ok(io::stdout().write_all(key.to_text().as_ref())?);
     };
+
     let mut options = File::options();
-    // An existing key is never replaced: a running cluster may need it.
+    // Never overwrite an existing key, because a running cluster may need it.
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
     let write = |mut file: File| file.write_all(key.to_text().as_ref());
     let written = options.open(path).and_then(write);
     written.with_context(|| format!("cannot create {}", path.display()))?;
-    Ok(writeln!(
-        io::stdout(),
-        "{} has the key {}",
-        path.display(),
-        key.id()
-    )?)
+
+    writeln!(io::stdout(), "{} has the key {}", path.display(), key.id())?;
+    Ok(())
 }

@@ -1,11 +1,11 @@
 //! `quorate lock`: runs a command while an agent holds a lock for it.
 //!
-//! Three processes hold the lock, and it is free when all have ended or one releases it:
+//! Three processes hold the lock. It becomes free when all of them have exited, or when one releases it:
 //!
-//! - This process, the wrapper, reads the reports of the agent and stops the command before the lease ends.
+//! - This process, the wrapper, reads the agent's reports and stops the command before the lease ends.
 //! - The [watchdog] stops the command if the wrapper is killed or paused.
-//! - The command inherits a connection of its own, as a child of flock(1) inherits the lock file. So the lock stays held
-//!   if both other processes are killed.
+//! - The command inherits a connection of its own, just as a child of flock(1) inherits the lock file. The
+//!   lock therefore stays held even if both other processes are killed.
 
 mod acquire;
 mod command;
@@ -36,7 +36,7 @@ use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::time::Duration;
 
-// Exit codes, as in sysexits.h where it has one.
+// Exit codes. They follow sysexits.h where it has a suitable one.
 const HELD: u8 = 1;
 const USAGE: u8 = 64;
 const UNAVAILABLE: u8 = 69;
@@ -91,7 +91,11 @@ pub(crate) fn run(args: &Lock) -> ExitCode {
         (_, Some(units), Some(capacity)) => json!({ "units": units, "capacity": capacity }),
         _ => "exclusive".into(),
     };
-    let wait = args.try_once.then_some(Duration::ZERO).or(args.wait);
+    let wait = if args.try_once {
+        Some(Duration::ZERO)
+    } else {
+        args.wait
+    };
     exit(&args.job, args.conflict_exit_code, async {
         let mut held = acquire(&args.job, || json!({ "mode": mode }), wait).await?;
         let outcome = held.run(&[], "").await?;
@@ -99,7 +103,8 @@ pub(crate) fn run(args: &Lock) -> ExitCode {
     })
 }
 
-/// Checks the flags of a job, runs `work`, and returns the exit code: `conflict_code` if another holder kept the lock.
+/// Checks the job's flags, runs `work`, and returns the exit code, which is `conflict_code` if another holder
+/// kept the lock.
 pub(crate) fn exit(
     job: &Job,
     conflict_code: u8,
@@ -109,12 +114,14 @@ pub(crate) fn exit(
         note(format_args!("quorate: {error}"));
         return USAGE.into();
     }
+
     let end = client::block_on(async {
         match work.await {
             Err(error) if Problem::kind_of(&error) == Some("held") => {
                 if !job.quiet {
-                    let text = wait::describe_refusal(&job.client, &job.path(), &job.key).await;
-                    let text = text.unwrap_or_else(|| format!("{:?} was not free: {error:#}", job.key));
+                    let text = wait::describe_refusal(&job.client, &job.path(), &job.key)
+                        .await
+                        .unwrap_or_else(|| format!("{:?} was not free: {error:#}", job.key));
                     note(format_args!("quorate: {text}"));
                 }
                 Ok(End::Code(conflict_code))
@@ -126,6 +133,7 @@ pub(crate) fn exit(
             end => end,
         }
     });
+
     match end {
         Ok(End::Code(code)) => code.into(),
         Ok(End::Signal(signal)) => signals::die_of(signal),
@@ -146,6 +154,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
             _ => NOT_EXECUTABLE,
         };
     }
+
     match Problem::kind_of(error) {
         Some("bad-request" | "other-mode") => USAGE,
         Some("failed") => FAILED_BEFORE,

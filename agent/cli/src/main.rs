@@ -26,7 +26,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The exit code for wrong arguments, as in sysexits.h.
+/// The exit code for invalid arguments, as in sysexits.h.
 const USAGE: i32 = 64;
 
 fn main() -> ExitCode {
@@ -35,6 +35,7 @@ fn main() -> ExitCode {
         let _ = error.print();
         std::process::exit(if error.use_stderr() { USAGE } else { 0 })
     });
+
     let result = match cli.command {
         #[cfg(unix)]
         Command::Agent(args) => match agent::run(args) {
@@ -56,10 +57,10 @@ fn main() -> ExitCode {
         Command::Completions { shell } => completions(shell),
         Command::Man => manual::write(&mut io::stdout().lock(), Cli::command()).map_err(Into::into),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader of the output has closed the pipe, for example `quorate events | head`. This needs
-        // no error message.
+        // The reader has closed the pipe, as in `quorate events | head`, which needs no error message.
         Err(error) if is_broken_pipe(&error) => ExitCode::FAILURE,
         Err(error) => {
             note(format_args!("quorate: {error:#}"));

@@ -1,4 +1,4 @@
-//! `quorate man`: the man page, made from the same texts as `--help`.
+//! `quorate man`: the man page, generated from the same text as `--help`.
 
 use clap::Command;
 use clap_mangen::Man;
@@ -54,20 +54,23 @@ The same line in the crontab of each host runs a job on one of the hosts:
 and docs/guide/agent.md in the repository of quorate.
 ";
 
-/// Writes one page in the format of man(7), with all subcommands.
+/// Writes a single man(7) page that covers all subcommands.
 pub(crate) fn write(out: &mut impl Write, command: Command) -> io::Result<()> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
+
     // Without quotation marks, the empty date would shift the other fields of the title.
     let page = Man::new(command.clone())
         .title("QUORATE")
         .date(r#""""#)
         .manual("User Commands");
+
     page.render_title(out)?;
     // Hyphenation would break flags and paths.
     writeln!(out, ".nh\n.ad l")?;
     page.render_name_section(out)?;
     page.render_synopsis_section(out)?;
+
     writeln!(out, ".SH COMMANDS")?;
     write_subcommands(out, &command)?;
     out.write_all(END.as_bytes())
@@ -76,23 +79,26 @@ pub(crate) fn write(out: &mut impl Write, command: Command) -> io::Result<()> {
 /// Writes a subsection for each subcommand.
 fn write_subcommands(out: &mut impl Write, parent: &Command) -> io::Result<()> {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
-        // The synopsis of `Man` would lack the `--` before a command.
+        // `Man`'s own synopsis would lack the `--` before a command.
         let usage = command.clone().render_usage().to_string().replace("Usage: ", "");
         let page = Man::new(command.clone().override_usage(usage));
+
         let mut sections = Vec::new();
         page.render_synopsis_section(&mut sections)?;
         page.render_description_section(&mut sections)?;
         page.render_options_section(&mut sections)?;
-        // This section has tables, whose lines must not be joined.
+
+        // This section contains tables, whose lines must not be joined.
         writeln!(sections, ".nf")?;
         page.render_extra_section(&mut sections)?;
         writeln!(sections, ".fi")?;
 
         writeln!(out, ".SS {}", command.get_bin_name().unwrap_or_default())?;
-        // `Man` is made for one page per subcommand. Here, each of its sections becomes a paragraph.
+        // `Man` is designed for one page per subcommand. Here, each of its sections becomes a paragraph.
         for line in String::from_utf8_lossy(&sections).lines() {
             writeln!(out, "{}", if line.starts_with(".SH") { ".PP" } else { line })?;
         }
+
         write_subcommands(out, command)?;
     }
     Ok(())

@@ -4,14 +4,14 @@ use anyhow::Context as _;
 use serde::Serialize;
 use std::io::{self, Write};
 
-/// Writes a JSON object as one line, and flushes it, so that a reader gets each line at once.
+/// Writes a value as one line of JSON and flushes it, so that a reader gets each line immediately.
 pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::Result<()> {
     let line = serde_json::to_string(value).context("cannot write the report as JSON")?;
     writeln!(out, "{line}")?;
     Ok(out.flush()?)
 }
 
-/// Writes a line to standard error. Unlike `eprintln!`, it does not panic after the reader has ended.
+/// Writes a line to standard error. Unlike `eprintln!`, it does not panic if the reader is gone.
 pub(crate) fn note(line: impl core::fmt::Display) {
     let _ = writeln!(io::stderr(), "{line}");
 }

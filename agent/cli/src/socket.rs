@@ -9,14 +9,14 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{AccessFlags, Gid, Uid, access, chown, geteuid};
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::{env, process};
 
 const FILE: &str = "agent.sock";
 
-/// The folder of an agent for the whole machine. Only root can create it, and may give it to any user.
+/// The directory of a system-wide agent. Only root can create it, but root may hand it to any user.
 const SYSTEM: &str = "/run/quorate";
 
 /// The sockets that an agent tries to create, in this order.
@@ -32,20 +32,25 @@ fn in_shared_folder(folder: &Path) -> PathBuf {
     folder.join(format!("quorate-{}", geteuid()))
 }
 
-/// The socket of an agent. Dropping it removes the file, unless it has to stay.
+/// An agent's socket file. Dropping it removes the file, unless it must stay.
 ///
-/// A file that stays shows the next agent that a client of this agent, or of an earlier one, may still hold a lock.
+/// A file that is left behind tells the next agent that a client of this agent, or of an earlier one, may
+/// still hold a lock.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub(crate) struct SocketFile {
     pub(crate) path: PathBuf,
-    /// The file that this process has created, which another agent may have replaced.
+    /// The inode of the file that this process created. Another agent may have replaced that file since.
     inode: u64,
-    /// Whether the file stays. At first it does if an earlier agent has left a socket behind.
+    /// Whether the file must stay. Initially, it must if an earlier agent left a socket behind.
     pub(crate) must_stay: bool,
 }
 
-/// Creates the socket of an agent: only its own user can open it, or also a group. Replaces a socket without a process.
-pub(crate) fn listen(socket: Option<&Path>, group: Option<Gid>) -> anyhow::Result<(Listener, UnixListener)> {
+/// Creates the agent's socket, which only its own user and, optionally, `group` can open. Replaces a stale
+/// socket.
+pub(crate) fn listen(
+    socket: Option<&Path>,
+    group: Option<Gid>,
+) -> anyhow::Result<(SocketFile, UnixListener)> {
     let path = match socket {
         Some(path) => path.to_owned(),
         None => default_path()?,
@@ -56,46 +61,51 @@ pub(crate) fn listen(socket: Option<&Path>, group: Option<Gid>) -> anyhow::Resul
             path.display()
         );
     }
+
     let must_stay = match fs::symlink_metadata(&path) {
-        Ok(found) if !std::os::unix::fs::FileTypeExt::is_socket(&found.file_type()) => {
-            bail!("{} exists, and is no socket", path.display())
-        }
-        found => found.is_ok(),
+        Ok(found) if found.file_type().is_socket() => true,
+        Ok(_) => bail!("{} exists, and is no socket", path.display()),
+        Err(_) => false,
     };
-    // The socket gets its group before it gets its name, so that no member of the group is refused in between.
-    let unnamed = path.with_extension(format!("{}.tmp", process::id()));
+
+    // Set the socket's group before giving it its final name, so that no group member is refused in between.
+    let temporary = path.with_extension(format!("{}.tmp", process::id()));
     let create = || -> io::Result<_> {
-        let listener = bind_private(&unnamed)?;
-        chown(&unnamed, None, group)?;
+        let listener = bind_private(&temporary)?;
+        chown(&temporary, None, group)?;
         let mode = if group.is_some() { 0o660 } else { 0o600 };
-        fs::set_permissions(&unnamed, Permissions::from_mode(mode))?;
-        fs::rename(&unnamed, &path)?;
+        fs::set_permissions(&temporary, Permissions::from_mode(mode))?;
+
+        fs::rename(&temporary, &path)?;
         listener.set_nonblocking(true)?;
         Ok((listener, fs::symlink_metadata(&path)?.ino()))
     };
-    let (listener, inode) = create()
-        .inspect_err(|_| drop(fs::remove_file(&unnamed)))
-        .with_context(|| format!("cannot create the socket {}", path.display()))?;
-    Ok((
-        Listener {
-            path,
-            inode,
-            must_stay,
-        },
-        listener,
-    ))
+
+    let created = create();
+    if created.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    let (listener, inode) =
+        created.with_context(|| format!("cannot create the socket {}", path.display()))?;
+
+    let file = SocketFile {
+        path,
+        inode,
+        must_stay,
+    };
+    Ok((file, listener))
 }
 
-/// Creates a socket that only this user can open, from its first instant on.
+/// Creates a socket that only this user can open, with no window in which others could.
 fn bind_private(path: &Path) -> io::Result<UnixListener> {
-    // The mask holds for the whole process. No other thread creates files before the node has started.
+    // The umask applies to the whole process, but no other thread creates files before the node has started.
     let mask = umask(Mode::S_IXUSR | Mode::S_IRWXG | Mode::S_IRWXO);
     let listener = UnixListener::bind(path);
     umask(mask);
     listener
 }
 
-/// Returns the first default socket whose folder this user can write, and creates the folder.
+/// Returns the first default socket whose directory this user can write to, and creates that directory.
 fn default_path() -> anyhow::Result<PathBuf> {
     let mut errors = Vec::new();
     for path in defaults() {
@@ -105,6 +115,7 @@ fn default_path() -> anyhow::Result<PathBuf> {
             Err(error) => errors.push(format!("{}: {error}", dir.display())),
         }
     }
+
     bail!(
         "no folder for the socket ({}): choose one with --socket",
         errors.join("; ")
@@ -112,11 +123,13 @@ fn default_path() -> anyhow::Result<PathBuf> {
 }
 
 fn create_private(dir: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o755).create(dir) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
+    if let Err(error) = DirBuilder::new().mode(0o755).create(dir)
+        && error.kind() != ErrorKind::AlreadyExists
+    {
+        return Err(error);
     }
-    // In a folder for all users, another one could have created it. The volume of a container belongs to root.
+
+    // In a shared directory, another user could have created it first. A container's volume belongs to root.
     let found = fs::symlink_metadata(dir)?;
     let is_volume = dir == Path::new(SYSTEM) && found.uid() == 0 && access(dir, AccessFlags::W_OK).is_ok();
     if !found.is_dir() || !(is_volume || Uid::from_raw(found.uid()) == geteuid()) {
@@ -125,10 +138,11 @@ fn create_private(dir: &Path) -> io::Result<()> {
             "it belongs to another user",
         ));
     }
+
     Ok(())
 }
 
-impl Drop for Listener {
+impl Drop for SocketFile {
     fn drop(&mut self) {
         if !self.must_stay && fs::symlink_metadata(&self.path).is_ok_and(|found| found.ino() == self.inode) {
             // If this fails, the next agent replaces the socket.

@@ -1,51 +1,50 @@
-//! The log of an agent, on standard error.
+//! The agent's log, which goes to standard error.
 
 use super::options::{LogFormat, LogLevel};
 use std::io::{self, Write};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 use tracing::Level;
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::prelude::*;
 
-/// Maximum number of lines that wait to be written. More ones are lost.
+/// The maximum number of lines waiting to be written. Any further lines are dropped.
 const QUEUE: usize = 1024;
-/// Maximum time that the end of the process waits for the last lines.
+/// How long an exiting process waits for the last lines to be written.
 const FLUSH: Duration = Duration::from_secs(1);
 
-/// Target of the few lines about the start and the end of the agent. They are written at every level, also `off`.
+/// The target of the few lines about the agent's startup and shutdown. They are written at every level, even
+/// `off`.
 const AGENT: &str = "quorate::agent";
 
 /// A running log. Dropping it waits until all lines are written.
 #[derive(Debug)]
-pub(super) struct Log(SyncSender<Item>);
+pub(super) struct Log {
+    sender: SyncSender<Item>,
+}
 
 enum Item {
     Line(Vec<u8>),
     Flush(SyncSender<()>),
 }
 
-/// Writes everything from this level on. A thread of its own does it, because a node that waits for a slow terminal or
-/// pipe sends no heartbeats.
+/// Starts logging events at `level` and above. A dedicated thread writes them, because a node that is blocked
+/// on a slow terminal or pipe sends no heartbeats.
 pub(super) fn start(level: LogLevel, format: LogFormat) -> anyhow::Result<Log> {
     let (sender, items) = sync_channel(QUEUE);
-    thread::Builder::new().name("log".to_owned()).spawn(move || {
-        for item in items {
-            match item {
-                // If standard error is closed, there is nowhere to report it.
-                Item::Line(line) => drop(io::stderr().write_all(&line)),
-                Item::Flush(done) => drop(done.try_send(())),
-            }
-        }
-    })?;
+    thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(move || write_items(items))?;
+
     let writer = sender.clone();
-    let lines = tracing_subscriber::fmt::layer().with_writer(move || Line(writer.clone()));
-    let lines = match format {
-        LogFormat::Text => lines.boxed(),
-        LogFormat::Json => lines.json().flatten_event(true).with_span_list(false).boxed(),
+    let layer = tracing_subscriber::fmt::layer().with_writer(move || LineWriter(writer.clone()));
+    let layer = match format {
+        LogFormat::Text => layer.boxed(),
+        LogFormat::Json => layer.json().flatten_event(true).with_span_list(false).boxed(),
     };
-    let least = match level {
+
+    let max_level = match level {
         LogLevel::Off => LevelFilter::OFF,
         LogLevel::Error => LevelFilter::ERROR,
         LogLevel::Warn => LevelFilter::WARN,
@@ -54,28 +53,44 @@ pub(super) fn start(level: LogLevel, format: LogFormat) -> anyhow::Result<Log> {
         LogLevel::Trace => LevelFilter::TRACE,
     };
     let filter = filter_fn(move |event| {
-        *event.level() <= least || (event.target() == AGENT && *event.level() <= Level::INFO)
+        *event.level() <= max_level || (event.target() == AGENT && *event.level() <= Level::INFO)
     });
+
     tracing_subscriber::registry()
-        .with(lines)
+        .with(layer)
         .with(filter)
         .try_init()?;
-    Ok(Log(sender))
+    Ok(Log { sender })
+}
+
+/// Runs the log's thread.
+fn write_items(items: Receiver<Item>) {
+    for item in items {
+        match item {
+            Item::Line(line) => {
+                // If standard error is closed, there is nowhere to report that.
+                let _ = io::stderr().write_all(&line);
+            }
+            Item::Flush(done) => {
+                let _ = done.try_send(());
+            }
+        }
+    }
 }
 
 impl Drop for Log {
     fn drop(&mut self) {
         let (done, written) = sync_channel(1);
-        if self.0.try_send(Item::Flush(done)).is_ok() {
+        if self.sender.try_send(Item::Flush(done)).is_ok() {
             let _ = written.recv_timeout(FLUSH);
         }
     }
 }
 
-/// Passes one event of the log to the thread.
-struct Line(SyncSender<Item>);
+/// Passes one log event to the log's thread.
+struct LineWriter(SyncSender<Item>);
 
-impl Write for Line {
+impl Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let _ = self.0.try_send(Item::Line(line.to_vec()));
         Ok(line.len())

@@ -1,4 +1,5 @@
-//! The options of an agent that are not settings of its node. Each is a flag, and a field in the file of `--config`.
+//! The agent's options, as opposed to its node's settings. Each is both a flag and a field in the `--config`
+//! file.
 
 use super::secrets::hide_keys;
 use anyhow::{Context as _, ensure};
@@ -81,21 +82,24 @@ fn group<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D
         Name(String),
         Number(u32),
     }
-    Ok(Some(match Given::deserialize(deserializer)? {
-        Given::Name(name) => name,
-        Given::Number(number) => number.to_string(),
-    }))
+
+    match Given::deserialize(deserializer)? {
+        Given::Name(name) => Ok(Some(name)),
+        Given::Number(number) => Ok(Some(number.to_string())),
+    }
 }
 
 impl Options {
     /// Returns the names of the options in the file.
     pub(super) fn fields() -> Vec<String> {
         let command = Self::augment_args(clap::Command::new("agent"));
-        let ids = command.get_arguments().map(|flag| flag.get_id().to_string());
-        ids.collect()
+        command
+            .get_arguments()
+            .map(|flag| flag.get_id().to_string())
+            .collect()
     }
 
-    /// Adds the options of the file for which there is no flag.
+    /// Fills in the options that no flag has set from those in the file.
     pub(super) fn or(self, file: Self) -> Self {
         Self {
             dev: self.dev || file.dev,
@@ -119,16 +123,18 @@ impl Options {
         let Some(name) = &self.socket_group else {
             return Ok(None);
         };
-        // A container may have no /etc/group.
+
+        // Accept a number without looking it up, because a container may have no /etc/group.
         if let Ok(number) = name.parse() {
             return Ok(Some(Gid::from_raw(number)));
         }
+
         let find = || Group::from_name(name)?.context("there is no such group");
         let group = find().with_context(|| format!("--socket-group {name}"))?;
         Ok(Some(group.gid))
     }
 
-    /// Returns the TCP address and its rules of access.
+    /// Returns the TCP address and its access rules.
     pub(crate) fn http(&self) -> anyhow::Result<Option<(SocketAddr, Access)>> {
         let Some(addr) = self.http else {
             ensure!(
@@ -137,7 +143,8 @@ impl Options {
             );
             return Ok(None);
         };
-        let access = match &self.http_token_file {
+
+        let mut access = match &self.http_token_file {
             Some(path) => {
                 let flag = hide_keys(&format!("--http-token-file {}", path.display()));
                 let token = std::fs::read_to_string(path).context(flag.clone())?;
@@ -151,6 +158,10 @@ impl Options {
             // No client can know this token, and the probes need none.
             None => Access::token(String::from_utf8_lossy(SecretKey::generate()?.to_text().as_ref())),
         };
-        Ok(Some((addr, self.http_host.iter().fold(access, Access::host))))
+        for name in &self.http_host {
+            access = access.host(name);
+        }
+
+        Ok(Some((addr, access)))
     }
 }

@@ -1,17 +1,19 @@
 //! Keeps keys and passwords out of error messages, which end up in logs. The fuzzer compiles this file too.
 
-/// Number of hexadecimal digits in a row that may be a key, or a large part of a key.
+/// The number of consecutive hexadecimal digits that could be a key, or a large part of one.
 const HEX_DIGITS: usize = 32;
-/// Length of a key in base64, without its padding.
+/// The length of a key in base64, without padding.
 const BASE64_LEN: usize = 43;
 
-/// Describes an error in the TOML `text`. The description shows the wrong line, unless the line may have a secret.
+/// Describes an error in the TOML `text`. The description quotes the offending line, unless it may contain a
+/// secret.
 pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
     let start = error.span().map_or(0, |span| span.start);
     // An error at the end of the text is shown in the last line.
     let before = text.bytes().take(start.min(text.len().saturating_sub(1)));
     let index = before.filter(|&byte| byte == b'\n').count();
     let line = text.lines().nth(index).unwrap_or_default();
+
     let short = format!("line {}: {}", index + 1, error.message());
     let description = if hide_keys(line) != line {
         format!("{short}. If this line has a key, move the key to a file, and name that file in `key_file`")
@@ -21,10 +23,11 @@ pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
         error.set_input(Some(text));
         error.to_string()
     };
+
     hide_keys(&description)
 }
 
-/// Returns whether a line may have a secret or the URL of a witness, also if the name of the setting is misspelled.
+/// Returns whether a line may contain a secret or a witness URL, even if the setting's name is misspelled.
 fn may_have_secret(line: &str) -> bool {
     let line = line
         .to_lowercase()
@@ -36,16 +39,19 @@ fn may_have_secret(line: &str) -> bool {
 
 /// Replaces each word that looks like a key.
 pub(crate) fn hide_keys(text: &str) -> String {
-    let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/-_".contains(c);
+    let is_base64 = |ch: char| ch.is_ascii_alphanumeric() || "+/-_".contains(ch);
+
     let mut shown = String::new();
-    for piece in text.split_inclusive(|c| !is_base64(c)) {
-        let word = piece.trim_end_matches(|c| !is_base64(c));
+    for piece in text.split_inclusive(|ch| !is_base64(ch)) {
+        let word = piece.trim_end_matches(|ch| !is_base64(ch));
         let end = &piece[word.len()..];
-        let mut digits = word.split(|c: char| !c.is_ascii_hexdigit());
+
+        let mut digits = word.split(|ch: char| !ch.is_ascii_hexdigit());
         let is_key = digits.any(|digits| digits.len() >= HEX_DIGITS)
             || (word.len() >= BASE64_LEN && end == "=")
-            // TOML reads a line with only a key as the name of a setting, which ends before the padding.
+            // TOML parses a line with nothing but a key as a setting's name, which ends before the padding.
             || (word.len() == BASE64_LEN && word.contains(char::is_uppercase));
+
         shown.push_str(if is_key { "(hidden)" } else { word });
         shown.push_str(end);
     }

@@ -1,4 +1,4 @@
-//! Serves HTTP on the Unix socket and over TCP, with limits for the time, memory and files that a client can use.
+//! Serves HTTP on the Unix socket and over TCP, and limits the time, memory and files that a client can use.
 
 mod hangup;
 mod slots;
@@ -31,40 +31,51 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::{Sleep, sleep};
 use tower_service::Service as _;
 
-/// Time within which the headers of the next request must arrive. The body has the same time again.
+/// How long a client has to send the headers of its next request. It gets the same time again for the body.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
-/// Maximum length of the first line and the headers of a request, in bytes.
+/// The maximum length of the request line and headers, in bytes.
 const MAX_HEAD: usize = 16 << 10;
-/// Time after which a TCP connection without an answer of the client counts as broken.
+/// How long a TCP client can be unresponsive before its connection counts as broken.
 const DEAD_CONNECTION: Duration = Duration::from_secs(15);
-/// Pause after the system has refused to accept a connection.
+/// The pause after a failure to accept a connection.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
-/// Number of TCP connections that the system keeps until the agent accepts them.
+/// The number of TCP connections that the system queues until the agent accepts them.
 const BACKLOG: i32 = 1024;
 
-/// Maximum number of TCP connections. It is half of the 1,024 requests, lists and watches that a node keeps open, so the
-/// other half is left for the Unix socket.
+/// The maximum number of TCP connections. This is half of the 1,024 requests, lists and watches that a node
+/// can have in flight, which leaves the other half for the Unix socket.
 const MAX_TCP: u64 = 512;
-/// Maximum number of connections to the Unix socket.
+/// The maximum number of connections to the Unix socket.
 const MAX_UNIX: u64 = 16_384;
-/// Number of open files that are kept for the node, its witness, DNS and the key file.
+/// The number of open files reserved for the node, its witness, DNS and the key file.
 const OWN_FILES: u64 = 64;
 
-/// Returns the maximum numbers of connections to the Unix socket and over TCP. Both fit into the limit for open files.
-fn capacities() -> (u32, u32) {
-    let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(files, _)| files);
-    let files = files.saturating_sub(OWN_FILES);
+/// The maximum number of connections for each listener.
+struct Capacities {
+    unix: u32,
+    tcp: u32,
+}
+
+/// Returns capacities that together fit within the limit on open files.
+fn capacities() -> Capacities {
+    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft_limit, _)| soft_limit);
+    let files = limit.saturating_sub(OWN_FILES);
+
     let tcp = (files / 4).min(MAX_TCP);
     // A connection to the Unix socket needs two files.
     let unix = ((files - tcp) / 2).min(MAX_UNIX);
-    (unix as u32, tcp as u32)
+
+    Capacities {
+        unix: unix as u32,
+        tcp: tcp as u32,
+    }
 }
 
-/// Serves the Unix socket until the node has left, and all answers are complete.
+/// Serves the Unix socket until the node has left and all responses are complete.
 pub(super) async fn unix(listener: UnixListener, api: Api, cluster: Cluster) {
-    let (capacity, _) = capacities();
-    let mut server = Server::new("the Unix socket", capacity, api, cluster);
+    let mut server = Server::new("the Unix socket", capacities().unix, api, cluster);
     server.http.half_close(true);
+
     let accept = || async {
         let (stream, _) = listener.accept().await?;
         Ok((Hangup::new(&stream)?, stream))
@@ -75,13 +86,15 @@ pub(super) async fn unix(listener: UnixListener, api: Api, cluster: Cluster) {
         if let Some(name) = peer.as_ref().and_then(SockAddr::as_abstract_namespace) {
             caller = caller.with_socket_name(name);
         }
+
         tokio::spawn(server.serve(stream, slot, caller, Some(hangup)));
     }
+
     drop(listener);
     server.slots.all_free().await;
 }
 
-/// Returns the user and the process that have opened a connection.
+/// Returns the user and process that opened a connection.
 fn describe_peer(stream: &UnixStream) -> String {
     match stream.peer_cred().map(|peer| (peer.uid(), peer.pid())) {
         Ok((uid, Some(pid))) => format!("uid {uid}, pid {pid}"),
@@ -90,12 +103,13 @@ fn describe_peer(stream: &UnixStream) -> String {
     }
 }
 
-/// Serves TCP until the node has left. A thread of its own does it, so that a flood of requests does not occupy the
-/// thread of the node and the Unix socket.
+/// Serves TCP until the node has left. This runs on a dedicated thread, so that a flood of requests cannot
+/// tie up the thread that runs the node and the Unix socket.
 pub(super) fn spawn_tcp(listener: TcpListener, api: Api, cluster: Cluster) -> anyhow::Result<()> {
     let spawn = || -> io::Result<_> {
         let listener = listener.into_std()?;
         SockRef::from(&listener).listen(BACKLOG)?;
+
         thread::Builder::new().name("tcp".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             if let Err(error) = runtime.and_then(|runtime| runtime.block_on(tcp(listener, api, cluster))) {
@@ -103,22 +117,26 @@ pub(super) fn spawn_tcp(listener: TcpListener, api: Api, cluster: Cluster) -> an
             }
         })
     };
-    spawn().map(drop).context("cannot serve the address of --http")
+
+    spawn().context("cannot serve the address of --http")?;
+    Ok(())
 }
 
 async fn tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
-    let (_, capacity) = capacities();
-    let server = Server::new("the address of --http", capacity, api, cluster);
+    let server = Server::new("the address of --http", capacities().tcp, api, cluster);
+
     while let Some(((stream, addr), slot)) = server.admit(|| listener.accept()).await {
-        // Without these, a client that was cut off would keep its lock for a quarter of an hour. If the system refuses
-        // them, that is the only consequence.
+        // Without these options, a partitioned client would keep its lock for a quarter of an hour. That is
+        // also the only consequence if the system refuses them.
         let socket = SockRef::from(&stream);
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
         #[cfg(target_os = "linux")]
         let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
+
         tokio::spawn(server.serve(stream, slot, Caller::new(&addr.to_string()), None));
     }
+
     drop(listener);
     server.slots.all_free().await;
     Ok(())
@@ -146,7 +164,7 @@ impl Server {
         }
     }
 
-    /// Waits for the next connection, and for a slot for it. Returns `None` when the node has left.
+    /// Waits for the next connection and a slot for it. Returns `None` once the node has left.
     async fn admit<C, F>(&self, accept: impl Fn() -> F) -> Option<(C, Slot)>
     where
         F: Future<Output = io::Result<C>>,
@@ -163,14 +181,15 @@ impl Server {
                 }
             }
         };
+
         tokio::select! {
             next = next => Some(next),
             _ = self.cluster.closed() => None,
         }
     }
 
-    /// Returns the task that answers the requests of a connection. With `hangup`, a response lives until the client has
-    /// closed both directions.
+    /// Returns the task that answers a connection's requests. With `hangup`, a response lives until the
+    /// client has closed both directions.
     fn serve<S>(
         &self,
         stream: S,
@@ -181,7 +200,9 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (api, cluster, slot) = (self.api.clone(), self.cluster.clone(), Arc::new(slot));
+        let api = self.api.clone();
+        let cluster = self.cluster.clone();
+        let slot = Arc::new(slot);
         let service = service_fn({
             let slot = Arc::clone(&slot);
             move |mut request: Request<Incoming>| {
@@ -191,28 +212,34 @@ impl Server {
             }
         });
         let connection = self.http.serve_connection(TokioIo::new(stream), service);
+
         async move {
             let mut connection = pin!(connection);
             let served = async {
-                // The errors of a connection concern only its client.
+                // Connection errors are not logged, because they concern only the client.
                 let result = tokio::select! {
                     result = &mut connection => result,
                     _ = cluster.closed() => {
                         connection.as_mut().graceful_shutdown();
-                        return drop(connection.as_mut().await);
+                        let _ = connection.as_mut().await;
+                        return;
                     }
                 };
-                // The failed connection still has the response, and so holds its lock.
+
+                // A client that has only stopped reading may still be working. The failed connection owns the
+                // response, so keeping it keeps the lock.
                 if hangup.is_some() && result.is_err_and(|error| is_broken_pipe(&error)) {
                     let _ = cluster.closed().await;
                 }
             };
+
             let closed = async {
                 match &hangup {
                     Some(hangup) => hangup.wait().await,
                     None => pending().await,
                 }
             };
+
             tokio::select! {
                 biased;
                 () = slot.evicted() => {}
@@ -223,7 +250,8 @@ impl Server {
     }
 }
 
-/// Answers a request. A connection is protected while it waits for a lock, holds or releases a lock, or receives a stream.
+/// Answers a request. The connection is protected from eviction while it waits for, holds or releases a lock,
+/// or receives a stream.
 async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Result<Response<Body>, NoSlot> {
     let is_for_lease = request.uri().path().starts_with("/v1/leases/");
     let protection = match *request.method() {
@@ -232,11 +260,17 @@ async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Re
         Method::DELETE if is_for_lease => slot.protect_release(),
         _ => None,
     };
+
     let Ok(response) = yield_if_ready(api.call(request.map(TimelyBody::new))).await;
     if response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
-    let protection = protection.map_or_else(|| slot.protect(), Ok)?;
+
+    // A body of unknown size is a stream. Moving the protection into it keeps that alive as long as the body.
+    let protection = match protection {
+        Some(protection) => protection,
+        None => slot.protect()?,
+    };
     let keep_protection = move |frame| {
         let _ = &protection;
         frame
@@ -244,8 +278,9 @@ async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Re
     Ok(response.map(|body| body.map_frame(keep_protection).boxed_unsync()))
 }
 
-/// Runs a future, and yields once if the future has not waited. Otherwise each connection could answer many pipelined
-/// requests in one turn, and the node on the same thread would renew its leases too late.
+/// Runs a future, and yields once if it completes without waiting. Otherwise each connection could answer
+/// many pipelined requests in a single turn, and the node, which shares the thread, would renew its leases
+/// too late.
 async fn yield_if_ready<T>(mut future: impl Future<Output = T> + Unpin) -> T {
     match poll_fn(|cx| Poll::Ready(Pin::new(&mut future).poll(cx))).await {
         Poll::Ready(output) => {
@@ -256,6 +291,7 @@ async fn yield_if_ready<T>(mut future: impl Future<Output = T> + Unpin) -> T {
     }
 }
 
+/// Returns the problem document for a request that found no free slot.
 fn too_many(error: NoSlot) -> Response<Body> {
     let status = StatusCode::TOO_MANY_REQUESTS;
     let problem = serde_json::json!({
@@ -264,15 +300,17 @@ fn too_many(error: NoSlot) -> Response<Body> {
         "title": status.canonical_reason(),
         "detail": error.to_string(),
     });
+
     let mut response = Response::new(Full::from(format!("{problem}\n")).boxed_unsync());
     *response.status_mut() = status;
+
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     headers.insert(RETRY_AFTER, 1.into());
     response
 }
 
-/// The body of a request. It fails if it is not complete after [`REQUEST_TIME`].
+/// A request body that fails if it is not complete within [`REQUEST_TIME`].
 struct TimelyBody {
     body: Incoming,
     end: Pin<Box<Sleep>>,

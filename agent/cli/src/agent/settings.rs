@@ -1,4 +1,4 @@
-//! The settings of a node, from flags, variables and a file.
+//! A node's settings, from flags, environment variables and a file.
 
 use super::options::Options;
 use super::secrets;
@@ -57,21 +57,21 @@ pub(crate) struct Settings {
     name: Option<String>,
 }
 
-/// The contents of the file of `--config`.
+/// The contents of the `--config` file.
 #[derive(Debug, Default)]
 pub(crate) struct ConfigFile {
     pub(crate) options: Options,
     config: Config,
     key_file: Option<PathBuf>,
-    /// Each setting for locks that the file has.
+    /// Every lock setting in the file.
     locks: Vec<Locks>,
     has_role: bool,
-    /// Whether the file has any setting of the node.
+    /// Whether the file contains any node setting.
     has_settings: bool,
 }
 
 impl Settings {
-    /// Reads the file of `--config`. Without that flag, the result has only defaults.
+    /// Reads the `--config` file, or returns the defaults if there is none.
     pub(crate) fn file(&self) -> anyhow::Result<ConfigFile> {
         match &self.config {
             Some(path) => read_file(path).with_context(|| format!("--config {}", path.display())),
@@ -87,7 +87,8 @@ impl Settings {
         file.has_settings || has_locks || has_network
     }
 
-    /// Returns the settings, and the file that has the keys. Only the keys from variables are read already.
+    /// Returns the merged settings and the path of the key file. Keys from variables are already loaded, but
+    /// the key file is not read.
     pub(crate) fn load(&self, file: ConfigFile) -> anyhow::Result<(Config, Option<PathBuf>)> {
         let mut config = file.config.with_env()?;
         let has_key_file = self.key_file.is_some() || file.key_file.is_some();
@@ -102,20 +103,17 @@ impl Settings {
         if let Some(count) = self.max_voters {
             config = config.max_voters(count);
         }
-        let names = self.voters.iter().map(|name| name.trim());
-        let flags = [
-            self.witness.clone().map(Locks::witness),
-            (!self.voters.is_empty()).then(|| Locks::voters(names)),
-            self.cluster_size.map(Locks::cluster_size),
-        ];
-        let sources = file.locks.into_iter().chain([config.locks]);
-        config.locks = choose_locks(sources.chain(flags.into_iter().flatten()))?;
+
+        let from_file_and_variables = file.locks.into_iter().chain([config.locks]);
+        config.locks = choose_locks(from_file_and_variables.chain(self.lock_flags()))?;
+
         let has_role = file.has_role || std::env::var_os("QUORATE_ROLE").is_some();
         if self.eligible {
             config.role = Role::Eligible;
         } else if !has_role {
             config.role = default_role(config.locks.mode());
         }
+
         if let Some(bind) = &self.bind {
             config = config.bind(bind);
         }
@@ -123,21 +121,40 @@ impl Settings {
         if let Some(name) = &self.name {
             config = config.name(name);
         }
+
         let in_variable = std::env::var_os("QUORATE_KEY_FILE").map(PathBuf::from);
         // A key from a variable takes precedence over the file's `key_file`.
-        let in_file = file
-            .key_file
-            .filter(|_| matches!(config.security, Security::Unset));
+        let in_file = match config.security {
+            Security::Unset => file.key_file,
+            _ => None,
+        };
         let key_file = self.key_file.clone().or(in_variable).or(in_file);
+
         Ok((config, key_file))
+    }
+
+    /// Returns every lock setting in the flags.
+    fn lock_flags(&self) -> Vec<Locks> {
+        let mut locks = Vec::new();
+        if let Some(url) = &self.witness {
+            locks.push(Locks::witness(url.clone()));
+        }
+        if !self.voters.is_empty() {
+            locks.push(Locks::voters(self.voters.iter().map(|name| name.trim())));
+        }
+        if let Some(size) = self.cluster_size {
+            locks.push(Locks::cluster_size(size));
+        }
+        locks
     }
 }
 
-/// Returns the last of several values for `locks`, which all have to be of one kind.
+/// Returns the last of several values for `locks`, which must all be of the same kind.
 fn choose_locks(values: impl Iterator<Item = Locks>) -> anyhow::Result<Locks> {
     let mut chosen = Locks::default();
     for locks in values.filter(|locks| locks.mode() != LockMode::Off) {
-        let (before, mode) = (chosen.mode(), locks.mode());
+        let before = chosen.mode();
+        let mode = locks.mode();
         ensure!(
             mode != LockMode::Alone,
             "an agent cannot have the setting alone, because its clients outlive it: use --dev"
@@ -146,6 +163,7 @@ fn choose_locks(values: impl Iterator<Item = Locks>) -> anyhow::Result<Locks> {
             before == LockMode::Off || before == mode,
             "both {before} and {mode} are set: give the agent one setting for locks, in its flags, variables and file"
         );
+
         chosen = locks;
     }
     Ok(chosen)
@@ -154,13 +172,15 @@ fn choose_locks(values: impl Iterator<Item = Locks>) -> anyhow::Result<Locks> {
 /// Returns the role of an agent whose settings name no role.
 const fn default_role(mode: LockMode) -> Role {
     match mode {
-        // A voter too many would break the promise of `cluster_size`. Without a setting, an observer fits any cluster.
+        // One voter too many would break the promise that `cluster_size` makes. Without a lock setting, an
+        // observer fits into any cluster.
         LockMode::ClusterSize | LockMode::Off => Role::Observer,
         _ => Role::Eligible,
     }
 }
 
-/// Describes a wrong setting with the flag that sets it. The library names its own fields and methods.
+/// Describes an invalid setting in terms of the flag that sets it. The library's message names its own fields
+/// and methods.
 pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
     match fault.field {
         "security" => {
@@ -170,22 +190,25 @@ pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
         "witness" | "max_voters" | "voters" | "cluster_size" | "bind" | "advertise" | "name" => {
             format!("{fault} (--{})", fault.field.replace('_', "-"))
         }
-        // The other settings have the same names in the file, and the faults of variables name the variable.
+        // The other settings have the same names in the file, and a fault in a variable already names that
+        // variable.
         _ => fault.to_string(),
     }
 }
 
-/// Rewrites an error of the library in the words of the command.
+/// Rewrites a library error in terms of the command's flags.
 pub(super) fn name_flags(error: anyhow::Error) -> anyhow::Error {
-    let faults = match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(StartError::Bind { addr, error }), _) => {
+    let faults = match error.downcast_ref::<StartError>() {
+        Some(StartError::Bind { addr, error }) => {
             return anyhow!("UDP {addr}: {error}. Choose another --bind");
         }
-        (Some(StartError::Config(ConfigError { faults, .. })), _) | (_, Some(ConfigError { faults, .. })) => {
-            faults
-        }
-        _ => return error,
+        Some(StartError::Config(ConfigError { faults, .. })) => faults,
+        _ => match error.downcast_ref::<ConfigError>() {
+            Some(ConfigError { faults, .. }) => faults,
+            None => return error,
+        },
     };
+
     let faults: Vec<_> = faults.iter().map(describe_fault).collect();
     anyhow!("invalid settings: {}", faults.join("; "))
 }
@@ -193,7 +216,7 @@ pub(super) fn name_flags(error: anyhow::Error) -> anyhow::Error {
 /// Reads a key file.
 pub(crate) fn read_keys(path: &Path) -> anyhow::Result<KeyRing> {
     let read = || -> anyhow::Result<_> { Ok(KeyRing::parse(&fs::read_to_string(path)?)?) };
-    // Someone may have put the key itself in the place of its path.
+    // Someone may have passed the key itself instead of its path.
     read().with_context(|| secrets::hide_keys(&format!("--key-file {}", path.display())))
 }
 
@@ -201,9 +224,10 @@ fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
     let text = fs::read_to_string(path)?;
     parse(&text).map_err(|error| {
         // This error lists only the fields of `Config`.
-        let hint = match error.message().starts_with("unknown field") {
-            true => ". The file can also have each flag of `quorate agent --help`, with _ for -",
-            false => "",
+        let hint = if error.message().starts_with("unknown field") {
+            ". The file can also have each flag of `quorate agent --help`, with _ for -"
+        } else {
+            ""
         };
         anyhow!("{}{hint}", secrets::describe(error, &text).trim_end())
     })
@@ -211,7 +235,9 @@ fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
 
 fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     let mut table = DeTable::parse(text)?;
-    // Both parts keep their places in the text, so that errors show the line.
+
+    // Split the table into the agent's options and the node's settings. Both parts keep their spans, so that
+    // errors show the right line.
     let mut options = Spanned::new(table.span(), DeTable::new());
     let settings = table.get_mut();
     for field in Options::fields() {
@@ -230,6 +256,7 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
         take(settings, "cluster_size")?.map(Locks::cluster_size),
         take(settings, "best_effort_locks")?.and_then(|is_on: bool| is_on.then(Locks::best_effort)),
     ];
+
     let mut config = Config::deserialize(Deserializer::from(table))?;
     let locks = locks
         .into_iter()
@@ -240,6 +267,7 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     if is_eligible {
         config.role = Role::Eligible;
     }
+
     Ok(ConfigFile {
         options: Options::deserialize(Deserializer::from(options))?,
         config,
@@ -250,7 +278,7 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     })
 }
 
-/// Removes a field from a table, and reads its value.
+/// Removes a field from a table and deserializes its value.
 fn take<T: DeserializeOwned>(table: &mut DeTable<'_>, name: &str) -> Result<Option<T>, toml::de::Error> {
     let value = table.remove(name).map(ValueDeserializer::from);
     value.map(T::deserialize).transpose()
@@ -377,13 +405,16 @@ mod tests {
             http = '127.0.0.1:8080'
             http_token_file = '/token'
             http_host = ['a.example']";
+
         let agent = crate::agent::Agent::augment_args(clap::Command::new("agent"));
         for flag in agent.get_arguments().filter_map(clap::Arg::get_long) {
             let field = format!(" {} = ", flag.replace('-', "_"));
             assert!(flag == "config" || text.contains(&field), "--{flag}");
         }
+
         let file = parse(text).expect("valid");
         assert_eq!(file.config.seeds, ["a.example"]);
+
         let merged = Options::default().or(file.options.clone());
         assert_eq!(format!("{merged:?}"), format!("{:?}", file.options));
         assert_eq!(merged.drain.map(|time| time.as_secs()), Some(300));

@@ -1,9 +1,9 @@
-//! The signals that an agent follows.
+//! The signals that an agent handles.
 
 use std::io;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A request of the operator.
+/// A request from the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Terminate,

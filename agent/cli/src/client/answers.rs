@@ -1,4 +1,4 @@
-//! Answers of the agent, as far as the commands read them.
+//! The agent's responses, limited to the fields that the commands read.
 
 use core::fmt;
 use serde::de::IgnoredAny;
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Text that another process has chosen. Control characters are replaced, because they could change the terminal.
+/// Text chosen by another process. Control characters are replaced, because they could manipulate the
+/// terminal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(from = "String")]
 pub(crate) struct Text(String);
@@ -14,8 +15,8 @@ pub(crate) struct Text(String);
 impl From<String> for Text {
     fn from(text: String) -> Self {
         // These change the direction of the text that follows, and so can reorder the columns of a table.
-        let reorders = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        Self(text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}"))
+        let reorders = |ch| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        Self(text.replace(|ch: char| ch.is_control() || reorders(ch), "\u{fffd}"))
     }
 }
 
@@ -28,11 +29,11 @@ impl fmt::Display for Text {
 /// `GET /v1/status`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Status {
-    /// A sentence for each thing that needs attention, with its remedy.
+    /// One sentence for each thing that needs attention, with its remedy.
     pub(crate) warnings: Vec<Text>,
     /// Whether locks work at the agent.
     pub(crate) ready: bool,
-    /// Whether the agent waits for its jobs before it ends.
+    /// Whether the agent is waiting for its jobs before it exits.
     pub(crate) draining: bool,
     pub(crate) version: Text,
     pub(crate) witness: Option<Text>,
@@ -47,15 +48,15 @@ pub(crate) struct Health {
     pub(crate) has_quorum: bool,
     #[serde(default)]
     pub(crate) has_standby: bool,
-    pub(crate) problem: Option<Problem>,
-    /// The setting for locks, such as `witness`.
+    pub(crate) problem: Option<ConsensusProblem>,
+    /// The lock setting, such as `witness`.
     pub(crate) lock_mode: Text,
 }
 
-/// A problem of the group.
+/// A problem with the group.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Problem {
+pub(crate) enum ConsensusProblem {
     InProgress,
     Grace,
     /// The group still grants locks.
@@ -66,12 +67,12 @@ pub(crate) enum Problem {
         /// A duration such as `15s`. Missing if the witness works for the coordinator.
         locks_lost_in: Option<String>,
     },
-    /// A problem that does not end by itself.
+    /// A problem that does not go away by itself.
     #[serde(untagged)]
     Lasting(IgnoredAny),
 }
 
-impl Problem {
+impl ConsensusProblem {
     /// Returns whether the group grants no locks while it has this problem.
     pub(crate) fn blocks_locks(&self) -> bool {
         match self {
@@ -130,13 +131,13 @@ pub(crate) struct Member {
     pub(crate) version: Text,
     pub(crate) voter: bool,
     pub(crate) leader: bool,
-    /// Whether this is the node of the agent.
+    /// Whether this is the agent's own node.
     pub(crate) this: bool,
 }
 
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        process(f, &self.name, &self.id, self.addr)
+        write_process(f, &self.name, &self.id, self.addr)
     }
 }
 
@@ -157,7 +158,7 @@ pub(crate) struct LockRow {
     /// Missing for waiters.
     pub(crate) token: Option<String>,
     pub(crate) mode: Mode,
-    /// How long the lock is held or waited for, at least.
+    /// A lower bound on how long the lock has been held or waited for.
     pub(crate) age_ms: u32,
     pub(crate) left_ms: Option<u32>,
     pub(crate) revoked: bool,
@@ -165,13 +166,13 @@ pub(crate) struct LockRow {
 }
 
 impl LockRow {
-    /// Returns the age in its largest unit.
+    /// Formats the age in its largest useful unit.
     pub(crate) fn age(&self) -> String {
         describe_duration(self.age_ms.into())
     }
 }
 
-/// Returns a duration in its largest useful unit.
+/// Formats a duration in its largest useful unit.
 pub(crate) fn describe_duration(millis: u64) -> String {
     match millis / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
@@ -203,10 +204,10 @@ impl fmt::Display for Mode {
     }
 }
 
-/// The process, and the token if it holds the lock.
+/// Shows the process, and its token if it holds the lock.
 impl fmt::Display for LockRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        process(f, &self.name, &self.node, self.addr)?;
+        write_process(f, &self.name, &self.node, self.addr)?;
         match &self.token {
             Some(token) => write!(f, " (token {token})"),
             None => Ok(()),
@@ -221,8 +222,8 @@ pub(crate) struct Event {
     pub(crate) text: Text,
 }
 
-/// Writes the name of a process, or its id if it has none, and its address.
-fn process(f: &mut fmt::Formatter<'_>, name: &Text, id: &str, addr: Option<SocketAddr>) -> fmt::Result {
+/// Writes a process's name, or its ID if it has none, followed by its address.
+fn write_process(f: &mut fmt::Formatter<'_>, name: &Text, id: &str, addr: Option<SocketAddr>) -> fmt::Result {
     match name.0.as_str() {
         "" => f.write_str(id)?,
         name => f.write_str(name)?,

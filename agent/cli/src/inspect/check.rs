@@ -2,50 +2,77 @@
 
 use super::summary;
 use crate::client::Client;
-use crate::client::answers::{Problem, Status};
+use crate::client::answers::{ConsensusProblem, Status};
 use anyhow::Context as _;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// An agent that does not answer in this time counts as missing.
+/// An agent that does not answer within this time counts as missing.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Exit codes of plugins, and their names.
-const OK: (u8, &str) = (0, "OK");
-const WARNING: (u8, &str) = (1, "WARNING");
-const CRITICAL: (u8, &str) = (2, "CRITICAL");
-const UNKNOWN: (u8, &str) = (3, "UNKNOWN");
-
-pub(super) async fn run(client: &Client) -> anyhow::Result<ExitCode> {
-    let ((code, name), text) = match status(client).await {
-        Ok(status) => (severity(&status), describe(&status)),
-        Err(error) => (UNKNOWN, format!("{error:#}")),
-    };
-    writeln!(io::stdout(), "{name}: {text}")?;
-    Ok(code.into())
+/// The result of a check. The discriminants are the exit codes that monitoring systems expect.
+#[derive(Clone, Copy, Debug)]
+enum Severity {
+    Ok = 0,
+    Warning = 1,
+    Critical = 2,
+    Unknown = 3,
 }
 
-/// Reads the status of the agent, within a limited time.
+impl Severity {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+            Self::Unknown => "UNKNOWN",
+        }
+    }
+}
+
+pub(super) async fn run(client: &Client) -> anyhow::Result<ExitCode> {
+    let (severity, text) = match status(client).await {
+        Ok(status) => (severity(&status), describe(&status)),
+        Err(error) => (Severity::Unknown, format!("{error:#}")),
+    };
+
+    writeln!(io::stdout(), "{}: {text}", severity.name())?;
+    Ok(ExitCode::from(severity as u8))
+}
+
+/// Reads the agent's status, with a timeout.
 pub(super) async fn status(client: &Client) -> anyhow::Result<Status> {
     let status = tokio::time::timeout(TIMEOUT, client.get("/v1/status")).await;
     status.context("the agent has not answered within 5 s")?
 }
 
-fn severity(status: &Status) -> (u8, &'static str) {
-    match &status.health.problem {
-        // The operator has asked for this.
-        _ if status.draining || status.health.leaving => WARNING,
-        _ if status.health.lock_mode.to_string() == "off" => CRITICAL,
-        // With a witness, a cluster has no quorum while it waits for earlier leases.
-        Some(Problem::Grace) if status.status.quorum_size == 0 => WARNING,
-        _ if !status.health.has_quorum => CRITICAL,
-        Some(Problem::Lasting(_)) => CRITICAL,
-        Some(problem @ Problem::WitnessFails { .. }) if problem.blocks_locks() => CRITICAL,
-        // The agent knows of no problem, but gets no answer from the coordinator.
-        problem if !status.ready && !problem.as_ref().is_some_and(Problem::blocks_locks) => CRITICAL,
-        None if status.warnings.is_empty() => OK,
-        _ => WARNING,
+fn severity(status: &Status) -> Severity {
+    // A shutdown is not critical, because the operator asked for it.
+    if status.draining || status.health.leaving {
+        return Severity::Warning;
+    }
+    if status.health.lock_mode.to_string() == "off" {
+        return Severity::Critical;
+    }
+
+    // With a witness, a cluster has no quorum while it waits for earlier leases to expire.
+    let problem = status.health.problem.as_ref();
+    if matches!(problem, Some(ConsensusProblem::Grace)) && status.status.quorum_size == 0 {
+        return Severity::Warning;
+    }
+    if !status.health.has_quorum {
+        return Severity::Critical;
+    }
+
+    let blocks_locks = problem.is_some_and(ConsensusProblem::blocks_locks);
+    match problem {
+        Some(ConsensusProblem::Lasting(_)) => Severity::Critical,
+        Some(ConsensusProblem::WitnessFails { .. }) if blocks_locks => Severity::Critical,
+        // The agent knows of nothing that blocks locks, but gets no answer from the coordinator.
+        _ if !status.ready && !blocks_locks => Severity::Critical,
+        None if status.warnings.is_empty() => Severity::Ok,
+        _ => Severity::Warning,
     }
 }
 

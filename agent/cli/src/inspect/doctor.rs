@@ -1,4 +1,4 @@
-//! `quorate doctor`: looks for the usual causes of a node or cluster that does not work.
+//! `quorate doctor`: looks for the usual reasons why a node or cluster does not work.
 
 use super::table::Table;
 use super::{check, summary, unix_ms};
@@ -20,11 +20,13 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{env, fs};
 
-/// Maximum time to resolve a name.
+/// The maximum time to resolve a name.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to read the witness and to check the rights. It allows for a host in the URL that is switched off.
+/// The maximum time to read the witness and check the permissions. It allows for one host in the URL being
+/// down.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Tokens of locks follow the wall clock, and run out in 2082. In milliseconds since 1970.
+/// The latest plausible time, in milliseconds since 1970. Fencing tokens follow the wall clock, and run out
+/// in 2082.
 const MAX_CLOCK: u64 = 3_534_451_200_000;
 
 #[derive(Debug, Args)]
@@ -35,7 +37,7 @@ pub(crate) struct Doctor {
     client: Client,
 }
 
-/// The results, in the order of the examination.
+/// The results, in the order of the checks.
 struct Report {
     table: Table,
     has_faults: bool,
@@ -50,7 +52,7 @@ impl Report {
         self.add("ok", subject, text);
     }
 
-    /// Adds a fault. Its text has the remedy.
+    /// Adds a fault. Its text should include the remedy.
     fn wrong(&mut self, subject: &str, text: impl Into<String>) {
         self.has_faults = true;
         self.add("wrong", subject, text);
@@ -62,9 +64,11 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
         table: Table::default(),
         has_faults: false,
     };
+
     let file = args.settings.file();
     let socket = file.as_ref().ok().and_then(|file| file.options.socket.clone());
     let agent = check::status(&args.client.or_socket(socket)).await;
+
     if let Ok(file) = &file {
         examine_options(&mut report, file);
     }
@@ -73,10 +77,14 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
             if config.name.is_empty() {
                 config.name = quorate_driver::runtime::host_name();
             }
+
             examine_settings(&mut report, &config);
             examine_lock_mode(&mut report, &config, agent.is_ok());
             examine_witness(&mut report, &config).await;
-            examine_keys(&mut report, &config, key_file.as_deref(), agent.as_ref().ok());
+            match &key_file {
+                Some(path) => examine_key_file(&mut report, path, agent.as_ref().ok()),
+                None => examine_key_variable(&mut report, &config, agent.as_ref().ok()),
+            }
             examine_port(&mut report, &config, agent.as_ref().ok());
             for seed in &config.seeds {
                 examine_seed(&mut report, seed, config.seed_port()).await;
@@ -85,7 +93,19 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
         Err(error) => add_faults(&mut report, &error),
     }
     examine_clock(&mut report);
-    match &agent {
+    examine_cluster(&mut report, &agent);
+
+    report.table.print(&mut io::stdout())?;
+    if report.has_faults {
+        Ok(ExitCode::FAILURE)
+    } else {
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Reports what the running agent says about its cluster.
+fn examine_cluster(report: &mut Report, agent: &anyhow::Result<Status>) {
+    match agent {
         Ok(status) if status.warnings.is_empty() => report.good("cluster", summary(status)),
         Ok(status) => {
             report.add("-", "cluster", format!("lock mode: {}", status.health.lock_mode));
@@ -93,15 +113,9 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
                 report.wrong("cluster", warning.to_string());
             }
         }
-        // This is no fault: the examination can also come before the first start.
+        // A missing agent is not a fault, because the checks may run before its first start.
         Err(error) => report.add("-", "cluster", format!("{error:#}")),
     }
-    report.table.print(&mut io::stdout())?;
-    Ok(if report.has_faults {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    })
 }
 
 /// Adds one line for each fault.
@@ -116,7 +130,7 @@ fn add_faults(report: &mut Report, error: &anyhow::Error) {
     }
 }
 
-/// Reports the options of the file with which the agent would not start.
+/// Reports the options in the file that would keep the agent from starting.
 fn examine_options(report: &mut Report, file: &ConfigFile) {
     let errors = [file.options.socket_group().err(), file.options.http().err()];
     for error in errors.iter().flatten() {
@@ -125,7 +139,7 @@ fn examine_options(report: &mut Report, file: &ConfigFile) {
 }
 
 fn examine_settings(report: &mut Report, config: &Config) {
-    // Keys have a line of their own.
+    // A missing key is reported on a line of its own, so it must not fail the validation.
     let with_key = match config.security {
         Security::Unset => config.clone().insecure(),
         _ => config.clone(),
@@ -138,7 +152,8 @@ fn examine_settings(report: &mut Report, config: &Config) {
 
 fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
     match config.locks.mode() {
-        // That is right for further hosts. It also happens if the host name has a domain, and `voters` has none.
+        // This is expected on additional hosts, but it also happens if the host name includes a domain and
+        // `voters` does not.
         LockMode::Voters if !config.locks.voter_names().contains(&config.name) => report.add(
             "-",
             "locks",
@@ -147,24 +162,30 @@ fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
                 config.name
             ),
         ),
-        // The command may have been called without the settings of the agent, which reports its own lock mode.
+        // The command may have been run without the agent's settings, and the agent reports its own lock
+        // mode.
         LockMode::Off if has_agent => {}
         LockMode::Off => report.add("-", "locks", NEEDS_LOCK_SETTING),
         mode => report.good("locks", format!("they use the setting {mode}")),
     }
 }
 
-/// Reads the witness, and checks the right to write. It writes nothing, because only the nodes may write the record.
+/// Reads the witness and checks for write permission. It writes nothing, because only nodes may write the
+/// record.
 async fn examine_witness(report: &mut Report, config: &Config) {
     let Some(url) = config.locks.witness_url().filter(|url| url.kind().is_some()) else {
-        // There is no witness, or the settings have reported it.
+        // There is no witness, or `examine_settings` has already reported its URL.
         return;
     };
     let witness = match AnyWitness::open(url.expose()) {
         Ok(witness) => witness,
-        Err(allowed) => return report.wrong("witness", format!("--witness must be {allowed}")),
+        Err(allowed) => {
+            report.wrong("witness", format!("--witness must be {allowed}"));
+            return;
+        }
     };
     let name = witness.name();
+
     let mut warnings = Vec::new();
     let calls = async {
         let record = witness.read().await?;
@@ -173,6 +194,7 @@ async fn examine_witness(report: &mut Report, config: &Config) {
         Ok::<_, quorate_witness::Error>(record)
     };
     let result = tokio::time::timeout(WITNESS_TIMEOUT, calls).await;
+
     match result {
         Ok(Ok(Some(record))) if WitnessRecord::parse(&record).is_none() => report.wrong(
             "witness",
@@ -194,36 +216,43 @@ async fn examine_witness(report: &mut Report, config: &Config) {
             format!("{name} has not answered within {WITNESS_TIMEOUT:?}: repair it"),
         ),
     }
+
     for warning in warnings {
         report.add("warn", "witness", warning);
     }
 }
 
-fn examine_keys(report: &mut Report, config: &Config, path: Option<&Path>, agent: Option<&Status>) {
-    let Some(path) = path else {
-        match (&config.security, agent) {
-            (Security::Insecure, _) => {
-                report.wrong("key", "there is no secret key: every host can join and read")
-            }
-            (Security::Keys(keys), Some(agent)) if !uses(agent, keys) => {
-                report.wrong("key", "the agent uses other keys than QUORATE_KEY: restart it")
-            }
-            (Security::Keys(keys), _) => report.good(
-                "key",
-                format!("QUORATE_KEY encrypts with the key {}", keys.sealing().id()),
-            ),
-            (_, Some(_)) => report.add("-", "key", "not examined: name the key file with --key-file"),
-            _ => report.wrong(
-                "key",
-                "none: make one with `quorate keygen -o FILE`, and use it with --key-file",
-            ),
+/// Checks the keys of a node that has no key file.
+fn examine_key_variable(report: &mut Report, config: &Config, agent: Option<&Status>) {
+    match (&config.security, agent) {
+        (Security::Insecure, _) => {
+            report.wrong("key", "there is no secret key: every host can join and read")
         }
-        return;
-    };
+        (Security::Keys(keys), Some(agent)) if !uses(agent, keys) => {
+            report.wrong("key", "the agent uses other keys than QUORATE_KEY: restart it")
+        }
+        (Security::Keys(keys), _) => report.good(
+            "key",
+            format!("QUORATE_KEY encrypts with the key {}", keys.sealing().id()),
+        ),
+        (_, Some(_)) => report.add("-", "key", "not examined: name the key file with --key-file"),
+        _ => report.wrong(
+            "key",
+            "none: make one with `quorate keygen -o FILE`, and use it with --key-file",
+        ),
+    }
+}
+
+/// Checks that the key file is valid and private, and that the running agent uses its keys.
+fn examine_key_file(report: &mut Report, path: &Path, agent: Option<&Status>) {
     let keys = match read_keys(path) {
         Ok(keys) => keys,
-        Err(error) => return report.wrong("key", format!("{error:#}")),
+        Err(error) => {
+            report.wrong("key", format!("{error:#}"));
+            return;
+        }
     };
+
     let file = path.display();
     let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
     if mode & 0o007 != 0 {
@@ -244,7 +273,7 @@ fn examine_keys(report: &mut Report, config: &Config, path: Option<&Path>, agent
     }
 }
 
-/// Returns whether the agent has these keys, and encrypts with the same one.
+/// Returns whether the agent has exactly these keys, and encrypts with the same one.
 fn uses(agent: &Status, keys: &KeyRing) -> bool {
     let usage = &agent.status.key_usage;
     let sealing = keys.sealing().id().to_string();
@@ -258,10 +287,13 @@ fn uses(agent: &Status, keys: &KeyRing) -> bool {
 
 fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
     let Ok(addr) = config.bind_addr() else {
-        // The settings have reported it.
+        // `examine_settings` has already reported this.
         return;
     };
-    if let Some(agent) = agent.filter(|agent| agent.local_addr.port() != addr.port()) {
+
+    if let Some(agent) = agent
+        && agent.local_addr.port() != addr.port()
+    {
         report.good(
             "port",
             format!(
@@ -270,6 +302,7 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
             ),
         );
     }
+
     match Udp::bind(addr) {
         Ok(socket) => report.good("port", format!("UDP {} is free", socket.local_addr())),
         Err(error) if error.kind() != ErrorKind::AddrInUse => {
@@ -291,33 +324,26 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
 async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
     let addrs = match Seed::parse(seed, default_port) {
         Ok(Seed::Addr(addr)) => vec![addr],
-        Ok(Seed::Name { host, port }) => {
-            let lookup = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host.as_str(), port)));
-            match lookup.await {
-                Ok(Ok(addrs)) => addrs.collect(),
-                Ok(Err(error)) => {
-                    return report.wrong(
-                        "seed",
-                        format!("{host}: {error}. Correct the name, or repair the DNS server"),
-                    );
-                }
-                Err(_) => {
-                    return report.wrong(
-                        "seed",
-                        format!("{host}: the DNS server does not answer: repair it"),
-                    );
-                }
+        Ok(Seed::Name { host, port }) => match resolve(&host, port).await {
+            Ok(addrs) => addrs,
+            Err(fault) => {
+                report.wrong("seed", fault);
+                return;
             }
-        }
-        // The settings have reported it.
+        },
+        // `examine_settings` has already reported this.
         Err(_) => return,
     };
-    // A host without IPv6 cannot use all addresses of a name.
-    let routes = addrs
-        .iter()
-        .filter_map(|&addr| Some((addr, path_mtu(addr).ok()?)));
-    let routes: Vec<_> = routes.collect();
-    for &(addr, mtu) in &routes {
+
+    let mut routed = Vec::new();
+    for &addr in &addrs {
+        // An address without a route is not a fault in itself: a host without IPv6 cannot use all of a name's
+        // addresses.
+        let Ok(mtu) = path_mtu(addr) else {
+            continue;
+        };
+        routed.push(addr.to_string());
+
         let needed = needed_mtu(addr.ip());
         if mtu < needed {
             report.wrong(
@@ -328,21 +354,34 @@ async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
             );
         }
     }
-    if routes.is_empty() {
+
+    if routed.is_empty() {
         let text = format!("{seed}: this machine has no route to {addrs:?}: repair the network");
-        return report.wrong("seed", text);
+        report.wrong("seed", text);
+    } else {
+        report.good("seed", format!("{seed} has a route: {}", routed.join(", ")));
     }
-    let addrs: Vec<_> = routes.iter().map(|(addr, _)| addr.to_string()).collect();
-    report.good("seed", format!("{seed} has a route: {}", addrs.join(", ")));
+}
+
+/// Resolves a host name. The error is the text of the fault to report.
+async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+    match tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host, port))).await {
+        Ok(Ok(addrs)) => Ok(addrs.collect()),
+        Ok(Err(error)) => Err(format!(
+            "{host}: {error}. Correct the name, or repair the DNS server"
+        )),
+        Err(_) => Err(format!("{host}: the DNS server does not answer: repair it")),
+    }
 }
 
 /// Returns the size of the largest IP packet that quorate sends.
 fn needed_mtu(ip: IpAddr) -> usize {
     const UDP_HEADER: usize = 8;
-    MAX_DATAGRAM + UDP_HEADER + if ip.is_ipv4() { 20 } else { 40 }
+    let ip_header = if ip.is_ipv4() { 20 } else { 40 };
+    MAX_DATAGRAM + UDP_HEADER + ip_header
 }
 
-/// Returns the largest packet on the path to an address, as far as the system knows. Sends nothing.
+/// Returns the path MTU to an address, as far as the system knows. Sends nothing.
 fn path_mtu(to: SocketAddr) -> io::Result<usize> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -350,6 +389,7 @@ fn path_mtu(to: SocketAddr) -> io::Result<usize> {
     };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(to)?;
+
     #[cfg(target_os = "linux")]
     let mtu = match to {
         SocketAddr::V4(_) => rustix::net::sockopt::ip_mtu(&socket)?,
@@ -360,16 +400,17 @@ fn path_mtu(to: SocketAddr) -> io::Result<usize> {
     Ok(usize::try_from(mtu).unwrap_or(usize::MAX))
 }
 
-/// Compares the wall clock with the file of this program, which is older if the clock is right.
+/// Compares the wall clock with this executable's modification time, which must be in the past.
 fn examine_clock(report: &mut Report) {
-    let modified = env::current_exe()
+    let modified_ms = env::current_exe()
         .and_then(fs::metadata)
-        .and_then(|file| file.modified());
-    let modified = modified
+        .and_then(|file| file.modified())
         .ok()
-        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+        .map_or(0, |time| time.as_millis());
     let now = unix_ms();
-    if u128::from(now) < modified.map_or(0, |time| time.as_millis()) {
+
+    if u128::from(now) < modified_ms {
         report.wrong(
             "clock",
             "the wall clock is behind: this program is newer. Set it, and run an NTP client",

@@ -70,29 +70,32 @@ pub(super) async fn run(Entities { topic, limit, view }: &Entities) -> anyhow::R
     if view.json {
         return view.print_json(Method::GET, &path).await;
     }
-    Ok(print(&view.client.get(&path).await?, &mut io::stdout())?)
+
+    let list: List = view.client.get(&path).await?;
+    Ok(print(&list, &mut io::stdout())?)
 }
 
 fn print(list: &List, out: &mut dyn Write) -> io::Result<()> {
     let mut table = Table::with_header(&["topic", "key", "replica", "requests/s", "waiting", "step"]);
     for instance in &list.instances {
-        let step = instance.step_ms.map(describe_duration).unwrap_or_default();
+        let mut step = instance.step_ms.map(describe_duration).unwrap_or_default();
+        if instance.stuck {
+            step.push_str(", stuck");
+        }
         table.row(vec![
             instance.topic.to_string(),
             instance.key.to_string(),
             instance.replica.describe(),
             format!("{:.1}", instance.requests_per_second),
             instance.waiting.to_string(),
-            if instance.stuck {
-                format!("{step}, stuck")
-            } else {
-                step
-            },
+            step,
         ]);
     }
-    match list.instances.is_empty() {
-        true => writeln!(out, "no instance was found")?,
-        false => table.print(out)?,
+
+    if list.instances.is_empty() {
+        writeln!(out, "no instance was found")?;
+    } else {
+        table.print(out)?;
     }
     for Unanswered { replica, error } in &list.unanswered {
         writeln!(out, "warning: {} has not answered: {error}", replica.describe())?;

@@ -56,10 +56,12 @@ async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
     if view.json {
         return view.print_json(Method::GET, &path).await;
     }
+
     let lines = view.client.read(Method::GET, &path).await?;
     if lines.is_empty() {
         return Ok(writeln!(io::stdout(), "no run is recorded")?);
     }
+
     let mut table = Table::with_header(&["key", "last run", "outcome", "host", "took"]);
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         let record: Record = parse(line)?;
@@ -71,6 +73,7 @@ async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
             record.took_ms.map_or("-".to_owned(), describe_duration),
         ]);
     }
+
     Ok(table.print(&mut io::stdout())?)
 }
 
@@ -79,9 +82,12 @@ async fn remove(view: &View, key: &str) -> anyhow::Result<()> {
     if view.json {
         return view.print_json(Method::DELETE, &path).await;
     }
-    let Record { due, .. } = parse(&view.client.read(Method::DELETE, &path).await?)?;
-    Ok(writeln!(
+
+    let body = view.client.read(Method::DELETE, &path).await?;
+    let Record { due, .. } = parse(&body)?;
+    writeln!(
         io::stdout(),
         "removed the record of {key:?}, whose last run was planned for {due}"
-    )?)
+    )?;
+    Ok(())
 }

@@ -10,7 +10,7 @@ use hyper::Method;
 use std::io::{self, Write as _};
 
 #[derive(Debug, Args)]
-pub(crate) struct Locks {
+pub(crate) struct LocksArgs {
     #[command(flatten)]
     view: View,
     #[command(subcommand)]
@@ -45,7 +45,7 @@ enum Command {
     },
 }
 
-pub(super) async fn run(args: &Locks) -> anyhow::Result<()> {
+pub(super) async fn run(args: &LocksArgs) -> anyhow::Result<()> {
     let view = &args.view;
     match &args.command {
         None => list(view, "").await,
@@ -63,6 +63,7 @@ fn path(key: &str) -> String {
 async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
     let path = format!("/v1/locks?prefix={}", encode(prefix));
     let mut lines = view.client.lines(&path).await?;
+
     let mut rows = Vec::new();
     while let Some(line) = lines.next_line().await? {
         if view.json {
@@ -71,6 +72,7 @@ async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
             rows.push(parse(&line)?);
         }
     }
+
     if view.json {
         return Ok(());
     }
@@ -81,22 +83,28 @@ async fn show(view: &View, key: &str) -> anyhow::Result<()> {
     if view.json {
         return view.print_json(Method::GET, &path(key)).await;
     }
+
     let info: LockInfo = view.client.get(&path(key)).await?;
-    print(info.holders.into_iter().chain(info.waiters))
+    print(info.holders.into_iter().chain(info.waiters).collect())
 }
 
-fn print(rows: impl IntoIterator<Item = LockRow>) -> anyhow::Result<()> {
+fn print(rows: Vec<LockRow>) -> anyhow::Result<()> {
+    if rows.is_empty() {
+        return Ok(writeln!(io::stdout(), "no lock is held or waited for")?);
+    }
+
     let header = [
         "key", "state", "for", "mode", "node", "address", "token", "ends in", "metadata",
     ];
     let mut table = Table::with_header(&header);
-    let mut is_empty = true;
+
     for row in rows {
-        is_empty = false;
-        let state = match (&row.token, row.revoked) {
-            (None, _) => "waits",
-            (_, true) => "revoked",
-            _ => "held",
+        let state = if row.token.is_none() {
+            "waits"
+        } else if row.revoked {
+            "revoked"
+        } else {
+            "held"
         };
         let name = row.name.to_string();
         let left = row
@@ -107,6 +115,7 @@ fn print(rows: impl IntoIterator<Item = LockRow>) -> anyhow::Result<()> {
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
+
         table.row(vec![
             row.key.to_string(),
             state.into(),
@@ -119,34 +128,37 @@ fn print(rows: impl IntoIterator<Item = LockRow>) -> anyhow::Result<()> {
             metadata.join(" "),
         ]);
     }
-    if is_empty {
-        return Ok(writeln!(io::stdout(), "no lock is held or waited for")?);
-    }
+
     Ok(table.print(&mut io::stdout())?)
 }
 
 async fn watch(view: &View, key: &str) -> anyhow::Result<()> {
     let mut lines = view.client.lines(&format!("{}?watch", path(key))).await?;
     let mut shown = String::new();
+
     while let Some(line) = lines.next_line().await? {
         if view.json {
             io::stdout().write_all(&line)?;
             continue;
         }
+
         let info: LockInfo = parse(&line)?;
         let holders: Vec<_> = info.holders.iter().map(ToString::to_string).collect();
         let waiting = info.waiters.len();
-        let state = match holders.is_empty() {
-            true => format!("free, {waiting} waiting"),
-            false => format!("held by {}, {waiting} waiting", holders.join(", ")),
+        let state = if holders.is_empty() {
+            format!("free, {waiting} waiting")
+        } else {
+            format!("held by {}, {waiting} waiting", holders.join(", "))
         };
-        // Some changes concern only fields that are not shown.
+
+        // Some changes affect only fields that are not shown.
         if state == shown {
             continue;
         }
         writeln!(io::stdout(), "{}  {state}", time_of_day(unix_ms()))?;
         shown = state;
     }
+
     bail!("the agent has ended")
 }
 
@@ -155,22 +167,23 @@ async fn revoke(view: &View, key: &str, token: Option<String>) -> anyhow::Result
         Some(token) => token,
         None => holder(view, key).await?,
     };
+
     let path = format!("{}?token={}", path(key), encode(&token));
     if view.json {
         return view.print_json(Method::DELETE, &path).await;
     }
-    let row: LockRow = parse(&view.client.read(Method::DELETE, &path).await?)?;
-    Ok(writeln!(
-        io::stdout(),
-        "revoked {:?} from {row}",
-        row.key.to_string()
-    )?)
+
+    let body = view.client.read(Method::DELETE, &path).await?;
+    let row: LockRow = parse(&body)?;
+    writeln!(io::stdout(), "revoked {:?} from {row}", row.key.to_string())?;
+    Ok(())
 }
 
 /// Returns the token of the only holder.
 async fn holder(view: &View, key: &str) -> anyhow::Result<String> {
     let info: LockInfo = view.client.get(&path(key)).await?;
     let holders = info.holders;
+
     if holders.len() > 1 {
         let list: Vec<_> = holders.iter().map(ToString::to_string).collect();
         bail!(
@@ -178,6 +191,7 @@ async fn holder(view: &View, key: &str) -> anyhow::Result<String> {
             list.join(", ")
         );
     }
+
     let holder = holders.into_iter().next().and_then(|row| row.token);
     holder.with_context(|| format!("{key:?} is not held"))
 }

@@ -30,10 +30,12 @@ pub(super) async fn run(view: &View) -> anyhow::Result<()> {
     if view.json {
         return view.print_json(Method::GET, "/v1/shards").await;
     }
+
     let lines = view.client.read(Method::GET, "/v1/shards").await?;
     if lines.is_empty() {
         return Ok(writeln!(io::stdout(), "no replica runs shards")?);
     }
+
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         print(&parse(line)?, &mut io::stdout())?;
     }
@@ -52,6 +54,7 @@ fn print(shards: &Shards, out: &mut dyn Write) -> io::Result<()> {
         out,
         "{name}: {count} shards, {moves} moves, {unowned} without an owner"
     )?;
+
     let mut names: Vec<_> = shards.unowned_names.iter().map(ToString::to_string).collect();
     if !names.is_empty() {
         if names.len() < *unowned {
@@ -60,13 +63,14 @@ fn print(shards: &Shards, out: &mut dyn Write) -> io::Result<()> {
         write!(out, ": {}", names.join(", "))?;
     }
     writeln!(out)?;
+
     let mut table = Table::with_header(&["replica", "shards"]);
     for replica in &shards.replicas {
-        let name = Some(replica.name.to_string()).filter(|name| !name.is_empty());
-        table.row(vec![
-            name.unwrap_or_else(|| replica.node.to_string()),
-            replica.running.to_string(),
-        ]);
+        let mut name = replica.name.to_string();
+        if name.is_empty() {
+            name = replica.node.to_string();
+        }
+        table.row(vec![name, replica.running.to_string()]);
     }
     table.print(out)
 }

@@ -1,8 +1,8 @@
-//! Tables for people.
+//! Human-readable tables.
 
 use std::io::{self, Write};
 
-/// A text table whose columns are aligned to the left.
+/// A text table with left-aligned columns.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
@@ -27,6 +27,7 @@ impl Table {
             cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
+
         for row in &self.rows {
             let cells = row.iter().zip(&widths);
             let line: String = cells.map(|(cell, &width)| format!("{cell:<width$}  ")).collect();

@@ -1,4 +1,4 @@
-//! Waits for a lock, also through a restart of the agent.
+//! Waits for a lock, even across a restart of the agent.
 
 use super::held::Held;
 use super::job::Job;
@@ -22,17 +22,18 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Maximum time for an answer of the agent, besides the time in the queue. It may have to wait for a quorum.
-const ANSWER: Duration = Duration::from_secs(15);
+/// How long to wait for the agent's answer, on top of the time in the queue. The agent may have to wait for a
+/// quorum.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_ANSWER: &str = "the agent has not answered in time: check whether it is paused";
-/// Time between two attempts to reach the agent, in milliseconds.
+/// The time between attempts to reach the agent, in milliseconds.
 const RETRY_MS: u64 = 200;
-/// Number of leases in a row that are too short for the command, after which the command is not started.
+/// After this many consecutive leases that are too short for the command, it is not started.
 const MAX_SHORT_LEASES: u32 = 5;
-/// A renewal that moves the end of a lease by less than this has only moved it by the drift of clocks, in milliseconds.
+/// A renewal that extends a lease by less than this many milliseconds only reflects clock drift.
 const MIN_GAIN_MS: u64 = 100;
 
-/// The error that a signal has ended the wait.
+/// The error returned when a signal interrupts the wait.
 #[derive(Debug)]
 pub(super) struct Interrupted(pub(super) Signal);
 
@@ -44,7 +45,7 @@ impl fmt::Display for Interrupted {
 
 impl core::error::Error for Interrupted {}
 
-/// The fields that only the first line about a lock has.
+/// The fields that appear only in the first line about a lock.
 #[derive(Deserialize)]
 struct Grant {
     token: String,
@@ -52,7 +53,7 @@ struct Grant {
     warning: Option<Text>,
 }
 
-/// Takes the lock of a job, and waits at most for `wait`. `fields` returns an object with more fields of
+/// Takes the job's lock, waiting for at most `wait`. `fields` returns an object with additional fields for
 /// each request.
 ///
 /// # Errors
@@ -63,19 +64,23 @@ pub(crate) async fn acquire(
     wait: Option<Duration>,
 ) -> anyhow::Result<Held<'_>> {
     if !is_init() {
-        // Without handlers, a signal ends this process, and so its request.
+        // Without handlers, a signal terminates this process, which cancels its request.
         return ask_until_answered(job, &fields, wait).await;
     }
+
+    // The kernel drops any signal that an init process does not handle.
     let mut signals = Signals::new()?;
     let mut held = tokio::select! {
         biased;
         signal = signals.fatal() => return Err(Interrupted(signal).into()),
         held = ask_until_answered(job, &fields, wait) => held?,
     };
+
     held.signals = Some(signals);
     Ok(held)
 }
 
+/// Requests the lock, and retries while the agent may be restarting.
 async fn ask_until_answered<'a>(
     job: &'a Job,
     fields: impl Fn() -> Value,
@@ -85,6 +90,7 @@ async fn ask_until_answered<'a>(
     let left_ms = || wait.map(|wait| millis(wait).saturating_sub(now_ms().saturating_sub(began)));
     let mut has_reached_agent = false;
     let mut has_reported = false;
+
     loop {
         let error = match job.client.connect() {
             Ok(stream) => {
@@ -96,23 +102,25 @@ async fn ask_until_answered<'a>(
             }
             Err(error) => error,
         };
-        // Without any agent and without a limit, a wrong path would make the command wait forever.
+
+        // Without a limit, wait only for an agent that has been reached before. Otherwise a wrong socket path
+        // would make the command wait forever.
         let may_wait = left_ms().map_or(has_reached_agent, |left_ms| left_ms > 0);
         if !may_wait || !is_restart(&error) {
             return Err(error);
         }
+
         if job.reports_wait() && !has_reported && now_ms().saturating_sub(began) >= millis(wait::PATIENCE) {
             has_reported = true;
             note(format_args!("quorate: waits for {:?}: {error:#}", job.key));
         }
-        sleep(Duration::from_millis(
-            left_ms().map_or(RETRY_MS, |left| left.min(RETRY_MS)),
-        ))
-        .await;
+
+        let delay_ms = left_ms().map_or(RETRY_MS, |left| left.min(RETRY_MS));
+        sleep(Duration::from_millis(delay_ms)).await;
     }
 }
 
-/// Returns whether an error can come from a restart of the agent.
+/// Returns whether an error could be caused by a restart of the agent.
 fn is_restart(error: &anyhow::Error) -> bool {
     error.is::<NoAgent>() || error.is::<hyper::Error>() || Problem::kind_of(error) == Some("leaving")
 }
@@ -126,7 +134,8 @@ async fn ask<'a>(
 ) -> anyhow::Result<Held<'a>> {
     let connection = stream.as_fd().try_clone_to_owned()?;
     let path = job.path();
-    // An agent that is about to stop serves only the jobs that hold a lock already.
+
+    // A draining agent serves only jobs that already hold a lock.
     let holding = outer_token().map(|token| format!("&holding={token}"));
     let target = format!(
         "{path}?{}{}",
@@ -134,33 +143,46 @@ async fn ask<'a>(
         holding.unwrap_or_default()
     );
     let body = serde_json::to_vec(&job.request(fields, wait_ms))?;
+
     let asked_at = now_ms();
-    let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
+    let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER_TIMEOUT);
     let response = tokio::select! {
         response = client::send(stream, Method::POST, &target, body.into()) => response?,
         never = wait::report(&job.client, &path, &job.key), if job.reports_wait() => match never {},
         () = sleep(limit.unwrap_or_default()), if limit.is_some() => bail!(NO_ANSWER),
     };
+
     let mut lines = Lines::new(response);
     let granted: Value = next_line(job, &mut lines).await?;
-    let (grant, line) = (Grant::deserialize(&granted)?, Line::deserialize(&granted)?);
-    // The command may paste the token into a query or a script.
-    let token: u64 = (grant.token.parse().ok()).context("the agent has sent a token that is not a number")?;
+    let grant = Grant::deserialize(&granted)?;
+    let line = Line::deserialize(&granted)?;
+
+    // Accept only a number, because the command may paste the token into a query or a script.
+    let token = grant
+        .token
+        .parse::<u64>()
+        .ok()
+        .context("the agent has sent a token that is not a number")?;
     if let Some(warning) = &grant.warning
         && !job.quiet
     {
         note(format_args!("quorate: {warning}"));
     }
+
     let lease_path = format!("/v1/leases/{token}?secret={}", client::encode(&grant.secret));
     if job.gives_way && once::must_give_way(job, asked_at).await {
-        // Without an answer, the first deadline ends the lock. The caller asks again.
-        let _ = timeout(ANSWER, job.client.read(Method::DELETE, &lease_path)).await;
+        // If the release gets no answer, the lock ends at its first deadline. The caller will retry.
+        let _ = timeout(ANSWER_TIMEOUT, job.client.read(Method::DELETE, &lease_path)).await;
         bail!(NoAgent("another host records a finished run".to_owned()));
     }
-    let inherited = timeout(ANSWER, connect_for_command(job, &lease_path)).await;
-    let inherited = inherited.ok().context(NO_ANSWER)??;
+
+    let inherited = timeout(ANSWER_TIMEOUT, connect_for_command(job, &lease_path))
+        .await
+        .ok()
+        .context(NO_ANSWER)??;
     let mut lease = Lease::new(&line, job);
     await_long_lease(job, &mut lease, &mut lines).await?;
+
     Ok(Held {
         job,
         granted,
@@ -174,8 +196,8 @@ async fn ask<'a>(
     })
 }
 
-/// Returns the parameter with which the end of this connection releases the lock, unless a forwarder is in between. A
-/// forwarder can close its connection to the agent while the command works.
+/// Returns the parameter that makes closing this connection release the lock, unless there is a forwarder in
+/// between. A forwarder can close its connection to the agent while the command is still working.
 fn release_on_close(stream: &UnixStream) -> String {
     let own = SockRef::from(stream).local_addr().ok();
     match own.as_ref().and_then(SockAddr::as_abstract_namespace) {
@@ -190,8 +212,10 @@ fn outer_token() -> Option<u64> {
 }
 
 async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines) -> anyhow::Result<T> {
-    let line = timeout(job.ttl.max(ANSWER), lines.next()).await;
-    let line = line.ok().context(NO_ANSWER)??;
+    let line = timeout(job.ttl.max(ANSWER_TIMEOUT), lines.next())
+        .await
+        .ok()
+        .context(NO_ANSWER)??;
     line.ok_or_else(|| NoAgent("the agent has ended".to_owned()).into())
 }
 
@@ -200,37 +224,50 @@ fn lost_before_start() -> anyhow::Error {
         .into()
 }
 
-/// Opens the connection that the command inherits, which confirms the grant. It holds the lock, and can do nothing else.
+/// Opens the connection that the command inherits, which also confirms the grant. The connection holds the
+/// lock and can do nothing else.
 async fn connect_for_command(job: &Job, lease_path: &str) -> anyhow::Result<OwnedFd> {
     let stream = job.client.connect()?;
     let connection = stream.as_fd().try_clone_to_owned()?;
     let target = format!("{lease_path}&{}", release_on_close(&stream));
+
     match client::send(stream, Method::POST, &target, Bytes::new()).await {
-        // Dropping the response closes only the sending side, which is no release.
+        // Dropping the response closes only the sending side, which does not release the lock.
         Ok(_) => Ok(connection),
         Err(error) if Problem::kind_of(&error) == Some("not-found") => Err(lost_before_start()),
         Err(error) => Err(error),
     }
 }
 
-/// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and with a
-/// witness no lease lasts longer than the mandate of the coordinator.
+/// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and
+/// with a witness no lease outlasts the coordinator's mandate.
 async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
-    let (mut short_leases, mut last_end) = (0, 0);
+    let needed = lease.needed_ms();
+    let mut short_leases = 0;
+    let mut last_end = 0;
+
     loop {
         let now = now_ms();
-        let (left, needed) = lease.left_and_needed(now);
+        let left = lease.left_ms(now);
         if left >= needed {
             return Ok(());
         }
-        // While the witness fails, all leases end with the mandate, so `max_ttl` is not what keeps them short. Lines whose
-        // deadline has passed have piled up while this process was paused.
-        let gain = (now + left).saturating_sub(core::mem::replace(&mut last_end, now + left));
-        short_leases += u32::from(left > 0 && gain >= MIN_GAIN_MS.max(left / 6));
+
+        let end = now + left;
+        let gain = end.saturating_sub(last_end);
+        last_end = end;
+
+        // Count only renewals that really extend the lease. While the witness is failing, all leases end with
+        // the mandate, so it is not `max_ttl` that keeps them short. Lines whose deadline has already passed
+        // piled up while this process was paused.
+        if left > 0 && gain >= MIN_GAIN_MS.max(left / 6) {
+            short_leases += 1;
+        }
         ensure!(
             short_leases < MAX_SHORT_LEASES,
             "the cluster gives leases of only {left} ms, and the command needs {needed} ms: lower --kill-after, or raise max_ttl on all replicas"
         );
+
         let line: Line = next_line(job, lines).await?;
         if line.deadline_ms.is_none() || line.event == "stop" {
             return Err(lost_before_start());

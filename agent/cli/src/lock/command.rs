@@ -1,4 +1,4 @@
-//! The process group of a command, and the terminal that it shares with this process.
+//! A command's process group, and the terminal that it shares with this process.
 
 use super::job::Job;
 use super::processes::Processes;
@@ -14,10 +14,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::process;
 
-/// How a command has ended.
+/// How a command ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Its exit code, or 128 plus the number of the signal that has ended it.
+    /// Its exit code, or 128 plus the number of the signal that terminated it.
     Code(u8),
     /// `SIGINT` or `SIGQUIT`. Shells treat these differently from an exit code.
     Signal(Signal),
@@ -36,7 +36,16 @@ impl End {
     }
 }
 
-/// The error that a command was not found or cannot be executed.
+/// Where the signal that suspended a command came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StopSource {
+    /// The terminal, whose signal has reached only the command's group.
+    Terminal,
+    /// Another process.
+    Process,
+}
+
+/// The error returned when a command is not found or cannot be executed.
 #[derive(Debug)]
 pub(super) struct NotStarted {
     program: String,
@@ -51,14 +60,14 @@ impl fmt::Display for NotStarted {
 
 impl core::error::Error for NotStarted {}
 
-/// Collects a child process that has ended or was stopped, if there is one.
+/// Reaps a child process that has exited or was stopped, if there is one.
 pub(super) fn next_child() -> Option<(Pid, WaitStatus)> {
-    // The `waitpid` of nix loses the status of a process that a real-time signal has ended.
+    // nix's `waitpid` loses the status of a process that was terminated by a real-time signal.
     let (pid, status) = rustix::process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED).ok()??;
     Some((Pid::from_raw(pid.as_raw_nonzero().get()), status))
 }
 
-/// Returns whether this process has children, which it has inherited through `exec`.
+/// Returns whether this process has children, which it may have inherited through `exec`.
 pub(super) fn has_children() -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     !matches!(waitid(WaitId::All, options), Err(rustix::io::Errno::CHILD))
@@ -69,14 +78,14 @@ pub(super) fn has_children() -> bool {
 pub(super) struct Command {
     group: Pid,
     pub(super) processes: Processes,
-    /// The controlling terminal of this process, if there is one.
+    /// This process's controlling terminal, if it has one.
     terminal: Option<File>,
-    /// How the command itself has ended. Other processes of it may still run.
+    /// How the command itself ended. Its other processes may still be running.
     pub(super) end: Option<End>,
     /// The signals that were forwarded to the group.
     forwarded: SigSet,
     was_asked_to_stop: bool,
-    /// The signal that has asked the remaining processes to stop, after the end of the command.
+    /// The signal that asked the remaining processes to stop after the command had exited.
     pub(super) late_signal: Option<Signal>,
 }
 
@@ -91,27 +100,34 @@ impl Command {
         connection: OwnedFd,
         mut processes: Processes,
     ) -> anyhow::Result<Self> {
-        // Orphans of the command become children of this process, which so notices their end.
+        // Adopt the command's orphans, so that this process notices when they exit.
         #[cfg(target_os = "linux")]
         nix::sys::prctl::set_child_subreaper(true)?;
-        // This process starts no other one from here on, so no other one inherits the connection.
+
+        // Make the connection inheritable. This process starts nothing else from here on, so only the command
+        // gets it.
         fcntl(&connection, FcntlArg::F_SETFD(FdFlag::empty()))?;
+
         let (program, args) = job.program_and_arguments();
         let mut command = process::Command::new(program);
         command.args(args).envs(env.iter().cloned()).process_group(0);
-        // A platform gives the variables of the agent to each process, and with the key a command could join the cluster.
+        // A platform passes the agent's variables to every process, and the key would let a command join the
+        // cluster.
         command.env_remove("QUORATE_KEY");
-        // Setting the group that it has anyway makes std use `fork` and `execvp`, as flock(1) does. The `posix_spawn`
-        // of glibc refuses scripts without `#!`, and leaves two signals ignored.
+
+        // Setting the group ID to its current value makes std use `fork` and `execvp`, as flock(1) does.
+        // glibc's `posix_spawn` refuses scripts without `#!`, and leaves two signals ignored.
         if getgid() == getegid() && setgid(getgid()).is_ok() {
             command.gid(getgid().as_raw());
         }
+
         let child = command.spawn().map_err(|cause| NotStarted {
             program: program.to_string_lossy().into_owned(),
             cause,
         })?;
         let group = Pid::from_raw(child.id().cast_signed());
         processes.add_group(group);
+
         let command = Self {
             group,
             processes,
@@ -121,20 +137,27 @@ impl Command {
             was_asked_to_stop: false,
             late_signal: None,
         };
-        // In a pipeline, another program may need the terminal. The command then gets it when it reads from it.
+
+        // In a pipeline, another program may need the terminal. The command then only gets it when it reads
+        // from it.
         if io::stdin().is_terminal() && io::stdout().is_terminal() {
             command.enter_foreground();
         }
+
         Ok(command)
     }
 
-    /// Sends a signal to the group of the command, or after the end of that group to its other groups. Sending it to
-    /// all at once would duplicate it, because a program such as timeout(1) forwards signals too.
+    /// Sends a signal to the command's process group or, once that group is gone, to its other groups.
+    /// Sending it to all of them at once would duplicate it, because programs such as timeout(1) forward
+    /// signals too.
     pub(super) fn forward(&mut self, signal: Signal) {
-        self.was_asked_to_stop |= is_stop(signal);
-        if is_stop(signal) && self.end.is_some() {
-            self.late_signal = Some(signal);
+        if is_stop(signal) {
+            self.was_asked_to_stop = true;
+            if self.end.is_some() {
+                self.late_signal = Some(signal);
+            }
         }
+
         if self.processes.has_group(self.group) {
             self.forwarded.add(signal);
             let _ = killpg(self.group, signal);
@@ -143,12 +166,12 @@ impl Command {
         }
     }
 
-    /// Collects the processes that have ended. Returns the signal that has stopped the command, if any.
+    /// Reaps the processes that have exited. Returns the signal that suspended the command, if any.
     pub(super) fn reap(&mut self) -> Option<Signal> {
         let mut stop = None;
         while let Some((pid, status)) = next_child() {
             if let Some(number) = status.stopping_signal() {
-                // After the end of the command, Ctrl-Z stops the rest of its group.
+                // Once the command has exited, Ctrl-Z suspends the rest of its group.
                 if pid == self.group || (self.end.is_some() && self.has_terminal()) {
                     stop = Signal::try_from(number).ok();
                 }
@@ -159,29 +182,39 @@ impl Command {
         stop
     }
 
-    /// Returns how the command has ended, if none of its processes is left.
+    /// Returns how the command ended, once none of its processes is left.
     pub(super) fn check_end(&mut self) -> Option<End> {
         let end = self.end?;
+
         let had_group = self.processes.has_group(self.group);
         self.processes.refresh();
         if had_group && !self.processes.has_group(self.group) {
             self.hand_over_signals(end);
         }
-        // This is not a normal end, so the next holder would repeat work that still runs.
+
+        // The command was interrupted, so the next holder would repeat work that may still be running in
+        // other sessions.
         if self.was_asked_to_stop && end != End::Code(0) {
             self.processes.stop_other_sessions();
         }
-        self.processes.is_empty().then_some(end)
+
+        if self.processes.is_empty() {
+            Some(end)
+        } else {
+            None
+        }
     }
 
-    /// Passes on the signals that have reached only the group of the command, after that group has ended.
+    /// Passes on the signals that reached only the command's group, now that this group is gone.
     fn hand_over_signals(&mut self, end: End) {
         if self.forwarded.contains(Signal::SIGTERM) {
             self.processes.send(Signal::SIGTERM);
         }
+
         let had_terminal = self.has_terminal();
         self.leave_foreground();
-        // A script that has called this process must get Ctrl-C too, or it would continue with its next line.
+
+        // A script that called this process must get Ctrl-C too, or it would carry on with its next line.
         if let End::Signal(signal) = end
             && had_terminal
             && !self.forwarded.contains(signal)
@@ -215,20 +248,23 @@ impl Command {
     }
 
     fn set_foreground(&self, group: Pid) -> bool {
-        // A process in the background gets this signal for the change, and would stop.
+        // Block SIGTTOU, which would suspend a background process that changes the foreground group.
         let signals = SigSet::from(Signal::SIGTTOU);
-        let was_blocked = signals.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK);
+        let old_mask = signals.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK);
+
         let changed = self
             .terminal
             .as_ref()
             .is_some_and(|terminal| tcsetpgrp(terminal, group).is_ok());
-        if let Ok(mask) = was_blocked {
+
+        if let Ok(mask) = old_mask {
             let _ = mask.thread_set_mask();
         }
         changed
     }
 
-    /// Returns whether this process was asked to stop: by a signal to it, or by Ctrl-C, which reaches only the command.
+    /// Returns whether this process was asked to stop, either by a signal or by Ctrl-C, which reaches only
+    /// the command.
     pub(super) const fn was_asked_to_stop(&self) -> bool {
         self.was_asked_to_stop
     }
@@ -240,21 +276,27 @@ impl Command {
         was_forwarded
     }
 
-    /// Stops this process too, so that a shell notices that the job has stopped. Returns when the shell continues it.
-    /// `on_stopped` is called when the command no longer works, and this process still does.
+    /// Suspends this process too, so that the shell notices that the job has stopped, and returns when the
+    /// shell continues it. `on_stopped` is called once the command is suspended, while this process is still
+    /// running.
     ///
-    /// A signal `from_terminal` has reached only the group of the command, so the group of this process is stopped too.
-    pub(super) fn suspend(&self, from_terminal: bool, on_stopped: impl FnOnce()) {
+    /// A signal from the terminal has reached only the command's group, so in that case this process's whole
+    /// group is suspended.
+    pub(super) fn suspend(&self, source: StopSource, on_stopped: impl FnOnce()) {
         self.leave_foreground();
-        // Without a shell in the same session, no process would continue this one.
-        if getsid(Some(getppid())) == getsid(None) {
-            // Processes that ignore Ctrl-Z must not work while this one cannot watch the lease.
-            self.processes.send(Signal::SIGSTOP);
-            on_stopped();
-            let _ = match from_terminal {
-                true => killpg(getpgrp(), Signal::SIGSTOP),
-                false => raise(Signal::SIGSTOP),
-            };
+
+        // Without a shell in the same session, nobody would continue this process.
+        if getsid(Some(getppid())) != getsid(None) {
+            return;
         }
+
+        // Processes that ignore Ctrl-Z must not keep working while this one cannot watch the lease.
+        self.processes.send(Signal::SIGSTOP);
+        on_stopped();
+
+        let _ = match source {
+            StopSource::Terminal => killpg(getpgrp(), Signal::SIGSTOP),
+            StopSource::Process => raise(Signal::SIGSTOP),
+        };
     }
 }

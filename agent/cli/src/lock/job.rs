@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// The default of `--kill-after`, if the lease is long enough.
 const KILL_AFTER: Duration = Duration::from_secs(5);
-/// Time in which this process confirms a grant, in milliseconds. A paused waiter blocks the lock for that long.
+/// How long this process has to confirm a grant, in milliseconds. A paused waiter blocks the lock for this
+/// long.
 const CONFIRM_MS: u64 = 4000;
 
 /// A command, the name of its lock, and how it is stopped.
@@ -65,12 +66,14 @@ impl Job {
         !self.quiet && !self.waits_silently
     }
 
-    /// Checks that the flags fit together.
+    /// Checks that the flags are consistent.
     pub(super) fn check(&self) -> Result<(), String> {
-        let (kill_after, ttl) = (self.kill_after(), self.ttl);
+        let kill_after = self.kill_after();
+        let ttl = self.ttl;
         if kill_after <= ttl / 3 {
             return Ok(());
         }
+
         Err(format!(
             "--kill-after is {kill_after:?}; it must be at most a third of --ttl, which is {ttl:?}"
         ))
@@ -83,18 +86,19 @@ impl Job {
         }
     }
 
-    /// Returns the path of the lock.
+    /// Returns the lock's URL path.
     pub(super) fn path(&self) -> String {
         format!("/v1/locks/{}", client::encode(&self.key))
     }
 
-    /// Returns the body of the request for the lock: the object `fields`, and the fields that all requests have.
+    /// Returns the body of the lock request: the `fields` object, plus the fields that all requests have.
     pub(super) fn request(&self, mut fields: Value, wait_ms: Option<u64>) -> Value {
-        // The arguments of a command can contain secrets.
+        // Publish only the program's name, because its arguments can contain secrets.
         let (program, _) = self.program_and_arguments();
         let program: String = program.to_string_lossy().chars().take(60).collect();
         fields["metadata"]["command"] = program.into();
         fields["metadata"]["pid"] = std::process::id().to_string().into();
+
         fields["ttl_ms"] = millis(self.ttl).into();
         fields["confirm_ms"] = CONFIRM_MS.into();
         fields["wait_ms"] = wait_ms.into();

@@ -1,4 +1,4 @@
-//! The lease of a lock that the agent holds, on the clock of this process.
+//! The lease of a lock that the agent holds, on this process's clock.
 
 use super::job::{Job, OnLost};
 use super::millis;
@@ -7,40 +7,45 @@ use crate::client::answers::Text;
 use nix::time::{ClockId, clock_gettime};
 use serde::Deserialize;
 
-/// The command is killed a tenth of the ttl before the lease ends, but at most this long before, in milliseconds.
+/// The command is killed a tenth of the TTL before the lease ends, but no more than this many milliseconds
+/// before.
 const MAX_MARGIN_MS: u64 = 1000;
 
-/// A clock that also runs while the machine is suspended. The agent has the same.
+/// A clock that keeps running while the machine is suspended. The agent uses the same one.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 
-/// Returns the time of the clock that deadlines refer to, in milliseconds.
+/// Returns the current time on the clock that deadlines refer to, in milliseconds.
 pub(super) fn now_ms() -> u64 {
-    // These clocks exist on every supported system. If one did not, all leases would count as ended.
+    // These clocks exist on every supported system. If one were missing, all leases would count as expired.
     let Ok(now) = clock_gettime(CLOCK) else {
         return u64::MAX;
     };
-    let (seconds, nanos) = (now.tv_sec().unsigned_abs(), now.tv_nsec().unsigned_abs());
+
+    let seconds = now.tv_sec().unsigned_abs();
+    let nanos = now.tv_nsec().unsigned_abs();
     seconds * 1000 + nanos / 1_000_000
 }
 
-/// A report of the agent about a lock.
+/// A report from the agent about a lock.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Line {
     pub(super) event: String,
-    /// End of the lease. Missing after the lock was lost.
+    /// The end of the lease. Missing once the lock is lost.
     pub(super) deadline_ms: Option<u64>,
     pub(super) reason: Option<Text>,
 }
 
-/// When the command has to end.
+/// A lease, which determines when the command has to stop.
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
     deadline_ms: u64,
-    /// Time that the command needs between SIGTERM and its end. `None` if it continues after the loss of the lock.
+    /// The time that the command gets between SIGTERM and SIGKILL, or `None` if it keeps running after the
+    /// lock is lost.
     notice_ms: Option<u64>,
+    /// How long before the deadline the command is killed.
     margin_ms: u64,
     /// Why the holder has to stop, if the agent has requested it.
     pub(super) stop: Option<String>,
@@ -53,6 +58,7 @@ impl Lease {
             OnLost::Kill => Some(0),
             OnLost::Ignore => None,
         };
+
         let mut lease = Self {
             deadline_ms: 0,
             notice_ms,
@@ -64,23 +70,28 @@ impl Lease {
     }
 
     pub(super) fn update(&mut self, line: &Line) {
-        // An unread line can be older than the last answer to a question. Renewals only move the deadline back.
+        // A line from the stream can be older than the answer to the last query. Renewals only ever extend
+        // the deadline, so keep the later one.
         self.deadline_ms = line
             .deadline_ms
             .map_or(0, |deadline_ms| deadline_ms.max(self.deadline_ms));
+
         if matches!(&*line.event, "stop" | "lost") {
             let reason = line.reason.as_ref().map_or("lost".to_owned(), Text::to_string);
             self.stop.get_or_insert_with(|| reason.replace('_', " "));
         }
     }
 
-    /// Returns the time that is left of the lease, and the minimum for the start of a command, in milliseconds. The
-    /// next renewal comes after a third of the lease, and the command must not have to stop before it.
-    pub(super) fn left_and_needed(&self, now_ms: u64) -> (u64, u64) {
-        let needed = self
-            .notice_ms
-            .map_or(0, |notice| (notice + self.margin_ms) * 3 / 2);
-        (self.deadline_ms.saturating_sub(now_ms), needed)
+    /// Returns how much of the lease is left, in milliseconds.
+    pub(super) fn left_ms(&self, now_ms: u64) -> u64 {
+        self.deadline_ms.saturating_sub(now_ms)
+    }
+
+    /// Returns how much of the lease must be left to start the command, in milliseconds. The next renewal
+    /// comes after a third of the lease, and the command must not have to stop before then.
+    pub(super) fn needed_ms(&self) -> u64 {
+        self.notice_ms
+            .map_or(0, |notice| (notice + self.margin_ms) * 3 / 2)
     }
 
     /// Returns whether the command has to be stopped now.
@@ -88,7 +99,7 @@ impl Lease {
         self.notice_ms.is_some() && (self.stop.is_some() || self.plan().next_at() <= now_ms)
     }
 
-    /// Returns how the command is stopped, unless the lease is renewed.
+    /// Returns the plan for stopping the command if the lease is not renewed.
     pub(super) fn plan(&self) -> Plan {
         match self.notice_ms {
             Some(notice_ms) => Plan::new(self.deadline_ms.saturating_sub(self.margin_ms), notice_ms),

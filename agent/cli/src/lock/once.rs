@@ -1,6 +1,6 @@
 //! `quorate once`: runs a planned job on one of the hosts that start it.
 
-use super::held::{RELEASE, Released};
+use super::held::{RELEASE_TIMEOUT, Released};
 use super::lease::now_ms;
 use super::signals::Signals;
 use super::supervisor::Outcome;
@@ -15,19 +15,20 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{sleep, timeout};
 
-// The parameters with which a release records the outcome of the run.
+// The parameters with which a release records the run's outcome.
 const SUCCEEDED: &str = "&outcome=succeeded";
 const FAILED: &str = "&outcome=failed&finished=true";
 const FAILED_WITH_RETRY: &str = "&outcome=failed";
 const INTERRUPTED: &str = "&outcome=interrupted";
 
-/// Maximum time in the queue for a late record. A new group grants no locks for `max_ttl` (30 s).
+/// The maximum time in the queue for a late record. A new group grants no locks for `max_ttl` (30 s).
 const RECORD_WAIT: Duration = Duration::from_secs(60);
-/// The name in the metadata of a request that only records a finished run.
+/// The metadata key that marks a request which only records a finished run.
 const LATE_RECORD: &str = "late_record";
-/// Time in which all requests reach the queue of a new group. Agents repeat their requests at least once a second.
+/// How long it takes for all requests to reach a new group's queue. Agents retry their requests at least once
+/// a second.
 const QUEUE_FILLS: Duration = Duration::from_millis(1500);
-/// Time between two attempts to reach the next agent.
+/// The time between attempts to reach the next agent.
 const RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
@@ -67,63 +68,84 @@ pub(crate) struct Once {
     job: Job,
 }
 
+impl Once {
+    /// Returns the parameters with which the release records `outcome`.
+    fn release_query(&self, outcome: Outcome) -> &'static str {
+        if outcome.lost {
+            return INTERRUPTED;
+        }
+
+        // After `--timeout`, the run has failed regardless of how the command exited.
+        if !outcome.timed_out {
+            if outcome.command == End::Code(0) {
+                return SUCCEEDED;
+            }
+            if outcome.asked_to_stop {
+                return INTERRUPTED;
+            }
+        }
+
+        if self.retry { FAILED_WITH_RETRY } else { FAILED }
+    }
+}
+
 /// Runs the command unless another host has done this run, and returns the exit code.
 pub(crate) fn run(args: &Once) -> ExitCode {
     let began = now_ms();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let due = args.due.unwrap_or(now.as_secs() / 60 * 60);
     let fields = || match args.within {
-        // The agent counts from the request, which is sent again after each restart of the agent.
+        // The agent measures from the request's arrival, and the request is sent again whenever the agent
+        // restarts, so add the time that has passed.
         Some(within) => json!({ "within_ms": millis(within).saturating_add(now_ms().saturating_sub(began)) }),
         None => json!({ "due_ms": due * 1000 }),
     };
+
     let mut job = args.job.clone();
-    // Most hosts wait and then skip the run, and cron would mail each line.
+    // Most hosts wait and then skip the run, and cron would mail every line of output.
     job.waits_silently = true;
     job.gives_way = true;
+
     exit(&job, args.conflict_exit_code, async {
         let mut held = match acquire(&job, fields, args.wait).await {
             Err(error) if Problem::kind_of(&error) == Some("finished") => return Ok(End::Code(0)),
             held => held?,
         };
-        let due_ms = held.granted["due_ms"].as_u64();
-        let due_ms = due_ms.context("the agent has granted the lock without the time of the run")?;
+
+        let due_ms = held.granted["due_ms"]
+            .as_u64()
+            .context("the agent has granted the lock without the time of the run")?;
         let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
         let mut outcome = held.run(&env, FAILED_WITH_RETRY).await?;
-        // The exit code does not cover the processes that the signal has ended, such as the last one of a pipeline.
-        if let (End::Code(0), Some(signal)) = (outcome.command, outcome.late_signal) {
+
+        // The exit code does not reflect other processes that the signal terminated, such as the last one in
+        // a pipeline.
+        if outcome.command == End::Code(0)
+            && let Some(signal) = outcome.late_signal
+        {
             outcome.command = End::Code(128 + signal as u8);
         }
-        let query = match outcome {
-            Outcome { lost: true, .. } => INTERRUPTED,
-            Outcome {
-                command: End::Code(0),
-                timed_out: false,
-                ..
-            } => SUCCEEDED,
-            Outcome {
-                asked_to_stop: true,
-                timed_out: false,
-                ..
-            } => INTERRUPTED,
-            _ if args.retry => FAILED_WITH_RETRY,
-            _ => FAILED,
-        };
-        Ok(match query {
-            SUCCEEDED | FAILED => finish(held, outcome, query, due_ms).await,
-            _ => held.release(outcome, query).await,
-        })
+
+        let query = args.release_query(outcome);
+        match query {
+            SUCCEEDED | FAILED => Ok(finish(held, outcome, query, due_ms).await),
+            _ => Ok(held.release(outcome, query).await),
+        }
     })
 }
 
-/// Returns whether the lock that was just granted has to go to a host that records a finished run.
+/// Returns whether the lock that was just granted must be handed to a host that wants to record a finished
+/// run.
 ///
-/// A new group has no queue before it opens, so it grants the first request that arrives, whatever its priority is.
+/// A new group has no queue until it opens, so it grants the first request that arrives, regardless of
+/// priority.
 pub(super) async fn must_give_way(job: &Job, asked_at: u64) -> bool {
     if now_ms().saturating_sub(asked_at) < millis(QUEUE_FILLS) {
         return false;
     }
+
     sleep(QUEUE_FILLS).await;
+
     let name = Text::from(LATE_RECORD.to_owned());
     let info = job.client.get::<LockInfo>(&job.path()).await;
     info.is_ok_and(|info| {
@@ -133,18 +155,22 @@ pub(super) async fn must_give_way(job: &Job, asked_at: u64) -> bool {
     })
 }
 
-/// Records the run, releases its lock, and returns how this process ends.
+/// Records the run, releases its lock, and returns how this process should exit.
 async fn finish(held: Held<'_>, outcome: Outcome, query: &str, due_ms: u64) -> End {
     let mut end = held.end(outcome, None);
-    let left_ms = |held: &Held<'_>| held.lease.left_and_needed(now_ms()).0;
+
     let record = async {
-        // The end of this process would release the lock without a record, so a slow agent gets the whole lease.
-        let limit = Duration::from_millis(left_ms(&held)) + RELEASE;
+        // Exiting would release the lock without a record, so give a slow agent the rest of the lease.
+        let limit = Duration::from_millis(held.lease.left_ms(now_ms())) + RELEASE_TIMEOUT;
         let answer = timeout(limit, held.delete(query)).await.ok();
         end = held.end(outcome, answer.as_ref());
-        match (answer, left_ms(&held)) {
-            (Some(Ok(answer)), _) => is_confirmed(&answer),
-            (Some(Err(error)), left_ms @ 1..) if Problem::kind_of(&error) != Some("lost") => {
+
+        let left_ms = held.lease.left_ms(now_ms());
+        match answer {
+            Some(Ok(answer)) => is_confirmed(&answer),
+            // The release failed while the lease is still running, so the next agent may be able to record
+            // the run.
+            Some(Err(error)) if left_ms > 0 && Problem::kind_of(&error) != Some("lost") => {
                 let job = held.job;
                 drop(held);
                 matches!(record_late(job, query, due_ms, left_ms).await, Ok(true))
@@ -152,6 +178,7 @@ async fn finish(held: Held<'_>, outcome: Outcome, query: &str, due_ms: u64) -> E
             _ => false,
         }
     };
+
     let is_recorded = tokio::select! {
         is_recorded = record => is_recorded,
         Ok(()) = interruption() => false,
@@ -159,14 +186,16 @@ async fn finish(held: Held<'_>, outcome: Outcome, query: &str, due_ms: u64) -> E
     if !is_recorded {
         note("quorate: the run has finished, but may not be recorded: another host may repeat it");
     }
+
     end
 }
 
-/// Waits for a signal that would end this process without the handlers from the time of the command.
+/// Waits for a signal that would terminate this process if the handlers for the command were not still
+/// installed.
 async fn interruption() -> std::io::Result<()> {
     let mut signals = Signals::new()?;
-    // The signal that has ended the command must not prevent the record.
-    sleep(RELEASE).await;
+    // The signal that terminated the command must not prevent the run from being recorded.
+    sleep(RELEASE_TIMEOUT).await;
     signals.fatal().await;
     Ok(())
 }
@@ -175,25 +204,30 @@ fn is_confirmed(answer: &[u8]) -> bool {
     matches!(client::parse(answer), Ok(Released { confirmed: true }))
 }
 
-/// Records a run at the next agent, after the agent that held its lock has ended. Returns whether the run is recorded.
+/// Records a run through the next agent, after the one that held its lock has exited. Returns whether the run
+/// is now recorded.
 ///
-/// The lock stays taken for the rest of its lease, `left_ms`. If the next agent starts in that time, a request with the
-/// highest priority gets the lock before the other hosts.
+/// The lock stays taken for the rest of its lease, `left_ms`. If the next agent starts within that time, a
+/// request with the highest priority gets the lock ahead of the other hosts.
 async fn record_late(job: &Job, query: &str, due_ms: u64, left_ms: u64) -> anyhow::Result<bool> {
     let give_up_at = now_ms().saturating_add(left_ms);
     let mut job = job.clone();
     job.quiet = true;
     job.gives_way = false;
+
     while job.client.connect().is_err() {
         if give_up_at <= now_ms() {
             return Ok(false);
         }
         sleep(RETRY).await;
     }
+
     let fields = || json!({ "due_ms": due_ms, "priority": u8::MAX, "metadata": { LATE_RECORD: "true" } });
     let held = match acquire(&job, fields, Some(RECORD_WAIT)).await {
         Err(error) if matches!(Problem::kind_of(&error), Some("finished" | "failed")) => return Ok(true),
         held => held?,
     };
-    Ok(is_confirmed(&timeout(RELEASE, held.delete(query)).await??))
+
+    let answer = timeout(RELEASE_TIMEOUT, held.delete(query)).await??;
+    Ok(is_confirmed(&answer))
 }

@@ -1,18 +1,18 @@
-//! When the processes of a command get SIGTERM and SIGKILL.
+//! When a command's processes get SIGTERM and SIGKILL.
 
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Minimum time between two searches for the processes of a command, in milliseconds.
+/// The minimum time between two searches for a command's processes, in milliseconds.
 const MIN_POLL_MS: u64 = 10;
-/// Timers stand still while the machine is suspended, so no timer is longer than this, in milliseconds.
+/// The longest sleep, in milliseconds. It is short because timers stop while the machine is suspended.
 const MAX_SLEEP_MS: u64 = 1000;
 
-/// The times at which a command is stopped, in milliseconds on the clock of [`now_ms`](super::lease::now_ms).
+/// The times at which a command is signalled, in milliseconds on the [`now_ms`](super::lease::now_ms) clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// `None` after SIGTERM was sent.
+    /// `None` once SIGTERM has been sent.
     term_at: Option<u64>,
     pub(super) kill_at: u64,
 }
@@ -31,9 +31,11 @@ impl Plan {
         self.term_at.unwrap_or(self.kill_at)
     }
 
-    /// Moves the plan forward so that it begins now, unless it has begun already.
+    /// Brings the plan forward so that it begins now, unless it has already begun.
     pub(super) fn begin(&mut self, now: u64) {
-        if let Some(term_at) = self.term_at.filter(|&term_at| term_at > now) {
+        if let Some(term_at) = self.term_at
+            && term_at > now
+        {
             self.kill_at = self.kill_at.saturating_sub(term_at - now);
             self.term_at = Some(now);
         }
@@ -41,25 +43,27 @@ impl Plan {
 
     /// Calls `send` with each signal that is due.
     pub(super) fn enforce(&mut self, now: u64, send: impl Fn(Signal)) {
-        // After the end of the lease, a paused command must not continue, not even to handle SIGTERM.
+        // Once the lease has ended, a suspended command must not continue, not even to handle SIGTERM.
         if self.kill_at <= now {
             send(Signal::SIGKILL);
-        } else if self.term_at.take_if(|term_at| *term_at <= now).is_some() {
+        } else if self.term_at.is_some_and(|term_at| term_at <= now) {
+            self.term_at = None;
             send(Signal::SIGTERM);
-            // A stopped process handles the signal only after it was continued.
+            // A suspended process handles the signal only once it is continued.
             send(Signal::SIGCONT);
         }
     }
 
     /// Returns how long to sleep before the plan and the processes are checked again.
     ///
-    /// Not every process reports its end, so the caller polls from `polls_since` on, at growing intervals.
+    /// Not every process's exit is reported, so from `polls_since` on the caller polls at growing intervals.
     pub(super) fn sleep(&self, now: u64, polls_since: Option<u64>) -> Duration {
         let poll = |since: u64| (now.saturating_sub(since) / 8).max(MIN_POLL_MS);
         let until_signal = match self.next_at().checked_sub(now) {
             Some(left) => left,
             None => poll(self.next_at()),
         };
+
         let sleep_ms = until_signal.min(polls_since.map_or(u64::MAX, poll));
         Duration::from_millis(sleep_ms.clamp(1, MAX_SLEEP_MS))
     }

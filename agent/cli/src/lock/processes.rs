@@ -1,4 +1,4 @@
-//! The processes of a command: those that are waited for after its end, and stopped after the loss of its lock.
+//! A command's processes, which are waited for after it exits and stopped when its lock is lost.
 
 use crate::client::answers::Text;
 use nix::errno::Errno;
@@ -13,56 +13,64 @@ use std::path::PathBuf;
 /// The variable in which a command finds its fencing token.
 pub(super) const TOKEN_VARIABLE: &str = "QUORATE_LOCK_TOKEN";
 
-/// The process group of a command, and the groups that it has created, for example with timeout(1).
+/// A command's process group, and the groups that it has created, for example through timeout(1).
 ///
-/// Daemons have another session, and are left out until the command has to stop. Without the `/proc` of Linux, only the
-/// first group is found.
+/// Daemons run in another session, and are ignored until the command has to stop. Without Linux's `/proc`,
+/// only the first group is found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Processes {
-    /// The process that starts the command. It adopts the orphans, so all processes descend from it while it lives.
+    /// The process that starts the command. It adopts orphans, so all processes are its descendants while it
+    /// lives.
     wrapper: i32,
-    /// The connection that the command inherits: its number and its name in `/proc`. The orphans of a wrapper that was
-    /// killed are recognised by it.
+    /// The connection that the command inherits: its file descriptor and its name in `/proc`. It identifies
+    /// the orphans of a wrapper that was killed.
     connection: (RawFd, Option<PathBuf>),
-    /// The fencing token. Orphans that have closed the connection are recognised by its variable.
+    /// The fencing token. Its environment variable identifies orphans that have closed the connection.
     token: u64,
     /// Groups that existed before the command, such as those of the wrapper and the watchdog.
     foreign: BTreeSet<i32>,
-    /// Groups of the command, as of the last refresh.
+    /// The command's groups, as of the last refresh.
     groups: BTreeSet<i32>,
     /// Whether processes in other sessions count.
     has_all_sessions: bool,
 }
 
 impl Processes {
-    /// Returns the processes of a command that this process is about to start, and that will inherit `connection`.
+    /// Returns the processes of a command that this process is about to start, and that will inherit
+    /// `connection`.
     pub(super) fn new(connection: &OwnedFd, token: u64, has_children: bool) -> Self {
-        let (wrapper, number) = (getpid().as_raw(), connection.as_raw_fd());
+        let wrapper = getpid().as_raw();
+        let number = connection.as_raw_fd();
         let mut processes = Self {
             wrapper,
             connection: (number, open_file(wrapper, number)),
             token,
             foreign: BTreeSet::new(),
             groups: BTreeSet::new(),
-            // A search of all sessions takes long, and finds only descendants.
+            // Searching all sessions is slow and finds only descendants, so it is pointless without children.
             has_all_sessions: has_children,
         };
+
+        // Whatever the search finds before the command has started does not belong to it.
         processes.foreign = processes.find_groups();
         processes.has_all_sessions = false;
         processes.foreign.insert(getpgrp().as_raw());
         processes
     }
 
-    /// Includes the processes in other sessions from now on. Programs such as su(1) start the work in a new session.
+    /// Includes the processes in other sessions from now on. Programs such as su(1) run the work in a new
+    /// session.
     pub(super) const fn include_all_sessions(&mut self) {
         self.has_all_sessions = true;
     }
 
-    /// Includes the processes in other sessions, and sends SIGTERM to them. They have not received a forwarded signal.
+    /// Includes the processes in other sessions and sends them SIGTERM, since no forwarded signal has reached
+    /// them.
     pub(super) fn stop_other_sessions(&mut self) {
         if self.has_all_sessions {
             return;
         }
+
         let known = self.groups.clone();
         self.include_all_sessions();
         self.refresh();
@@ -81,18 +89,18 @@ impl Processes {
         self.groups.is_empty()
     }
 
-    /// Returns whether the first process of a known group is alive. It needs no search.
+    /// Returns whether the leader of a known group is alive. This needs no search.
     pub(super) fn has_live_leader(&self) -> bool {
         let mut leaders = self.groups.iter().copied().filter_map(Process::read);
         leaders.any(|process| process.group == process.pid && !process.is_zombie)
     }
 
-    /// Returns whether a process can work now, because it is not stopped.
+    /// Returns whether any process is not suspended, and so could be working now.
     pub(super) fn is_any_awake(&self) -> bool {
         self.members(self.candidates()).any(|process| process.is_awake)
     }
 
-    /// Adds the groups that are new, and removes those that have ended.
+    /// Adds new groups and removes those that are gone.
     pub(super) fn refresh(&mut self) {
         self.groups = self.find_groups();
     }
@@ -102,36 +110,39 @@ impl Processes {
         send_to(&self.find_groups(), signal);
     }
 
-    /// Sends a signal to the groups of the last refresh. It never blocks.
+    /// Sends a signal to the groups found by the last refresh. Never blocks.
     pub(super) fn send_without_search(&self, signal: Signal) {
         send_to(&self.groups, signal);
     }
 
-    /// Returns the name and the id of each process.
+    /// Returns the name and PID of each process.
     pub(super) fn names(&self) -> Vec<String> {
-        let members = self.members(self.candidates());
-        members
+        self.members(self.candidates())
             .map(|process| format!("{} (pid {})", process.name, process.pid))
             .collect()
     }
 
     fn find_groups(&self) -> BTreeSet<i32> {
         let candidates = self.candidates();
-        // `/proc` can be missing, or hide the processes of other users.
+
+        // `/proc` may be missing, or may hide other users' processes, so keep each known group that it does
+        // not show but that still exists.
         let mut groups = self.groups.clone();
         groups.retain(|&group| {
             !candidates.iter().any(|process| process.group == group)
                 && killpg(Pid::from_raw(group), None) != Err(Errno::ESRCH)
         });
+
         groups.extend(self.members(candidates).map(|process| process.group));
         groups
     }
 
-    /// Returns the processes in the session of this process, or in all sessions.
+    /// Returns the processes in this process's session, or in all sessions.
     fn candidates(&self) -> Vec<Process> {
         let own = getsid(None);
-        // Most processes are often threads of the kernel, whose session is 0.
+        // Skip kernel threads, whose session is 0. They often make up most of the list.
         let counts = |session| session == own || (self.has_all_sessions && session != Ok(Pid::from_raw(0)));
+
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         entries
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -143,23 +154,29 @@ impl Processes {
     /// Returns the candidates that belong to the command.
     fn members(&self, candidates: Vec<Process>) -> impl Iterator<Item = Process> {
         let own = getpid().as_raw();
-        // The id of a wrapper that has ended can belong to another process.
+        // Once the wrapper has exited, its PID may belong to another process.
         let has_wrapper = self.wrapper == own || self.wrapper == getppid().as_raw();
         let (number, name) = &self.connection;
         let variable = format!("{TOKEN_VARIABLE}={}", self.token);
+
+        // Start with the processes that can be recognised directly.
         let (mut family, mut others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|process| {
             (has_wrapper && process.pid == self.wrapper)
                 || self.groups.contains(&process.group)
                 || (self.wrapper != own && name.is_some() && open_file(process.pid, *number) == *name)
                 || (!has_wrapper && has_variable(process.pid, &variable))
         });
+
+        // Add their descendants, breadth first.
         let mut next = 0;
         while let Some(parent) = family.get(next).map(|process| process.pid) {
             family.extend(others.extract_if(.., |process| process.parent == parent));
             next += 1;
         }
+
         family.into_iter().filter(move |process| {
-            // A child counts until it is collected, because it may have started a process after `/proc` was listed.
+            // A child counts until it is reaped, because it may have started a process after `/proc` was
+            // listed.
             let is_alive = !process.is_zombie || process.parent == own;
             // For `killpg`, 0 and 1 have special meanings.
             is_alive && process.group > 1 && !self.foreign.contains(&process.group)
@@ -173,12 +190,12 @@ fn send_to(groups: &BTreeSet<i32>, signal: Signal) {
     }
 }
 
-/// Returns the name of an open file of a process.
+/// Returns the name of a file that a process has open.
 fn open_file(pid: i32, number: RawFd) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/fd/{number}")).ok()
 }
 
-/// Returns whether a process was started with a variable, which has the form `NAME=value`.
+/// Returns whether a process was started with `variable`, which has the form `NAME=value`.
 fn has_variable(pid: i32, variable: &str) -> bool {
     let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     variables
@@ -186,6 +203,7 @@ fn has_variable(pid: i32, variable: &str) -> bool {
         .any(|found| found == variable.as_bytes())
 }
 
+/// A process, as `/proc/{pid}/stat` describes it.
 struct Process {
     pid: i32,
     name: Text,
@@ -199,18 +217,21 @@ impl Process {
     fn read(pid: i32) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // The name of the program can contain spaces and parentheses.
-        let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-        let fields: Vec<_> = fields.split_whitespace().collect();
-        let (state, threads) = (*fields.first()?, *fields.get(17)?);
+
+        // The program's name is in parentheses, and can itself contain spaces and parentheses.
+        let (_, after_pid) = stat.split_once('(')?;
+        let (name, after_name) = after_pid.rsplit_once(')')?;
+        let fields: Vec<_> = after_name.split_whitespace().collect();
+        let state = *fields.first()?;
+        let threads = *fields.get(17)?;
         Some(Self {
             pid,
             name: name.to_owned().into(),
             parent: fields.get(1)?.parse().ok()?,
             group: fields.get(2)?.parse().ok()?,
-            // The state is that of the first thread, which can end before the others.
+            // The state is that of the main thread, which can exit before the others.
             is_zombie: state == "Z" && threads == "1",
-            // A process that waits for a disk (`D`) may have a pending SIGSTOP.
+            // A process in uninterruptible sleep (`D`) may have a pending SIGSTOP.
             is_awake: matches!(state, "R" | "S"),
         })
     }

@@ -1,4 +1,4 @@
-//! Signals to this process.
+//! Signal handling in the wrapper process.
 
 use core::future::poll_fn;
 use core::task::Poll;
@@ -28,29 +28,36 @@ pub(super) const fn is_stop(signal: Signal) -> bool {
     )
 }
 
-/// Returns whether this is the first process of a container. The kernel drops each signal that it does not handle.
+/// Returns whether this is a container's init process, for which the kernel drops every unhandled signal.
 pub(super) fn is_init() -> bool {
     process::id() == 1
 }
 
-/// Ends this process with a signal, so that a shell sees the same as without it.
+/// Terminates this process with `signal`, so that a shell sees the same result as if it had run the command
+/// directly.
 pub(super) fn die_of(signal: Signal) -> ExitCode {
     if !is_init() {
-        // A core dump of this process would replace the core dump of the command.
+        // A core dump of this process would overwrite the command's.
         let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
-        // It returns only if the signal is blocked.
+        // This returns only if the signal is blocked.
         let _ = signal_hook::low_level::emulate_default_handler(signal as i32);
     }
     ExitCode::from(128 + signal as u8)
 }
 
-/// Returns whether this process ignores a signal, for example after nohup(1). `sigaction` would need unsafe code.
+/// Returns whether this process ignores a signal, for example because of nohup(1). Asking `sigaction` would
+/// need unsafe code.
 fn is_ignored(signal: Signal) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    match mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok()) {
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))
+        .and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+
+    match mask {
         Some(mask) => mask >> (signal as i32 - 1) & 1 == 1,
-        // Without `/proc`, a child shows what it inherits. That is slow, so it is done for the usual signals only.
+        // Without `/proc`, a child process shows which dispositions it inherits. That is slow, so it is only
+        // done for the signals that are commonly ignored.
         None if matches!(signal, Signal::SIGHUP | Signal::SIGINT) => {
             let script = format!("kill -{} $$", signal as i32);
             let status = process::Command::new("/bin/sh").args(["-c", &script]).status();
@@ -60,7 +67,12 @@ fn is_ignored(signal: Signal) -> bool {
     }
 }
 
-/// The handlers of this process.
+/// Reaps all children that have exited, and discards their status.
+fn reap_children() {
+    while super::command::next_child().is_some() {}
+}
+
+/// This process's signal handlers.
 #[derive(Debug)]
 pub(super) struct Signals {
     forwarded: Vec<(Signal, unix::Signal)>,
@@ -68,20 +80,25 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Handles the signals that are not ignored. The others stay ignored, and the command inherits that.
+    /// Installs handlers for the signals that are not ignored. The others stay ignored, which the command
+    /// inherits.
     pub(super) fn new() -> io::Result<Self> {
         let listen = |signal: Signal| unix::signal(SignalKind::from_raw(signal as i32));
-        let forwarded = FORWARDED
-            .into_iter()
-            .filter(|&signal| !is_ignored(signal))
-            .map(|signal| Ok((signal, listen(signal)?)));
+
+        let mut forwarded = Vec::new();
+        for signal in FORWARDED {
+            if !is_ignored(signal) {
+                forwarded.push((signal, listen(signal)?));
+            }
+        }
+
         Ok(Self {
-            forwarded: forwarded.collect::<io::Result<_>>()?,
+            forwarded,
             child: listen(Signal::SIGCHLD)?,
         })
     }
 
-    /// Waits for the next signal to forward. Returns `None` if the state of a child process has changed.
+    /// Waits for the next signal to forward. Returns `None` if a child process has changed state.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no signal.
@@ -100,17 +117,18 @@ impl Signals {
     /// Waits for a signal that asks this process to stop.
     pub(super) async fn stop(&mut self) -> Signal {
         loop {
-            match self.next().await {
-                Some(signal) if is_stop(signal) => return signal,
-                _ => {}
+            if let Some(signal) = self.next().await
+                && is_stop(signal)
+            {
+                return signal;
             }
         }
     }
 
-    /// Waits for a signal that would end a process without handlers, and meanwhile collects orphans that have ended.
+    /// Waits for a signal that would terminate a process without handlers, and reaps orphans in the meantime.
     pub(super) async fn fatal(&mut self) -> Signal {
         loop {
-            while super::command::next_child().is_some() {}
+            reap_children();
             match self.next().await {
                 None | Some(Signal::SIGWINCH | Signal::SIGTSTP) => {}
                 Some(signal) => return signal,

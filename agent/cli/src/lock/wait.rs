@@ -1,29 +1,35 @@
 //! What `quorate lock` prints while it waits.
 
 use crate::client::Client;
-use crate::client::answers::{LockInfo, Problem, Status, Text};
+use crate::client::answers::{ConsensusProblem, LockInfo, Status, Text};
 use crate::output::note;
 use core::convert::Infallible;
 use core::time::Duration;
 
-/// Time after which the command says why it waits.
+/// How long to wait before explaining the delay.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Prints why the lock is not granted, if it is not granted soon, and again when the reason changes. Never returns.
+/// Prints why the lock has not been granted if that takes a while, and again whenever the reason changes.
+/// Never returns.
 pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible {
-    // The last reason, without its numbers, which count down. It is empty while locks work.
+    // The last reason, without its digits, because those count down. It is empty while locks work.
     let mut reported: Option<String> = None;
+
     loop {
         tokio::time::sleep(PATIENCE).await;
         let status = client.get::<Status>("/v1/status").await.ok();
         let problem = status.as_ref().map(|status| &status.health.problem);
-        // An election or a missed answer ends soon, and is no news for a command that has waited before.
-        if reported.is_some() && matches!(problem, None | Some(Some(Problem::InProgress))) {
+
+        // An election or a missed answer is over quickly, and is not worth reporting if the command was
+        // already waiting.
+        if reported.is_some() && matches!(problem, None | Some(Some(ConsensusProblem::InProgress))) {
             continue;
         }
+
         let warning = status.as_ref().and_then(obstacle);
         let mut reason = warning.map(ToString::to_string).unwrap_or_default();
         reason.retain(|char| !char.is_ascii_digit());
+
         if reported.as_ref() != Some(&reason) {
             match warning {
                 Some(warning) => note(format_args!("quorate: waits for {key:?}: {warning}")),
@@ -34,7 +40,7 @@ pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible
     }
 }
 
-/// Returns the warning about a problem that stops all locks.
+/// Returns the warning about a problem that blocks all locks.
 fn obstacle(status: &Status) -> Option<&Text> {
     match &status.health.problem {
         Some(problem) if problem.blocks_locks() => status.warnings.first(),
@@ -42,7 +48,7 @@ fn obstacle(status: &Status) -> Option<&Text> {
     }
 }
 
-/// Prints the holder of the lock. If it has none, only the first report says so.
+/// Prints the lock's holder. If none is known, only the first report says so.
 async fn report_holder(client: &Client, path: &str, key: &str, is_first: bool) {
     let info: anyhow::Result<LockInfo> = client.get(path).await;
     match info.as_ref().map(|info| info.holders.first()) {
@@ -60,11 +66,12 @@ async fn report_holder(client: &Client, path: &str, key: &str, is_first: bool) {
     }
 }
 
-/// Returns a sentence about a lock that was refused, with its holder if it still has one.
+/// Returns a sentence that names the holder of a refused lock, if it still has one.
 pub(super) async fn describe_refusal(client: &Client, path: &str, key: &str) -> Option<String> {
     let info = tokio::time::timeout(PATIENCE, client.get::<LockInfo>(path)).await;
     let holders = info.ok()?.ok()?.holders;
     let holder = holders.first()?;
+
     let others = match holders.len() - 1 {
         0 => String::new(),
         count => format!(", and by {count} more"),

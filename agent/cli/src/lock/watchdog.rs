@@ -1,8 +1,8 @@
-//! A second process that stops the command if the wrapper, which is the process of `quorate lock`, is killed or paused.
+//! A second process that stops the command if the wrapper (the `quorate lock` process) is killed or paused.
 //!
-//! The wrapper sends it an [`Order`] after each change. The watchdog acts when that connection ends, or when an order
-//! is due and no newer one has arrived. It has a copy of the connection to the agent, so the lock is held until then.
-//! Before it acts, it sends one byte to the wrapper.
+//! The wrapper sends the watchdog an [`Order`] after each change. The watchdog acts when that connection
+//! closes, or when an order is due and no newer one has arrived. It has a copy of the connection to the
+//! agent, so the lock stays held until then. Before it acts, it sends the wrapper one byte.
 
 use super::lease::now_ms;
 use super::plan::Plan;
@@ -23,21 +23,29 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 use std::{env, thread};
 
-/// Time by which the wrapper may be late with SIGTERM before the watchdog sends it, in milliseconds.
+/// How late the wrapper may be with SIGTERM before the watchdog sends it, in milliseconds.
 const SLACK_MS: u64 = 250;
-/// Maximum time for which the watchdog waits before it reads the clock again, in milliseconds.
+/// The longest that the watchdog waits before reading the clock again, in milliseconds.
 const MAX_WAIT_MS: u64 = 1000;
-/// Interval at which the watchdog looks for work of the command after an order has become due, in milliseconds.
+/// How often the watchdog checks whether the command is working once an order is due, in milliseconds.
 const POLL_MS: u64 = 250;
 
-/// Everything that the watchdog has to know.
+/// What the wrapper is doing while an order applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WrapperState {
+    Running,
+    /// Suspended together with the command, by Ctrl-Z.
+    Suspended,
+}
+
+/// Everything that the watchdog needs to know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Order {
     plan: Plan,
     processes: Processes,
-    /// Whether the command was stopped together with the wrapper, with Ctrl-Z.
+    /// Whether the command was suspended together with the wrapper, by Ctrl-Z.
     is_suspended: bool,
-    /// The path for the release. It contains the secret, so it is not an argument.
+    /// The path for the release. It contains the secret, so it is not passed as a command-line argument.
     lease_path: String,
 }
 
@@ -49,22 +57,25 @@ impl Order {
             .min(self.plan.kill_at)
     }
 
-    /// Returns whether the command has to be stopped when this order is due. Otherwise the lock stays held until the
-    /// wrapper continues, because only the wrapper can learn how the command has ended, and record its run.
+    /// Returns whether the command has to be stopped now that this order is due. If not, the lock stays held
+    /// until the wrapper continues, because only the wrapper can learn how the command ended and record its
+    /// run.
     fn finds_work(&mut self) -> bool {
-        // The wrapper may be late because its own search hangs.
+        // Avoid a search if possible: the wrapper may be late because its own search hangs.
         if !self.is_suspended && self.processes.has_live_leader() {
             return true;
         }
+
         self.processes.refresh();
-        match self.is_suspended {
-            true => self.processes.is_any_awake(),
-            false => !self.processes.is_empty(),
+        if self.is_suspended {
+            self.processes.is_any_awake()
+        } else {
+            !self.processes.is_empty()
         }
     }
 }
 
-/// The watchdog, as the wrapper sees it. Dropping it has the same effect as the end of the wrapper.
+/// The wrapper's handle to the watchdog. Dropping it has the same effect as the wrapper's exit.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     process: Child,
@@ -80,16 +91,18 @@ impl Watchdog {
     pub(super) fn start(client: &Client, lease_path: &str, connection: OwnedFd) -> anyhow::Result<Self> {
         let (orders, input) = UnixStream::pair()?;
         orders.set_nonblocking(true)?;
+
         let process = Command::new(own_program())
             .arg0("quorate")
             .arg("watchdog")
             .args(client.to_argument())
             .stdin(OwnedFd::from(input))
             .stdout(connection)
-            // A signal to the group of the wrapper must not reach it.
+            // Signals to the wrapper's process group must not reach the watchdog.
             .process_group(0)
             .spawn()
             .context("cannot start the watchdog process")?;
+
         Ok(Self {
             process,
             orders,
@@ -99,42 +112,52 @@ impl Watchdog {
         })
     }
 
-    /// Replaces the order of the watchdog. It never blocks.
-    pub(super) fn instruct(&mut self, plan: Plan, processes: &Processes, is_suspended: bool) {
+    /// Replaces the watchdog's order. Never blocks.
+    pub(super) fn instruct(&mut self, plan: Plan, processes: &Processes, wrapper: WrapperState) {
         let order = Order {
             plan,
             processes: processes.clone(),
-            is_suspended,
+            is_suspended: wrapper == WrapperState::Suspended,
             lease_path: self.lease_path.clone(),
         };
         if self.order.as_ref() == Some(&order) {
             return;
         }
+
         let line = serde_json::to_string(&order).unwrap_or_default() + "\n";
-        let is_sent = self.orders.write_all(line.as_bytes()).is_ok();
-        self.order = is_sent.then_some(order);
-        if !is_sent {
-            // It was killed, or has been paused for long. It must not act on an old order later.
+        if self.orders.write_all(line.as_bytes()).is_ok() {
+            self.order = Some(order);
+        } else {
+            // The watchdog was killed, or has been paused for a long time. It must not act on a stale order
+            // later.
+            self.order = None;
             self.dismiss();
         }
     }
 
-    /// Returns whether the watchdog has begun to stop the command. It never blocks.
+    /// Returns whether the watchdog has started to stop the command. Never blocks.
     pub(super) fn has_acted(&mut self) -> bool {
-        self.has_acted |= matches!(self.orders.read(&mut [0]), Ok(1));
+        if matches!(self.orders.read(&mut [0]), Ok(1)) {
+            self.has_acted = true;
+        }
         self.has_acted
     }
 
-    /// Ends the watchdog.
+    /// Terminates the watchdog.
     pub(super) fn dismiss(&mut self) {
-        // If it was collected together with the other children, its id can belong to another process.
-        if matches!(self.process.try_wait(), Ok(None)) && self.process.kill().is_ok() {
+        // If it has been reaped along with the other children, its PID may belong to another process.
+        let is_running = matches!(self.process.try_wait(), Ok(None));
+        if !is_running {
+            return;
+        }
+
+        if self.process.kill().is_ok() {
             let _ = self.process.wait();
         }
     }
 }
 
-/// Returns the file of this program.
+/// Returns the path of this executable.
 fn own_program() -> PathBuf {
     // This link still works after an upgrade has replaced the file.
     let link = PathBuf::from("/proc/self/exe");
@@ -144,21 +167,25 @@ fn own_program() -> PathBuf {
     env::current_exe().unwrap_or_else(|_| env::args_os().next().unwrap_or_default().into())
 }
 
-/// Runs the process of the watchdog.
+/// Runs the watchdog process.
 pub(crate) fn watch(client: &Client) -> anyhow::Result<()> {
-    // A service manager sends its signals to all processes of a unit.
+    // Block all signals, because a service manager sends them to every process of a unit.
     SigSet::all().thread_block()?;
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_name(c"quorate-watch")?;
+
     let input = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let (Some(mut order), cause) = await_failure(&input) else {
+    let Failure { last_order, cause } = await_failure(&input);
+    let Some(mut order) = last_order else {
         return Ok(());
     };
-    // It fails if the wrapper was killed.
+
+    // Tell the wrapper that the watchdog is taking over. This fails if the wrapper was killed.
     let _ = (&input).write(b"!");
     stop(&mut order.plan, &mut order.processes);
+
+    // Closing this connection is not enough, because a daemon may have inherited the other one.
     let release = format!("{}&lost=true", order.lease_path);
-    // Closing the connection is not enough, because a daemon can have inherited the other one.
     let _ = client::block_on(client.read(Method::DELETE, &release));
     note(format_args!(
         "quorate: stopped the command, because its `quorate` process {cause}"
@@ -166,49 +193,79 @@ pub(crate) fn watch(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads orders until the wrapper fails. Returns the last order, and the end of a sentence about the wrapper.
-fn await_failure(input: &UnixStream) -> (Option<Order>, &'static str) {
+/// A failure of the wrapper.
+struct Failure {
+    last_order: Option<Order>,
+    /// What happened to the wrapper, as the end of a sentence.
+    cause: &'static str,
+}
+
+/// Reads orders until the wrapper fails.
+fn await_failure(input: &UnixStream) -> Failure {
     let mut lines = BufReader::new(input);
     let mut line = Vec::new();
     let mut order: Option<Order> = None;
-    loop {
-        // The clock and the processes are read first, so that an order which was sent in time is found in time.
+
+    let cause = loop {
+        // Check the clock and the processes before reading, so that an order sent in time is also seen in
+        // time.
         let due_at = order.as_ref().map_or(u64::MAX, Order::due_at);
         let left_ms = due_at.saturating_sub(now_ms());
         let must_act = left_ms == 0 && order.as_mut().is_some_and(Order::finds_work);
-        let wait_ms = match &order {
-            _ if left_ms > 0 => left_ms.min(MAX_WAIT_MS),
-            // A suspended wrapper that was continued together with its command needs a moment for the next order.
-            Some(order) if must_act && !order.is_suspended => 1,
-            _ => POLL_MS,
+
+        // A suspended wrapper that was continued along with its command needs a moment to send its next
+        // order.
+        let is_suspended = order.as_ref().is_some_and(|order| order.is_suspended);
+        let wait_ms = if left_ms > 0 {
+            left_ms.min(MAX_WAIT_MS)
+        } else if must_act && !is_suspended {
+            1
+        } else {
+            POLL_MS
         };
-        // It fails on macOS if the wrapper has ended, and then the read does not wait.
+
+        // On macOS this fails if the wrapper has exited, but then the read does not block either.
         let _ = input.set_read_timeout(Some(Duration::from_millis(wait_ms)));
         match lines.read_until(b'\n', &mut line) {
-            Ok(1..) => order = serde_json::from_slice(&core::mem::take(&mut line)).ok().or(order),
+            Ok(1..) => {
+                if let Ok(next) = serde_json::from_slice::<Order>(&line) {
+                    order = Some(next);
+                }
+                line.clear();
+            }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 if must_act {
-                    return (order, "was paused");
+                    break "was paused";
                 }
             }
-            Ok(0) | Err(_) => return (order, "was killed"),
+            Ok(0) | Err(_) => break "was killed",
         }
+    };
+
+    Failure {
+        last_order: order,
+        cause,
     }
 }
 
-/// Stops the processes of the command, and returns when none is left.
+/// Stops the command's processes, and returns when none is left.
 fn stop(plan: &mut Plan, processes: &mut Processes) {
     let began = now_ms();
     processes.include_all_sessions();
-    // SIGTERM follows the second search, which also finds the groups that were created during the first.
+
+    // Search twice before sending SIGTERM, so as to find the groups that were created during the first
+    // search.
     search(processes, plan.kill_at);
-    // One search can miss a process that starts another one and ends.
+
+    // A single search can miss a process that starts another one and exits, so it takes two empty searches in
+    // a row to finish.
     let mut was_empty = false;
     loop {
         search(processes, plan.kill_at);
         let is_empty = processes.is_empty();
         if !is_empty {
-            // The plan begins only now, so that the searches do not shorten the time after SIGTERM.
+            // Start the plan only now, so that the searches do not shorten the time between SIGTERM and
+            // SIGKILL.
             plan.begin(now_ms());
             plan.enforce(now_ms(), |signal| processes.send_without_search(signal));
             thread::sleep(plan.sleep(now_ms(), Some(began)));
@@ -219,13 +276,16 @@ fn stop(plan: &mut Plan, processes: &mut Processes) {
     }
 }
 
-/// Refreshes the processes. If that lasts until `kill_at`, the known groups get SIGKILL meanwhile.
+/// Refreshes the processes. If that takes until `kill_at`, the known groups get SIGKILL in the meantime.
 ///
-/// A search reads files of all processes in `/proc`, which can take seconds on a busy host.
+/// A search reads every process's files in `/proc`, which can take seconds on a busy host.
 fn search(processes: &mut Processes, kill_at: u64) {
+    // Nothing is ever sent. Dropping the sender at the end of this function cancels the thread.
     let (_searching, ended) = sync_channel::<()>(0);
-    let (plan, known) = (Plan::new(kill_at, 0), processes.clone());
-    // If the thread cannot start, the signal follows the search.
+    let plan = Plan::new(kill_at, 0);
+    let known = processes.clone();
+
+    // If the thread cannot be started, the signal is sent after the search.
     let _ = thread::Builder::new().spawn(move || {
         while now_ms() < kill_at {
             if ended.recv_timeout(plan.sleep(now_ms(), None)) != Err(RecvTimeoutError::Timeout) {
@@ -234,5 +294,6 @@ fn search(processes: &mut Processes, kill_at: u64) {
         }
         known.send_without_search(Signal::SIGKILL);
     });
+
     processes.refresh();
 }

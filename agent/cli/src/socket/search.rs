@@ -1,4 +1,4 @@
-//! The search for the agent. It refuses sockets with which another user could pose as the agent.
+//! Finds the agent, and refuses sockets through which another user could impersonate it.
 
 use super::{FILE, SYSTEM, defaults, in_shared_folder};
 use crate::client::NoAgent;
@@ -12,41 +12,48 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use std::{env, fs, process};
 
-/// Connects to the agent at this socket, or else at the default ones.
+/// Connects to the agent at `socket`, or tries the default sockets if none is given.
 pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
     let paths = socket.map_or_else(candidates, |path| vec![path.to_owned()]);
+
     let mut errors = Vec::new();
     for path in &paths {
         let is_trusted = socket.is_some() || path.parent() == Some(Path::new(SYSTEM));
-        let stream = match is_trusted {
-            true => connect_with_name(path),
-            false => connect_to_own(path),
+        let stream = if is_trusted {
+            connect_with_name(path)
+        } else {
+            connect_to_own(path)
         };
         match stream {
             Ok(stream) => return Ok(stream),
             Err(error) => errors.push(format!("{}: {error}", path.display())),
         }
     }
-    Err(NoAgent(format!(
+
+    let detail = format!(
         "no agent answers ({}): start one with `quorate agent`, or name its socket with --socket",
         errors.join("; ")
-    ))
-    .into())
+    );
+    Err(NoAgent(detail).into())
 }
 
-/// Connects from a socket with a name of its own, by which the agent recognises a connection without a forwarder.
+/// Connects from a socket with a unique name, by which the agent can tell that there is no forwarder in
+/// between.
 fn connect_with_name(path: &Path) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // Only Linux has abstract names. Without a name, the agent merely keeps a lock until its deadline after a crash.
+
+    // Only Linux has abstract names. Without a name, the agent merely keeps a crashed client's lock until its
+    // deadline.
     if cfg!(target_os = "linux") {
         let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let _ = socket.bind(&SockAddr::unix(format!("\0quorate-{}-{time}", process::id()))?);
     }
+
     socket.connect(&SockAddr::unix(path)?)?;
     Ok(OwnedFd::from(socket).into())
 }
 
-/// Returns the default sockets. The agent may have had other variables than this process: cron sets neither
+/// Returns the default sockets. The agent's environment may differ from this process's: cron sets neither
 /// `XDG_RUNTIME_DIR` nor `TMPDIR`.
 fn candidates() -> Vec<PathBuf> {
     let mut paths = defaults();
@@ -64,14 +71,15 @@ fn candidates() -> Vec<PathBuf> {
     paths
 }
 
-/// Connects to a socket that another user could have created, unless another user has.
+/// Connects to a socket in a place that other users can write to, unless it belongs to another user.
 fn connect_to_own(path: &Path) -> io::Result<UnixStream> {
-    // Links are not followed, because the link of another user could lead to the wrong agent of this user.
+    // Do not follow symlinks, because another user's link could lead to the wrong one of this user's agents.
     for file in path.parent().into_iter().chain([path]) {
         check_owner(fs::symlink_metadata(file)?.uid())?;
     }
+
     let stream = connect_with_name(path)?;
-    // The owner of a folder further up could have replaced the files in the meantime.
+    // The owner of a directory further up could have replaced the files in the meantime.
     #[cfg(target_os = "linux")]
     check_owner(rustix::net::sockopt::socket_peercred(&stream)?.uid.as_raw())?;
     Ok(stream)

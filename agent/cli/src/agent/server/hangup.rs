@@ -1,7 +1,7 @@
 //! Tells a closed Unix socket from a half-closed one.
 //!
-//! A client that has closed one direction still lives, and may work under its lock. Reads and writes cannot show that:
-//! they end in the same way as after the close of the socket.
+//! A client that has closed one direction is still alive, and may be working under its lock. Reads and writes
+//! cannot detect this, because they end the same way as after a full close.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -9,14 +9,15 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 
-/// Linux reports `EPOLLHUP` with any interest, and one closed direction does not cause that event. This interest has no
-/// other events, whereas a socket becomes writable again whenever its client reads.
+/// Linux reports `EPOLLHUP` for any interest, and only once both directions are closed. This interest
+/// produces no other events, whereas a socket becomes writable again whenever its client reads.
 #[cfg(target_os = "linux")]
 const INTEREST: Interest = Interest::PRIORITY;
 #[cfg(not(target_os = "linux"))]
 const INTEREST: Interest = Interest::WRITABLE;
 
-/// Watches a connection. It has its own copy of the file, because clearing the readiness would stall the server's writes.
+/// Watches a connection for a hangup. It has its own copy of the file descriptor, because clearing the
+/// readiness would stall the server's writes.
 pub(super) struct Hangup(AsyncFd<OwnedFd>);
 
 impl Hangup {
@@ -28,11 +29,11 @@ impl Hangup {
         AsyncFd::with_interest(stream.as_fd().try_clone_to_owned()?, INTEREST).map(Self)
     }
 
-    /// Waits until the client has closed both directions, also if it has left bytes unread. Cancel safe.
+    /// Waits until the client has closed both directions, even if it has left bytes unread. Cancel safe.
     pub(super) async fn wait(&self) {
-        // It fails only while the runtime ends.
+        // This fails only while the runtime shuts down.
         while let Ok(mut event) = self.0.ready(INTEREST).await {
-            // Each interest shows only one of the two.
+            // Each interest reports only one of these two states.
             if event.ready().is_read_closed() || event.ready().is_write_closed() {
                 return;
             }

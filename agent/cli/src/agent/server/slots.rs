@@ -1,8 +1,9 @@
-//! The limit for the connections of one listener.
+//! The connection limit of one listener.
 //!
-//! If all slots are taken, a new connection evicts the oldest one. So idle clients cannot keep others out. Connections
-//! of locks and streams are *protected* from that. They get three quarters of the slots at most, and the second
-//! connections of held locks another eighth. So releases and probes always find a slot.
+//! When all slots are taken, a new connection evicts the oldest one, so that idle clients cannot lock others
+//! out. Connections for locks and streams are *protected* from eviction. They get at most three quarters of
+//! the slots, and the second connections of held locks get another eighth, so releases and probes always find
+//! a slot.
 
 use core::fmt;
 use std::collections::BTreeMap;
@@ -11,16 +12,16 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// Time for which a new connection is not evicted, so that its request can arrive.
+/// How long a new connection is safe from eviction, so that its request can arrive.
 const MIN_AGE: Duration = Duration::from_millis(250);
-/// Interval at which a listener without a free slot looks for a connection that is old enough.
+/// How often a listener without a free slot looks for a connection that is old enough to evict.
 const RETRY: Duration = Duration::from_millis(10);
-/// Minimum time between two warnings that a listener is full.
+/// The minimum time between two warnings that a listener is full.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The slots of one listener.
 pub(super) struct Slots {
-    /// Name of the listener, for people.
+    /// The listener's name, for messages.
     listener: &'static str,
     capacity: u32,
     state: Mutex<State>,
@@ -32,7 +33,7 @@ pub(super) struct Slots {
 struct State {
     taken: u32,
     protected: u32,
-    /// Number of the next connection.
+    /// The number of the next connection.
     next: u64,
     /// The connections that are neither protected nor evicted, by their number.
     evictable: BTreeMap<u64, Arc<Connection>>,
@@ -48,7 +49,7 @@ impl Slots {
     pub(super) fn new(listener: &'static str, capacity: u32) -> Arc<Self> {
         Arc::new(Self {
             listener,
-            // With fewer slots, a lock and its release would not fit.
+            // With fewer slots, there would be no room for both a lock and its release.
             capacity: capacity.max(4),
             state: Mutex::default(),
             freed: Notify::new(),
@@ -76,17 +77,20 @@ impl Slots {
                 accepted: Instant::now(),
                 evicted: Notify::new(),
             });
+
             let number = state.next;
             state.next += 1;
             state.taken += 1;
             state.evictable.insert(number, Arc::clone(&connection));
+
             return Some(Slot {
                 slots: Arc::clone(self),
                 number,
                 connection,
             });
         }
-        // An evicted connection keeps its slot until its task has closed it.
+
+        // An evicted connection keeps its slot until its task has closed it. Evict only one at a time.
         let is_evicting = (state.taken - state.protected) as usize > state.evictable.len();
         if !is_evicting
             && let Some(oldest) = state.evictable.first_entry()
@@ -95,19 +99,22 @@ impl Slots {
             oldest.remove().evicted.notify_one();
             self.warn(&mut state);
         }
+
         None
     }
 
+    /// Logs that the listener is full, at most once per [`WARNING_INTERVAL`].
     fn warn(&self, state: &mut State) {
-        if state.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            state.warned = Some(Instant::now());
-            let (listener, connections) = (self.listener, state.taken);
-            tracing::warn!(
-                listener,
-                connections,
-                "clients have reached the limit for connections"
-            );
+        if state.warned.is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
+            return;
         }
+
+        state.warned = Some(Instant::now());
+        tracing::warn!(
+            listener = self.listener,
+            connections = state.taken,
+            "clients have reached the limit for connections"
+        );
     }
 
     /// Waits until all connections are closed.
@@ -131,14 +138,14 @@ impl Slot {
         self.connection.evicted.notified().await;
     }
 
-    /// Protects the connection from eviction, until the result is dropped. Fails if too many connections are protected,
-    /// or if this connection is evicted already.
+    /// Protects the connection from eviction until the result is dropped. Fails if too many connections are
+    /// protected, or if this one has already been evicted.
     pub(super) fn protect(self: &Arc<Self>) -> Result<Protection, NoSlot> {
         self.protect_up_to(self.slots.capacity * 3 / 4)
     }
 
-    /// Protects another connection for a held lock. Its limit is higher, because the waiters for that lock may have
-    /// taken all other slots.
+    /// Protects an additional connection for a held lock. Its limit is higher, because that lock's waiters
+    /// may have taken all the other slots.
     pub(super) fn protect_second(self: &Arc<Self>) -> Result<Protection, NoSlot> {
         self.protect_up_to(self.slots.capacity * 7 / 8)
     }
@@ -146,16 +153,23 @@ impl Slot {
     fn protect_up_to(self: &Arc<Self>, limit: u32) -> Result<Protection, NoSlot> {
         let slots = &self.slots;
         let mut state = slots.state();
-        if state.protected >= limit || state.evictable.remove(&self.number).is_none() {
+
+        let is_allowed = state.protected < limit && state.evictable.contains_key(&self.number);
+        if !is_allowed {
             slots.warn(&mut state);
-            let listener = slots.listener;
-            return Err(NoSlot { listener, limit });
+            return Err(NoSlot {
+                listener: slots.listener,
+                limit,
+            });
         }
+
+        state.evictable.remove(&self.number);
         state.protected += 1;
         Ok(Protection(Arc::clone(self)))
     }
 
-    /// Protects the connection during a release, also beyond the limit. A connection that is used again can be the oldest.
+    /// Protects the connection during a release, even beyond the limit, because a reused connection may be
+    /// the oldest one.
     pub(super) fn protect_release(self: &Arc<Self>) -> Option<Protection> {
         let mut state = self.slots.state();
         state.evictable.remove(&self.number)?;
@@ -185,7 +199,7 @@ impl Drop for Protection {
     }
 }
 
-/// The error that a listener has no room for another lock or stream.
+/// The error returned when a listener has no room for another lock or stream.
 #[derive(Debug)]
 pub(super) struct NoSlot {
     listener: &'static str,
