@@ -73,6 +73,7 @@ fn probes_follow_rules_of_access() {
 fn public_address_without_token_serves_only_status_of_probes() {
     let folder = Folder::new();
     let group = format!("--socket-group={}", nix::unistd::getegid());
+
     // It finds no other voter, so it has a reason to hide.
     let mut command = quorate();
     command.env("QUORATE_INSECURE", "true");
@@ -85,15 +86,18 @@ fn public_address_without_token_serves_only_status_of_probes() {
     ];
     let agent = Agent::start_with(command, folder.path("agent.sock"), &args);
     let addr = agent.addr_after("http://").replace("0.0.0.0", "127.0.0.1");
+
     for (path, expected) in [
         ("/livez", "200"),
         ("/readyz", "503"),
         ("/metrics", "401"),
         ("/v1/status", "401"),
     ] {
-        let (mut stream, mut answer) = (tcp(&addr), String::new());
+        let mut stream = tcp(&addr);
+        let mut answer = String::new();
         write!(stream, "GET {path} HTTP/1.0\r\nHost: 10.0.0.1\r\n\r\n").expect("a request");
         stream.read_to_string(&mut answer).expect("an answer");
+
         assert_eq!(&answer[9..12], expected, "{path}");
         assert_eq!(answer.ends_with("\r\n\r\n"), expected != "401", "{answer}");
     }
@@ -103,7 +107,8 @@ fn public_address_without_token_serves_only_status_of_probes() {
 fn locks_work_when_idle_connections_exceed_limit_for_files() {
     let folder = Folder::new();
     let (agent, addr) = small_agent(&folder);
-    let (over_tcp, over_socket) = (tcp(&addr), unix(&agent));
+    let over_tcp = tcp(&addr);
+    let over_socket = unix(&agent);
     assert_eq!(status(&over_tcp, "POST /v1/locks/tcp", "localhost", TOKEN), 200);
     assert_eq!(status(&over_socket, "POST /v1/locks/unix", "localhost", ""), 200);
 
@@ -158,8 +163,10 @@ fn holder_gets_second_connection_when_streams_have_reached_limit() {
 fn connection_is_closed_when_request_is_late_or_large() {
     let folder = Folder::new();
     let (agent, addr) = small_agent(&folder);
+
     let holder = unix(&agent);
     assert_eq!(status(&holder, "POST /v1/locks/held", "localhost", ""), 200);
+
     let large = format!("X: {}\r\n", "a".repeat(17 << 10));
     assert_eq!(status(unix(&agent), "GET /", "localhost", &large), 431);
 
@@ -174,11 +181,13 @@ fn connection_is_closed_when_request_is_late_or_large() {
             "within 10 s",
         ),
     ] {
-        let (mut over_tcp, mut over_socket) = (tcp(&addr), unix(&agent));
+        let mut over_tcp = tcp(&addr);
+        let mut over_socket = unix(&agent);
         over_tcp.write_all(sent.as_bytes()).expect("a request");
         over_socket.write_all(sent.as_bytes()).expect("a request");
         clients.push((over_tcp.chain(over_socket), sent, expected));
     }
+
     for (mut both, sent, expected) in clients {
         let mut answers = String::new();
         both.read_to_string(&mut answers).expect(&sent);
@@ -187,6 +196,7 @@ fn connection_is_closed_when_request_is_late_or_large() {
             "{answers}"
         );
     }
+
     assert_eq!(agent.count("held", "holders"), 1);
 }
 
@@ -213,6 +223,7 @@ fn check_stays_ok_when_datagram_has_unknown_key() {
 fn errors_hide_key_when_settings_contain_it() {
     let folder = Folder::new();
     let file = folder.path("agent.toml");
+
     for key in [
         "5f0c1b7e9a3d4c6b8e2f1a0d7c9b5e3f4a6d8c0b2e1f3a5c7d9b0e2f4a6c8d1b",
         "Xwwbfpo9TGuOLxoNfJteP0ptjAsuHzpcfZsOL0psjRs=",
@@ -229,11 +240,13 @@ fn errors_hide_key_when_settings_contain_it() {
             "KEY",
         ] {
             fs::write(&file, text.replace("KEY", key)).expect("a file");
+
             for command in ["agent", "doctor"] {
                 let mut run = quorate();
                 run.args([command, "--config"]).arg(&file);
                 let output = run.arg("--socket").arg(folder.path("agent.sock")).output();
                 let output = output.expect("it runs");
+
                 let printed = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
                 assert!(
                     !output.status.success() && !printed.contains(&key[5..20]),

@@ -18,6 +18,7 @@ fn code(command: &mut Command) -> i32 {
 fn each_exit_code_has_its_cause() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
+
     // One of three voters, so it never has a quorum.
     let key = folder.path("key");
     std::fs::write(&key, "11".repeat(32)).expect("a key file");
@@ -39,12 +40,14 @@ fn each_exit_code_has_its_cause() {
         .spawn()
         .expect("a holder");
     wait_until("the lock is held", || agent.count("held", "holders") == 1);
+
     let mut nobody = quorate();
     nobody
         .arg("lock")
         .arg("--socket")
         .arg(folder.path("none"))
         .args(["k", "--", "true"]);
+
     let revoked = || {
         let run = agent
             .lock(&["revoked", "--", "sh", "-c", "touch started; exec sleep 1000"])
@@ -53,6 +56,7 @@ fn each_exit_code_has_its_cause() {
             .spawn();
         let mut run = run.expect("a holder");
         wait_until("the command runs", || folder.path("started").exists());
+
         let info = agent.request("GET", "/v1/locks/revoked", "");
         let token = info
             .split("\"token\":\"")
@@ -62,6 +66,7 @@ fn each_exit_code_has_its_cause() {
         assert!(agent.request("DELETE", &path, "").starts_with("HTTP/1.1 200"));
         run.wait().expect("it ends").code().expect("no signal")
     };
+
     for (found, expected, cause) in [
         (
             code(&mut agent.lock(&["k", "--", "true"])),
@@ -122,6 +127,7 @@ fn each_exit_code_has_its_cause() {
         println!("{found:>4}  {cause}");
         assert_eq!(found, expected, "{cause}");
     }
+
     send_signal("TERM", holder.id().to_string());
     holder.wait().expect("it ends");
 }

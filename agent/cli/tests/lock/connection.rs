@@ -55,6 +55,7 @@ fn lease_is_neither_released_nor_shared_when_secret_is_wrong() {
     let (_second, other_path) = hold(&agent, "other", TTL);
     let (lease, secret) = path.split_once('?').expect("a query");
     let (_, other_secret) = other_path.split_once('?').expect("a query");
+
     for query in ["", "secret=", other_secret, &secret[..secret.len() - 1]] {
         for method in ["DELETE", "POST"] {
             assert_eq!(
@@ -64,6 +65,7 @@ fn lease_is_neither_released_nor_shared_when_secret_is_wrong() {
             );
         }
     }
+
     for public in [lease, "/v1/locks", "/v1/locks/k"] {
         assert!(
             !agent
@@ -71,6 +73,7 @@ fn lease_is_neither_released_nor_shared_when_secret_is_wrong() {
                 .contains(&secret["secret=".len()..])
         );
     }
+
     assert_eq!(agent.count("k", "holders"), 1);
     assert_eq!(status(&agent, "DELETE", &path), "200");
     assert_eq!(agent.count("k", "holders"), 0);
@@ -160,6 +163,7 @@ fn lock_without_connection_is_forgotten_only_when_its_lease_has_ended() {
 fn lock_is_kept_beyond_first_deadline_only_when_grant_is_confirmed() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
+
     let ask = |confirm_ms: u64| {
         let body = format!(r#"{{"ttl_ms":30000,"now_ms":0,"confirm_ms":{confirm_ms}}}"#);
         let stream = send(&agent, "POST", "/v1/locks/k", &body);
@@ -173,6 +177,7 @@ fn lock_is_kept_beyond_first_deadline_only_when_grant_is_confirmed() {
             serde_json::from_str(&first_line(&send(&agent, method, path, ""), "{")).expect("JSON");
         state["left_ms"].as_u64()
     };
+
     let began = Instant::now();
     let (_stream, path) = ask(2000);
     assert!(left_ms("GET", &path) <= Some(2000));
@@ -234,6 +239,7 @@ fn command_has_ended_before_lock_is_free_when_forwarder_breaks() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
     let connections = forward(&agent, &folder.path("far.sock"));
+
     let script = "echo $$ > tmp; mv tmp pid; exec sleep 100";
     let mut command = quorate();
     command.args([
@@ -249,10 +255,12 @@ fn command_has_ended_before_lock_is_free_when_forwarder_breaks() {
     ]);
     let mut wrapper = command.current_dir(&folder.0).spawn().expect("a holder");
     wait_until("the work runs", || folder.path("pid").exists());
+
     for connection in connections.try_iter() {
         connection.shutdown(Shutdown::Both).expect("a socket");
     }
     time_until_free(&agent);
+
     let pid = std::fs::read_to_string(folder.path("pid")).expect("written");
     let pid = nix::unistd::Pid::from_raw(pid.trim().parse().expect("a number"));
     assert!(nix::sys::signal::kill(pid, None).is_err(), "the work still runs");
@@ -301,13 +309,13 @@ fn further_request_never_runs_when_connection_has_held_a_lock() {
 fn connection_holds_one_lock_after_another_when_it_is_reused() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
-    let (path, body) = (
-        "/v1/locks/k?release_on_close=true",
-        r#"{"ttl_ms":30000,"reuse":true}"#,
-    );
+    let path = "/v1/locks/k?release_on_close=true";
+    let body = r#"{"ttl_ms":30000,"reuse":true}"#;
+
     let mut stream = send(&agent, "POST", path, body);
     let granted: Value = serde_json::from_str(&first_line(&stream, "{")).expect("JSON");
     let [token, secret] = ["token", "secret"].map(|name| granted[name].as_str().expect("a grant"));
+
     assert_eq!(
         status(&agent, "DELETE", &format!("/v1/leases/{token}?secret={secret}")),
         "200"
@@ -323,6 +331,7 @@ fn connection_holds_one_lock_after_another_when_it_is_reused() {
     .expect("a request");
     assert!(!first_line(&stream, "{").contains(token));
     assert_eq!(agent.count("k", "holders"), 1);
+
     drop(stream);
     assert!(time_until_free(&agent) < LONG_TTL / 2);
 }

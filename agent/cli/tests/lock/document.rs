@@ -76,6 +76,7 @@ fn examples_of_http_document_have_documented_output() {
     let args = ["--dev", "--http", "127.0.0.1:0", "--http-token-file", token];
     let agent = Agent::start(folder.path("agent.sock"), &args);
     agent.wait_until_ready();
+
     // An example that gets no answer fails after this time.
     fs::write(
         folder.path(".curlrc"),
@@ -95,6 +96,7 @@ fn examples_of_http_document_have_documented_output() {
         for (documented, actual) in &names {
             line = line.replace(documented, actual);
         }
+
         let mut child = Command::new("sh")
             .args(["-c", &line])
             .env("QUORATE_SOCKET", &agent.socket)
@@ -104,6 +106,7 @@ fn examples_of_http_document_have_documented_output() {
             .stdout(Stdio::piped())
             .spawn()
             .expect("sh");
+
         let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         for documented in output {
             let found = lines.next().and_then(Result::ok).unwrap_or_default();
@@ -114,9 +117,11 @@ fn examples_of_http_document_have_documented_output() {
             let pairs = tokens(documented).zip(tokens(&found));
             names.extend(pairs.map(|(documented, actual)| (documented.to_owned(), actual.to_owned())));
         }
+
         // Dropping the output would end a command that still writes.
         background.push((child, lines));
     }
+
     drop(agent);
     for (mut child, lines) in background {
         drop(lines);

@@ -87,6 +87,7 @@ fn agent_serves_and_ends_when_its_output_is_blocked() {
     output.set_nonblocking(true).expect("a socket");
     while output.write(b"x").is_ok() {}
     output.set_nonblocking(false).expect("a socket");
+
     let folder = Folder::new();
     let socket = folder.path("agent.sock");
     let start = |args: &[&str]| {
@@ -106,6 +107,7 @@ fn agent_serves_and_ends_when_its_output_is_blocked() {
         UnixStream::connect(&socket).is_ok()
             && request(&socket, "GET", "/readyz", "").starts_with("HTTP/1.1 200")
     });
+
     for signal in ["HUP", "TERM"] {
         send_signal(signal, agent.id().to_string());
     }

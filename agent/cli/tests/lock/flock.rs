@@ -115,9 +115,11 @@ fn observe(script: &str, wrapper: &str, try_wrapper: &str) -> String {
         .stdout(File::create(folder.path("stdout")).expect("a file"))
         .stderr(Stdio::null());
     let bash = RefCell::new(bash.spawn().expect("bash"));
+
     wait_until(&script, || {
         bash.borrow_mut().try_wait().expect("a child").is_some()
     });
+
     // A survivor is a process that sleeps, or its parent. All others are just starting or ending.
     let is_settled = |(_, name): &(Pid, String)| matches!(&**name, "sleep" | "timeout");
     wait_until(&script, || processes_in(&folder).iter().all(is_settled));
@@ -129,6 +131,7 @@ fn observe(script: &str, wrapper: &str, try_wrapper: &str) -> String {
         names.sort();
         result.push(format!("survives: {}", names.join(" ")));
     }
+
     for pid in pids {
         let _ = kill(pid, Signal::SIGKILL);
     }
@@ -139,9 +142,11 @@ fn observe(script: &str, wrapper: &str, try_wrapper: &str) -> String {
 fn command_behaves_as_under_flock_when_lock_is_healthy() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
-    let (program, socket) = (env!("CARGO_BIN_EXE_quorate"), agent.socket.display());
+    let program = env!("CARGO_BIN_EXE_quorate");
+    let socket = agent.socket.display();
     // A cleanup that takes longer than --kill-after shows that no SIGKILL follows.
     let lock = format!("{program} lock --quiet --kill-after 3s --socket {socket}");
+
     let compare = |index: usize| {
         let (_, script, _) = CASES[index];
         let [wrapper, try_wrapper] = ["", "--try"].map(|flag| format!("{lock} {flag} k{index} --"));
@@ -150,6 +155,7 @@ fn command_behaves_as_under_flock_when_lock_is_healthy() {
             observe(script, &wrapper, &try_wrapper),
         )
     };
+
     let results: Vec<_> = thread::scope(|scope| {
         let runs: Vec<_> = (0..CASES.len())
             .map(|index| scope.spawn(move || compare(index)))
@@ -158,6 +164,7 @@ fn command_behaves_as_under_flock_when_lock_is_healthy() {
             .map(|run| run.join().expect("a result"))
             .collect()
     });
+
     let mut wrong = Vec::new();
     println!("{:<30} {:<46} quorate lock", "", "flock");
     for ((name, _, expected), (flock, quorate)) in CASES.iter().zip(&results) {
@@ -165,6 +172,7 @@ fn command_behaves_as_under_flock_when_lock_is_healthy() {
             "{name:<30} {flock:<46} {}",
             if flock == quorate { "the same" } else { quorate }
         );
+
         let expected = match *expected {
             Same(both) => (both, both),
             Differs(flock, quorate) => (flock, quorate),

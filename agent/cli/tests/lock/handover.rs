@@ -53,6 +53,7 @@ impl Cluster {
             fs::write(&path, "5a".repeat(32)).expect("a file");
             path.to_str().expect("UTF-8").to_owned()
         });
+
         let start = |i: usize, seeds: &[&str]| {
             let bind = format!("{}:0", hosts[i]);
             let mut args = vec![
@@ -66,11 +67,13 @@ impl Cluster {
             ];
             args.extend(["--http", "127.0.0.1:0", "--http-token-file", &token]);
             args.extend(seeds);
+
             let mut command = command();
             // New agents wait for the longest lease.
             command.env("QUORATE_MAX_TTL", "15s");
             Agent::start_with(command, folder.path(&format!("{i}.sock")), &args)
         };
+
         let first = start(0, &[]);
         let seed = first.addr_after("node at ");
         let agents = [first, start(1, &["--seed", &seed]), start(2, &["--seed", &seed])];
@@ -135,6 +138,7 @@ fn hand_over(cluster: &mut Cluster, end: impl FnOnce(&mut Cluster, &Child, &str)
         SCRIPT,
         file,
     ];
+
     let mut first = cluster.agents[0]
         .lock(&args)
         .stderr(Stdio::null())
@@ -142,17 +146,21 @@ fn hand_over(cluster: &mut Cluster, end: impl FnOnce(&mut Cluster, &Child, &str)
         .expect("a command");
     let lines = || fs::read_to_string(&old).unwrap_or_default();
     wait_until("the first command writes", || lines().lines().count() > 10);
+
     let next = start_next(cluster, &new);
     let group = lines().lines().next().expect("it has written").to_owned();
     assert!(
         !new.exists(),
         "the first command has lost its lock before the fault"
     );
+
     end(cluster, &first, &group);
     wait_for(next);
+
     // Anything that still runs would write in this time.
     thread::sleep(Duration::from_millis(200));
     first.wait().expect("it has ended");
+
     let last = lines().lines().last().map(micros).expect("it has written");
     (last, micros(&fs::read_to_string(&new).expect("it has written")))
 }
@@ -186,32 +194,35 @@ fn reset_connection(cluster: &Cluster) -> Writes {
     let addr = cluster.agents[0].addr_after("http://");
     let mut stream = TcpStream::connect(addr).expect("the agent listens");
     let token = &cluster.token;
-    let (start, body) = (
-        Instant::now(),
-        format!(r#"{{"now_ms":0,"ttl_ms":{}}}"#, TTL.as_millis()),
-    );
+    let start = Instant::now();
+    let body = format!(r#"{{"now_ms":0,"ttl_ms":{}}}"#, TTL.as_millis());
+
     let length = body.len();
     write!(
         stream,
         "POST /v1/locks/k HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\ncontent-length: {length}\r\n\r\n{body}"
     )
     .expect("a request");
+
     let mut lines = BufReader::new(&stream).lines().map(|line| line.expect("a line"));
     let granted = lines
         .find(|line| line.contains("granted"))
         .expect("a line for the grant");
     let granted: serde_json::Value = serde_json::from_str(&granted).expect("JSON");
     let deadline = start + Duration::from_millis(granted["deadline_ms"].as_u64().expect("a deadline"));
+
     let next = start_next(cluster, &file);
     socket2::SockRef::from(&stream)
         .set_linger(Some(Duration::ZERO))
         .expect("a TCP socket");
     drop(stream);
+
     let mut last = 0;
     while Instant::now() < deadline {
         last = now();
         thread::sleep(Duration::from_millis(10));
     }
+
     wait_for(next);
     (last, micros(&fs::read_to_string(&file).expect("it has written")))
 }
@@ -357,12 +368,14 @@ fn next_command_never_overlaps_the_one_before() {
             reset_connection(&Cluster::on_loopback())
         }),
     ];
+
     let cut_off = thread::spawn(cut_off);
     let runs = cases.map(|(cause, run)| (cause, thread::spawn(run)));
     let rows = runs.map(|(cause, run)| (cause, run.join().unwrap_or_else(|_| panic!("{cause}"))));
     let mut rows = Vec::from(rows);
     let cut_off = cut_off.join().expect("the agent is cut off");
     rows.extend(cut_off.map(|writes| ("the agent is cut off from the others", writes)));
+
     let start = rows.iter().map(|(_, (last, _))| *last).min().unwrap_or(0);
     println!(
         "{:<40} {:>12} {:>12} {:>10}",

@@ -101,6 +101,7 @@ fn hold(agent: &Agent, key: &str) -> Child {
 fn state_of_node_is_shown() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
+
     let status = output(&agent, &["status"]);
     assert!(
         status.contains("voters       1\n") && status.contains("coordinator"),
@@ -136,10 +137,12 @@ fn locks_are_listed_watched_and_revoked() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
     assert_eq!(output(&agent, &["locks"]), "no lock is held or waited for\n");
+
     let watch = Stream::new(&agent, &["locks", "watch", "jobs/a b"]);
     watch.find("free, 0 waiting");
     let mut holder = hold(&agent, "jobs/a b");
     watch.find("held by ");
+
     for args in [
         &["locks"][..],
         &["locks", "ls", "jobs/"],
@@ -157,6 +160,7 @@ fn locks_are_listed_watched_and_revoked() {
         output(&agent, &["locks", "ls", "other"]),
         "no lock is held or waited for\n"
     );
+
     let row = json(&output(&agent, &["locks", "--json"]));
     let token = row["token"].as_str().expect("a token");
     assert_eq!(
@@ -208,6 +212,7 @@ fn voter(folder: &Folder, name: &str, seed: Option<&str>) -> Agent {
 #[test]
 fn check_reports_each_severity() {
     let folder = Folder::new();
+
     let check = |agent: &Agent, expected: (i32, &str)| {
         wait_until(expected.1, || {
             let (code, text) = run(&mut ask(agent, &["check"]));
@@ -215,18 +220,22 @@ fn check_reports_each_severity() {
             code == Some(expected.0) && text.starts_with(expected.1)
         });
     };
+
     let first = voter(&folder, "a", None);
     let seed = first.addr_after("node at ");
     check(&first, (2, "CRITICAL: "));
+
     let events = Stream::new(&first, &["events"]);
     let json_events = Stream::new(&first, &["events", "--json"]);
     let second = voter(&folder, "b", Some(&seed));
     events.find("became a member");
     assert!(json(&json_events.find("member_joined"))["time_ms"].is_u64());
     check(&first, (1, "WARNING: "));
+
     let third = voter(&folder, "c", Some(&seed));
     // If the group has begun without the third voter, it has to wait for earlier leases.
     check(&first, (0, "OK: "));
+
     let members = output(&third, &["members"]);
     assert!(
         ["a", "b", "c"]
@@ -240,6 +249,7 @@ fn check_reports_each_severity() {
             .count()
             == 3
     });
+
     drop(second);
     check(&first, (1, "WARNING: "));
     drop(third);
@@ -261,6 +271,7 @@ fn doctor_names_faults() {
     }
     let none = folder.path("none");
     let doctor = |socket, args: &[&str]| run(quorate().args(["doctor", "--socket"]).arg(socket).args(args));
+
     let key = key.to_str().expect("UTF-8");
     let settings = [
         "--bind",
@@ -293,6 +304,7 @@ fn doctor_names_faults() {
 
     let (code, text) = doctor(&agent.socket, &["--key-file", other.to_str().expect("UTF-8")]);
     assert!(code == Some(1) && text.contains("send it SIGHUP"), "{text}");
+
     fs::set_permissions(key, fs::Permissions::from_mode(0o644)).expect("its owner");
     let args = [
         "--bind",
@@ -318,6 +330,7 @@ fn doctor_names_faults() {
             "{fault}: {text}"
         );
     }
+
     let (code, text) = doctor(&none, &["--config", "/nowhere"]);
     assert!(
         code == Some(1) && text.contains("wrong  settings  --config /nowhere: "),
@@ -346,9 +359,11 @@ fn unknown_key_is_reported() {
         ];
         Agent::start(folder.path(&format!("{name}.sock")), &args.concat())
     };
+
     let agent = start("agent", &[]);
     let stranger = start("stranger", &["--seed", &agent.addr_after("node at ")]);
     stranger.wait_until_ready();
+
     let key = json(&output(&stranger, &["keys", "--json"]))["key_usage"][0]["key"].clone();
     let line = format!(
         "{}  unknown, used by {}",
@@ -356,6 +371,7 @@ fn unknown_key_is_reported() {
         stranger.addr_after("node at ")
     );
     wait_until("the key is listed", || output(&agent, &["keys"]).contains(&line));
+
     let (_, text) = run(&mut ask(&agent, &["check"]));
     assert!(
         !text.contains("unknown key"),
@@ -409,6 +425,7 @@ fn standby_is_shown_and_keeps_its_lock_when_coordinator_is_killed() {
     let folder = Folder::new();
     fs::write(folder.path("witness"), quorate_witness::RELEASED).expect("a file");
     let setting = format!("--witness=file:{}", folder.path("witness").display());
+
     let start = |name: &str| {
         let mut command = quorate();
         command.env("QUORATE_KEY_FILE", key_file(&folder));
@@ -424,8 +441,10 @@ fn standby_is_shown_and_keeps_its_lock_when_coordinator_is_killed() {
         let row = status.lines().find_map(|line| line.strip_prefix("standby"));
         row.unwrap_or_default().trim().to_owned()
     };
+
     let first = start("first");
     assert!(standby_of(&first).starts_with("none"));
+
     let second = start("second");
     wait_until("the standby is named", || standby_of(&second).contains("second"));
     assert!(
@@ -443,6 +462,7 @@ fn standby_is_shown_and_keeps_its_lock_when_coordinator_is_killed() {
         run(&mut second.lock(&["--wait=20s", "free", "--", "true"])).0,
         Some(0)
     );
+
     assert_eq!(second.count("kept", "holders"), 1);
     assert!(standby_of(&second).starts_with("none"));
 }
@@ -462,6 +482,7 @@ fn commands_show_time_until_loss_when_witness_hangs() {
     wait_until("the log reports the failure", || {
         agent.has_printed("all locks are lost in ")
     });
+
     let health = json(&output(&agent, &["status", "--json"]))["health"].clone();
     assert_eq!(health["lock_mode"], "witness");
     assert!(
@@ -469,12 +490,14 @@ fn commands_show_time_until_loss_when_witness_hangs() {
         "{health}"
     );
     assert!(output(&agent, &["status"]).contains("the witness fails"));
+
     let (code, text) = run(&mut ask(&agent, &["doctor", "--bind", "127.0.0.1:0", &setting]));
     assert_eq!(code, Some(1));
     assert!(
         text.contains("lock mode: witness") && text.contains("the witness fails"),
         "{text}"
     );
+
     wait_until("the failure is critical", || {
         run(&mut ask(&agent, &["check"])).0 == Some(2)
     });

@@ -30,12 +30,14 @@ fn agent_holds_1000_locks_and_refuses_waiter_1025() {
     // Each connection needs a file in this process too.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
     setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("up to the hard limit");
+
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
     let mut held: Vec<_> = (0..1000).map(|i| request(&agent, &format!("held/{i}"))).collect();
     for stream in &mut held {
         assert_eq!(status(stream), "HTTP/1.1 200 OK");
     }
+
     // At most 100 requests can wait for one lock.
     let waiting: Vec<_> = (0..1024)
         .map(|i| request(&agent, &format!("held/{}", i / 100)))
@@ -44,10 +46,12 @@ fn agent_holds_1000_locks_and_refuses_waiter_1025() {
         let status = agent.request("GET", "/v1/status", "");
         status.contains("\"own_held\":1000,") && status.contains("\"own_waiting\":1024")
     });
+
     assert_eq!(
         status(&mut request(&agent, "held/999")),
         "HTTP/1.1 429 Too Many Requests"
     );
+
     let get = |path| agent.request("GET", path, "");
     assert!(get("/v1/locks/held/0").contains("\"position\":100,"));
     assert_eq!(
@@ -57,6 +61,7 @@ fn agent_holds_1000_locks_and_refuses_waiter_1025() {
         2
     );
     assert!(agent.request("HEAD", "/livez", "").starts_with("HTTP/1.1 200"));
+
     drop((held, waiting));
     crate::agent::wait_until("all locks are free", || {
         agent.request("GET", "/v1/status", "").contains("\"own_held\":0,")

@@ -225,14 +225,14 @@ fn run_fails_when_it_exceeds_its_time_limit() {
 fn each_outcome_leaves_a_trace() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
-    let (before, gauge) = (
-        unix_seconds(),
-        r#"quorate_job_last_success_timestamp_seconds{key="k"}"#,
-    );
+    let before = unix_seconds();
+    let gauge = r#"quorate_job_last_success_timestamp_seconds{key="k"}"#;
+
     run(&agent, &["--due=60"], "exit 3");
     assert_eq!(metric(&agent, gauge), 0);
     run(&agent, &["--due=120"], "true");
     run(&agent, &["--due=180"], "kill -9 $PPID; sleep 100");
+
     for (counter, text) in [
         ("runs_failed", "has failed"),
         ("runs_finished", "has succeeded"),
@@ -250,6 +250,7 @@ fn each_outcome_leaves_a_trace() {
             "{counter}"
         );
     }
+
     assert!((before - 1..=unix_seconds()).contains(&metric(&agent, gauge)));
 }
 

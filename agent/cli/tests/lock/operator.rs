@@ -38,6 +38,7 @@ fn observer_follows_failure_and_recovery_of_voter() {
         "b",
         &["--voters=a", "--seed", &voter.addr_after("node at ")],
     );
+
     let check = || ask(&observer, &["check"]).0;
     wait_until("locks work", || check() == Some(0));
     wait_until("the observer shows the coordinator as a voter", || {
@@ -45,6 +46,7 @@ fn observer_follows_failure_and_recovery_of_voter() {
         status["status"]["consensus"]["announced_voters"][0].is_string()
             && ask(&observer, &["members"]).1.contains("  coordinator\n")
     });
+
     let events = observer.request("GET", "/v1/events?recent", "");
     assert!(events.contains("became a member"), "{events}");
 
@@ -58,6 +60,7 @@ fn observer_follows_failure_and_recovery_of_voter() {
     wait_until("the failure is critical", || check() == Some(2));
     let refused = waiter.expect("a waiter").wait().expect("it ends");
     assert_eq!(refused.code(), Some(69), "no other holder has kept the lock");
+
     voter.signal("CONT");
     wait_until("locks work again", || check() == Some(0) && is_ready(&observer));
 }

@@ -52,7 +52,8 @@ fn lock_is_refused_when_leader_gives_short_leases() {
 #[test]
 fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
     let folder = Folder::new();
-    let (present, away) = (folder.path("witness"), folder.path("away"));
+    let present = folder.path("witness");
+    let away = folder.path("away");
     fs::create_dir(&present).expect("a directory");
     let witness = format!("file:{}", present.join("record").display());
     let agent = start(
@@ -61,6 +62,7 @@ fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
         &[("QUORATE_WITNESS", &witness), ("QUORATE_MAX_TTL", "4s")],
     );
     agent.wait_until_ready();
+
     fs::rename(&present, &away).expect("an outage");
     let lock = |wait| {
         agent.lock(&[
@@ -83,6 +85,7 @@ fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
         );
         code != Some(0) && text.contains("its directory does not exist")
     });
+
     let waiter = lock("--wait=60s")
         .stdout(Stdio::piped())
         .spawn()
@@ -101,7 +104,8 @@ fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
 #[test]
 fn waiter_names_new_reason_when_witness_goes_away() {
     let folder = Folder::new();
-    let (present, away) = (folder.path("witness"), folder.path("away"));
+    let present = folder.path("witness");
+    let away = folder.path("away");
     fs::create_dir(&present).expect("a directory");
     let witness = format!("file:{}", present.join("record").display());
     let variables = [("QUORATE_WITNESS", &*witness), ("QUORATE_MAX_TTL", "4s")];

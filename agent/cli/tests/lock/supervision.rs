@@ -272,6 +272,7 @@ fn signals_work_when_wrapper_is_first_process_of_container() {
     if !unshare().arg("true").status().expect("env").success() {
         return eprintln!("skipped: the system permits no namespace for processes");
     }
+
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
     let start = || {

@@ -106,6 +106,7 @@ fn default_socket_is_refused_when_another_user_owns_it() {
     fs::create_dir(&own).expect("a folder");
     let agent = Agent::start(own.join("agent.sock"), &["--dev"]);
     agent.wait_until_ready();
+
     let run = || {
         let mut command = quorate();
         // The agent has used the folder for processes without `XDG_RUNTIME_DIR`.
@@ -116,9 +117,11 @@ fn default_socket_is_refused_when_another_user_owns_it() {
         code_and_errors(command.args(["lock", "--try", "k", "--", "true"]).output())
     };
     assert_eq!(run().0, Some(0));
+
     if !uid.is_root() {
         return eprintln!("skipped: only root can give a file to another user");
     }
+
     let assert_refused = || {
         let (code, errors) = run();
         assert!(
@@ -131,6 +134,7 @@ fn default_socket_is_refused_when_another_user_owns_it() {
         assert_refused();
         chown(file, Some(0), None).expect("root");
     }
+
     fs::rename(&own, &link).expect("a folder");
     symlink(&link, &own).expect("a link");
     std::os::unix::fs::lchown(&own, Some(4711), None).expect("root");

@@ -102,10 +102,12 @@ async fn run_service(url: &str, leader: impl Fn() -> String) {
     let first = start(url, "first").await;
     let guard = timeout(PATIENCE, first.lock("job")).await.unwrap().unwrap();
     assert!(leader().contains("first"), "{}", leader());
+
     let second = start(url, "second").await;
     let third = start(url, "third").await;
     let kept = timeout(PATIENCE, third.lock("kept")).await.unwrap().unwrap();
     assert!(third.lock("job").try_acquire().await.is_err());
+
     guard.release().await.unwrap();
     first.shutdown().await;
     second.shutdown().await;
@@ -113,6 +115,7 @@ async fn run_service(url: &str, leader: impl Fn() -> String) {
     sleep(MAX_TTL).await;
     assert!(kept.is_held());
     assert!(leader().contains("third"), "{}", leader());
+
     let token = kept.token();
     kept.release().await.unwrap();
     third.shutdown().await;
@@ -160,9 +163,11 @@ async fn run_suite_through(proxy: &Proxy, url: &str, delete: impl AsyncFn() -> R
     let mut clients = JoinSet::new();
     let is_over = Arc::new(AtomicBool::new(false));
     for client in 0..4 {
-        let (witness, is_over) = (AnyWitness::open(url).unwrap(), is_over.clone());
+        let witness = AnyWitness::open(url).unwrap();
+        let is_over = is_over.clone();
         clients.spawn(async move {
-            let (mut confirmed, mut failures): (Vec<u64>, u64) = (Vec::new(), 0);
+            let mut confirmed: Vec<u64> = Vec::new();
+            let mut failures: u64 = 0;
             while !is_over.load(SeqCst) || confirmed.is_empty() {
                 let increment = async {
                     let old = witness.read().await?;
@@ -179,6 +184,7 @@ async fn run_suite_through(proxy: &Proxy, url: &str, delete: impl AsyncFn() -> R
             (confirmed, failures)
         });
     }
+
     let faults: [fn(&Proxy); 5] = [
         Proxy::reset,
         Proxy::freeze,
@@ -190,12 +196,14 @@ async fn run_suite_through(proxy: &Proxy, url: &str, delete: impl AsyncFn() -> R
         sleep(Duration::from_secs(3)).await;
         fault(proxy);
     }
+
     is_over.store(true, SeqCst);
     let results = timeout(PATIENCE, clients.join_all()).await.unwrap();
     assert!(results.iter().all(|&(_, failures)| failures > 0));
     let mut confirmed: Vec<u64> = results.into_iter().flat_map(|(confirmed, _)| confirmed).collect();
     confirmed.sort_unstable();
     assert!(confirmed.is_sorted_by(|a, b| a < b), "{confirmed:?}");
+
     let last = AnyWitness::open(url).unwrap().read().await.unwrap();
     assert!(Some(&count(last.as_deref())) >= confirmed.last());
 }

@@ -84,6 +84,7 @@ async fn only_url_chooses_record() {
         "create role next login in role app; create schema authorization app; create schema authorization next;
         create schema \"Odd name\" authorization app",
     );
+
     assert_eq!(open(&url).swap(None, RELEASED).await, Ok(true));
     for same in [
         server.url("next"),
@@ -115,7 +116,8 @@ async fn only_url_chooses_record() {
 #[tokio::test(flavor = "multi_thread")]
 async fn first_error_has_all_grants_when_a_restore_has_dropped_the_rights() {
     let server = Server::start(&[]);
-    let (admin, url) = (server.url("admin"), server.url("app"));
+    let admin = server.url("admin");
+    let url = server.url("app");
     sql(
         &admin,
         "create schema quorate; create table quorate.quorate_witness (name text primary key, record text not null)",
@@ -132,11 +134,14 @@ async fn first_error_has_all_grants_when_a_restore_has_dropped_the_rights() {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_are_reported_before_first_write() {
     let server = Server::start(&[]);
-    let (admin, url) = (server.url("admin"), server.url("reader"));
+    let admin = server.url("admin");
+    let url = server.url("reader");
     sql(&admin, "create role reader login");
     assert!(doctor(&url, &[]).contains("permission denied to create the table"));
+
     let first = start(&server.url("app"), "first").await;
     timeout(PATIENCE, first.ready()).await.unwrap().unwrap();
+
     for right in ["update", "insert"] {
         assert!(
             reported_error(&url).await.contains("permission denied"),
@@ -151,6 +156,7 @@ async fn missing_rights_are_reported_before_first_write() {
             &format!("grant {right} on quorate.quorate_witness to reader"),
         );
     }
+
     timeout(PATIENCE, start(&url, "second").await.ready())
         .await
         .unwrap()
@@ -171,7 +177,8 @@ async fn suggested_statements(url: &str, reason: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn statements_in_error_let_user_without_rights_work() {
     let server = Server::start(&[]);
-    let (admin, url) = (server.url("admin"), server.url("reader"));
+    let admin = server.url("admin");
+    let url = server.url("reader");
     sql(&admin, "create role reader login");
     sql(&admin, &suggested_statements(&url, "permission denied").await);
     assert_eq!(open(&url).swap(None, "first").await, Ok(true));
@@ -181,7 +188,8 @@ async fn statements_in_error_let_user_without_rights_work() {
 #[tokio::test(flavor = "multi_thread")]
 async fn table_is_not_created_when_publication_would_contain_it() {
     let server = Server::start(&["wal_level=logical"]);
-    let (admin, url) = (server.url("admin"), server.url("app"));
+    let admin = server.url("admin");
+    let url = server.url("app");
     sql(&admin, "create schema quorate authorization app");
     for tables in ["all tables", "tables in schema quorate"] {
         sql(&admin, &format!("create publication shop for {tables}"));
@@ -204,7 +212,8 @@ async fn table_is_not_created_when_publication_would_contain_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn table_is_outside_of_public_and_other_roles_can_only_read_it() {
     let server = Server::start(&[]);
-    let (admin, url) = (server.url("admin"), server.url("app"));
+    let admin = server.url("admin");
+    let url = server.url("app");
     sql(
         &admin,
         "create role visitor login; grant all on schema public to app;
@@ -261,7 +270,8 @@ async fn functions_planted_on_search_path_are_never_called() {
 #[test]
 fn doctor_warns_of_asynchronous_standby() {
     let server = Server::start(&[]);
-    let (admin, url) = (server.url("admin"), server.url("app"));
+    let admin = server.url("admin");
+    let url = server.url("app");
     assert!(!doctor(&url, &[]).contains("asynchronously"));
     let mut standby = server.folder.command("pg_receivewal");
     standby.args(["--no-loop", "--directory=.", "--dbname", &without_row(&admin)]);
@@ -312,8 +322,10 @@ async fn most_sessions(server: &Server, witness: &AnyWitness) -> u32 {
 }
 
 async fn sessions_stay_few(server: &Server, url: &str) {
-    let (admin, witness) = (server.url("admin"), open(url));
+    let admin = server.url("admin");
+    let witness = open(url);
     assert_eq!(witness.swap(None, "first").await, Ok(true));
+
     for lock in [
         "lock table quorate.quorate_witness",
         "select from quorate.quorate_witness for update",
@@ -328,6 +340,7 @@ async fn sessions_stay_few(server: &Server, url: &str) {
             .unwrap();
         let sleeps = "from pg_stat_activity where wait_event = 'PgSleep'";
         await_sql(&admin, &format!("select count(*) {sleeps}"), "1").await;
+
         assert_eq!(most_sessions(server, &witness).await, 2, "{lock}");
         // The writes that were given up end by their limit, so none of them lands later.
         await_sql(
@@ -336,9 +349,11 @@ async fn sessions_stay_few(server: &Server, url: &str) {
             "0",
         )
         .await;
+
         sql(&admin, &format!("select pg_terminate_backend(pid) {sleeps}"));
         blocker.wait().unwrap();
     }
+
     server.lose_standby();
     // One commit hangs for good. The other session can be replaced beside it.
     let most = most_sessions(server, &witness).await;
@@ -389,15 +404,18 @@ async fn server_ends_sessions_that_network_has_cut() {
     let server = Server::start(&[]);
     let admin = server.url("admin");
     let (proxy, url) = behind_proxy(&server.url("app"));
+
     // The column shows a setting of the session that writes.
     sql(
         &server.url("app"),
         "create schema quorate; create table quorate.quorate_witness (name text primary key, record text not null,
             keepalive text default current_setting('tcp_keepalives_idle'))",
     );
+
     let witness = open(&url);
     assert_eq!(witness.swap(None, "first").await, Ok(true));
     assert_eq!(sql(&admin, "select keepalive from quorate.quorate_witness"), "10");
+
     for _ in 0..2 {
         proxy.freeze();
         assert!(timeout(Duration::from_secs(1), witness.read()).await.is_err());
@@ -409,6 +427,7 @@ async fn server_ends_sessions_that_network_has_cut() {
         )
         .await;
     }
+
     assert_eq!(proxy.most_open(), 2);
 }
 

@@ -100,6 +100,7 @@ impl Server {
                 .args(["--username=admin", "--no-sync", "data"]),
             "",
         );
+
         let postgres = |port: u16| {
             let mut command = folder.command("postgres");
             command.args([
@@ -128,6 +129,7 @@ impl Server {
             ]);
             command.status().unwrap().success()
         };
+
         let (child, port) = launch(postgres, answers);
         let processes = Mutex::new(vec![child]);
         let server = Self {
@@ -135,6 +137,7 @@ impl Server {
             processes,
             folder,
         };
+
         sql(
             &server.url("admin"),
             "create role app login; grant create on database postgres to app",

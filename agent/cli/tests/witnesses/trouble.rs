@@ -48,9 +48,11 @@ fn job_outlasts(name: &str, fault: Fault, connect: impl Fn(&mut Command, &str) -
         command.stderr(Stdio::null());
         command
     };
+
     let key = folder.path("key");
     run(&mut quorate(0, &["keygen", "-o", &key]), "");
-    let (mut agents, mut proxies) = (Vec::new(), Vec::new());
+    let mut agents = Vec::new();
+    let mut proxies = Vec::new();
     for number in 0..3 {
         let mut agent = quorate(number, &["agent", "--bind", "127.0.0.1:0", "--key-file", &key]);
         proxies.push(connect(&mut agent, &folder.path(&number.to_string())));
@@ -60,6 +62,7 @@ fn job_outlasts(name: &str, fault: Fault, connect: impl Fn(&mut Command, &str) -
             "",
         );
     }
+
     let started = folder.path("started");
     let mut job = quorate(
         2,
@@ -74,6 +77,7 @@ fn job_outlasts(name: &str, fault: Fault, connect: impl Fn(&mut Command, &str) -
         ],
     );
     let mut job = Process(job.stdin(Stdio::piped()).spawn().unwrap());
+
     let began = Instant::now();
     while !std::fs::exists(&started).unwrap() {
         assert!(began.elapsed() < PATIENCE, "{name}: the job does not start");

@@ -83,6 +83,7 @@ impl Checked {
 fn passwords_are_found_as_by_psql() {
     let server = Checked::start("host all all all scram-sha-256\n");
     let url = "postgres://app@127.0.0.1:PORT/postgres";
+
     server.check(FAILS, url, &[]);
     server.check(
         WORKS,
@@ -99,12 +100,14 @@ fn passwords_are_found_as_by_psql() {
         "postgres://127.0.0.1:PORT/postgres",
         &[("PGUSER", "app"), ("PGPASSWORD", "secret-1")],
     );
+
     server.check(
         FAILS,
         &format!("{url}?password=secret-2"),
         &[("PGPASSWORD", "secret-1")],
     );
     server.check(FAILS, &format!("{url}?password=secret-1&sslmode=require"), &[]);
+
     let parameters =
         "application_name=x&connect_timeout=30&keepalives_idle=5&gssencmode=disable&options=-c%20geqo%3Doff";
     server.check(WORKS, &format!("{url}?password=secret-1&{parameters}"), &[]);
@@ -117,6 +120,7 @@ fn passwords_are_found_as_by_psql() {
     );
     server.check(WORKS, &format!("{url}?passfile=~/file"), &[]);
     server.check(WORKS, url, &[("PGPASSFILE", "~/file")]);
+
     server.write_private(".pgpass", "*:*:*:*:secret-1\n");
     server.check(WORKS, url, &[]);
 }
@@ -144,10 +148,12 @@ fn certificates_are_verified_as_by_psql() {
     server.certificate("ca", "authority", authority);
     // It has the name of the real authority, but another key.
     server.certificate("forged", "authority", authority);
+
     let signed = "-CA ca.crt -CAkey ca.key";
     let url = |host: &str, query: &str| {
         format!("postgres://app:secret-1@{host}:PORT/postgres?hostaddr=127.0.0.1&{query}")
     };
+
     for (name, common_name, arguments, root) in [
         (
             "debian",
@@ -172,6 +178,7 @@ fn certificates_are_verified_as_by_psql() {
     ] {
         server.certificate(name, common_name, &arguments);
         server.serve(name);
+
         for protocol in ["TLSv1.2", "TLSv1.3"] {
             server.0.set("ssl_max_protocol_version", protocol);
             let lines = server.check(
@@ -181,10 +188,12 @@ fn certificates_are_verified_as_by_psql() {
             );
             assert!(!lines.contains("warn"), "{name}: {lines}");
         }
+
         for mode in ["allow", "prefer", "require"] {
             let lines = server.check(WORKS, &url("other", &format!("sslmode={mode}")), &[]);
             assert!(lines.contains("verify-full"), "{name}: {lines}");
         }
+
         for (works, host, query) in [
             (FAILS, "db", "sslmode=disable".to_owned()),
             (FAILS, "db", "sslmode=verify-full".to_owned()),
