@@ -9,7 +9,7 @@ use crate::locking::Lease;
 use crate::mailbox::{Mailbox, MailboxEvent, NamedMailboxes};
 use crate::shards::shard_of;
 use crate::shared::concurrent::{Tasks, catch_panic, first_of, unless};
-use crate::topics::{HandlerError, Inbox};
+use crate::topics::{HandlerError, Inbox, InstanceGuard};
 use async_lock::SemaphoreGuard;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -181,8 +181,8 @@ where
 
         let running = owner.counts.begin_instance();
         let span = log::entity_span(&owner.name, key);
+        let instance = Arc::new(InstanceGuard::default());
         let mut life = pin!(async {
-            let instance = Arc::default();
             let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.clone(), &instance);
             let result = (owner.function)(String::from(&**key), inbox).await;
             result.map_err(|error| error.to_string())
@@ -197,7 +197,7 @@ where
             );
 
             self.task.step(key, cx, |cx| {
-                let step = catch_panic(|| span.in_scope(|| life.as_mut().poll(cx)));
+                let step = instance.step(|| catch_panic(|| span.in_scope(|| life.as_mut().poll(cx))));
                 step.unwrap_or_else(|text| Poll::Ready(Err(format!("panic: {text}"))))
             })
         });

@@ -7,7 +7,7 @@ use crate::locking::Lease;
 use crate::log::MESSAGES;
 use crate::mailbox::{Mailbox, Responder};
 use crate::shared::coop::StreamBudget;
-use crate::sync::EventListener;
+use crate::sync::{AtomicBool, EventListener, Ordering};
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::task::AtomicWaker;
@@ -100,6 +100,8 @@ pub struct Inbox<Q, R> {
     requests: Format<Q>,
     replies: Format<R>,
     budget: StreamBudget,
+    /// The budget during an instance's step, when the entity task yields to the runtime on the inbox's behalf.
+    nested_budget: StreamBudget,
     /// The entity instance that this inbox belongs to, as long as it exists.
     instance: Weak<InstanceGuard>,
     /// Completes when the work has to finish, and is `None` after that. Always `None` for an entity, which
@@ -117,6 +119,7 @@ impl<Q, R> Inbox<Q, R> {
             requests: topic.requests,
             replies: topic.replies,
             budget: StreamBudget::new(&topic.cluster.handle.shared),
+            nested_budget: StreamBudget::nested(),
             instance: Weak::new(),
             finish: None,
         }
@@ -131,8 +134,6 @@ impl<Q, R> Inbox<Q, R> {
     ) -> Self {
         let mut inbox = Self::new(topic, Some(mailbox), lease);
         inbox.instance = Arc::downgrade(instance);
-        // The entity task yields to the runtime on behalf of all its instances.
-        inbox.budget = StreamBudget::nested();
         inbox
     }
 
@@ -208,8 +209,19 @@ impl<Q, R> Inbox<Q, R> {
             return mailbox.poll_stopped(cx, now).map(|()| None);
         }
 
+        // An instance may have moved its inbox to another task, which has to yield by itself.
+        let is_in_step = self
+            .instance
+            .upgrade()
+            .is_some_and(|instance| instance.is_in_step());
+        let budget = if is_in_step {
+            &mut self.nested_budget
+        } else {
+            &mut self.budget
+        };
+
         loop {
-            let taken = self.budget.poll(cx, now, |cx| mailbox.poll_take(cx, now));
+            let taken = budget.poll(cx, now, |cx| mailbox.poll_take(cx, now));
             let Some((request, responder)) = ready!(taken) else {
                 return Poll::Ready(None);
             };
@@ -267,6 +279,21 @@ impl<Q, R> fmt::Debug for Inbox<Q, R> {
 #[derive(Debug, Default)]
 pub(crate) struct InstanceGuard {
     inbox: AtomicWaker,
+    is_in_step: AtomicBool,
+}
+
+impl InstanceGuard {
+    /// Calls `poll`, which polls the instance from its entity task.
+    pub(crate) fn step<T>(&self, poll: impl FnOnce() -> T) -> T {
+        self.is_in_step.store(true, Ordering::Relaxed);
+        let result = poll();
+        self.is_in_step.store(false, Ordering::Relaxed);
+        result
+    }
+
+    fn is_in_step(&self) -> bool {
+        self.is_in_step.load(Ordering::Relaxed)
+    }
 }
 
 impl Drop for InstanceGuard {

@@ -49,6 +49,11 @@ on_executors! {
 }
 
 on_executors! {
+    [tokio_current_thread]:
+    saturated_inbox_in_a_spawned_task_is_not_blocked,
+}
+
+on_executors! {
     [tokio_multi_thread]:
     hang_beside_run_parallel_spares_running_shards,
     shard_task_that_never_starts_loses_its_lock,
@@ -210,6 +215,31 @@ async fn saturated_shard_inboxes_are_not_blocked(service: Service) {
     service
         .assert_only_busy(work, join_all((0..SHARDS).map(call)))
         .await;
+}
+
+async fn saturated_inbox_in_a_spawned_task_is_not_blocked(service: Service) {
+    let hashers = service
+        .node
+        .topic::<(), ()>("hash")
+        .entities()
+        .shards(1)
+        .ttl(LONG_TTL);
+    let run = hashers.clone().run(|_, mut inbox| async move {
+        let serve = tokio::spawn(async move {
+            while let Some(((), reply)) = inbox.next().await {
+                thread::sleep(STEP);
+                reply.send(());
+            }
+        });
+        Ok(serve.await?)
+    });
+
+    let callers = (0..4).map(|_| async {
+        loop {
+            hashers.request("k", &()).await.unwrap();
+        }
+    });
+    service.assert_only_busy(run, join_all(callers)).await;
 }
 
 async fn slow_subscriber_is_not_blocked(service: Service) {
