@@ -437,6 +437,9 @@ pub enum MessageError {
     Dropped,
     /// A [subscription](crate::Entities::subscribe) has ended because its shard is moving to another replica,
     /// as in a rolling update. This is routine: subscribe again to reach the new owner.
+    ///
+    /// It says that the instance was asked to save, not that the save succeeded. An instance that holds up the
+    /// move for too long is dropped before that, and its streams end with [`Dropped`](Self::Dropped).
     #[error("the stream has ended because its shard is moving to another replica")]
     Moved,
     /// The values of a [subscription](crate::Entities::subscribe) have piled up, because the subscriber or

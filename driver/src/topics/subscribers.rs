@@ -34,8 +34,8 @@ use std::fmt;
 /// ```
 ///
 /// All streams end with [`MessageError::Dropped`] when this value is dropped, when the instance ends, or when
-/// its lease ends or is suspended. If the reason is that the shard is moving, they end with
-/// [`MessageError::Moved`] instead. The node ends them even if the instance is blocked.
+/// its lease ends or is suspended. Once the instance has been asked to save because its shard is moving, they
+/// end with [`MessageError::Moved`] instead. The node ends them even if the instance is blocked.
 ///
 /// An instance that has a subscriber is never idle.
 ///
