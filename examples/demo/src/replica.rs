@@ -13,9 +13,10 @@ pub fn run(bind: &str, witness: &str) -> Result {
     let config = Config::default()
         .bind(bind)
         .key(key)
-        .locks(Locks::witness(witness));
+        .locks(Locks::witness(witness))
+        .own_thread(false);
 
-    // All tasks share one thread, so blocking that thread freezes the whole replica.
+    // The node and all tasks share one thread, so blocking that thread freezes the whole replica.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
