@@ -250,7 +250,18 @@ fn check_reports_each_severity() {
             == 3
     });
 
+    // A stream that starts after the joins does not repeat them.
+    json_events.find("member_joined");
+    let later_events = Stream::new(&first, &["events", "--json"]);
     drop(second);
+    loop {
+        let event = later_events.find("member_");
+        assert!(!event.contains("member_joined"), "{event}");
+        if event.contains("member_left") {
+            break;
+        }
+    }
+
     check(&first, (1, "WARNING: "));
     drop(third);
     check(&first, (2, "CRITICAL: "));
