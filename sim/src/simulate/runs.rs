@@ -205,6 +205,7 @@ impl Service<'_> {
         let mut runs = 0;
         let mut faults_left = failure.schedule.faults.len();
         let mut announced_at = Instant::now();
+        let mut unannounced_violation = Some(&failure.violation);
         let shrunk = shrink(failure.schedule.clone(), usize::MAX, |smaller| {
             // With other settings or too few replicas, correct code could fail.
             let is_allowed =
@@ -216,6 +217,11 @@ impl Service<'_> {
             runs += 1;
             if announced_at.elapsed() >= PROGRESS_INTERVAL {
                 announced_at = Instant::now();
+
+                // Shrinking can take minutes, and the reason alone is often enough to find the bug.
+                if let Some(violation) = unannounced_violation.take() {
+                    announce(&format!("seed {:#x} failed: {violation}", smaller.seed));
+                }
                 announce(&format!(
                     "seed {:#x} failed, shrinking: run {runs} of at most {SHRINK_RUNS}, faults left: {faults_left}",
                     smaller.seed
