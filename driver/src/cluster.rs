@@ -266,7 +266,8 @@ impl Cluster {
     pub async fn wait_for_quorum(&self) -> Result<(), Closed> {
         let check = |view: &View| match &view.stopped {
             Some(_) => Some(Err(Closed)),
-            None => view.has_quorum.then_some(Ok(())),
+            None if view.has_quorum => Some(Ok(())),
+            None => None,
         };
         self.handle.shared.wait(check).await
     }

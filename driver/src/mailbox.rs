@@ -172,7 +172,8 @@ impl Mailboxes {
     pub(crate) fn deliver(&self, now: Instant, members: usize, messages: impl Iterator<Item = Message>) {
         // Stop serving peers once a shutdown has no work left to wait for. They could otherwise keep the node
         // busy until the shutdown's time limit.
-        let serves_peers = !self.shared.works.progress().is_some_and(|(_, is_idle)| is_idle);
+        let shutdown = self.shared.works.progress();
+        let serves_peers = shutdown.is_none_or(|progress| !progress.is_idle);
 
         self.with_routes(|routes| {
             for message in messages {

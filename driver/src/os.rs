@@ -149,8 +149,9 @@ fn source_ip(any: IpAddr, witness: Option<IpAddr>) -> IpAddr {
     ];
     let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
 
-    let targets = witness.into_iter().chain(elsewhere);
-    targets
+    witness
+        .into_iter()
+        .chain(elsewhere)
         .filter(|to| any.is_ipv6() || to.is_ipv4())
         .filter_map(route_source)
         .find(|&source| !source.is_loopback() && !is_link_local(source))

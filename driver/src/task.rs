@@ -23,6 +23,7 @@ use crate::log;
 use crate::mailbox::Mailboxes;
 use crate::shared::command::{COMMAND_QUEUE, Command, Handle};
 use crate::shared::slot::{OpKey, SleepKey, Writer as SlotWriter};
+use crate::shared::work::ShutdownProgress;
 use crate::shared::{Shared, View};
 use entropy::Entropy;
 use locks::LockCalls;
@@ -514,7 +515,7 @@ impl<I: Io> Driver<I> {
 
         // Check the mailboxes before the work, because a handler can start work just before it ends.
         let has_no_messages = self.messages.mailboxes().is_empty();
-        let Some((limit, has_no_work)) = self.shared.works.progress() else {
+        let Some(ShutdownProgress { limit, is_idle }) = self.shared.works.progress() else {
             return;
         };
 
@@ -531,7 +532,7 @@ impl<I: Io> Driver<I> {
         }
 
         // An idle node can leave before the limit, as soon as it has given notice to the other members.
-        let leave_at = if now < limit && has_no_messages && has_no_work {
+        let leave_at = if now < limit && has_no_messages && is_idle {
             let prepared_at = self.node.prepare_leave(now);
             prepared_at.min(limit)
         } else {

@@ -309,12 +309,11 @@ impl Config {
     /// Returns the port for seeds that have none. This is the first nonzero port of `advertise` and `bind`,
     /// or else 5000.
     pub fn seed_port(&self) -> u16 {
-        [self.advertise, self.bind_addr().ok()]
-            .into_iter()
-            .flatten()
-            .map(|addr| addr.port())
-            .find(|&port| port != 0)
-            .unwrap_or(DEFAULT_PORT)
+        match (self.advertise, self.bind_addr()) {
+            (Some(advertised), _) if advertised.port() != 0 => advertised.port(),
+            (_, Ok(bound)) if bound.port() != 0 => bound.port(),
+            _ => DEFAULT_PORT,
+        }
     }
 
     /// Returns the address that `bind` describes.

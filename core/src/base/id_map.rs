@@ -168,8 +168,10 @@ impl<K: Id, V> IdMap<K, V> {
 
     /// Iterates in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let entries = self.order.iter().map(|&place| &self.entries[place as usize]);
-        entries.map(|Entry { key, value }| (key, value))
+        self.order
+            .iter()
+            .map(|&place| &self.entries[place as usize])
+            .map(|Entry { key, value }| (key, value))
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {

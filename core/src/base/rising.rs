@@ -93,8 +93,10 @@ impl<K: Copy + Ord, V> RisingMap<K, V> {
     }
 
     pub fn first_key(&self) -> Option<K> {
-        let older = self.older.first_key_value().map(|(&key, _)| key);
-        older.or_else(|| self.recent.front().map(|&(key, _)| key))
+        match self.older.first_key_value() {
+            Some((&key, _)) => Some(key),
+            None => self.recent.front().map(|&(key, _)| key),
+        }
     }
 
     pub fn len(&self) -> usize {

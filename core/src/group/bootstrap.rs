@@ -226,8 +226,11 @@ impl Search {
         // Each of these waits can hold back a candidacy. Wake up for the first one that is still running.
         let delay_end = Some(view.started + tuning.bootstrap_delay);
         let vote_end = self.vote.map(|vote| vote.sent_at + tuning.election_timeout);
-        let waits = [delay_end, vote_end, is_fresh(view).then_some(election_at)];
-        waits.into_iter().flatten().find(|&end| end > view.now)
+        let election_end = if is_fresh(view) { Some(election_at) } else { None };
+        [delay_end, vote_end, election_end]
+            .into_iter()
+            .flatten()
+            .find(|&end| end > view.now)
     }
 }
 

@@ -8,7 +8,7 @@ use super::locks::leader_for_calls;
 use super::standby;
 use super::view::View;
 use crate::base::{Config, Duration, Instant, NodeId};
-use crate::raft::{Envelope, Message, Seats, Term};
+use crate::raft::{Envelope, Message, Term};
 use alloc::vec::Vec;
 
 /// The state of the fast failover.
@@ -121,10 +121,12 @@ impl Failover {
                 .map(|log| &log.seats)
                 .find(|seats| seats.iter().any(|seat| seat.node == leader))
         });
+        let Some(seats) = seats else {
+            return Some((leader, Vec::new()));
+        };
 
         let others = seats
-            .into_iter()
-            .flat_map(Seats::iter)
+            .iter()
             .map(|seat| seat.node)
             .filter(|&node| node != leader)
             .collect();

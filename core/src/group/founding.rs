@@ -181,9 +181,11 @@ pub(super) fn too_many_voters(view: &View<'_>) -> Option<Overcount> {
         LockMode::ClusterSize => view.raft.rules().seats(),
         LockMode::Voters => {
             // Each name may be used once, so the limit is the number of distinct names that are present.
-            let me = view.raft.is_eligible().then_some(view.raft.id().node);
-            let voters = view.peers.voters().iter().copied().chain(me);
-            voters.map(|id| id.voter_index()).collect::<BTreeSet<_>>().len()
+            let mut names: BTreeSet<_> = view.peers.voters().iter().map(|id| id.voter_index()).collect();
+            if view.raft.is_eligible() {
+                names.insert(view.raft.id().node.voter_index());
+            }
+            names.len()
         }
         LockMode::Off | LockMode::Witness | LockMode::BestEffort | LockMode::Alone => return None,
     };

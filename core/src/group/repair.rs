@@ -43,8 +43,11 @@ impl Repair {
 
     /// Returns the delay before the next copy of a grant, estimated from the round trips to the followers.
     fn grant_delay(&self, copies: u32) -> Duration {
-        let timeouts = self.flights.values().map(|flight| flight.rtt().timeout(copies));
-        timeouts.min().unwrap_or_else(|| Rtt::default().timeout(copies))
+        self.flights
+            .values()
+            .map(|flight| flight.rtt().timeout(copies))
+            .min()
+            .unwrap_or_else(|| Rtt::default().timeout(copies))
     }
 
     /// Updates the flight to a follower or learner, and passes its new state to Raft.

@@ -107,10 +107,16 @@ impl Watch {
             (silent_at.max(now), CoordinatorLostReason::Silent)
         };
 
+        let promotes_at = if may_promote(view, heard_at, due_at) {
+            Some(due_at)
+        } else {
+            None
+        };
+
         Some(Self {
             heard_at,
             suspects_at,
-            promotes_at: may_promote(view, heard_at, due_at).then_some(due_at),
+            promotes_at,
             reason,
         })
     }

@@ -135,9 +135,15 @@ fn own_sighting(view: &View<'_>, phase: &Phase) -> Option<Sighting> {
 
 /// Returns the seats in the newest log of `group` that any voter has recently announced.
 fn announced_voters(view: &View<'_>, group: GroupId) -> Vec<RaftId> {
-    let logs = view.voters().filter_map(|voter| voter.log_of(group));
-    let newest = logs.max_by_key(|log| (log.last.term, log.last.index));
-    newest.into_iter().flat_map(|log| log.seats.iter()).collect()
+    let newest = view
+        .voters()
+        .filter_map(|voter| voter.log_of(group))
+        .max_by_key(|log| (log.last.term, log.last.index));
+
+    match newest {
+        Some(log) => log.seats.iter().collect(),
+        None => Vec::new(),
+    }
 }
 
 /// Returns this node's leader if other members still hear from it, but this node has not for some time.

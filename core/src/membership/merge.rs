@@ -129,7 +129,10 @@ impl Membership {
 
         let ours = self.table.get(id)?.record();
         if record.rank() < ours.rank() {
-            return (record.incarnation < ours.incarnation).then_some(ours);
+            if record.incarnation < ours.incarnation {
+                return Some(ours);
+            }
+            return None;
         }
         if record.rank() == ours.rank() {
             // The suspicion is already known, but its accuser may be new.

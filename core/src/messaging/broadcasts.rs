@@ -14,10 +14,8 @@ pub(super) struct Broadcast {
 
 impl Broadcast {
     pub(super) fn receivers(&self, members: &[NodeId], own_id: NodeId) -> impl Iterator<Item = NodeId> {
-        members
-            .iter()
-            .copied()
-            .chain(self.includes_self.then_some(own_id))
+        let this_node = if self.includes_self { Some(own_id) } else { None };
+        members.iter().copied().chain(this_node)
     }
 }
 

@@ -339,7 +339,11 @@ impl Calls {
             Report::Acknowledged(_) | Report::Refused(_) => {}
             // Unsent calls cannot have run, so they carry on in the next epoch.
             Report::EpochLost => self.end_all(scope, |call| {
-                (!call.is_unsent).then_some(DeliveryError::Disconnected)
+                if call.is_unsent {
+                    None
+                } else {
+                    Some(DeliveryError::Disconnected)
+                }
             }),
         }
     }

@@ -395,8 +395,13 @@ impl Peer {
                 self.peer_notice = Notice::Open;
 
                 // Requests with a key that have not been sent yet can still go to another holder.
-                let error_of =
-                    |call: CallState| (call.has_key && call.is_unsent).then_some(DeliveryError::NoHolder);
+                let error_of = |call: CallState| {
+                    if call.has_key && call.is_unsent {
+                        Some(DeliveryError::NoHolder)
+                    } else {
+                        None
+                    }
+                };
                 self.with_calls(cx, common, |calls, scope| calls.end_all(scope, error_of));
             }
             _ => {}

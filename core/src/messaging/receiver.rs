@@ -590,11 +590,13 @@ impl Receiver {
     }
 
     pub(super) fn timer(&self) -> Option<Instant> {
-        let acks = self.lanes.iter().filter_map(|lane| match lane.ack {
-            Some(AckDue::By(at)) => Some(at),
-            Some(AckDue::Now) | None => None,
-        });
-        acks.min()
+        self.lanes
+            .iter()
+            .filter_map(|lane| match lane.ack {
+                Some(AckDue::By(at)) => Some(at),
+                Some(AckDue::Now) | None => None,
+            })
+            .min()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {

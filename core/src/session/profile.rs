@@ -39,12 +39,11 @@ fn differences(ours: &Settings, theirs: &Settings) -> Vec<QuarantineReason> {
         millis(ours.max_ttl).into(),
         millis(theirs.max_ttl).into(),
     );
-    let names = |setting| (ours.digest != theirs.digest).then_some(QuarantineReason::Names { setting });
 
     let differences = match ours.locks {
         LockMode::ClusterSize => [size, max_ttl],
-        LockMode::Voters => [names("voters"), max_ttl],
-        LockMode::Witness => [names("witness"), None],
+        LockMode::Voters => [different_names("voters", ours, theirs), max_ttl],
+        LockMode::Witness => [different_names("witness", ours, theirs), None],
         LockMode::Off | LockMode::BestEffort | LockMode::Alone => [None, None],
     };
     differences.into_iter().flatten().collect()
@@ -53,6 +52,11 @@ fn differences(ours: &Settings, theirs: &Settings) -> Vec<QuarantineReason> {
 /// Returns a reason for quarantine if the two values of a numeric setting differ.
 fn different_number(name: &'static str, ours: u64, theirs: u64) -> Option<QuarantineReason> {
     (ours != theirs).then_some(QuarantineReason::Setting { name, ours, theirs })
+}
+
+/// Returns a reason for quarantine if the digests of the voters' names or of the witness differ.
+fn different_names(setting: &'static str, ours: &Settings, theirs: &Settings) -> Option<QuarantineReason> {
+    (ours.digest != theirs.digest).then_some(QuarantineReason::Names { setting })
 }
 
 /// The description of this node that a handshake carries.

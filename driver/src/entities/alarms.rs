@@ -177,7 +177,8 @@ impl<Q, R> Alarms<Q, R> {
                 key: String::new(),
             };
             let result = self.read_pages(&query, &mut after).await;
-            self.timetable().end_pass(result.is_err().then_some(after.at));
+            let failed_at = if result.is_err() { Some(after.at) } else { None };
+            self.timetable().end_pass(failed_at);
 
             if let Err(error) = result {
                 self.counts.on_query_failed();

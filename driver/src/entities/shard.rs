@@ -355,7 +355,13 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
         // In a full shutdown, the faster voters leave first. With a witness, the last replica keeps its
         // locks.
         let has_witness = cluster.config().locks.mode() == LockMode::Witness;
-        let no_quorum = shared.wait(|view| (!view.has_quorum && !has_witness).then_some(Hurry::QuorumLost));
+        let no_quorum = shared.wait(|view| {
+            if view.has_quorum || has_witness {
+                None
+            } else {
+                Some(Hurry::QuorumLost)
+            }
+        });
 
         let at_risk = async {
             self.lease.until(Lease::is_at_risk).await;

@@ -126,12 +126,12 @@ impl Timetable {
         }
 
         let candidates = [self.first_attempts.first(), self.retries.front()];
-        match candidates
+        let shortest_wait = candidates
             .into_iter()
             .flatten()
             .map(|alarm| alarm.due_in(now))
-            .min()
-        {
+            .min();
+        match shortest_wait {
             Some(wait) => Next::In(wait),
             None => Next::Empty,
         }

@@ -121,7 +121,10 @@ impl Unread {
 
         // Release the mutex before waking the readers, which need it.
         drop(buffers);
-        for waker in waker.into_iter().chain(other_wakers) {
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        for waker in other_wakers {
             waker.wake();
         }
 

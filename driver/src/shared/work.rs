@@ -24,6 +24,15 @@ struct State {
     finish_by: Option<Instant>,
 }
 
+/// The state of a shutdown that has begun.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShutdownProgress {
+    /// When the node leaves even if work is still running.
+    pub(crate) limit: Instant,
+    /// Whether all work has ended.
+    pub(crate) is_idle: bool,
+}
+
 impl Works {
     /// Starts a shutdown, in which work has until `limit` to finish. The earliest of several limits applies.
     pub(crate) fn finish_by(&self, limit: Instant) {
@@ -48,10 +57,13 @@ impl Works {
         lock(&self.state).running
     }
 
-    /// Returns the shutdown's limit and whether all work has ended, or `None` before a shutdown.
-    pub(crate) fn progress(&self) -> Option<(Instant, bool)> {
+    /// Returns the shutdown's progress, or `None` before a shutdown.
+    pub(crate) fn progress(&self) -> Option<ShutdownProgress> {
         let state = lock(&self.state);
-        Some((state.finish_by?, state.running == 0))
+        Some(ShutdownProgress {
+            limit: state.finish_by?,
+            is_idle: state.running == 0,
+        })
     }
 }
 

@@ -184,7 +184,6 @@ impl Variables {
     /// Returns the setting for locks, if a variable selects one. Variables that are empty or `false` are
     /// ignored.
     fn locks(&mut self) -> Option<Locks> {
-        let switch = |locks: Locks| move |is_on: bool| is_on.then_some(locks);
         let choices = [
             self.choice("witness", variable!(witness), |url: WitnessUrl| {
                 Some(Locks::witness(url))
@@ -195,12 +194,8 @@ impl Variables {
             self.choice("cluster_size", variable!(cluster_size), |size| {
                 Some(Locks::cluster_size(size))
             }),
-            self.choice(
-                "locks",
-                variable!(best_effort_locks),
-                switch(Locks::best_effort()),
-            ),
-            self.choice("locks", variable!(alone), switch(Locks::alone())),
+            self.switch(variable!(best_effort_locks), Locks::best_effort()),
+            self.switch(variable!(alone), Locks::alone()),
         ];
 
         let mut choices = choices.into_iter().flatten();
@@ -213,6 +208,11 @@ impl Variables {
             self.fault(other.variable, "(set)", allowed);
         }
         Some(locks)
+    }
+
+    /// Reads a boolean variable that selects `locks` if it is true.
+    fn switch(&mut self, name: &'static str, locks: Locks) -> Option<LocksChoice> {
+        self.choice("locks", name, |is_on: bool| is_on.then_some(locks))
     }
 
     /// Reads one of the variables for locks. Returns `None` if it is unset, empty or malformed, or if

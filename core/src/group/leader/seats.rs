@@ -23,11 +23,13 @@ impl Leader {
 
         let mut steps = Vec::new();
         let desired = self.desired_learners(view);
-        for (peer, _) in view.raft.leadership().into_iter().flat_map(Leadership::peers) {
-            if !view.is_seated(peer) && !desired.contains(&peer) {
-                self.learners.remove(&peer);
-                self.contacts.remove(&peer);
-                steps.push(Step::RemoveLearner(peer));
+        if let Some(leadership) = view.raft.leadership() {
+            for (peer, _) in leadership.peers() {
+                if !view.is_seated(peer) && !desired.contains(&peer) {
+                    self.learners.remove(&peer);
+                    self.contacts.remove(&peer);
+                    steps.push(Step::RemoveLearner(peer));
+                }
             }
         }
 

@@ -1,7 +1,7 @@
 //! Releases and cancels that the leader has not acknowledged yet.
 
 use super::{MAX_RESEND_AFTER, RESEND_AFTER, RESEND_BACKOFF};
-use crate::base::{Backoff, Duration, Instant, RisingMap, RisingSet, Timers};
+use crate::base::{Backoff, Duration, Instant, RisingMap, RisingSet, Timers, earliest};
 use crate::locks::key::Key;
 use crate::locks::limits::MAX_LIST;
 use alloc::collections::BTreeSet;
@@ -157,7 +157,7 @@ impl<N: Copy + Ord + Default> Backlog<N> {
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let has_unsent = !self.unsent.is_empty() && self.has_room();
         let unsent = if has_unsent { self.changed_at } else { None };
-        unsent.into_iter().chain(self.retransmissions.next()).min()
+        earliest(unsent, self.retransmissions.next())
     }
 }
 

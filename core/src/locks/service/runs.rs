@@ -188,10 +188,13 @@ impl Service {
     /// message.
     pub(crate) fn known_runs(&self) -> Vec<RunBatch> {
         let mut batches = Vec::from([self.table.runs().to_batch()]);
+        let Some(log) = self.raft.log() else {
+            return batches;
+        };
 
-        let entries = self.raft.log().into_iter().flat_map(|log| log.iter());
-        for (_, entry) in entries.filter(|&(index, _)| index > self.raft.applied()) {
-            if let Command::Data(data) = &entry.command
+        for (index, entry) in log.iter() {
+            if index > self.raft.applied()
+                && let Command::Data(data) = &entry.command
                 && let Some(Change::Record { batch, .. }) = Change::from_entry(data)
             {
                 batches.push(batch);
