@@ -79,7 +79,7 @@ fn is_named(sources: &[Source], addr: &SocketAddr) -> bool {
 
 /// What we know about one seed address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Contact {
+enum SeedState {
     /// Dialled for the first time, without a result yet.
     Dialing,
     /// This process answered. While it is a member, even at another address, this address is not redialled
@@ -106,7 +106,7 @@ fn dial_backoff(config: &Config) -> Backoff {
 pub(crate) struct Discovery {
     sources: Vec<Source>,
     virtual_seeds: VirtualSeeds,
-    contacts: BTreeMap<SocketAddr, Contact>,
+    contacts: BTreeMap<SocketAddr, SeedState>,
     requests: VecDeque<ResolveRequest>,
     dials: VecDeque<SocketAddr>,
     next_resolve: u64,
@@ -212,7 +212,7 @@ impl Discovery {
         // Drop addresses that are no longer in an answer. This bounds the map by the size of the answers.
         let named = |addr: &SocketAddr| is_named(&self.sources, addr);
         self.contacts.retain(|addr, contact| {
-            let has_expired = matches!(contact, Contact::Own(until) if *until <= now);
+            let has_expired = matches!(contact, SeedState::Own(until) if *until <= now);
             named(addr) && !has_expired
         });
         self.virtual_seeds.retain(named);
@@ -223,7 +223,7 @@ impl Discovery {
             }
             if let Entry::Vacant(entry) = self.contacts.entry(*addr) {
                 self.dials.push_back(*addr);
-                entry.insert(Contact::Dialing);
+                entry.insert(SeedState::Dialing);
             }
         }
     }
@@ -232,7 +232,7 @@ impl Discovery {
     pub(crate) fn reached(&mut self, now: Instant, addr: SocketAddr, peer: NodeId) {
         if let Some(contact) = self.contacts.get_mut(&addr) {
             let until = now + ANSWER_TTL;
-            *contact = Contact::Reached { peer, until };
+            *contact = SeedState::Reached { peer, until };
         }
     }
 
@@ -267,7 +267,7 @@ impl Discovery {
         };
 
         let backoff = match *contact {
-            Contact::Silent { mut backoff, .. } => {
+            SeedState::Silent { mut backoff, .. } => {
                 backoff.advance();
                 backoff
             }
@@ -278,7 +278,7 @@ impl Discovery {
         // lockstep.
         let delay = backoff.delay();
         let jitter = Duration::from_nanos(self.rng.below(delay.as_nanos() as u64 / 4 + 1));
-        *contact = Contact::Silent {
+        *contact = SeedState::Silent {
             retry_at: cx.now + delay + jitter,
             backoff,
             reason,
@@ -288,7 +288,7 @@ impl Discovery {
     /// Records that this address belongs to this node.
     pub(crate) fn dialed_self(&mut self, now: Instant, addr: SocketAddr) {
         if let Some(contact) = self.contacts.get_mut(&addr) {
-            *contact = Contact::Own(now + OWN_TTL);
+            *contact = SeedState::Own(now + OWN_TTL);
         }
     }
 
@@ -363,11 +363,11 @@ impl Discovery {
     fn heal(&mut self, cx: &Context<'_>, alone: bool, is_live: impl Fn(Option<NodeId>, SocketAddr) -> bool) {
         let mut due: Option<(Instant, SocketAddr)> = None;
         for (&addr, contact) in &mut self.contacts {
-            if let Contact::Reached { peer, until } = *contact {
+            if let SeedState::Reached { peer, until } = *contact {
                 // Once `until` has passed, only a member at this very address keeps us from dialling it.
                 let assumed_peer = (cx.now < until).then_some(peer);
                 if !is_live(assumed_peer, addr) {
-                    *contact = Contact::Silent {
+                    *contact = SeedState::Silent {
                         retry_at: cx.now,
                         backoff: dial_backoff(cx.config),
                         reason: NotReady::NoAnswer { addr, others: 0 },
@@ -376,12 +376,12 @@ impl Discovery {
             }
 
             let retry_at = match *contact {
-                Contact::Silent { retry_at, .. } if !is_live(None, addr) => retry_at,
-                Contact::Own(until) if alone => until,
+                SeedState::Silent { retry_at, .. } if !is_live(None, addr) => retry_at,
+                SeedState::Own(until) if alone => until,
                 _ => continue,
             };
 
-            // Contacts are ordered by address, so the lowest address wins a tie.
+            // `contacts` is ordered by address, so the lowest address wins a tie.
             if retry_at <= cx.now && due.is_none_or(|(first, _)| retry_at < first) {
                 due = Some((retry_at, addr));
             }
@@ -400,7 +400,10 @@ impl Discovery {
         }
 
         let is_resolving = self.sources.iter().any(|source| !source.tried);
-        let is_dialing = self.contacts.values().any(|contact| *contact == Contact::Dialing);
+        let is_dialing = self
+            .contacts
+            .values()
+            .any(|contact| *contact == SeedState::Dialing);
         if is_resolving || is_dialing {
             return false;
         }
@@ -470,7 +473,7 @@ impl Discovery {
     /// Returns why each silent address is silent.
     fn silent_reasons(&self) -> impl Iterator<Item = &NotReady> {
         self.contacts.values().filter_map(|contact| match contact {
-            Contact::Silent { reason, .. } => Some(reason),
+            SeedState::Silent { reason, .. } => Some(reason),
             _ => None,
         })
     }
@@ -480,9 +483,9 @@ impl Discovery {
         let mut own = None;
         for (&addr, contact) in &self.contacts {
             match contact {
-                Contact::Dialing | Contact::Reached { .. } => return None,
-                Contact::Own(_) => own = own.or(Some(addr)),
-                Contact::Silent { .. } => {}
+                SeedState::Dialing | SeedState::Reached { .. } => return None,
+                SeedState::Own(_) => own = own.or(Some(addr)),
+                SeedState::Silent { .. } => {}
             }
         }
         own

@@ -458,7 +458,7 @@ impl Participant {
             {
                 self.monitor.record_leader_contact(cx.now);
                 self.failover.on_leader_contact(envelope.from.node);
-                self.has_heartbeat |= flight::content(&envelope.message).is_none();
+                self.has_heartbeat |= flight::carried_span(&envelope.message).is_none();
                 self.restart_election_timer(cx);
             }
             Message::AppendReply { term, .. } | Message::SnapshotReply { term, .. }

@@ -4,8 +4,8 @@
 //! session until the initiator has proved that it has a shared key and can receive at its address. A later
 //! handshake inside the session renews the keys (`rekey`). `docs/design/wire.md` describes all layouts.
 //!
-//! [`Sessions`] owns the parts, and lends them a [`Scope`] for each call. The acceptor and the dialer produce
-//! sessions, and `admit.rs` decides whether they enter the table.
+//! [`Sessions`] owns the parts, and lends them a [`SessionScope`] for each call. The acceptor and the dialer
+//! produce sessions, and `admit.rs` decides whether they enter the table.
 
 mod accept;
 mod admit;
@@ -47,7 +47,7 @@ use keys::{Keychain, UnknownKeys};
 use limit::PerAddress;
 use profile::Profile;
 use quarantine::{Due, Quarantine};
-use scope::{Outputs, Scope};
+use scope::{Outputs, SessionScope};
 use state::RekeyIf;
 use table::SessionTable;
 
@@ -131,7 +131,7 @@ pub(crate) enum Received {
 /// A session's time and counter limits. Most are not configurable, because all members must use the same
 /// values. Tests shorten them.
 #[derive(Clone, Copy, Debug)]
-struct Limits {
+struct SessionLimits {
     /// Age at which the initiator re-keys a session in use.
     rekey_after: Duration,
     /// Age at which the responder re-keys it, if the initiator has not.
@@ -156,7 +156,7 @@ struct Limits {
     source_valid: Duration,
 }
 
-impl Limits {
+impl SessionLimits {
     fn new(config: &Config) -> Self {
         let secs = Duration::from_secs;
         Self {
@@ -191,16 +191,16 @@ pub(crate) struct Sessions {
     indexes: Indexes,
     rng: Rng,
     out: Outputs,
-    limits: Limits,
+    limits: SessionLimits,
     /// The witness record version that this node includes when it answers a dial.
     record_version: RecordVersion,
     has_witness: bool,
 }
 
-/// Builds the [`Scope`] for a call into a part. This is a macro so that it borrows individual fields.
+/// Builds the [`SessionScope`] for a call into a part. It is a macro so that it borrows individual fields.
 macro_rules! lend {
     ($this:ident, $cx:ident) => {
-        &mut Scope {
+        &mut SessionScope {
             now: $cx.now,
             config: $cx.config,
             limits: &$this.limits,
@@ -233,7 +233,7 @@ impl Sessions {
             indexes: Indexes::default(),
             rng: Rng::new(seed, Stream::Session),
             out: Outputs::default(),
-            limits: Limits::new(config),
+            limits: SessionLimits::new(config),
             record_version: RecordVersion::default(),
             has_witness: config.locks.mode() == LockMode::Witness,
         }

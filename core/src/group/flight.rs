@@ -58,7 +58,7 @@ pub(super) struct Span {
 }
 
 /// Returns the span that a message carries, or `None` if it has no content.
-pub(super) fn content(message: &Message) -> Option<Span> {
+pub(super) fn carried_span(message: &Message) -> Option<Span> {
     match *message {
         Message::Append {
             prev, ref entries, ..
@@ -161,7 +161,7 @@ impl Flight {
 
     /// Records a message that Raft has sent.
     pub(super) fn on_sent(&mut self, now: Instant, envelope: Envelope) {
-        let Some(Span { start, end }) = content(&envelope.message) else {
+        let Some(Span { start, end }) = carried_span(&envelope.message) else {
             return;
         };
 

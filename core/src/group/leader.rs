@@ -37,7 +37,7 @@ pub(super) enum Step {
 
 /// How promptly a follower or learner has been replying.
 #[derive(Clone, Copy, Debug)]
-struct Contact {
+struct Responsiveness {
     /// Since when the peer has kept up, meaning that no reply was missing or late by `election_timeout`.
     since: Instant,
     /// When its last reply arrived.
@@ -55,7 +55,7 @@ pub(super) struct Leader {
     rounds: Rounds,
     /// When lost snapshot pieces are retransmitted.
     resend_at: Instant,
-    contacts: BTreeMap<RaftId, Contact>,
+    contacts: BTreeMap<RaftId, Responsiveness>,
     /// When each learner was added.
     learners: BTreeMap<RaftId, Instant>,
     /// For each leaving seat, the newest round at the time the leader noticed.
@@ -220,7 +220,7 @@ impl Leader {
         let leadership = view.raft.leadership();
         let newest_round = leadership.map_or(0, Leadership::round);
 
-        let contact = self.contacts.entry(peer).or_insert(Contact {
+        let contact = self.contacts.entry(peer).or_insert(Responsiveness {
             since: now,
             last: now,
             awaited_round: newest_round,

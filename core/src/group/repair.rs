@@ -4,7 +4,7 @@
 //! retransmits only the others. Every message sent here is an unchanged copy, so to Raft and the locks it
 //! looks as if the network had delayed or duplicated it. So the safety proof does not depend on this module.
 
-use super::flight::{Flight, MAX_MESSAGES, SendCursor, content};
+use super::flight::{Flight, MAX_MESSAGES, SendCursor, carried_span};
 use super::locks::send;
 use crate::base::{Duration, Instant, NodeId, RaftId, Rtt, Timers, Usage, earliest};
 use crate::locks::{LockMessage, Service, Table, Token};
@@ -102,7 +102,7 @@ impl Repair {
         envelope: &Envelope,
         reply: &Message,
     ) {
-        let Some(span) = content(&envelope.message) else {
+        let Some(span) = carried_span(&envelope.message) else {
             return;
         };
         let start = span.start.number();

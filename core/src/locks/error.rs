@@ -64,7 +64,7 @@ pub enum LockError {
         waiting: u32,
     },
     /// The lock exists with this capacity. All users of a key must specify the same capacity.
-    #[error("this lock has a capacity of {}{}", .0, kind(*.0))]
+    #[error("this lock has a capacity of {}{}", .0, describe_capacity(*.0))]
     OtherCapacity(u32),
     /// The lock already has this many waiters, which is the maximum: `max_waiters` in the cluster, or 512 on
     /// this node.
@@ -195,7 +195,7 @@ impl LockError {
 }
 
 /// Describes the kind of lock that has this capacity.
-const fn kind(capacity: u32) -> &'static str {
+const fn describe_capacity(capacity: u32) -> &'static str {
     match capacity {
         u32::MAX => ": it is not a semaphore",
         _ => "",

@@ -37,7 +37,7 @@ pub(super) struct Announced {
 }
 
 /// Appends the `candidates` that are not in `recipients` yet, until there are `limit` recipients.
-fn fill(recipients: &mut Vec<NodeId>, limit: usize, candidates: impl Iterator<Item = NodeId>) {
+fn add_recipients(recipients: &mut Vec<NodeId>, limit: usize, candidates: impl Iterator<Item = NodeId>) {
     for id in candidates {
         if recipients.len() >= limit {
             break;
@@ -76,7 +76,7 @@ impl Leave {
         // Prefer members with an open session, because they need no handshake.
         let connected = peers.ids().iter().filter(|id| table.voters().contains(id));
         let voters = partners.iter().chain(connected).chain(table.voters());
-        fill(
+        add_recipients(
             &mut recipients,
             VOTERS,
             voters.copied().filter(|&id| id != table.me()),
@@ -86,7 +86,7 @@ impl Leave {
         peers.shuffle(cx.rng);
         let connected = peers.ids().iter().copied().filter(|&id| table.contains(id));
         let limit = recipients.len() + OTHERS;
-        fill(&mut recipients, limit, connected.chain(table.ids()));
+        add_recipients(&mut recipients, limit, connected.chain(table.ids()));
 
         if recipients.is_empty() {
             self.finish(cx);

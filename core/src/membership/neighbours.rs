@@ -26,7 +26,7 @@ fn successors(me: NodeId, others: &[NodeId]) -> impl Iterator<Item = NodeId> {
 }
 
 /// Returns the members to probe, apart from the direct `partners`.
-fn select(table: &MemberTable, partners: &[NodeId]) -> Vec<NodeId> {
+fn select_neighbours(table: &MemberTable, partners: &[NodeId]) -> Vec<NodeId> {
     let mut others: Vec<NodeId> = table
         .ids()
         .filter(|id| partners.binary_search(id).is_err())
@@ -84,7 +84,7 @@ impl Neighbours {
     pub(super) fn begin_round(&mut self, cx: &mut Scope<'_>, partners: &[NodeId]) {
         let hash = Some(cx.table.hash());
         if self.selected_from != hash || self.order.iter().any(|&id| cx.table.is_suspect(id)) {
-            self.order = select(cx.table, partners);
+            self.order = select_neighbours(cx.table, partners);
             self.selected_from = hash;
         }
 

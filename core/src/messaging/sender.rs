@@ -15,7 +15,7 @@ use crate::outbox::BadFrame;
 use crate::wire::{FrameWriter, kind};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use contact::{Contact, MAX_PROBE_INTERVAL};
+use contact::{MAX_PROBE_INTERVAL, PeerContact};
 use lane::Lane;
 use loss::Loss;
 pub(super) use outgoing::Outgoing;
@@ -55,7 +55,7 @@ pub(super) struct Sender {
     lanes: [Lane; 3],
     messages: [Messages; 3],
     last_ticket: u64,
-    contact: Contact,
+    contact: PeerContact,
     loss: Loss,
     rtt: Rtt,
     reports: VecDeque<Report>,
@@ -70,7 +70,7 @@ impl Sender {
             lanes: LaneId::ALL.map(|_| Lane::new()),
             messages: Default::default(),
             last_ticket: 0,
-            contact: Contact::default(),
+            contact: PeerContact::default(),
             loss: Loss::None,
             rtt: Rtt::default(),
             reports: VecDeque::new(),

@@ -7,7 +7,7 @@ use super::message::{
     HELLO_LEN, M1_CLEAR_LEN, M1_LEN, M1_PAYLOAD_LEN, M2Payload, NodeInfo, Opening, prologue, put_challenge,
     verify_hello,
 };
-use super::scope::Scope;
+use super::scope::SessionScope;
 use super::state::{Handshake, Session};
 use crate::base::{DropReason, Path, RecordVersion};
 use crate::crypto::EPHEMERAL_LEN;
@@ -32,7 +32,7 @@ struct StoredM2 {
 impl StoredM2 {
     /// Answers a repeated M1. Its challenge must be valid, which proves that its sender can receive at
     /// `from`.
-    fn resend(&mut self, cx: &mut Scope<'_>, from: Path) -> Result<(), DropReason> {
+    fn resend(&mut self, cx: &mut SessionScope<'_>, from: Path) -> Result<(), DropReason> {
         // An eavesdropper can get a challenge for its own address and put it into a recorded M1. That must
         // not use up the retransmissions.
         if self.to != from.remote {
@@ -94,7 +94,7 @@ impl Acceptor {
     /// Answers a HELLO with a CHALLENGE. No handshake state is stored yet.
     pub(super) fn handle_hello(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         from: Path,
         datagram: &[u8],
     ) -> Result<(), DropReason> {
@@ -124,7 +124,7 @@ impl Acceptor {
     /// Answers M1 with M2, if the challenge and the Noise message are valid.
     pub(super) fn handle_m1(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         half_open: &mut HalfOpen,
         version: RecordVersion,
         from: Path,

@@ -4,7 +4,7 @@ use super::accept::Accepted;
 use super::dialer::{Answered, Caller, Established};
 use super::index::SessionIndex;
 use super::state::{Session, Standing};
-use super::{Scope, SessionEvent, Sessions, lend};
+use super::{SessionEvent, SessionScope, Sessions, lend};
 use crate::base::{DropReason, LockMode, NodeId, Path, QuarantineReason, RecordVersion, RejectReason};
 use crate::log::debug;
 use crate::outbox::Context;

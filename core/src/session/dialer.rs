@@ -7,7 +7,7 @@ use super::message::{
     M1_LEN, M2_CLEAR_LEN, M2_LEN, M2_PAYLOAD_LEN, M2Payload, Opening, RETRANSMIT_DELAYS, prologue,
     read_challenge,
 };
-use super::scope::Scope;
+use super::scope::SessionScope;
 use super::state::{Handshake, Session};
 use crate::base::{Config, DropReason, Duration, Instant, NodeId, NotReady, Path, Timers, Usage};
 use crate::crypto::Noise;
@@ -37,7 +37,12 @@ pub(super) struct Caller {
 
 impl Caller {
     /// Reports that the dial has failed, with a `reason` if one is known.
-    pub(super) fn report_failure(self, cx: &mut Scope<'_>, addr: SocketAddr, reason: Option<NotReady>) {
+    pub(super) fn report_failure(
+        self,
+        cx: &mut SessionScope<'_>,
+        addr: SocketAddr,
+        reason: Option<NotReady>,
+    ) {
         if self.is_node {
             cx.out.report(SessionEvent::DialFailed {
                 addr,
@@ -111,7 +116,7 @@ impl Dialer {
     }
 
     /// Dials an address as soon as the limits allow. Returns `false` if the queue is full.
-    pub(super) fn dial(&mut self, cx: &mut Scope<'_>, addr: SocketAddr, caller: Caller) -> bool {
+    pub(super) fn dial(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr, caller: Caller) -> bool {
         // Merge with a dial to the same address that is already in progress or queued.
         let active = self.active.get_mut(&addr).map(|dial| &mut dial.caller);
         if let Some(known) = active.or_else(|| self.queued.get_mut(&addr)) {
@@ -133,7 +138,7 @@ impl Dialer {
     }
 
     /// Starts queued dials, as far as the concurrency and rate limits allow.
-    pub(super) fn start_queued(&mut self, cx: &mut Scope<'_>) {
+    pub(super) fn start_queued(&mut self, cx: &mut SessionScope<'_>) {
         debug_assert_eq!(self.queue.len(), self.queued.len());
         while self.active.len() < cx.config.tuning.max_dials
             && let Some(&addr) = self.queue.front()
@@ -158,7 +163,7 @@ impl Dialer {
     }
 
     /// Sends a dial's current datagram, HELLO or M1, and sets the timer.
-    fn send(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) {
+    fn send(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr) {
         let Some(dial) = self.active.get_mut(&addr) else {
             return;
         };
@@ -181,7 +186,7 @@ impl Dialer {
     }
 
     /// Handles the first timer that is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
+    pub(super) fn handle_timeout(&mut self, cx: &mut SessionScope<'_>) {
         match self.timers.pop_due(cx.now) {
             Some(Timer::Dial(addr)) => self.retry_or_fail(cx, addr),
             Some(Timer::NextDial) => self.start_queued(cx),
@@ -190,7 +195,7 @@ impl Dialer {
     }
 
     /// Handles a dial whose latest datagram got no answer in time.
-    fn retry_or_fail(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) {
+    fn retry_or_fail(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr) {
         let Some(dial) = self.active.get(&addr) else {
             return;
         };
@@ -215,7 +220,7 @@ impl Dialer {
         }
     }
 
-    fn fail_dial(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) {
+    fn fail_dial(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr) {
         let Some(dial) = self.remove(cx, addr) else { return };
 
         // If that address has recently tried an unknown key here, a key mismatch explains its silence.
@@ -230,7 +235,7 @@ impl Dialer {
     }
 
     /// Restarts a dial from HELLO, under the key at this position of the ring.
-    fn restart(&mut self, cx: &mut Scope<'_>, addr: SocketAddr, key: usize) {
+    fn restart(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr, key: usize) {
         let Some(dial) = self.active.get_mut(&addr) else {
             return;
         };
@@ -246,7 +251,7 @@ impl Dialer {
     }
 
     /// Restarts all dials, after the key ring has changed.
-    pub(super) fn restart_all(&mut self, cx: &mut Scope<'_>) {
+    pub(super) fn restart_all(&mut self, cx: &mut SessionScope<'_>) {
         let addrs: Vec<SocketAddr> = self.active.keys().copied().collect();
         for addr in addrs {
             self.restart(cx, addr, 0);
@@ -254,7 +259,7 @@ impl Dialer {
     }
 
     /// Removes a dial without starting the next dial.
-    fn remove(&mut self, cx: &mut Scope<'_>, addr: SocketAddr) -> Option<Dial> {
+    fn remove(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr) -> Option<Dial> {
         let dial = self.active.remove(&addr)?;
         cx.indexes.release(dial.opening.index, IndexUse::Dial(addr));
         self.timers.clear(Timer::Dial(addr));
@@ -262,7 +267,11 @@ impl Dialer {
     }
 
     /// Handles an M1 that this process sent itself. Ends its dial, unless the M1 was only reflected.
-    pub(super) fn handle_own_m1(&mut self, cx: &mut Scope<'_>, opening: &Opening) -> Result<(), DropReason> {
+    pub(super) fn handle_own_m1(
+        &mut self,
+        cx: &mut SessionScope<'_>,
+        opening: &Opening,
+    ) -> Result<(), DropReason> {
         let addr = cx.indexes.dialled(opening.index).ok_or(DropReason::Reflected)?;
         let dial = self.active.get(&addr).ok_or(DropReason::Reflected)?;
         if dial.opening.random != opening.random {
@@ -278,7 +287,7 @@ impl Dialer {
     /// Returns the dial that a CHALLENGE or M2 belongs to. Fails if the datagram came from another address.
     fn dial_of(
         &mut self,
-        cx: &Scope<'_>,
+        cx: &SessionScope<'_>,
         from: SocketAddr,
         datagram: &[u8],
     ) -> Result<&mut Dial, DropReason> {
@@ -301,7 +310,7 @@ impl Dialer {
     /// Answers a CHALLENGE with M1.
     pub(super) fn handle_challenge(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         from: SocketAddr,
         datagram: &[u8],
     ) -> Result<(), DropReason> {
@@ -335,7 +344,7 @@ impl Dialer {
     /// Completes the handshake. The caller reports the outcome, and then calls [`Self::start_queued`].
     pub(super) fn handle_m2(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         from: Path,
         datagram: &[u8],
     ) -> Result<Answered, DropReason> {
@@ -378,7 +387,7 @@ impl Dialer {
 
 /// Returns a new opening for a HELLO to `addr` under the key at this position of the ring, and reserves its
 /// index.
-fn draw_opening(cx: &mut Scope<'_>, addr: SocketAddr, key: usize) -> Opening {
+fn draw_opening(cx: &mut SessionScope<'_>, addr: SocketAddr, key: usize) -> Opening {
     let index = cx.indexes.draw(cx.rng);
     cx.indexes.take(index, IndexUse::Dial(addr));
     Opening {

@@ -2,7 +2,7 @@
 
 use super::index::SessionIndex;
 use super::state::{PathToken, Phase};
-use super::{Opened, Scope, SessionEvent, Sessions, lend};
+use super::{Opened, SessionEvent, SessionScope, Sessions, lend};
 use crate::base::{DropReason, Path, RejectReason};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FRAME_HEADER_LEN, Frames, HEADER_LEN, Header, TAG_LEN, Wire as _, kind, wire};

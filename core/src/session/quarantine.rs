@@ -3,7 +3,7 @@
 use super::SessionEvent;
 use super::dialer::Caller;
 use super::message::NodeInfo;
-use super::scope::Scope;
+use super::scope::SessionScope;
 use crate::base::{Duration, Instant, NodeId, QuarantineReason, Quarantined, Role, Timers};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -75,7 +75,7 @@ impl Quarantine {
     /// Begins or extends a process's quarantine after a handshake.
     pub(super) fn insert(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         info: &NodeInfo,
         addr: SocketAddr,
         caller: Caller,
@@ -107,7 +107,7 @@ impl Quarantine {
     }
 
     /// Ends a process's quarantine, if there is one, and reports it.
-    pub(super) fn end(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+    pub(super) fn end(&mut self, cx: &mut SessionScope<'_>, peer: NodeId) {
         if self.entries.remove(&peer).is_some() {
             self.timers.clear(peer);
             cx.out.report(SessionEvent::QuarantineEnded { peer });
@@ -119,7 +119,7 @@ impl Quarantine {
     }
 
     /// Handles the first timer that is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) -> Option<Due> {
+    pub(super) fn handle_timeout(&mut self, cx: &mut SessionScope<'_>) -> Option<Due> {
         let peer = self.timers.pop_due(cx.now)?;
         let entry = self.entries.get(&peer)?;
         if cx.now >= entry.until {

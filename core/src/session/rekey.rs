@@ -5,7 +5,7 @@
 
 use super::index::{IndexUse, SessionIndex};
 use super::message::RETRANSMIT_DELAYS;
-use super::scope::Scope;
+use super::scope::SessionScope;
 use super::state::Handshake;
 use crate::base::{DropReason, Duration, Instant, KeyId};
 use crate::crypto::{EPHEMERAL_LEN, MESSAGE_OVERHEAD, Noise, SplitKeys};
@@ -110,11 +110,11 @@ impl Rekey {
     }
 
     /// Gives up the attempt in progress. Returns whether there was one.
-    pub(super) fn cancel(&mut self, cx: &mut Scope<'_>) -> bool {
+    pub(super) fn cancel(&mut self, cx: &mut SessionScope<'_>) -> bool {
         self.take_attempt(cx).is_some()
     }
 
-    fn take_attempt(&mut self, cx: &mut Scope<'_>) -> Option<Attempt> {
+    fn take_attempt(&mut self, cx: &mut SessionScope<'_>) -> Option<Attempt> {
         let attempt = self.attempt.take()?;
         cx.indexes.release(attempt.index, IndexUse::Rekey);
         Some(attempt)
@@ -130,7 +130,7 @@ impl Rekey {
     /// `initiator` and `responder` are the old session's indexes at the two ends of the re-key.
     fn prologue(
         &self,
-        cx: &Scope<'_>,
+        cx: &SessionScope<'_>,
         key: KeyId,
         initiator: SessionIndex,
         responder: SessionIndex,
@@ -144,7 +144,7 @@ impl Rekey {
     /// Starts, continues or gives up an attempt, if that is due. Returns the body of a REKEY_M1 to send.
     pub(super) fn handle_timeout(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         old: &Handshake,
         need: Need,
     ) -> Option<Vec<u8>> {
@@ -182,7 +182,7 @@ impl Rekey {
     }
 
     /// Begins an attempt under the key at this position of the ring.
-    fn start(&mut self, cx: &mut Scope<'_>, old: &Handshake, position: usize) {
+    fn start(&mut self, cx: &mut SessionScope<'_>, old: &Handshake, position: usize) {
         debug_assert!(self.attempt.is_none());
         let index = cx.indexes.draw(cx.rng);
 
@@ -215,7 +215,7 @@ impl Rekey {
     /// Handles a REKEY_M1 from the peer at `addr`. Returns `None` if it is not answered.
     pub(super) fn handle_m1(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         old: &Handshake,
         addr: SocketAddr,
         body: &[u8],
@@ -274,7 +274,7 @@ impl Rekey {
     /// Completes a re-key that this node initiated, and returns the new session.
     pub(super) fn handle_m2(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         old: &Handshake,
         body: &[u8],
     ) -> Result<Option<Rekeyed>, BadFrame> {

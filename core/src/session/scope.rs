@@ -3,7 +3,7 @@
 use super::index::Indexes;
 use super::keys::{Keychain, UnknownKeys};
 use super::message::NodeInfo;
-use super::{Limits, SessionEvent};
+use super::{SessionEvent, SessionLimits};
 use crate::base::{Config, DropReason, Instant, KeyId, Path, Stats};
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, Event};
@@ -75,10 +75,10 @@ impl Outputs {
 }
 
 /// Everything that a part of the session layer borrows for one call.
-pub(super) struct Scope<'a> {
+pub(super) struct SessionScope<'a> {
     pub(super) now: Instant,
     pub(super) config: &'a Config,
-    pub(super) limits: &'a Limits,
+    pub(super) limits: &'a SessionLimits,
     /// The data that M1 and M2 carry about this process.
     pub(super) own: &'a NodeInfo,
     pub(super) keys: &'a mut Keychain,
@@ -91,7 +91,7 @@ pub(super) struct Scope<'a> {
     pub(super) events: &'a mut VecDeque<Event>,
 }
 
-impl Scope<'_> {
+impl SessionScope<'_> {
     /// Returns the ring position of a key that `from` has used, or reports the key if it is not in the ring.
     pub(super) fn find_key(&mut self, from: SocketAddr, key: KeyId) -> Result<usize, DropReason> {
         if let Some(position) = self.keys.position(key) {

@@ -1,11 +1,11 @@
 //! One session: its ciphers, its path and its deadlines.
 
-use super::Limits;
+use super::SessionLimits;
 use super::index::SessionIndex;
 use super::message::NodeInfo;
 use super::rekey::{Need, Rekey, Rekeyed};
 use super::replay::ReplayWindow;
-use super::scope::Scope;
+use super::scope::SessionScope;
 use crate::base::{DropReason, Duration, Instant, KeyId, NodeId, Path};
 use crate::crypto::{Aead, SplitKeys};
 use crate::outbox::BadFrame;
@@ -115,7 +115,7 @@ pub(super) struct Handshake {
 
 impl Handshake {
     /// Returns the age at which this end of the session starts a re-key.
-    const fn rekey_after(&self, limits: &Limits) -> Duration {
+    const fn rekey_after(&self, limits: &SessionLimits) -> Duration {
         if self.initiator {
             limits.rekey_after
         } else {
@@ -153,7 +153,7 @@ pub(super) struct Session {
 
 impl Session {
     /// Creates a half-open session.
-    pub(super) fn new(cx: &Scope<'_>, handshake: Handshake, path: Path, keys: &SplitKeys) -> Self {
+    pub(super) fn new(cx: &SessionScope<'_>, handshake: Handshake, path: Path, keys: &SplitKeys) -> Self {
         let (ours, theirs) = if handshake.initiator {
             (&keys.initiator, &keys.responder)
         } else {
@@ -215,7 +215,7 @@ impl Session {
         self.last_sent.max(self.last_received)
     }
 
-    fn is_expired(&self, limits: &Limits, now: Instant) -> bool {
+    fn is_expired(&self, limits: &SessionLimits, now: Instant) -> bool {
         now >= self.created + limits.reject_after || self.counter >= limits.reject_counter
     }
 
@@ -223,7 +223,7 @@ impl Session {
     /// newest.
     pub(super) fn open(
         &mut self,
-        limits: &Limits,
+        limits: &SessionLimits,
         now: Instant,
         from: Path,
         counter: u64,
@@ -282,7 +282,7 @@ impl Session {
     /// has expired.
     pub(super) fn finish(
         &mut self,
-        limits: &Limits,
+        limits: &SessionLimits,
         now: Instant,
         flavor: ProtocolFlavor,
         buf: &mut Vec<u8>,
@@ -306,7 +306,7 @@ impl Session {
     }
 
     /// Schedules a re-key if the counter has just reached its limit. Returns whether it has.
-    pub(super) fn check_counter(&mut self, limits: &Limits, now: Instant) -> bool {
+    pub(super) fn check_counter(&mut self, limits: &SessionLimits, now: Instant) -> bool {
         let reached = self.counter == limits.rekey_counter;
         if reached {
             self.rekey.start_by(now);
@@ -315,12 +315,12 @@ impl Session {
     }
 
     /// Encrypts one session frame and queues it.
-    pub(super) fn send(&mut self, cx: &mut Scope<'_>, kind: u8, body: &[u8]) {
+    pub(super) fn send(&mut self, cx: &mut SessionScope<'_>, kind: u8, body: &[u8]) {
         self.send_to(cx, self.path, kind, body);
     }
 
     /// Like `send`, but on the given path instead of the session's.
-    pub(super) fn send_to(&mut self, cx: &mut Scope<'_>, to: Path, kind: u8, body: &[u8]) {
+    pub(super) fn send_to(&mut self, cx: &mut SessionScope<'_>, to: Path, kind: u8, body: &[u8]) {
         if self.counter < cx.limits.reject_counter {
             cx.out.transmit(cx.stats, to, |buf| {
                 buf.resize(HEADER_LEN, 0);
@@ -331,7 +331,7 @@ impl Session {
     }
 
     /// Returns when [`Self::handle_timeout`] has to be called.
-    pub(super) fn deadline(&self, limits: &Limits) -> Instant {
+    pub(super) fn deadline(&self, limits: &SessionLimits) -> Instant {
         let phase_deadline = match self.phase {
             Phase::HalfOpen => return self.created + limits.half_open,
             Phase::Retired { until, .. } => until,
@@ -351,7 +351,7 @@ impl Session {
     }
 
     /// Handles expiry, path validation, KEEPALIVE and re-key. Returns `false` if the session has ended.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) -> bool {
+    pub(super) fn handle_timeout(&mut self, cx: &mut SessionScope<'_>) -> bool {
         let now = cx.now;
         let phase_ended = match self.phase {
             Phase::HalfOpen => now >= self.created + cx.limits.half_open,
@@ -400,7 +400,7 @@ impl Session {
     }
 
     /// Sends or retransmits a REKEY_M1 if one is due.
-    fn handle_rekey_timeout(&mut self, cx: &mut Scope<'_>) {
+    fn handle_rekey_timeout(&mut self, cx: &mut SessionScope<'_>) {
         let limits = cx.limits;
         let is_old = cx.now >= self.created + self.handshake.rekey_after(limits);
         let need = Need {
@@ -421,7 +421,7 @@ impl Session {
     }
 
     /// Retires this session, because there is a newer one with the same peer.
-    pub(super) fn retire(&mut self, cx: &mut Scope<'_>, successor: Successor, standing: Standing) {
+    pub(super) fn retire(&mut self, cx: &mut SessionScope<'_>, successor: Successor, standing: Standing) {
         debug_assert_ne!(self.phase, Phase::HalfOpen);
         self.standing = standing;
         self.keepalive = None;
@@ -441,7 +441,7 @@ impl Session {
 
     /// Keeps a retired session open after a datagram, because the peer may consider it the newest session.
     /// Returns `false` if the session is not retired, or if the peer is known to have its successor.
-    pub(super) fn extend_retirement(&mut self, cx: &Scope<'_>) -> bool {
+    pub(super) fn extend_retirement(&mut self, cx: &SessionScope<'_>) -> bool {
         let Phase::Retired {
             until,
             successor: Successor::Other,
@@ -462,14 +462,14 @@ impl Session {
     }
 
     /// Ends the session. Returns the session created by the peer's latest REKEY_M1, if any.
-    pub(super) fn end(mut self, cx: &mut Scope<'_>) -> Option<SessionIndex> {
+    pub(super) fn end(mut self, cx: &mut SessionScope<'_>) -> Option<SessionIndex> {
         self.rekey.cancel(cx);
         self.rekey.child()
     }
 
     /// Brings the session in line with the key ring: schedules a re-key according to `rekey_if`, and the
     /// session's end if its key was removed.
-    pub(super) fn apply_ring(&mut self, cx: &mut Scope<'_>, rekey_if: RekeyIf) {
+    pub(super) fn apply_ring(&mut self, cx: &mut SessionScope<'_>, rekey_if: RekeyIf) {
         let position = cx.keys.position(self.handshake.key);
         let is_removed = position.is_none();
         let is_current = self.phase == Phase::Current;
@@ -506,7 +506,7 @@ impl Session {
     /// Answers a REKEY_M1, and returns the new half-open session if it created one.
     pub(super) fn handle_rekey_m1(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         body: &[u8],
     ) -> Result<Option<RekeyChild>, BadFrame> {
         // Look this up first, because answering overwrites it.
@@ -529,7 +529,7 @@ impl Session {
     /// Completes a re-key that this node initiated, and returns the new session.
     pub(super) fn handle_rekey_m2(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         body: &[u8],
     ) -> Result<Option<Self>, BadFrame> {
         let result = self.rekey.handle_m2(cx, &self.handshake, body)?;
@@ -541,7 +541,7 @@ impl Session {
     ///
     /// Callers pass only the newest datagram, because a delayed one would move the session back to its old
     /// address.
-    pub(super) fn probe_path(&mut self, cx: &mut Scope<'_>, from: Path, frames: &[u8]) -> bool {
+    pub(super) fn probe_path(&mut self, cx: &mut SessionScope<'_>, from: Path, frames: &[u8]) -> bool {
         let token: PathToken = cx.rng.bytes();
         let addr = from.remote;
         if self.addr() == addr || self.probe.is_some() {

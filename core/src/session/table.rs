@@ -2,9 +2,9 @@
 
 use super::accept::HalfOpen;
 use super::index::{IndexUse, SessionIndex};
-use super::scope::Scope;
+use super::scope::SessionScope;
 use super::state::{Phase, RekeyIf, Session, Standing, Successor};
-use super::{Limits, SessionEvent};
+use super::{SessionEvent, SessionLimits};
 use crate::base::{Config, DropReason, Duration, IdMap, Instant, NodeId, Timers, Usage};
 use crate::log::debug;
 use crate::wire::kind;
@@ -79,7 +79,7 @@ impl SessionTable {
     }
 
     /// Adds a half-open session, and returns its index.
-    pub(super) fn insert(&mut self, cx: &mut Scope<'_>, session: Session) -> SessionIndex {
+    pub(super) fn insert(&mut self, cx: &mut SessionScope<'_>, session: Session) -> SessionIndex {
         let local = session.handshake().local;
         cx.indexes.take(local, IndexUse::Session);
         self.sessions.insert(local, session);
@@ -89,7 +89,7 @@ impl SessionTable {
     }
 
     /// Sets the session's timer to its next deadline.
-    pub(super) fn arm(&mut self, limits: &Limits, now: Instant, local: SessionIndex) {
+    pub(super) fn arm(&mut self, limits: &SessionLimits, now: Instant, local: SessionIndex) {
         if let Some(session) = self.sessions.get(&local) {
             // Overdue work waits another microsecond. Otherwise a timer could fire forever at the same
             // instant.
@@ -101,9 +101,9 @@ impl SessionTable {
     /// Changes a session, and then sets its timer.
     fn update(
         &mut self,
-        cx: &mut Scope<'_>,
+        cx: &mut SessionScope<'_>,
         local: SessionIndex,
-        change: impl FnOnce(&mut Session, &mut Scope<'_>),
+        change: impl FnOnce(&mut Session, &mut SessionScope<'_>),
     ) {
         if let Some(session) = self.sessions.get_mut(&local) {
             change(session, cx);
@@ -116,7 +116,7 @@ impl SessionTable {
     }
 
     /// Handles the first timer that is due.
-    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
+    pub(super) fn handle_timeout(&mut self, cx: &mut SessionScope<'_>) {
         let Some(local) = self.timers.pop_due(cx.now) else {
             return;
         };
@@ -135,7 +135,7 @@ impl SessionTable {
     /// Makes a half-open session its peer's current session, and retires the others.
     ///
     /// If there are already `max_sessions` peers, a new peer evicts the least recently used one.
-    pub(super) fn install(&mut self, cx: &mut Scope<'_>, local: SessionIndex, standing: Standing) {
+    pub(super) fn install(&mut self, cx: &mut SessionScope<'_>, local: SessionIndex, standing: Standing) {
         let Some(session) = self.sessions.get(&local) else {
             return;
         };
@@ -175,7 +175,7 @@ impl SessionTable {
         self.check_peer(id);
     }
 
-    fn evict_least_recently_used(&mut self, cx: &mut Scope<'_>) {
+    fn evict_least_recently_used(&mut self, cx: &mut SessionScope<'_>) {
         let oldest = self.currents().min_by_key(|session| session.last_used());
         if let Some(peer) = oldest.map(Session::peer) {
             cx.stats.drop(DropReason::SessionEvicted);
@@ -193,7 +193,7 @@ impl SessionTable {
     }
 
     /// Makes the session that a re-key created the current one. Returns whether it still exists.
-    pub(super) fn replace_parent(&mut self, cx: &mut Scope<'_>, local: SessionIndex) -> bool {
+    pub(super) fn replace_parent(&mut self, cx: &mut SessionScope<'_>, local: SessionIndex) -> bool {
         let Some(id) = self.get(local).map(Session::peer) else {
             return false;
         };
@@ -216,7 +216,7 @@ impl SessionTable {
     ///
     /// After simultaneous dials, each node may consider a different session the newest. Both switch to the
     /// session that the node with the smaller id initiated, as soon as they see that the peer has it.
-    pub(super) fn converge(&mut self, cx: &mut Scope<'_>, local: SessionIndex) {
+    pub(super) fn converge(&mut self, cx: &mut SessionScope<'_>, local: SessionIndex) {
         let Some(session) = self.get_mut(local) else {
             return;
         };
@@ -255,7 +255,7 @@ impl SessionTable {
     }
 
     /// Removes the half-open sessions whose key is no longer in the ring.
-    pub(super) fn remove_unkeyed(&mut self, cx: &mut Scope<'_>) {
+    pub(super) fn remove_unkeyed(&mut self, cx: &mut SessionScope<'_>) {
         let unkeyed: Vec<SessionIndex> = self
             .sessions
             .values()
@@ -270,14 +270,14 @@ impl SessionTable {
     }
 
     /// Applies the key ring to a peer's sessions; see [`Session::apply_ring`].
-    pub(super) fn apply_ring(&mut self, cx: &mut Scope<'_>, peer: NodeId, rekey_if: RekeyIf) {
+    pub(super) fn apply_ring(&mut self, cx: &mut SessionScope<'_>, peer: NodeId, rekey_if: RekeyIf) {
         for local in self.sessions_of(peer) {
             self.update(cx, local, |session, cx| session.apply_ring(cx, rekey_if));
         }
     }
 
     /// Removes a session, unless it was confirmed.
-    pub(super) fn remove_half_open(&mut self, cx: &mut Scope<'_>, local: SessionIndex) {
+    pub(super) fn remove_half_open(&mut self, cx: &mut SessionScope<'_>, local: SessionIndex) {
         if self
             .get(local)
             .is_some_and(|session| session.phase() == Phase::HalfOpen)
@@ -287,7 +287,7 @@ impl SessionTable {
     }
 
     /// Removes a session and everything that belongs to it.
-    pub(super) fn remove(&mut self, cx: &mut Scope<'_>, local: SessionIndex) {
+    pub(super) fn remove(&mut self, cx: &mut SessionScope<'_>, local: SessionIndex) {
         let Some(session) = self.sessions.remove(&local) else {
             return;
         };
@@ -310,7 +310,7 @@ impl SessionTable {
 
     /// Takes a removed session off its peer's list. If it was the current session, the peer's newest
     /// remaining one takes over. If none remains, the peer is down.
-    fn detach_from_peer(&mut self, cx: &mut Scope<'_>, id: NodeId, local: SessionIndex) {
+    fn detach_from_peer(&mut self, cx: &mut SessionScope<'_>, id: NodeId, local: SessionIndex) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -338,7 +338,7 @@ impl SessionTable {
     }
 
     /// Sends a last frame to a peer and ends all sessions with it.
-    pub(super) fn close(&mut self, cx: &mut Scope<'_>, peer: NodeId, kind: u8, body: &[u8]) {
+    pub(super) fn close(&mut self, cx: &mut SessionScope<'_>, peer: NodeId, kind: u8, body: &[u8]) {
         if let Some(session) = self.current(peer).and_then(|current| self.get_mut(current)) {
             session.send(cx, kind, body);
             self.drop_peer(cx, peer);
@@ -346,7 +346,7 @@ impl SessionTable {
     }
 
     /// Ends all sessions with a peer without notifying it.
-    pub(super) fn drop_peer(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+    pub(super) fn drop_peer(&mut self, cx: &mut SessionScope<'_>, peer: NodeId) {
         for local in self.sessions_of(peer) {
             self.remove(cx, local);
         }
@@ -357,7 +357,7 @@ impl SessionTable {
     ///
     /// Otherwise datagrams on these sessions would reach a process that does not know them, and make it dial
     /// over and over.
-    pub(super) fn drop_others_at(&mut self, cx: &mut Scope<'_>, addr: SocketAddr, except: NodeId) {
+    pub(super) fn drop_others_at(&mut self, cx: &mut SessionScope<'_>, addr: SocketAddr, except: NodeId) {
         for id in self.peers_with(|session| session.addr() == addr && session.peer() != except) {
             self.drop_peer(cx, id);
         }

@@ -88,7 +88,7 @@ impl Side {
     }
 
     /// Calls a part that is not in `sessions`.
-    pub(super) fn lend<R>(&mut self, now: Instant, f: impl FnOnce(&mut Scope<'_>) -> R) -> R {
+    pub(super) fn lend<R>(&mut self, now: Instant, f: impl FnOnce(&mut SessionScope<'_>) -> R) -> R {
         self.with(now, |s, cx| f(lend!(s, cx)))
     }
 

@@ -20,7 +20,7 @@ fn flight() -> Flight {
 fn retransmitted(flight: &mut Flight, millis: u64) -> Vec<u64> {
     let mut indexes = Vec::new();
     flight.handle_timeout(at(millis), |envelope| {
-        indexes.push(content(&envelope.message).unwrap().end.number())
+        indexes.push(carried_span(&envelope.message).unwrap().end.number())
     });
     assert!(flight.poll_timeout().is_none_or(|next| next > at(millis)));
     indexes

@@ -162,7 +162,7 @@ pub(super) struct Facts {
 /// Plans the next call. A call whose time has passed is due immediately.
 pub(super) fn next_call(facts: &Facts) -> Option<Planned> {
     let Some(known_at) = facts.known_at else {
-        return Some(Planned::read(facts.misses.last_at + pause(facts)));
+        return Some(Planned::read(facts.misses.last_at + retry_delay(facts)));
     };
 
     // Take whichever call is due first. The standby's call wins a tie.
@@ -245,7 +245,7 @@ fn seek(facts: &Facts, known_at: Instant) -> Planned {
 }
 
 /// Returns how long to pause after the last unsuccessful call.
-fn pause(facts: &Facts) -> Duration {
+fn retry_delay(facts: &Facts) -> Duration {
     let Facts { pace, misses, .. } = *facts;
     if misses.count == 0 {
         return Duration::ZERO;

@@ -15,7 +15,7 @@ pub(super) const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Contact {
+pub(super) struct PeerContact {
     answered_at: Instant,
     /// The next timeout, while a frame is unacknowledged.
     timeout_at: Option<Instant>,
@@ -24,7 +24,7 @@ pub(super) struct Contact {
     is_probe_due: bool,
 }
 
-impl Contact {
+impl PeerContact {
     pub(super) const fn silent_since(&self) -> Option<Instant> {
         self.silent_since
     }
