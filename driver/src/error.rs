@@ -129,7 +129,8 @@ pub enum LockError {
     OtherCapacity(u32),
     /// Replicas that started earlier use this name with a different number of shards.
     #[error(
-        "this replica has {own} numbered shards, but earlier replicas have {others}: use their number, or stop them first"
+        "this replica has {own} numbered shards, but earlier replicas have {others}: \
+         use their number, or stop them first"
     )]
     OtherShardCount {
         /// This replica's shard count, or 0 for named shards.
@@ -152,7 +153,8 @@ pub enum LockError {
     /// The cluster has not confirmed the release, usually because there is no quorum. The lock was held until
     /// its release, so the work under it is valid. The node keeps retrying the release.
     #[error(
-        "the cluster has not confirmed the release: the lock stays taken until its lease ends, unless the release still arrives"
+        "the cluster has not confirmed the release: \
+         the lock stays taken until its lease ends, unless the release still arrives"
     )]
     Unconfirmed,
     /// The node is leaving the cluster or has left it.
@@ -580,7 +582,8 @@ impl std::fmt::Display for RequestError {
             MessageError::Lookup(error) if error.retry_after().is_some() => {
                 write!(
                     f,
-                    "the cluster has not answered which replica runs the {subject}. It may be waiting for earlier leases to end: see its health or its log"
+                    "the cluster has not answered which replica runs the {subject}. \
+                     It may be waiting for earlier leases to end: see its health or its log"
                 )
             }
             MessageError::Lookup(error) => error.fmt(f),

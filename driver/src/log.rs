@@ -39,7 +39,10 @@ pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
         warn!(target: CLUSTER, %node, "this node is alone: its locks hold in this process only");
     }
     if matches!(config.security, Security::Insecure) {
-        warn!(target: CLUSTER, %node, "this node is insecure: anyone who can reach it can join and read its traffic. Set a key");
+        warn!(
+            target: CLUSTER, %node,
+            "this node is insecure: anyone who can reach it can join and read its traffic. Set a key"
+        );
     }
 }
 
@@ -63,11 +66,17 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
     match event {
         ClusterEvent::MemberJoined(member) => {
             let name = member.name.as_str();
-            log!(info, member = %member.id, addr = %member.addr, name, role = %member.role, "a process became a member");
+            log!(
+                info, member = %member.id, addr = %member.addr, name, role = %member.role,
+                "a process became a member"
+            );
         }
         ClusterEvent::MemberUpdated(member) => {
             let name = member.name.as_str();
-            log!(debug, member = %member.id, addr = %member.addr, name, "the details of a member were updated");
+            log!(
+                debug, member = %member.id, addr = %member.addr, name,
+                "the details of a member were updated"
+            );
         }
         ClusterEvent::MemberLeft { member, reason } => {
             let id = member.id;
@@ -97,7 +106,10 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             log!(warn, host = host.as_str(), "the name of a seed was not resolved");
         }
         ClusterEvent::VirtualSeed { addr } => {
-            log!(warn, %addr, "a seed leads to changing nodes, as a ClusterIP does: use the address of each replica");
+            log!(
+                warn, %addr,
+                "a seed leads to changing nodes, as a ClusterIP does: use the address of each replica"
+            );
         }
         ClusterEvent::Quarantined { id, addr, reasons } => {
             for reason in reasons {
@@ -152,17 +164,28 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
 
         ClusterEvent::LargeDatagramsLost { addr } => {
-            log!(warn, %addr, "the path to a member loses datagrams of full size: raise the MTU of the network or VPN to 1280");
+            log!(
+                warn, %addr,
+                "the path to a member loses datagrams of full size: \
+                 raise the MTU of the network or VPN to 1280"
+            );
         }
         ClusterEvent::MemberUnreachable { id, addr } => {
-            log!(warn, member = %id, %addr, "a member is alive, but does not answer this node: allow UDP between the two in both directions");
+            log!(
+                warn, member = %id, %addr,
+                "a member is alive, but does not answer this node: \
+                 allow UDP between the two in both directions"
+            );
         }
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
 
         ClusterEvent::RunFinished { key, due, took } => {
-            info!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took), "a run has succeeded");
+            info!(
+                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took),
+                "a run has succeeded"
+            );
         }
         ClusterEvent::RunFailed {
             key,
@@ -171,16 +194,25 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             error,
         } => {
             let error = error.as_str();
-            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error, "an attempt at a run has failed");
+            warn!(
+                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error,
+                "an attempt at a run has failed"
+            );
         }
         ClusterEvent::RunInterrupted { key, due } => {
             warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "a run was interrupted");
         }
         ClusterEvent::RunOverdue { key, due } => {
-            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "a run has not ended, and a later run is due");
+            warn!(
+                target: JOBS, %node, key = &**key, due = %WallTime::from(*due),
+                "a run has not ended, and a later run is due"
+            );
         }
         ClusterEvent::RunsMissed { key, last, count } => {
-            warn!(target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count, "runs were missed");
+            warn!(
+                target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count,
+                "runs were missed"
+            );
         }
 
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
@@ -200,7 +232,11 @@ pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, 
 /// Logs how long a new group will grant no locks, and why.
 pub(crate) fn grace_began(node: NodeId, left: Duration) {
     let left_ms = ms(left);
-    info!(target: CLUSTER, %node, left_ms, "locks wait, because holders from before the start of this group may still be at work. A restart can start this wait again");
+    info!(
+        target: CLUSTER, %node, left_ms,
+        "locks wait, because holders from before the start of this group may still be at work. \
+         A restart can start this wait again"
+    );
 }
 
 /// Logs that lock calls are waiting for the group to answer.
@@ -212,5 +248,8 @@ pub(crate) fn calls_wait(
     quorum: usize,
 ) {
     let problem = problem.map(tracing::field::display);
-    warn!(target: LOCKS, %node, calls, problem, present, quorum, "lock calls wait, and the group does not answer");
+    warn!(
+        target: LOCKS, %node, calls, problem, present, quorum,
+        "lock calls wait, and the group does not answer"
+    );
 }

@@ -188,7 +188,10 @@ pub enum NotReady {
         host: String,
     },
     /// Nothing answers at a seed's address.
-    #[error("no answer from {addr}{}: no node with this key runs there, or a firewall drops UDP", and_others(*.others))]
+    #[error(
+        "no answer from {addr}{}: no node with this key runs there, or a firewall drops UDP",
+        and_others(*.others)
+    )]
     NoAnswer {
         /// The seed's address.
         addr: SocketAddr,
@@ -197,7 +200,8 @@ pub enum NotReady {
     },
     /// A seed answers from a different address, so its answers are ignored.
     #[error(
-        "{addr} answers from another address, {from}: use that one as the seed, or bind the node there to {addr}"
+        "{addr} answers from another address, {from}: \
+         use that one as the seed, or bind the node there to {addr}"
     )]
     OtherAddress {
         /// The seed's address.
@@ -480,7 +484,8 @@ pub struct LockCounts {
 pub enum ConsensusProblem {
     /// Too few eligible nodes are ready to bootstrap a group.
     #[error(
-        "too few eligible nodes are ready to form a group ({ready} of {needed}): start more, or check that they reach each other"
+        "too few eligible nodes are ready to form a group ({ready} of {needed}): \
+         start more, or check that they reach each other"
     )]
     TooFewVoters {
         /// Number of voters that are ready, including this node.
@@ -497,7 +502,8 @@ pub enum ConsensusProblem {
     /// Too few voters are responding. A node's health also reports this if too few eligible nodes are
     /// members.
     #[error(
-        "too few voters answer for a quorum ({answering}, and {needed} are needed): start the others, or repair the network between them"
+        "too few voters answer for a quorum ({answering}, and {needed} are needed): \
+         start the others, or repair the network between them"
     )]
     NoQuorum {
         /// Number of voters that have responded recently, including this node.
@@ -507,7 +513,8 @@ pub enum ConsensusProblem {
     },
     /// The group is waiting for all of another group's leases to expire.
     #[error(
-        "earlier leases may still be valid: locks are granted when all of them have ended. A restart can start this wait again"
+        "earlier leases may still be valid: locks are granted when all of them have ended. \
+         A restart can start this wait again"
     )]
     Grace,
     /// The witness is very slow, does not respond, rejects a call, or holds an unusable record.
@@ -522,7 +529,9 @@ pub enum ConsensusProblem {
     },
     /// A coordinator keeps rewriting the witness record, but this node has not heard of it otherwise.
     #[error(
-        "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the same key, let UDP pass in both directions, and behind NAT set advertise or seeds. If it belongs to another service, give each service a record of its own"
+        "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the \
+         same key, let UDP pass in both directions, and behind NAT set advertise or seeds. \
+         If it belongs to another service, give each service a record of its own"
     )]
     CoordinatorUnreachable {
         /// The coordinator's `name` and address, from the record.
@@ -530,7 +539,8 @@ pub enum ConsensusProblem {
     },
     /// A coordinator with a different `cluster_name` keeps rewriting the witness record.
     #[error(
-        "the cluster {cluster_name:?} uses the record of the witness: give each service a record of its own, such as ?row=NAME in Postgres. To change cluster_name, stop all replicas"
+        "the cluster {cluster_name:?} uses the record of the witness: give each service a record of its own, \
+         such as ?row=NAME in Postgres. To change cluster_name, stop all replicas"
     )]
     WitnessShared {
         /// The `cluster_name` in the record.
@@ -538,7 +548,8 @@ pub enum ConsensusProblem {
     },
     /// Another process's witness record is a copy of this node's. The group still grants locks.
     #[error(
-        "the record of the process at {addr} is a copy of the one that this service writes. For another service, use another key. After a move of the database, stop the old replicas"
+        "the record of the process at {addr} is a copy of the one that this service writes. \
+         For another service, use another key. After a move of the database, stop the old replicas"
     )]
     WitnessCopied {
         /// The address of that process.
@@ -546,7 +557,8 @@ pub enum ConsensusProblem {
     },
     /// Other members hear from the coordinator, but its datagrams do not reach this node.
     #[error(
-        "this node does not hear the coordinator {coordinator}, although other members do: let UDP pass from there to this node"
+        "this node does not hear the coordinator {coordinator}, although other members do: \
+         let UDP pass from there to this node"
     )]
     CoordinatorNotHeard {
         /// The coordinator's `name` and address, or its id if it is not a member.
@@ -555,7 +567,8 @@ pub enum ConsensusProblem {
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`,
     /// or two with the same name in `voters`. The group still grants locks.
     #[error(
-        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: a network failure can give one lock to two holders. Stop the surplus nodes"
+        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: \
+         a network failure can give one lock to two holders. Stop the surplus nodes"
     )]
     SurplusVoters {
         /// Number of live voters.
@@ -595,7 +608,8 @@ pub enum BootstrapRefusal {
     /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two groups could be created
     /// side by side.
     #[error(
-        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones"
+        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: \
+         stop the surplus ones"
     )]
     TooManyVoters {
         /// Number of live voters, including this node.
@@ -605,7 +619,8 @@ pub enum BootstrapRefusal {
     },
     /// A voter of this cluster has different settings, or no common protocol version.
     #[error(
-        "node {id} has other settings, or no protocol version in common: give all eligible nodes the same ones"
+        "node {id} has other settings, or no protocol version in common: \
+         give all eligible nodes the same ones"
     )]
     OtherSettings {
         /// The voter's id.

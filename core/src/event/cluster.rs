@@ -304,13 +304,15 @@ impl fmt::Display for ClusterEvent {
             Self::QuorumChanged { present, .. } => {
                 write!(
                     f,
-                    "the quorum was lost (voters that answer: {present}): start the others, or check the witness"
+                    "the quorum was lost (voters that answer: {present}): \
+                     start the others, or check the witness"
                 )
             }
             Self::Ready => f.write_str("all seeds were tried"),
             Self::MessagesLost { from } => write!(
                 f,
-                "messages from {from} were lost, or may have been: load the data again that they keep up to date"
+                "messages from {from} were lost, or may have been: \
+                 load the data again that they keep up to date"
             ),
             Self::ResolveFailed { host } => {
                 write!(
@@ -320,7 +322,8 @@ impl fmt::Display for ClusterEvent {
             }
             Self::VirtualSeed { addr } => write!(
                 f,
-                "the seed {addr} leads to changing nodes, as a ClusterIP does: use a name with the address of each replica, such as a headless Service. With a witness, you can also remove the seed"
+                "the seed {addr} leads to changing nodes, as a ClusterIP does: use a name with the address \
+                 of each replica, such as a headless Service. With a witness, you can also remove the seed"
             ),
             Self::Quarantined { id, addr, reasons } => {
                 write!(f, "{id} at {addr} cannot be a member")?;
@@ -367,7 +370,8 @@ impl fmt::Display for ClusterEvent {
             }
             Self::ConflictDetected { ours, theirs } => write!(
                 f,
-                "the groups {ours} and {theirs} have met, and may have granted the same lock: use a witness, or run no more voters than the settings allow"
+                "the groups {ours} and {theirs} have met, and may have granted the same lock: \
+                 use a witness, or run no more voters than the settings allow"
             ),
             Self::BootstrapRefused { reason } => write!(f, "this node must not form a group: {reason}"),
             &Self::SurplusVoters { seen, allowed } => {
@@ -375,17 +379,20 @@ impl fmt::Display for ClusterEvent {
             }
             Self::WitnessFailed(problem) => problem.fmt(f),
             Self::WitnessFull => f.write_str(
-                "the witness has no room for all jobs, so a full shutdown forgets the oldest runs: use fewer or shorter keys",
+                "the witness has no room for all jobs, so a full shutdown forgets the oldest runs: \
+                 use fewer or shorter keys",
             ),
             &Self::WitnessCopied { addr } => ConsensusProblem::WitnessCopied { addr }.fmt(f),
             Self::WitnessRecovered => f.write_str("the witness works again"),
             Self::LargeDatagramsLost { addr } => write!(
                 f,
-                "datagrams of 1200 bytes are lost between this node and {addr}, although small ones arrive: raise the MTU of the network or VPN to 1280"
+                "datagrams of 1200 bytes are lost between this node and {addr}, although small ones arrive: \
+                 raise the MTU of the network or VPN to 1280"
             ),
             Self::MemberUnreachable { id, addr } => write!(
                 f,
-                "{id} at {addr} is alive, but does not answer this node: allow UDP between the two in both directions"
+                "{id} at {addr} is alive, but does not answer this node: \
+                 allow UDP between the two in both directions"
             ),
             Self::ClockSkewed { id, by } => write!(
                 f,
@@ -424,18 +431,24 @@ impl fmt::Display for ClusterEvent {
             }
             #[cfg(feature = "std")]
             Self::RunInterrupted { key, due } => {
-                write!(f, "the run of {key:?} for {} was interrupted", WallTime::from(*due))
+                write!(
+                    f,
+                    "the run of {key:?} for {} was interrupted",
+                    WallTime::from(*due)
+                )
             }
             #[cfg(feature = "std")]
             Self::RunOverdue { key, due } => write!(
                 f,
-                "the run of {key:?} for {} has not ended, and a later run is due: check whether the job hangs, and give it a timeout",
+                "the run of {key:?} for {} has not ended, and a later run is due: \
+                 check whether the job hangs, and give it a timeout",
                 WallTime::from(*due)
             ),
             #[cfg(feature = "std")]
             Self::RunsMissed { key, last, count } => write!(
                 f,
-                "runs of {key:?} were missed (number: {count}), the last of them for {}: look for failed attempts, and for a time without locks or replicas",
+                "runs of {key:?} were missed (number: {count}), the last of them for {}: \
+                 look for failed attempts, and for a time without locks or replicas",
                 WallTime::from(*last)
             ),
             Self::Lagged(count) => write!(f, "events were lost, because they were read too slowly: {count}"),

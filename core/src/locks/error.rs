@@ -23,7 +23,8 @@ pub enum LockError {
     },
     /// The metadata is too large, or the length of a name is invalid.
     #[error(
-        "metadata has {len} bytes (number of pairs: {pairs}); at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
+        "metadata has {len} bytes (number of pairs: {pairs}); \
+         at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
     )]
     Metadata {
         /// Bytes of all names and values, plus three for each pair. The maximum is 511.
@@ -69,7 +70,8 @@ pub enum LockError {
     /// The lock already has this many waiters, which is the maximum: `max_waiters` in the cluster, or 512 on
     /// this node.
     #[error(
-        "{0} requests wait for this lock, which is the limit (max_waiters, and {MAX_REQUESTS_PER_KEY} for each node): check whether its holder hangs"
+        "{0} requests wait for this lock, which is the limit (max_waiters, and {MAX_REQUESTS_PER_KEY} for \
+         each node): check whether its holder hangs"
     )]
     TooManyWaiters(u32),
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
@@ -84,7 +86,8 @@ pub enum LockError {
     RunFinished,
     /// The run is planned for more than 5 s after the cluster time.
     #[error(
-        "the run is planned for {due}, and it is {now} by the voters' clocks; a run begins at most 5 s early: wait, or correct the clock that is wrong"
+        "the run is planned for {due}, and it is {now} by the voters' clocks; \
+         a run begins at most 5 s early: wait, or correct the clock that is wrong"
     )]
     RunTooEarly {
         /// When the run is planned.
@@ -94,7 +97,8 @@ pub enum LockError {
     },
     /// The run would begin later than the caller allows.
     #[error(
-        "the run is planned for {due}, and it is {now} by the voters' clocks; it may begin at most {max_delay:?} late"
+        "the run is planned for {due}, and it is {now} by the voters' clocks; \
+         it may begin at most {max_delay:?} late"
     )]
     RunTooLate {
         /// When the run is planned.
@@ -108,7 +112,8 @@ pub enum LockError {
     /// ahead when that run began. In the second case, no run of the job begins until then, unless the record
     /// is removed.
     #[error(
-        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
+        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by \
+         the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
     )]
     RunInFuture {
         /// When the recorded run was planned.
@@ -118,7 +123,8 @@ pub enum LockError {
     },
     /// The run may have finished, but records that old were dropped for lack of space.
     #[error(
-        "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped for lack of room. Use one key for each job, or raise max_lock_bytes"
+        "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped \
+         for lack of room. Use one key for each job, or raise max_lock_bytes"
     )]
     RunForgotten {
         /// When the run is planned.

@@ -29,7 +29,8 @@ enum Kind {
 pub enum ScheduleError {
     /// A cron expression is invalid, or matches no date.
     #[error(
-        "the cron expression {expression:?} is invalid ({reason}); its fields are second (optional), minute, hour, day, month and weekday, as in \"30 2 * * MON-FRI\""
+        "the cron expression {expression:?} is invalid ({reason}); \
+         its fields are second (optional), minute, hour, day, month and weekday, as in \"30 2 * * MON-FRI\""
     )]
     Cron {
         /// The expression.
@@ -39,7 +40,8 @@ pub enum ScheduleError {
     },
     /// No time zone has this name.
     #[error(
-        "the time zone {0:?} is unknown; use a name of the IANA database, such as \"Europe/Berlin\" or \"UTC\""
+        "the time zone {0:?} is unknown; use a name of the IANA database, such as \
+         \"Europe/Berlin\" or \"UTC\""
     )]
     TimeZone(String),
 }

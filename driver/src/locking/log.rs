@@ -36,7 +36,11 @@ pub(crate) fn lock_at_risk(shared: &Shared, node: NodeId, lease: &Lease, left: D
 pub(crate) fn lock_suspended(shared: &Shared, node: NodeId, lease: &Lease) {
     let key = lease.key();
     let token = lease.token();
-    warn_limited!(shared, LOCKS, "", "a lease is suspended: its work sleeps until it is renewed or lost", %node, key, token);
+    warn_limited!(
+        shared, LOCKS, "",
+        "a lease is suspended: its work sleeps until it is renewed or lost",
+        %node, key, token
+    );
 }
 
 pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: LostReason, held: Duration) {

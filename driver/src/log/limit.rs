@@ -90,7 +90,10 @@ impl Limiter {
             // `tracing` needs the target to be a constant.
             macro_rules! log {
                 ($target:ident) => {
-                    tracing::warn!(target: $target, %node, warning, topic, count, "further warnings of one kind were left out")
+                    tracing::warn!(
+                        target: $target, %node, warning, topic, count,
+                        "further warnings of one kind were left out"
+                    )
                 };
             }
             match kind.target {

@@ -18,5 +18,9 @@ pub(super) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &st
 }
 
 pub(super) fn shard_dropped(shared: &Shared, node: NodeId, shards: &str, shard: &str) {
-    warn_limited!(shared, SHARDS, "", "the work of a shard with an inbox was dropped before it had ended", %node, shards, shard);
+    warn_limited!(
+        shared, SHARDS, "",
+        "the work of a shard with an inbox was dropped before it had ended",
+        %node, shards, shard
+    );
 }

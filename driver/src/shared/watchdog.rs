@@ -193,7 +193,8 @@ impl Monitor {
         match (self.subject.topic(), key) {
             // This has its own message, so that the warnings of the tasks behind it cannot crowd it out.
             (Some(topic), Some(key)) => warn_limited!(
-                shared, ENTITIES, topic, "an entity has blocked its task, whose locks are not renewed meanwhile",
+                shared, ENTITIES, topic,
+                "an entity has blocked its task, whose locks are not renewed meanwhile",
                 %node, topic, key, ?delay
             ),
             (Some(topic), None) => warn_limited!(
@@ -201,7 +202,8 @@ impl Monitor {
                 %node, topic, ?delay
             ),
             (None, _) => warn_limited!(
-                shared, CLUSTER, "", "the runtime that started the node is blocked, and no lock is renewed meanwhile",
+                shared, CLUSTER, "",
+                "the runtime that started the node is blocked, and no lock is renewed meanwhile",
                 %node, ?delay
             ),
         }

@@ -53,7 +53,8 @@ impl Entropy {
                 self.is_failing = true;
                 warn!(
                     target: CLUSTER, node = %node.id(), %error,
-                    "the system's random number generator fails: a memory dump could open the traffic sent until it recovers"
+                    "the system's random number generator fails: \
+                     a memory dump could open the traffic sent until it recovers"
                 );
             }
             Err(_) => {}

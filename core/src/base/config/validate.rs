@@ -140,7 +140,8 @@ impl Config {
             faults.add(
                 "security",
                 "unset",
-                "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first try on a laptop needs only QUORATE_ALONE=true, unless the program itself sets `locks`",
+                "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first \
+                 try on a laptop needs only QUORATE_ALONE=true, unless the program itself sets `locks`",
             );
         }
 

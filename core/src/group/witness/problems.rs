@@ -13,8 +13,8 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
     let leads = view.raft.leadership().is_some();
     if view.witness.has_other_record() {
         Some(
-            "the record of this node does not name the group of its coordinator, so they use different records. \
-             Restart this node with a URL that leads to the same record",
+            "the record of this node does not name the group of its coordinator, so they use different \
+             records. Restart this node with a URL that leads to the same record",
         )
     } else if view.witness.has_copy() {
         Some("the record of this node is a copy")
@@ -70,8 +70,8 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
 
     let error = match view.locks.witness().record() {
         Some(record) if view.witness.has_copy() => format!(
-            "the record of this node is a copy of the one that {} writes. For another service, use another key. \
-             After a move of the database, stop the old replicas",
+            "the record of this node is a copy of the one that {} writes. For another service, use another \
+             key. After a move of the database, stop the old replicas",
             record.writer()
         ),
         _ => error.into(),

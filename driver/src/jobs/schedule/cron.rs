@@ -64,7 +64,8 @@ impl Schedule {
         let cron = Cron { pattern, zone };
 
         if has_ambiguous_weekday(expression) {
-            let reason = "Quartz counts weekdays from 1 for Sunday and cron from 0, so with a second or with ?, give them by name";
+            let reason = "Quartz counts weekdays from 1 for Sunday and cron from 0, \
+                          so with a second or with ?, give them by name";
             return Err(invalid(reason.into()));
         }
         if cron.after(WallTime::default()).is_none() {
