@@ -163,7 +163,7 @@ situations! {
 const COUNT: usize = NAMES.len();
 
 #[derive(Clone, Debug, Default)]
-struct NodeState {
+struct NodeHistory {
     /// Live processes that it removed from its member list, each with its incarnation at that time.
     removed_live: BTreeMap<NodeIndex, u32>,
     members: usize,
@@ -213,7 +213,7 @@ impl Tally {
 #[derive(Debug, Default)]
 pub struct Coverage {
     tally: Tally,
-    states: Vec<NodeState>,
+    states: Vec<NodeHistory>,
     live: usize,
     all_stopped: bool,
     /// The fault numbers of the key rotations in progress.
@@ -244,9 +244,9 @@ impl Coverage {
         self.tally.add(situation, times);
     }
 
-    fn state(&mut self, node: NodeIndex) -> &mut NodeState {
+    fn state(&mut self, node: NodeIndex) -> &mut NodeHistory {
         if self.states.len() <= node.0 {
-            self.states.resize_with(node.0 + 1, NodeState::default);
+            self.states.resize_with(node.0 + 1, NodeHistory::default);
         }
         &mut self.states[node.0]
     }
@@ -271,7 +271,8 @@ impl Coverage {
 
         if datagram.head[1] == HELLO
             && datagram.provenance == Provenance::Original
-            && let (Some(from), Some(to)) = (datagram.sender, datagram.recipient)
+            && let Some(from) = datagram.sender
+            && let Some(to) = datagram.recipient
         {
             let now = world.now();
             self.state(from).hellos.insert(to, now);

@@ -70,7 +70,7 @@ pub(crate) struct RandomStreams {
 
 /// An active fault, with its state for each path.
 #[derive(Debug)]
-struct ActiveFault {
+struct NetworkFault {
     number: usize,
     kind: FaultKind,
     /// Paths that are in a burst of losses or of long delays.
@@ -132,7 +132,7 @@ pub(crate) struct Transmission {
 pub(crate) struct Network {
     pub(crate) link: Link,
     random: RandomStreams,
-    active: Vec<ActiveFault>,
+    active: Vec<NetworkFault>,
     /// Ordered pairs of addresses between which all datagrams are dropped.
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     in_flight: BinaryHeap<InFlight>,
@@ -199,7 +199,7 @@ impl Network {
     }
 
     pub(crate) fn begin(&mut self, number: usize, kind: FaultKind) {
-        self.active.push(ActiveFault {
+        self.active.push(NetworkFault {
             number,
             kind,
             bursting: BTreeSet::new(),

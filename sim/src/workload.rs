@@ -378,7 +378,11 @@ impl Users {
         // Wake up at the end of the load, so that the users release their locks by then.
         let left = self.until.saturating_since(cx.true_time());
         let is_busy = self.locks.is_busy() || self.runs.is_busy();
-        let release_at = (is_busy && !left.is_zero()).then(|| now + left);
+        let release_at = if is_busy && !left.is_zero() {
+            Some(now + left)
+        } else {
+            None
+        };
         let timeouts = [
             self.next_send,
             self.next_request,
@@ -394,7 +398,11 @@ impl Users {
     fn draw_next(cx: &mut Cx<'_>, per_minute: u32) -> Option<Instant> {
         let mean = 60_000_000_000 / u64::from(per_minute.max(1));
         let after = Duration::from_nanos(cx.random() % (2 * mean));
-        (per_minute > 0).then(|| cx.now() + after)
+
+        if per_minute == 0 {
+            return None;
+        }
+        Some(cx.now() + after)
     }
 }
 

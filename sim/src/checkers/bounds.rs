@@ -106,7 +106,8 @@ impl Bounds {
         check!(
             NoBusyTimer,
             load.wakes_at_once <= MAX_WAKES_AT_ONCE,
-            "{node} is woken by its timer again and again at the same time; the timer is due at {:?} on its own clock, which shows {:?}",
+            "{node} is woken by its timer again and again at the same time; \
+             the timer is due at {:?} on its own clock, which shows {:?}",
             world
                 .process(node)
                 .node()

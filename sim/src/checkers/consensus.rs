@@ -503,7 +503,10 @@ impl Consensus {
         summary: ReplicaSummary,
         replica: &Replica,
     ) -> Result<(), String> {
-        let (Some(group), Some(leadership)) = (summary.group, replica.leadership()) else {
+        let Some(group) = summary.group else {
+            return Ok(());
+        };
+        let Some(leadership) = replica.leadership() else {
             return Ok(());
         };
         let Some(observed) = self.observed[node.0].as_mut() else {
@@ -529,7 +532,10 @@ impl Consensus {
             began = Some(pending.began);
             observed.rounds.pop_front();
         }
-        let (Some(began), Some(ledger)) = (began, self.groups.get_mut(&group)) else {
+        let Some(began) = began else {
+            return Ok(());
+        };
+        let Some(ledger) = self.groups.get_mut(&group) else {
             return Ok(());
         };
         ledger.newest_round = ledger.newest_round.max(began);

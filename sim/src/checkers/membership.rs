@@ -159,8 +159,9 @@ impl Reported {
 
     /// Returns the number of voters among the members and the process itself.
     fn voters(&self, config: &Config) -> usize {
-        let roles = self.members.values().map(|member| member.role);
-        roles
+        self.members
+            .values()
+            .map(|member| member.role)
             .chain([config.role])
             .filter(|&role| role == Role::Eligible)
             .count()
@@ -185,7 +186,8 @@ impl Reported {
         check!(
             QuorumEventIsTrue,
             has_quorum == (voters >= needed),
-            "{node} lists {voters} voters with itself and needs {needed}, but last reported has_quorum as {has_quorum}"
+            "{node} lists {voters} voters with itself and needs {needed}, \
+             but last reported has_quorum as {has_quorum}"
         )
     }
 
@@ -390,9 +392,12 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
 
 /// Returns whether the settings that must match are equal.
 fn same_settings(one: &Config, other: &Config) -> bool {
+    if one.locks != other.locks {
+        return false;
+    }
+
     // `max_ttl` has to match only if there is a quorum size.
-    let max_ttl = |config: &Config| (config.locks.quorum_size() > 0).then_some(config.max_ttl.as_millis());
-    one.locks == other.locks && max_ttl(one) == max_ttl(other)
+    one.locks.quorum_size() == 0 || one.max_ttl.as_millis() == other.max_ttl.as_millis()
 }
 
 /// Returns whether two processes should list each other, if they have a common key.

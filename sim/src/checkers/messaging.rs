@@ -25,7 +25,7 @@ type DeliveryResult = Result<Bytes, DeliveryError>;
 
 /// The state of a message at one receiver.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+enum MessageFate {
     /// The sender has reported, without an answer from the receiver, that the message did not run.
     Withdrawn,
     Delivered,
@@ -44,7 +44,7 @@ struct Sent {
     receivers: Option<Vec<NodeId>>,
     /// The receivers with an outcome.
     reported: Vec<NodeId>,
-    fates: BTreeMap<NodeId, Fate>,
+    fates: BTreeMap<NodeId, MessageFate>,
     has_departed: bool,
     /// Whether no further event may follow.
     has_ended: bool,
@@ -76,7 +76,7 @@ struct Channel {
 }
 
 #[derive(Debug, Default)]
-struct NodeState {
+struct NodeMessages {
     sent: BTreeMap<MessageId, Sent>,
     /// The deadlines of the messages that have not ended.
     deadlines: BTreeSet<(Instant, MessageId)>,
@@ -87,7 +87,7 @@ struct NodeState {
     channels: BTreeMap<NodeIndex, Channel>,
 }
 
-impl NodeState {
+impl NodeMessages {
     fn channel(&mut self, to: NodeIndex) -> &mut Channel {
         self.channels.entry(to).or_default()
     }
@@ -110,7 +110,7 @@ impl NodeState {
 #[derive(Debug)]
 pub(super) struct Messaging {
     truth: Shared,
-    states: Vec<NodeState>,
+    states: Vec<NodeMessages>,
     overdue_interval: Interval,
 }
 
@@ -145,8 +145,8 @@ impl Observer for Messaging {
         let is_calm = self.truth.borrow().disturbed_until(world) < now - CLEAR;
         let lists = |node: NodeIndex, other: NodeIndex| {
             let process = world.process(node);
-            let node = process.node().filter(|_| process.is_live());
-            node.is_some_and(|node| node.member(world.process(other).id).is_some())
+            let other_id = world.process(other).id;
+            process.is_live() && process.node().is_some_and(|node| node.member(other_id).is_some())
         };
 
         for (from, state) in (0..).map(NodeIndex).zip(&self.states) {
@@ -172,7 +172,7 @@ impl Messaging {
         }
     }
 
-    fn state(&mut self, node: NodeIndex) -> &mut NodeState {
+    fn state(&mut self, node: NodeIndex) -> &mut NodeMessages {
         slot(&mut self.states, node.0)
     }
 
@@ -214,9 +214,9 @@ impl Messaging {
     fn on_answer(&mut self, world: &World, node: NodeIndex, to: ReplyTo, answer: &DeliveryResult) {
         if let Some(sender) = world.find(to.sender())
             && let Some(sent) = self.state(sender).sent.get_mut(&to.id())
-            && let Some(fate @ Fate::Delivered) = sent.fates.get_mut(&world.process(node).id)
+            && let Some(fate @ MessageFate::Delivered) = sent.fates.get_mut(&world.process(node).id)
         {
-            *fate = Fate::Answered(answer.clone());
+            *fate = MessageFate::Answered(answer.clone());
         }
     }
 
@@ -275,7 +275,7 @@ impl Messaging {
             "{}",
             unknown()
         )?;
-        let NodeState { sent, channels, .. } = slot(&mut self.states, from.0);
+        let NodeMessages { sent, channels, .. } = slot(&mut self.states, from.0);
         let is_expected = |sent: &&mut Sent| {
             !sent.fates.contains_key(&receiver)
                 && sent.receivers.as_ref().is_none_or(|all| all.contains(&receiver))
@@ -286,7 +286,7 @@ impl Messaging {
             "{}",
             unknown()
         )?;
-        sent.fates.insert(receiver, Fate::Delivered);
+        sent.fates.insert(receiver, MessageFate::Delivered);
 
         let NewMessage {
             kind,

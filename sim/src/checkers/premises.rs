@@ -338,8 +338,13 @@ impl History {
     /// Checks that a leader counts only the votes and answers that it has received in its term.
     fn check_leader(&mut self, now: &Now<'_>) -> Result<(), String> {
         let replica = now.replica;
-        let (Some(led), Some(leadership), Some(seats)) = (now.leads(), replica.leadership(), replica.seats())
-        else {
+        let Some(led) = now.leads() else {
+            return Ok(());
+        };
+        let Some(leadership) = replica.leadership() else {
+            return Ok(());
+        };
+        let Some(seats) = replica.seats() else {
             return Ok(());
         };
 
@@ -355,8 +360,8 @@ impl History {
             check!(
                 LeaderCountsOnlyAnswers,
                 progress.round() <= round && progress.matched() <= index,
-                "counts round {} and entry {} for {peer}, which has acknowledged round {round} and entry {index} in \
-                 term {} (own term)",
+                "counts round {} and entry {} for {peer}, which has acknowledged round {round} and entry \
+                 {index} in term {} (own term)",
                 progress.round(),
                 progress.matched(),
                 led.term
@@ -416,7 +421,10 @@ impl History {
 
     /// Checks that a new leader has received the votes for its election, or for its bootstrap in term 1.
     fn check_election(&self, now: &Now<'_>, GroupTerm { group, term }: GroupTerm) -> Result<(), String> {
-        let (Some(bootstrap), Some(seats)) = (now.replica.bootstrap(), now.replica.seats()) else {
+        let Some(bootstrap) = now.replica.bootstrap() else {
+            return Ok(());
+        };
+        let Some(seats) = now.replica.seats() else {
             return Ok(());
         };
         let nothing = Received::default();

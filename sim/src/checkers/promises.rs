@@ -26,7 +26,7 @@ struct HolderId {
 
 /// A lease, as its holder knows it.
 #[derive(Debug)]
-struct Promise {
+struct PromisedLease {
     key: LockKey,
     token: u64,
     request: Request,
@@ -46,7 +46,7 @@ struct Request {
 #[derive(Debug, Default)]
 pub(super) struct Promises {
     requests: BTreeMap<HolderId, Request>,
-    promises: BTreeMap<HolderId, Promise>,
+    promises: BTreeMap<HolderId, PromisedLease>,
     /// The entries of `promises` by key.
     holders: BTreeMap<LockKey, BTreeSet<HolderId>>,
     clocks: Clocks,
@@ -155,7 +155,7 @@ impl Promises {
                 let Some(request) = self.requests.remove(&HolderId { node, id }) else {
                     return Ok(());
                 };
-                let promise = Promise {
+                let promise = PromisedLease {
                     key: key.clone(),
                     token,
                     request,

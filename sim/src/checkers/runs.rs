@@ -84,7 +84,10 @@ impl Job {
         let process = world.process(holder);
         let has_departed = process.leaving.is_some() || process.ended.is_some();
         let is_released = end.expired_by.is_none() && !has_departed;
-        (is_released && token > self.removed).then_some(due)
+        if !is_released || token <= self.removed {
+            return None;
+        }
+        Some(due)
     }
 }
 
@@ -427,7 +430,8 @@ impl Runs {
             check!(
                 RunIsNotRepeated.unless(held.protected.is_none()),
                 held.protected < Some(due),
-                "{node} repeats the run of {} for {due}, although it is known that this run or a later one has finished",
+                "{node} repeats the run of {} for {due}, although it is known that this run or a later \
+                 one has finished",
                 run.key
             )?;
         }
@@ -490,7 +494,8 @@ impl Runs {
         check!(
             RunIsNotEarly.unless(is_excused),
             early <= tolerance,
-            "{node} has done the run of {} for {due} at {true_wall}, although too few voters had clocks that far ahead",
+            "{node} has done the run of {} for {due} at {true_wall}, \
+             although too few voters had clocks that far ahead",
             run.key
         )
     }

@@ -58,7 +58,7 @@ impl Recent {
 }
 
 #[derive(Debug, Default)]
-struct NodeState {
+struct NodeSessions {
     opened: Recent,
     /// Its handshake count at the last check.
     handshakes: u64,
@@ -67,7 +67,7 @@ struct NodeState {
 /// Checks the sessions of all processes.
 #[derive(Debug)]
 pub(super) struct Session {
-    states: Vec<NodeState>,
+    states: Vec<NodeSessions>,
     handshake_interval: Interval,
 }
 

@@ -158,7 +158,10 @@ impl Standby {
             Some(_) => self.pairs.insert(node, PairedReplica { id, term }),
             None => self.pairs.remove(&node),
         };
-        let (Some(seats), Some(_)) = (replica.seats(), replica.leadership()) else {
+        if replica.leadership().is_none() {
+            return Ok(());
+        }
+        let Some(seats) = replica.seats() else {
             return Ok(());
         };
 

@@ -39,8 +39,12 @@ impl Marks {
             self.numbers.pop_front();
         }
 
-        let distances = self.numbers.iter().take(2).map(|mark| mark.abs_diff(number));
-        distances.min().unwrap_or(u64::MAX)
+        self.numbers
+            .iter()
+            .take(2)
+            .map(|mark| mark.abs_diff(number))
+            .min()
+            .unwrap_or(u64::MAX)
     }
 }
 

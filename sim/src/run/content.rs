@@ -87,11 +87,13 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     };
     let has_witness = process.config.locks.witness_url().is_some();
     let may_await_seed = !status.ready && world.clock(process.host) < process.started_local + READY_LIMIT;
+    let expected_group = if has_log { Some(group) } else { None };
+    let expected_announcement = if has_log { None } else { Some(leader) };
     let facts = [
         ("role", own.role == role),
         (
             "leader",
-            own.coordinator == truth.leader && own.group == has_log.then_some(group),
+            own.coordinator == truth.leader && own.group == expected_group,
         ),
         ("seats", !has_log || own.voters.iter().copied().eq(seats.iter())),
         ("gate", own.open == has_log && own.grace_left.is_none()),
@@ -115,7 +117,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         ),
         (
             "announced leader",
-            own.announced_coordinator == (!has_log).then_some(leader),
+            own.announced_coordinator == expected_announcement,
         ),
     ];
 

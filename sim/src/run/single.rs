@@ -453,6 +453,8 @@ fn host(sim: &Sim<Users>, index: NodeIndex) -> Host {
 }
 
 fn highest_term(sim: &Sim<Users>) -> u64 {
-    let terms = sim.apps().map(|(index, _)| sim.node_of(index).replica().term());
-    terms.max().unwrap_or(0)
+    sim.apps()
+        .map(|(index, _)| sim.node_of(index).replica().term())
+        .max()
+        .unwrap_or(0)
 }

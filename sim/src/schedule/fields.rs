@@ -158,8 +158,8 @@ impl Field<'_> {
             Self::Number(_, range) => format!("{} to {}", range.start(), range.end()),
             Self::Time(_, max) => format!("a time from 0s to {} such as 1.5s or 200ms", time::write(*max)),
             Self::Delay(_) => format!(
-                "constant:T, uniform:T-T, exponential:T, long-tail:T or bursts:T-T, with times from 0s to {}, the \
-                 shorter one first",
+                "constant:T, uniform:T-T, exponential:T, long-tail:T or bursts:T-T, \
+                 with times from 0s to {}, the shorter one first",
                 time::write(MAX_DELAY)
             ),
             Self::Flag(_) => "true or false".to_owned(),

@@ -381,7 +381,10 @@ fn as_ordinary(mut fault: Fault) -> Option<Fault> {
     if let FaultKind::Drift { ppm, .. } = &mut fault.kind {
         *ppm = (*ppm).clamp(-MAX_DRIFT, MAX_DRIFT);
     }
-    (!fault.kind.is_exotic()).then_some(fault)
+    if fault.kind.is_exotic() {
+        return None;
+    }
+    Some(fault)
 }
 
 /// Draws the load. Its sum over all hosts is limited, because many short runs find more than a few long ones.

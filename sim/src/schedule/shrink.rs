@@ -95,8 +95,10 @@ impl Schedule {
     fn steps(&self) -> impl Iterator<Item = Step> + use<> {
         let faults = self.faults.len();
         let hosts = self.hosts;
+
         // Drop all faults, then halves, quarters and so on.
-        let chunks = std::iter::successors(Some(faults), |&size| (size > 1).then(|| size.div_ceil(2)))
+        let halve = |&size: &usize| if size > 1 { Some(size.div_ceil(2)) } else { None };
+        let chunks = std::iter::successors(Some(faults), halve)
             .filter(|&size| size > 0)
             .flat_map(move |count| {
                 (0..faults.div_ceil(count)).map(move |chunk| {

@@ -785,8 +785,9 @@ fn with_difference(config: Config, differs: Difference) -> Config {
             let size = if size == 15 { 14 } else { size + 1 };
             // The stranger may be a quorum by itself, so its log has to keep each entry until the checkers
             // have seen it.
-            let config = config.tune(|tuning| tuning.log_entries(Tuning::default().log_entries));
-            config.locks(Locks::cluster_size(size))
+            config
+                .tune(|tuning| tuning.log_entries(Tuning::default().log_entries))
+                .locks(Locks::cluster_size(size))
         }
         Difference::Name => config.cluster_name("another"),
         Difference::Key => config.key(SecretKey::from_bytes([251; 32])),

@@ -290,8 +290,8 @@ impl<A: App> Sim<A> {
         if turns.turns_without_wait >= MAX_TURNS_WITHOUT_WAIT {
             let name = self.task_name(turn);
             let message = format!(
-                "{name} wakes itself, or is woken, again and again: {MAX_TURNS_WITHOUT_WAIT} turns of the tasks there without \
-                 a moment at which all of them wait"
+                "{name} wakes itself, or is woken, again and again: {MAX_TURNS_WITHOUT_WAIT} turns of the \
+                 tasks there without a moment at which all of them wait"
             );
             self.report_violation("program", message);
         }
@@ -316,8 +316,8 @@ impl<A: App> Sim<A> {
     pub(super) fn process_hub(&mut self) {
         let reports = self.hub.take_reports();
         if reports.started_thread {
-            let message = "a task started a thread, with `spawn_blocking`, `tokio::fs` or the lookup of a name: threads are \
-                           not simulated, so replace that call in the test";
+            let message = "a task started a thread, with `spawn_blocking`, `tokio::fs` or the lookup of a \
+                           name: threads are not simulated, so replace that call in the test";
             self.report_violation("determinism", message.to_owned());
         }
         self.check_threads();

@@ -444,9 +444,10 @@ impl<A: App> Stage<A> {
 
     /// Returns the tokens of a lock's holders in the leader's table.
     pub fn tokens(&self, key: &str) -> StepResult<Vec<u64>> {
-        let lock = self.table(self.leader()?).lock(key);
-        let tokens = lock.into_iter().flat_map(|lock| lock.tokens());
-        Ok(tokens.map(|token| token.0).collect())
+        let Some(lock) = self.table(self.leader()?).lock(key) else {
+            return Ok(Vec::new());
+        };
+        Ok(lock.tokens().map(|token| token.0).collect())
     }
 
     /// Returns the leader's token counter.

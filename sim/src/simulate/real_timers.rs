@@ -18,8 +18,8 @@ pub(super) fn warning() -> Option<String> {
         .find(|name| TIMER_THREADS.contains(&name.trim()))?;
 
     Some(format!(
-        "this process uses real timers or sockets (thread `{}`). If the simulated service waits for one, such as \
-         `smol::Timer`, the code after that wait is not tested. Use `Cluster::sleep` instead",
+        "this process uses real timers or sockets (thread `{}`). If the simulated service waits for one, \
+         such as `smol::Timer`, the code after that wait is not tested. Use `Cluster::sleep` instead",
         name.trim()
     ))
 }

@@ -223,7 +223,8 @@ impl Service<'_> {
                     announce(&format!("seed {:#x} failed: {violation}", smaller.seed));
                 }
                 announce(&format!(
-                    "seed {:#x} failed, shrinking: run {runs} of at most {SHRINK_RUNS}, faults left: {faults_left}",
+                    "seed {:#x} failed, shrinking: run {runs} of at most {SHRINK_RUNS}, \
+                     faults left: {faults_left}",
                     smaller.seed
                 ));
             }

@@ -163,7 +163,11 @@ impl LockUsers {
         } else {
             self.random.millis(0, 3 * mean)
         };
-        (self.per_minute > 0).then(|| now + after)
+
+        if self.per_minute == 0 {
+            return None;
+        }
+        Some(now + after)
     }
 
     /// Draws a time that is mostly shorter than a few round trips.

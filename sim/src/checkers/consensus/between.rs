@@ -12,8 +12,10 @@ const TOKENS_PER_MICRO: u64 = 1 << 12;
 
 /// Returns the lowest `token_base` that the creator's wall clock allows for a new group.
 pub(super) fn wall_base(world: &World, creator: NodeIndex) -> u64 {
-    let micros = world.wall(world.process(creator).host).as_unix_micros();
-    micros
+    let host = world.process(creator).host;
+    world
+        .wall(host)
+        .as_unix_micros()
         .saturating_sub(EPOCH_MICROS)
         .saturating_mul(TOKENS_PER_MICRO)
 }

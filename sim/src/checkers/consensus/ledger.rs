@@ -531,7 +531,8 @@ impl Ledger {
         check!(
             StateFollowsLog,
             is_same,
-            "the state of {} after entry {applied} does not follow from the log: open {}, counter {}, {} seats; expected {is_open}, {counter}, {}",
+            "the state of {} after entry {applied} does not follow from the log: open {}, counter {}, \
+             {} seats; expected {is_open}, {counter}, {}",
             view.summary.raft_id,
             decisions.is_open,
             view.table.last_token(),

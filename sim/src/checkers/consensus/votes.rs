@@ -79,7 +79,8 @@ pub(super) fn check_vote(
     check!(
         VoteNeedsLongerLog,
         !is_behind,
-        "{} votes for {vote} in term {term}, but its own log ends at {:?}, and that of the candidate at {last:?}",
+        "{} votes for {vote} in term {term}, but its own log ends at {:?}, \
+         and that of the candidate at {last:?}",
         summary.raft_id,
         summary.last
     )

@@ -31,7 +31,8 @@ impl LockChecker {
         check!(
             LeaseFitsRequest,
             is_correct && **key == *request.key,
-            "{node} has a wrong local lease of {key} with token {token} until {until:?}; its clock shows {local:?}, and it requested {request:?}"
+            "{node} has a wrong local lease of {key} with token {token} until {until:?}; \
+             its clock shows {local:?}, and it requested {request:?}"
         )?;
 
         // The event must match a grant in some group's committed log.
@@ -133,7 +134,8 @@ impl LockChecker {
         check!(
             RenewalExtendsValidLease,
             is_correct,
-            "{node} renews its local lease of {} until {until:?} instead of {:?}; its clock shows {local:?}, and the longest requested ttl is {:?}",
+            "{node} renews its local lease of {} until {until:?} instead of {:?}; \
+             its clock shows {local:?}, and the longest requested ttl is {:?}",
             local_lease.key,
             local_lease.until,
             local_lease.ttl

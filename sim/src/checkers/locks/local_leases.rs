@@ -236,7 +236,8 @@ impl<'a> Judge<'a> {
         check!(
             OlderGroupHasNoLease.unless(!self.is_subject_to_rules(local_lease)),
             !local_lease.is_valid(self.world),
-            "{} has a local lease of {} with token {} of the group {}, and the younger group {} has granted a lock",
+            "{} has a local lease of {} with token {} of the group {}, \
+             and the younger group {} has granted a lock",
             local_lease.node,
             local_lease.key,
             local_lease.token,
@@ -401,8 +402,10 @@ impl<'a> Judge<'a> {
         above: u64,
         is_reported: impl Fn(u64) -> bool,
     ) -> Result<(), String> {
-        let found = locks.raft().group().and_then(|group| self.ledger(group));
-        let (Some(ledger), Some(leases)) = (found, locks.leases()) else {
+        let Some(ledger) = locks.raft().group().and_then(|group| self.ledger(group)) else {
+            return Ok(());
+        };
+        let Some(leases) = locks.leases() else {
             return Ok(());
         };
 
@@ -430,7 +433,8 @@ impl<'a> Judge<'a> {
             check!(
                 FirstLeaseIsShort,
                 deadline.is_none_or(|deadline| deadline <= latest),
-                "{leader} has granted {} with token {token} from the queue, and keeps it until {deadline:?}; the limit is {latest:?} before the holder is notified",
+                "{leader} has granted {} with token {token} from the queue, \
+                 and keeps it until {deadline:?}; the limit is {latest:?} before the holder is notified",
                 lease.key
             )?;
         }
@@ -445,7 +449,10 @@ impl<'a> Judge<'a> {
         locks: &Service,
         local_leases: impl Iterator<Item = &'b LocalLease>,
     ) -> Result<(), String> {
-        let (Some(group), Some(leases)) = (locks.raft().group(), locks.leases()) else {
+        let Some(group) = locks.raft().group() else {
+            return Ok(());
+        };
+        let Some(leases) = locks.leases() else {
             return Ok(());
         };
 
@@ -481,11 +488,12 @@ impl<'a> Judge<'a> {
             check!(
                 LeaderOutlastsHolder,
                 is_covered,
-                "{} has a local lease of {} with token {} until {holder_expiry:?}, but {leader} ends the lease at {:?}",
+                "{} has a local lease of {} with token {} until {holder_expiry:?}, \
+                 but {leader} ends the lease at {:?}",
                 local_lease.node,
                 local_lease.key,
                 local_lease.token,
-                leader_expiry.filter(|_| deadline.is_some())
+                deadline.and(leader_expiry)
             )?;
         }
         Ok(())

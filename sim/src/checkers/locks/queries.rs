@@ -105,8 +105,10 @@ impl Listing {
         for (key, waiter) in self.before.waiters() {
             // Rows carry no request number, so one process can have several identical rows. Compare counts.
             let requests_in = |table: &Table| {
-                let queue = table.lock(key).into_iter().flat_map(|lock| lock.queue());
-                queue
+                let Some(lock) = table.lock(key) else {
+                    return BTreeSet::new();
+                };
+                lock.queue()
                     .filter(|other| other.owner == waiter.owner)
                     .map(|other| other.request)
                     .collect::<BTreeSet<_>>()
@@ -163,7 +165,10 @@ impl LockChecker {
     ) -> Option<Box<Listing>> {
         if after.is_some() {
             let listing = self.clients.get_mut(&node)?.listing.take()?;
-            return (listing.next.as_ref() == after && listing.filter == *filter).then_some(listing);
+            if listing.next.as_ref() != after || listing.filter != *filter {
+                return None;
+            }
+            return Some(listing);
         }
 
         let consensus = self.consensus.borrow();
@@ -291,10 +296,15 @@ impl LockChecker {
             "{node} is told that it has revoked token {token}, but the log has no revocation"
         )?;
 
-        let mut records = ledger.into_iter().flat_map(|ledger| ledger.table().records());
+        let is_held = ledger.is_some_and(|ledger| {
+            ledger
+                .table()
+                .records()
+                .any(|record| record.token == Token(token))
+        });
         check!(
             RevocationIsTrue,
-            revoked || !records.any(|record| record.token == Token(token)),
+            revoked || !is_held,
             "{node} revoked token {token}, which was held, and receives the reply that it was not"
         )
     }

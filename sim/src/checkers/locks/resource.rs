@@ -106,7 +106,8 @@ impl Resources {
             return check!(
                 TokensRise.unless(!judge.are_ordered(local_lease, highest)),
                 timing == WriteTiming::Late,
-                "a write of {} to {} with token {} is refused during its local lease: there was one with token {}",
+                "a write of {} to {} with token {} is refused during its local lease: \
+                 there was one with token {}",
                 local_lease.node,
                 local_lease.key,
                 local_lease.token,
@@ -121,7 +122,8 @@ impl Resources {
         check!(
             FenceRefusesEarlierGrant,
             !wrong,
-            "a resource accepts a write of {} to {} with token {} of the group {}, after one with a later grant",
+            "a resource accepts a write of {} to {} with token {} of the group {}, \
+             after one with a later grant",
             local_lease.node,
             local_lease.key,
             local_lease.token,

@@ -73,7 +73,10 @@ impl LockChecker {
         service: &Service,
     ) -> Result<(), String> {
         let replica = service.raft();
-        let (Some(group), Some(decisions)) = (replica.group(), replica.decisions()) else {
+        let Some(group) = replica.group() else {
+            return Ok(());
+        };
+        let Some(decisions) = replica.decisions() else {
             return Ok(());
         };
 
@@ -110,7 +113,8 @@ impl LockChecker {
             check!(
                 FreeLockReachesWaiter.unless(now < calm_since),
                 now <= since.max(calm_since) + 2 * waiter_ttl,
-                "{leader} leads, and {owner} is the first waiter for the free lock {} but does not receive it",
+                "{leader} leads, and {owner} is the first waiter for the free lock {} \
+                 but does not receive it",
                 slot.1
             )?;
             self.next_waiters.insert(
@@ -170,8 +174,12 @@ impl LockChecker {
             return Ok(());
         };
 
-        let requests = client.pending.keys().chain(client.queries.keys());
-        let remaining = requests.chain(client.held.keys()).next();
+        let remaining = client
+            .pending
+            .keys()
+            .chain(client.queries.keys())
+            .chain(client.held.keys())
+            .next();
         check!(
             RequestHasOneOutcome,
             remaining.is_none(),

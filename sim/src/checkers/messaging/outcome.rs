@@ -1,7 +1,7 @@
 //! Rules for outcomes: each message has one true outcome for each receiver, in time.
 
 use super::super::{describe_id, slot};
-use super::{DeliveryResult, Fate, Messaging, NodeState, Sent};
+use super::{DeliveryResult, MessageFate, Messaging, NodeMessages, Sent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{DeliveryError, Duration, Instant, MessageId, MessageKind, NodeId, Target};
 use std::collections::BTreeMap;
@@ -10,7 +10,11 @@ use std::collections::BTreeMap;
 const SLACK: Duration = Duration::from_millis(50);
 
 /// Returns the message that an event is about.
-fn find(sent: &mut BTreeMap<MessageId, Sent>, node: NodeIndex, id: MessageId) -> Result<&mut Sent, String> {
+fn unfinished_message(
+    sent: &mut BTreeMap<MessageId, Sent>,
+    node: NodeIndex,
+    id: MessageId,
+) -> Result<&mut Sent, String> {
     require!(
         OneOutcomePerTarget,
         sent.get_mut(&id).filter(|sent| !sent.has_ended),
@@ -33,8 +37,8 @@ impl Sent {
     /// A refusal passes only if it is the receiver's own answer. Other refusals have a rule of their own.
     fn allows_outcome(&self, receiver: NodeId, result: &DeliveryResult) -> bool {
         match (self.fates.get(&receiver), result) {
-            (Some(Fate::Answered(answer)), _) if answer == result => true,
-            (Some(Fate::Answered(Ok(_))), Err(DeliveryError::BadReply(_))) => true,
+            (Some(MessageFate::Answered(answer)), _) if answer == result => true,
+            (Some(MessageFate::Answered(Ok(_))), Err(DeliveryError::BadReply(_))) => true,
             (_, Err(DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving)) => true,
             (Some(_), Err(DeliveryError::TooSlow)) => self.message.kind == MessageKind::Subscription,
             _ => false,
@@ -60,14 +64,14 @@ impl Messaging {
         node: NodeIndex,
         id: MessageId,
     ) -> Result<(), String> {
-        let NodeState {
+        let NodeMessages {
             sent,
             deadlines,
             members,
             channels,
             ..
         } = slot(&mut self.states, node.0);
-        let sent = find(sent, node, id)?;
+        let sent = unfinished_message(sent, node, id)?;
         sent.has_departed = true;
 
         // A cast's deadline applies only until it departs.
@@ -78,8 +82,12 @@ impl Messaging {
 
         // A broadcast goes to the members at the time of its departure, so absent peers miss it.
         if sent.is_broadcast() {
-            let own_id = (sent.to == Target::All).then(|| world.process(node).id);
-            sent.receivers = Some(members.iter().copied().chain(own_id).collect());
+            let mut receivers: Vec<_> = members.iter().copied().collect();
+            if sent.to == Target::All {
+                receivers.push(world.process(node).id);
+            }
+            sent.receivers = Some(receivers);
+
             for channel in channels.values_mut().filter(|channel| channel.is_absent) {
                 channel.unreported_loss = Some(world.now());
             }
@@ -90,7 +98,7 @@ impl Messaging {
     /// Handles a value of a stream, which has no deadline from then on.
     pub(super) fn on_received_value(&mut self, node: NodeIndex, id: MessageId) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
-        let sent = find(&mut state.sent, node, id)?;
+        let sent = unfinished_message(&mut state.sent, node, id)?;
         state.deadlines.remove(&(sent.deadline, id));
         sent.deadline = Instant::FAR_FUTURE;
         Ok(())
@@ -104,8 +112,8 @@ impl Messaging {
         from: NodeId,
         result: &DeliveryResult,
     ) -> Result<(), String> {
-        let NodeState { sent, channels, .. } = slot(&mut self.states, node.0);
-        let sent = find(sent, node, id)?;
+        let NodeMessages { sent, channels, .. } = slot(&mut self.states, node.0);
+        let sent = unfinished_message(sent, node, id)?;
         let violation =
             |detail: &str| format!("{node} reports {id:?} to {}: {detail}", describe_id(world, from));
 
@@ -135,7 +143,7 @@ impl Messaging {
                 "{}",
                 violation(&format!("{result:?}, although the receiver has it: {fate:?}"))
             )?;
-            sent.fates.insert(from, Fate::Withdrawn);
+            sent.fates.insert(from, MessageFate::Withdrawn);
             is_true = true;
         }
 
@@ -155,7 +163,7 @@ impl Messaging {
         result: &Result<(), DeliveryError>,
     ) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
-        let sent = find(&mut state.sent, node, id)?;
+        let sent = unfinished_message(&mut state.sent, node, id)?;
 
         // A message finishes successfully with one outcome per receiver, or fails before it has any
         // receivers.

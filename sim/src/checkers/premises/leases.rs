@@ -291,8 +291,10 @@ impl Lessor {
             "sends {promise:?}, but has received no such call as leader (stamps, addressed replicas)"
         )?;
 
-        let (Some(call), Some(grant)) = (self.calls.first_arrival(promise.sent_at), ledger.lease(token.0))
-        else {
+        let Some(call) = self.calls.first_arrival(promise.sent_at) else {
+            return Ok(());
+        };
+        let Some(grant) = ledger.lease(token.0) else {
             return Ok(());
         };
         let granting_entry = promise.is_grant.then_some(grant.index);
@@ -490,7 +492,8 @@ impl Holder {
             check!(
                 LeaseNeedsReply,
                 allowed >= Some(lease.until),
-                "has {lease:?} without a reply, and its entry allows {allowed:?} (lease in the log, holder's clock)"
+                "has {lease:?} without a reply, and its entry allows {allowed:?} \
+                 (lease in the log, holder's clock)"
             )?;
         }
         Ok(())

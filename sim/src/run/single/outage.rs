@@ -81,8 +81,12 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
     }
 
     // An earlier leader may have had a higher `max_ttl`.
-    let max_ttls = sim.world().processes().map(|(_, process)| process.config.max_ttl);
-    let max_ttl = max_ttls.max().unwrap_or_default();
+    let max_ttl = sim
+        .world()
+        .processes()
+        .map(|(_, process)| process.config.max_ttl)
+        .max()
+        .unwrap_or_default();
     let mut grace = AT_ONCE + max_ttl * 102 / 100;
     if cluster.has_witness() {
         // The last leader releases the record. After a crash, the wait for its leases precedes the new group.

@@ -122,8 +122,8 @@ impl Schedule {
     }
 
     fn draw_within_guarantees(&self, config: &Config) -> Vec<Fault> {
-        let faults = self.draw_faults(Kinds::ALL).into_iter();
-        faults
+        self.draw_faults(Kinds::ALL)
+            .into_iter()
             .filter_map(|fault| within_guarantees(fault, config))
             .collect()
     }

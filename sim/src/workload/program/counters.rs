@@ -153,8 +153,10 @@ impl User {
         let env = self.env.clone();
         let node = self.cluster.id();
 
-        let counters = self.counters.clone().ttl(self.draw_ttl());
-        let counters = counters
+        let counters = self
+            .counters
+            .clone()
+            .ttl(self.draw_ttl())
             .idle_after(self.random.scaled_millis(10, 10_000))
             .save_within(self.random.scaled_millis(300, 2_000))
             .stuck_after(self.random.scaled_millis(1_000, 60_000))

@@ -144,8 +144,8 @@ impl Program {
     ) -> Result<Vec<(SystemTime, String)>, &'static str> {
         let page = {
             let alarms = self.feeds.alarms.borrow();
-            let later = alarms.range((Bound::Excluded(after), Bound::Unbounded));
-            later
+            alarms
+                .range((Bound::Excluded(after), Bound::Unbounded))
                 .take_while(|&&(time, _)| time <= until)
                 .take(PAGE)
                 .cloned()

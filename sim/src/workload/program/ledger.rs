@@ -82,16 +82,18 @@ fn exceptions(schedule: &Schedule) -> Vec<Range<Instant>> {
         FaultKind::Drift { .. } | FaultKind::Jump { .. } | FaultKind::Freeze { .. } => fault.kind.is_exotic(),
         _ => false,
     });
-    let times = breaches.map(|fault| {
+
+    let mut periods = Vec::new();
+    for fault in breaches {
         // An aimed fault waits for its frame.
         let end = if fault.on.is_some() {
             schedule.chaos
         } else {
             fault.end()
         };
-        START + fault.at..START + end + aftermath
-    });
-    times.collect()
+        periods.push(START + fault.at..START + end + aftermath);
+    }
+    periods
 }
 
 impl Ledger {
@@ -181,8 +183,9 @@ impl Ledger {
     /// Returns the tokens of the tasks that work under a lock, including tasks whose leases have ended.
     pub(super) fn workers(&self, key: &str) -> Vec<u64> {
         let claims = self.claims.borrow();
-        let leases = claims.values().map(|(_, lease, _)| lease);
-        leases
+        claims
+            .values()
+            .map(|(_, lease, _)| lease)
             .filter(|lease| lease.key() == key)
             .map(Lease::token)
             .collect()
@@ -191,9 +194,11 @@ impl Ledger {
     /// Returns whether a message has reached the handler of the node `at`, or of any node if it is `None`.
     pub(super) fn has_run(&self, number: u64, at: Option<NodeId>) -> bool {
         let handled = self.handled.borrow();
-        let from_first = handled.range((number, NodeId::from_bytes([0; 16]))..);
-        let mut receivers = from_first.take_while(|&&(other, _)| other == number);
-        receivers.any(|&(_, node)| at.is_none_or(|at| at == node))
+        let lowest_id = NodeId::from_bytes([0; 16]);
+        handled
+            .range((number, lowest_id)..)
+            .take_while(|&&(other, _)| other == number)
+            .any(|&(_, node)| at.is_none_or(|at| at == node))
     }
 
     /// Checks a message that reaches a handler. A request for the holder of a lock has no lane.

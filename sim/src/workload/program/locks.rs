@@ -158,8 +158,12 @@ impl User {
     pub(super) async fn use_election(&mut self) {
         let value = self.draw_text();
         let time = self.random.scaled_millis(1, 2_000);
-        let election = self.election.clone().value(&value).ttl(self.draw_ttl());
-        let election = election.priority(self.random.below(2) as u8);
+        let election = self
+            .election
+            .clone()
+            .value(&value)
+            .ttl(self.draw_ttl())
+            .priority(self.random.below(2) as u8);
 
         if self.random.one_in(2) {
             // Without the timeout, the loop would run until the shutdown.
@@ -237,7 +241,7 @@ impl User {
 
                     let _claim = self.claim(&guard, Share::EXCLUSIVE);
                     self.env.sleep(time).await;
-                    ledger.on_run(key, (!fails).then_some(due));
+                    ledger.on_run(key, if fails { None } else { Some(due) });
 
                     let failure = RunOutcome::Failed {
                         retry: self.random.one_in(2),
@@ -250,7 +254,7 @@ impl User {
             _ => {
                 let work = async |lease| {
                     self.work(lease, Share::EXCLUSIVE, time).await;
-                    ledger.on_run(key, (!fails).then_some(due));
+                    ledger.on_run(key, if fails { None } else { Some(due) });
                     if fails { Err(()) } else { Ok(()) }
                 };
                 job.once(due, work).await == Ok(None)

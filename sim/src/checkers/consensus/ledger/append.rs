@@ -98,7 +98,8 @@ impl Ledger {
         check!(
             LogsMatch,
             stored.command == entry.command && stored.before == before,
-            "entry {index} of term {term} is {:?} after term {before} in the log of {}, and {:?} after term {} elsewhere",
+            "entry {index} of term {term} is {:?} after term {before} in the log of {}, \
+             and {:?} after term {} elsewhere",
             entry.command,
             summary.raft_id,
             stored.command,

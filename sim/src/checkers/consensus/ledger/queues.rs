@@ -58,7 +58,8 @@ impl Queues {
                 check!(
                     QueueIsServedInOrder,
                     wrong.is_none(),
-                    "{key} is granted to {owner} for its request {request} with token {token}, but {wrong:?} comes first"
+                    "{key} is granted to {owner} for its request {request} with token {token}, \
+                     but {wrong:?} comes first"
                 )
             }
             Effect::Ended {
