@@ -26,9 +26,10 @@ pub(crate) fn run(args: &Keygen) -> anyhow::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
 
-    let write = |mut file: File| file.write_all(key.to_text().as_ref());
-    let written = options.open(path).and_then(write);
-    written.with_context(|| format!("cannot create {}", path.display()))?;
+    options
+        .open(path)
+        .and_then(|mut file: File| file.write_all(key.to_text().as_ref()))
+        .with_context(|| format!("cannot create {}", path.display()))?;
 
     writeln!(io::stdout(), "{} has the key {}", path.display(), key.id())?;
     Ok(())

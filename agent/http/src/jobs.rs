@@ -81,7 +81,8 @@ pub(crate) async fn failure(cluster: &Cluster, key: &str, due: SystemTime) -> Pr
     let host = last.filter(|last| last.due == due).and_then(|last| last.host);
 
     let detail = format!(
-        "the run of {key:?} for {} has failed{}, and is not repeated: `quorate jobs rm` allows another attempt",
+        "the run of {key:?} for {} has failed{}, and is not repeated: \
+         `quorate jobs rm` allows another attempt",
         WallTime::from(due),
         host.map(|host| format!(" on {host}")).unwrap_or_default(),
     );

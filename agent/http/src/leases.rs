@@ -198,7 +198,7 @@ impl Leases {
         secret: Option<&str>,
         on_close: OnClose,
     ) -> Result<Response<Body>, Problem> {
-        let connection = Connection::new(self, find(&mut self.locks(), token, secret)?, on_close);
+        let connection = Connection::new(self, authorized_lock(&mut self.locks(), token, secret)?, on_close);
         self.confirm(token, secret)?;
 
         let until_ended = stream::unfold(connection, |connection| async move {
@@ -224,14 +224,14 @@ impl Leases {
         cluster: &Cluster,
     ) -> Result<Response<Body>, Problem> {
         let locks = self.locks();
-        let HeldLock { guard, offer, .. } = locks.get(&token).ok_or_else(|| unknown(token))?;
+        let HeldLock { guard, offer, .. } = locks.get(&token).ok_or_else(|| unknown_token(token))?;
         let line = Line::new(guard, offer.limit(guard.state()), clock, cluster);
         Ok(body::json(StatusCode::OK, "application/json", &line))
     }
 
     /// Lifts a lock's first deadline, if the secret is correct.
     pub(crate) fn confirm(&self, token: u64, secret: Option<&str>) -> Result<(), Problem> {
-        find(&mut self.locks(), token, secret)?.offer.confirm();
+        authorized_lock(&mut self.locks(), token, secret)?.offer.confirm();
         Ok(())
     }
 
@@ -248,14 +248,14 @@ impl Leases {
     /// outcome.
     fn take(&self, token: u64, secret: Option<&str>, report: ReleaseReport) -> Result<HeldLock, Problem> {
         let mut locks = self.locks();
-        let held = find(&mut locks, token, secret)?;
+        let held = authorized_lock(&mut locks, token, secret)?;
         if !held.is_run && report.outcome.is_some() {
             return Err(Problem::bad_request(
                 "outcome and finished=true need a lock that was taken with due_ms or within_ms",
             ));
         }
 
-        locks.remove(&token).ok_or_else(|| unknown(token))
+        locks.remove(&token).ok_or_else(|| unknown_token(token))
     }
 
     /// Records the run's outcome, if any, then releases the lock and waits for the confirmation. An error
@@ -323,24 +323,26 @@ const fn has_ended(state: LeaseState) -> bool {
     matches!(state, LeaseState::Released | LeaseState::Lost(_))
 }
 
-fn unknown(token: u64) -> Problem {
+fn unknown_token(token: u64) -> Problem {
     Problem::not_found(format!(
-        "this process holds no lock with the token {token} for a client: it was released, or its lease has ended"
+        "this process holds no lock with the token {token} for a client: it was released, \
+         or its lease has ended"
     ))
 }
 
 /// Returns the lock with this token, if the secret is correct.
-fn find<'a>(
+fn authorized_lock<'a>(
     locks: &'a mut BTreeMap<u64, HeldLock>,
     token: u64,
     secret: Option<&str>,
 ) -> Result<&'a mut HeldLock, Problem> {
-    let held = locks.get_mut(&token).ok_or_else(|| unknown(token))?;
+    let held = locks.get_mut(&token).ok_or_else(|| unknown_token(token))?;
     if secret.is_some_and(|secret| secret.as_bytes().ct_eq(held.secret.as_bytes()).into()) {
         return Ok(held);
     }
 
-    let detail = "the secret of the lease is missing or wrong: add ?secret= from the line `granted`. To take a lock from another holder, revoke it";
+    let detail = "the secret of the lease is missing or wrong: add ?secret= from the line `granted`. \
+                  To take a lock from another holder, revoke it";
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
@@ -419,7 +421,12 @@ impl Connection {
             {
                 let key = self.lease.key();
                 let token = self.lease.token();
-                tracing::warn!(target: "quorate::locks", key, token, "a lock is released, because its client has not confirmed the grant");
+                tracing::warn!(
+                    target: "quorate::locks",
+                    key,
+                    token,
+                    "a lock is released, because its client has not confirmed the grant"
+                );
                 held.guard.give_up();
                 let _ = held.guard.release().await;
                 return LeaseState::Lost(LostReason::Expired);

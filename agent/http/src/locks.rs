@@ -29,7 +29,8 @@ pub(crate) fn wrong_setting(cluster: &Cluster) -> Option<&'static str> {
     match cluster.config().locks.mode() {
         LockMode::Off => Some("this node has no setting for locks"),
         LockMode::Alone => Some(
-            "with the setting alone, locks end with this node, and a client could outlive it: use a witness, such as a file",
+            "with the setting alone, locks end with this node, and a client could outlive it: \
+             use a witness, such as a file",
         ),
         _ => None,
     }

@@ -76,7 +76,8 @@ const fn whole_seconds(time: Duration) -> u64 {
 /// Explains how long a new group will grant no locks, and why.
 pub(crate) fn describe_grace(left: Duration) -> String {
     format!(
-        "the cluster grants no locks for another {} s, because holders from before its start may still be at work. A restart can start this wait again, so let a start wait for longer than max_ttl",
+        "the cluster grants no locks for another {} s, because holders from before its start may still be \
+         at work. A restart can start this wait again, so let a start wait for longer than max_ttl",
         whole_seconds(left)
     )
 }
@@ -174,7 +175,9 @@ impl Problem {
                 let finished = WallTime::from(finished);
                 let now = WallTime::from(now);
                 let detail = format!(
-                    "a run for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with `quorate jobs rm`"
+                    "a run for {finished} is recorded as finished, but it is only {now} by the voters' \
+                     clocks: correct the clocks if they are behind, or else remove the record with \
+                     `quorate jobs rm`"
                 );
                 ("in-future", detail)
             }

@@ -88,7 +88,8 @@ async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
     let state = State::read(&api.cluster).await?;
     let reason = why_no_locks(api, &state).unwrap_or_else(|| {
         format!(
-            "the coordinator has not answered this node within {PING_LIMIT:?}: check that UDP passes in both directions"
+            "the coordinator has not answered this node within {PING_LIMIT:?}: \
+             check that UDP passes in both directions"
         )
     });
     Ok((state, Some(reason)))
@@ -123,9 +124,13 @@ fn why_not_serving(state: &State) -> Option<String> {
         return Some("this node is leaving the cluster".to_owned());
     }
 
-    let not_ready = health.not_ready.as_ref().map(ToString::to_string);
-    let reason = not_ready.or_else(|| describe_problem(state));
-    Some(reason.unwrap_or_else(|| "this node is looking for the other members".to_owned()))
+    if let Some(reason) = &health.not_ready {
+        return Some(reason.to_string());
+    }
+    if let Some(problem) = describe_problem(state) {
+        return Some(problem);
+    }
+    Some("this node is looking for the other members".to_owned())
 }
 
 fn describe_problem(State { health, status }: &State) -> Option<String> {
@@ -204,13 +209,15 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let ready = not_ready.is_none();
 
     // The reason for not being ready is often the consensus problem itself, which should appear only once.
-    let mut warnings: Vec<_> = not_ready.into_iter().chain(describe_problem(&state)).collect();
+    let mut warnings: Vec<String> = Vec::new();
+    warnings.extend(not_ready);
+    warnings.extend(describe_problem(&state));
     warnings.dedup();
 
     if matches!(cluster.config().security, Security::Insecure) {
         warnings.push(
-            "this node is insecure: anyone who can reach it can join and read its traffic. Set a key, and unset \
-             QUORATE_INSECURE"
+            "this node is insecure: anyone who can reach it can join and read its traffic. Set a key, \
+             and unset QUORATE_INSECURE"
                 .to_owned(),
         );
     }
@@ -221,7 +228,8 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let late = cluster.stats().await?.runs_late;
     if late > 0 {
         warnings.push(format!(
-            "jobs whose run has not ended although a later run is due: {late}. The log names them, and `quorate locks` shows their holders"
+            "jobs whose run has not ended although a later run is due: {late}. The log names them, \
+             and `quorate locks` shows their holders"
         ));
     }
 
@@ -264,8 +272,8 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
 
     if status.consensus.lacks_standby {
         warnings.push(
-            "the second of two replicas is not the standby, so a crash of the coordinator costs all locks. If that lasts \
-             for more than a minute, check its network and its access to the witness"
+            "the second of two replicas is not the standby, so a crash of the coordinator costs all locks. \
+             If that lasts for more than a minute, check its network and its access to the witness"
                 .to_owned(),
         );
     }

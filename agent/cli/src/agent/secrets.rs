@@ -10,8 +10,8 @@ const BASE64_LEN: usize = 43;
 pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
     let start = error.span().map_or(0, |span| span.start);
     // An error at the end of the text is shown in the last line.
-    let before = text.bytes().take(start.min(text.len().saturating_sub(1)));
-    let index = before.filter(|&byte| byte == b'\n').count();
+    let offset = start.min(text.len().saturating_sub(1));
+    let index = text.bytes().take(offset).filter(|&byte| byte == b'\n').count();
     let line = text.lines().nth(index).unwrap_or_default();
 
     let short = format!("line {}: {}", index + 1, error.message());

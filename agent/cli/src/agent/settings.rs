@@ -161,7 +161,8 @@ fn choose_locks(values: impl Iterator<Item = Locks>) -> anyhow::Result<Locks> {
         );
         ensure!(
             before == LockMode::Off || before == mode,
-            "both {before} and {mode} are set: give the agent one setting for locks, in its flags, variables and file"
+            "both {before} and {mode} are set: give the agent one setting for locks, in its flags, \
+             variables and file"
         );
 
         chosen = locks;
@@ -254,7 +255,10 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
         take::<String>(settings, "witness")?.map(Locks::witness),
         take::<Vec<String>>(settings, "voters")?.map(Locks::voters),
         take(settings, "cluster_size")?.map(Locks::cluster_size),
-        take(settings, "best_effort_locks")?.and_then(|is_on: bool| is_on.then(Locks::best_effort)),
+        match take::<bool>(settings, "best_effort_locks")? {
+            Some(true) => Some(Locks::best_effort()),
+            Some(false) | None => None,
+        },
     ];
 
     let mut config = Config::deserialize(Deserializer::from(table))?;

@@ -228,7 +228,7 @@ fn examine_key_variable(report: &mut Report, config: &Config, agent: Option<&Sta
         (Security::Insecure, _) => {
             report.wrong("key", "there is no secret key: every host can join and read")
         }
-        (Security::Keys(keys), Some(agent)) if !uses(agent, keys) => {
+        (Security::Keys(keys), Some(agent)) if !uses_keys(agent, keys) => {
             report.wrong("key", "the agent uses other keys than QUORATE_KEY: restart it")
         }
         (Security::Keys(keys), _) => report.good(
@@ -260,7 +260,7 @@ fn examine_key_file(report: &mut Report, path: &Path, agent: Option<&Status>) {
             "key",
             format!("every user of this machine can open {file}: chmod o= {file}"),
         );
-    } else if agent.is_some_and(|agent| !uses(agent, &keys)) {
+    } else if agent.is_some_and(|agent| !uses_keys(agent, &keys)) {
         report.wrong(
             "key",
             format!("the agent uses other keys than {file}: send it SIGHUP, and it reads its file again"),
@@ -274,7 +274,7 @@ fn examine_key_file(report: &mut Report, path: &Path, agent: Option<&Status>) {
 }
 
 /// Returns whether the agent has exactly these keys, and encrypts with the same one.
-fn uses(agent: &Status, keys: &KeyRing) -> bool {
+fn uses_keys(agent: &Status, keys: &KeyRing) -> bool {
     let usage = &agent.status.key_usage;
     let sealing = keys.sealing().id().to_string();
     let has = |id: String| {
@@ -349,7 +349,8 @@ async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
             report.wrong(
                 "path",
                 format!(
-                    "packets to {addr} have at most {mtu} bytes; {needed} are needed: raise the MTU of the network or VPN"
+                    "packets to {addr} have at most {mtu} bytes; {needed} are needed: \
+                     raise the MTU of the network or VPN"
                 ),
             );
         }

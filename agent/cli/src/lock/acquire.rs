@@ -95,7 +95,7 @@ async fn ask_until_answered<'a>(
         let error = match job.client.connect() {
             Ok(stream) => {
                 has_reached_agent = true;
-                match ask(job, stream, fields(), left_ms()).await {
+                match request_lock(job, stream, fields(), left_ms()).await {
                     Ok(held) => return Ok(held),
                     Err(error) => error,
                 }
@@ -126,7 +126,7 @@ fn is_restart(error: &anyhow::Error) -> bool {
 }
 
 /// Requests the lock on this connection.
-async fn ask<'a>(
+async fn request_lock<'a>(
     job: &'a Job,
     stream: UnixStream,
     fields: Value,
@@ -265,7 +265,8 @@ async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> an
         }
         ensure!(
             short_leases < MAX_SHORT_LEASES,
-            "the cluster gives leases of only {left} ms, and the command needs {needed} ms: lower --kill-after, or raise max_ttl on all replicas"
+            "the cluster gives leases of only {left} ms, and the command needs {needed} ms: \
+             lower --kill-after, or raise max_ttl on all replicas"
         );
 
         let line: Line = next_line(job, lines).await?;

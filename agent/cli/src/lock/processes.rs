@@ -143,8 +143,11 @@ impl Processes {
         // Skip kernel threads, whose session is 0. They often make up most of the list.
         let counts = |session| session == own || (self.has_all_sessions && session != Ok(Pid::from_raw(0)));
 
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let Ok(entries) = fs::read_dir("/proc") else {
+            return Vec::new();
+        };
         entries
+            .flatten()
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .filter(|&pid| counts(getsid(Some(Pid::from_raw(pid)))))
             .filter_map(Process::read)

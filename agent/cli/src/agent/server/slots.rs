@@ -211,7 +211,8 @@ impl fmt::Display for NoSlot {
         let Self { listener, limit } = self;
         write!(
             f,
-            "{listener} has {limit} connections for locks and streams, which is its limit: try again when one has ended"
+            "{listener} has {limit} connections for locks and streams, which is its limit: \
+             try again when one has ended"
         )
     }
 }
