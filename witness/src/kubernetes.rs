@@ -28,7 +28,8 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
     };
     if !is_name(name) || !namespace.is_none_or(is_name) {
         return Err(Error::new(
-            "kubernetes:NAME or kubernetes:NAMESPACE/NAME, with names of 1 to 253 characters of a-z, 0-9, - and .",
+            "kubernetes:NAME or kubernetes:NAMESPACE/NAME, with names of 1 to 253 characters of \
+             a-z, 0-9, - and .",
         ));
     }
 
@@ -133,7 +134,8 @@ impl LeaseClient {
         };
         if *place.get_or_init(|| current.clone()) != current {
             return Err(Error::new(
-                "the kubeconfig now names another server or namespace: change it back, or restart all replicas",
+                "the kubeconfig now names another server or namespace: change it back, \
+                 or restart all replicas",
             ));
         }
 

@@ -32,7 +32,8 @@ const _: () = assert!(STATEMENT_TIMEOUT < STALLED.as_secs());
 /// Makes the commit wait for the disk and for synchronous standbys, and lets the server report a cancelled
 /// wait.
 const DURABLY: &str = "set local client_min_messages = warning; \
-    select set_config('synchronous_commit', 'on', true) where current_setting('synchronous_commit') in ('off', 'local')";
+    select set_config('synchronous_commit', 'on', true) \
+    where current_setting('synchronous_commit') in ('off', 'local')";
 
 pub(crate) fn open(url: &str) -> Result<AnyWitness, Error> {
     let url = Url::parse(url, |name| std::env::var(name).ok())?;
@@ -93,7 +94,8 @@ impl Row {
         let row = escape_literal(&self.url.row);
         let new = escape_literal(new);
         let insert = format!(
-            "{DURABLY}; insert into {table} (name, record) values ({row}, {new}) on conflict (name) do nothing"
+            "{DURABLY}; insert into {table} (name, record) values ({row}, {new}) \
+             on conflict (name) do nothing"
         );
 
         let result = self.run(&insert).await;
@@ -186,8 +188,12 @@ impl Witness for Row {
     }
 
     async fn warnings(&self) -> Result<Vec<String>, Error> {
-        let url_warning = self.url.warning().map(str::to_owned);
-        Ok(url_warning.into_iter().chain(self.risks().await?).collect())
+        let mut warnings = Vec::new();
+        if let Some(warning) = self.url.warning() {
+            warnings.push(warning.to_owned());
+        }
+        warnings.extend(self.risks().await?);
+        Ok(warnings)
     }
 
     fn server(&self) -> Option<IpAddr> {
@@ -210,8 +216,8 @@ fn lacks_table(result: &SqlResult) -> bool {
 fn describe(error: tokio_postgres::Error) -> Error {
     match error.as_db_error() {
         Some(error) if *error.code() == SqlState::LOCK_NOT_AVAILABLE => Error::new(format_args!(
-            "the row or its table has been locked for {LOCK_TIMEOUT} s: look for an open transaction, or for a commit \
-             that waits for a synchronous standby"
+            "the row or its table has been locked for {LOCK_TIMEOUT} s: look for an open transaction, \
+             or for a commit that waits for a synchronous standby"
         )),
         Some(error) => Error::new(error.message()),
         None => with_causes(&error),

@@ -38,7 +38,8 @@ const PREPARE: &str = "with session as (select bool_and(source = 'client') as is
         where name in ('application_name', 'client_encoding')) \
     select current_setting('transaction_read_only'), is_own, pg_backend_pid(), extract(epoch from now()), \
         pg_is_in_recovery(), \
-        (select count(set_config(name, value, false)) from pg_settings join (values ('tcp_keepalives_idle', '10'), \
+        (select count(set_config(name, value, false)) from pg_settings \
+            join (values ('tcp_keepalives_idle', '10'), \
             ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '25000')) \
             as wanted (name, value) using (name) where is_own) \
     from session";
@@ -332,7 +333,8 @@ impl Session {
             // which case the next commit would wait too.
             if let Some(earlier) = earlier {
                 let end = format!(
-                    "select pg_terminate_backend(pid) from pg_stat_activity where {earlier} and state = 'idle'"
+                    "select pg_terminate_backend(pid) from pg_stat_activity \
+                     where {earlier} and state = 'idle'"
                 );
                 // The user may lack the privilege, in which case the server's keepalives end the session.
                 let _ = self.send(&end).await;
@@ -357,8 +359,8 @@ impl Session {
         }
         if column(0) != Some("off") {
             return Err(Error::new(
-                "the server is a primary, but is set to read-only (default_transaction_read_only), as managed databases \
-                 are when their disk is full: allow writes again",
+                "the server is a primary, but is set to read-only (default_transaction_read_only), \
+                 as managed databases are when their disk is full: allow writes again",
             ));
         }
 

@@ -31,7 +31,7 @@ pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> 
 
     let port = host.port.to_string();
     let user = url.login.get_user().unwrap_or_default();
-    let find_for = |name: &str| find(&text, [name, &port, &url.database, user]);
+    let find_for = |name: &str| find_password(&text, [name, &port, &url.database, user]);
 
     // An entry for `localhost` also covers Unix sockets.
     let password = find_for(&host.name);
@@ -42,7 +42,7 @@ pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> 
 }
 
 /// Returns the password in the first line that matches host, port, database and user.
-fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
+fn find_password(text: &str, wanted: [&str; 4]) -> Option<String> {
     for line in text.lines() {
         if line.starts_with('#') {
             continue;
@@ -96,7 +96,10 @@ mod tests {
             ("db", "upper", Some("case")),
             ("#db", "other", None),
         ] {
-            assert_eq!(find(text, [host, "5432", "shop", user]).as_deref(), expected);
+            assert_eq!(
+                find_password(text, [host, "5432", "shop", user]).as_deref(),
+                expected
+            );
         }
     }
 }

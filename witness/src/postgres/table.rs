@@ -121,22 +121,22 @@ impl Row {
         );
         if let Some(names) = self.select(&publications).await? {
             risks.push(format!(
-                "these publications contain the table {table}: {names}. Each subscriber needs the table, and no service \
-                 with the same key may use the copy there"
+                "these publications contain the table {table}: {names}. Each subscriber needs the table, \
+                 and no service with the same key may use the copy there"
             ));
         }
 
         let writers = format!(
             "select string_agg(rolname, ', ' order by rolname) from pg_roles as role, pg_class as class \
-             where class.oid = to_regclass({name}) and not rolsuper and rolname !~ '^pg_' and rolname <> current_user \
-             and has_schema_privilege(role.oid, relnamespace, 'usage') \
+             where class.oid = to_regclass({name}) and not rolsuper and rolname !~ '^pg_' \
+             and rolname <> current_user and has_schema_privilege(role.oid, relnamespace, 'usage') \
              and (has_any_column_privilege(role.oid, class.oid, 'insert, update') \
                  or has_table_privilege(role.oid, class.oid, 'delete, truncate'))"
         );
         if let Some(names) = self.select(&writers).await? {
             risks.push(format!(
-                "these other roles may write to the table {table}, and so can stop all locks or give one two holders: \
-                 {names}. Revoke that right, unless a service needs it"
+                "these other roles may write to the table {table}, and so can stop all locks or give one \
+                 two holders: {names}. Revoke that right, unless a service needs it"
             ));
         }
 
@@ -144,8 +144,8 @@ impl Row {
             "select 1 from pg_stat_replication where current_setting('synchronous_standby_names') = ''";
         if self.select(standbys).await?.is_some() {
             risks.push(String::from(
-                "the server replicates asynchronously. A failover can then undo writes, and give a lock two holders: \
-                 set synchronous_standby_names, or read \"Your promise\" in the guide on witnesses",
+                "the server replicates asynchronously. A failover can then undo writes, and give a lock two \
+                 holders: set synchronous_standby_names, or read \"Your promise\" in the guide on witnesses",
             ));
         }
 

@@ -174,12 +174,14 @@ fn verify_validity(certificate: &Certificate, now: UnixTime) -> Result<(), rustl
 
 /// Returns whether an authority has name constraints.
 fn limits_names(der: &[u8]) -> bool {
-    let extensions = parse(der)
-        .ok()
-        .and_then(|certificate| certificate.tbs_certificate.extensions);
+    let Ok(certificate) = parse(der) else {
+        return false;
+    };
+    let Some(extensions) = certificate.tbs_certificate.extensions else {
+        return false;
+    };
     extensions
         .iter()
-        .flatten()
         .any(|extension| extension.extn_id == rfc5280::ID_CE_NAME_CONSTRAINTS)
 }
 
@@ -325,13 +327,13 @@ fn lacks_alt_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
 }
 
 fn verify_common_name(certificate: &Certificate, host: &ServerName<'_>) -> Result<(), rustls::Error> {
-    let mut attributes = certificate
+    let common_name = certificate
         .tbs_certificate
         .subject
         .0
         .iter()
-        .flat_map(|part| part.0.iter());
-    let common_name = attributes.find(|attribute| attribute.oid == CN);
+        .flat_map(|part| part.0.iter())
+        .find(|attribute| attribute.oid == CN);
 
     match common_name.map(|name| str::from_utf8(name.value.value())) {
         Some(Ok(name)) if matches_host(name, &host.to_str()) => Ok(()),

@@ -66,9 +66,9 @@ const ALIASES: [(&str, &str); 5] = [
     ("ssl-root-cert", "sslrootcert"),
 ];
 /// `psql`'s remaining parameters. Their names are safe to show in an error, even when they follow a password.
-const UNSUPPORTED: &str = "gssdelegation gsslib krbsrvname load_balance_hosts max_protocol_version min_protocol_version \
-    replication require_auth requirepeer requiressl service ssl_max_protocol_version ssl_min_protocol_version \
-    sslcertmode sslcrl sslcrldir sslkeylogfile sslpassword sslsni";
+const UNSUPPORTED: &str = "gssdelegation gsslib krbsrvname load_balance_hosts max_protocol_version \
+    min_protocol_version replication require_auth requirepeer requiressl service ssl_max_protocol_version \
+    ssl_min_protocol_version sslcertmode sslcrl sslcrldir sslkeylogfile sslpassword sslsni";
 /// Variables that make `psql` reject some servers. Ignoring them would be less safe than the user expects.
 const UNSUPPORTED_VARIABLES: [&str; 5] = [
     "PGREQUIREAUTH",
@@ -118,7 +118,10 @@ impl Host {
 
         let addr = match addr {
             "" => None,
-            addr => Some(addr.parse().map_err(|_| wrong("hostaddr", "an IP address"))?),
+            addr => Some(
+                addr.parse()
+                    .map_err(|_| invalid_parameter("hostaddr", "an IP address"))?,
+            ),
         };
 
         let port = match port.parse() {
@@ -182,7 +185,7 @@ fn malformed() -> Error {
     ))
 }
 
-fn wrong(parameter: &str, allowed: &str) -> Error {
+fn invalid_parameter(parameter: &str, allowed: &str) -> Error {
     Error::new(format_args!("a URL whose {parameter} is {allowed}"))
 }
 
@@ -321,7 +324,7 @@ impl Parameters {
         }
 
         let names: Vec<_> = choices.iter().map(|&(text, _)| text).collect();
-        Err(wrong(name, &format!("one of {}", names.join(", "))))
+        Err(invalid_parameter(name, &format!("one of {}", names.join(", "))))
     }
 
     /// Returns a numeric parameter, or `None` if it is missing or 0, which means the default.
@@ -329,7 +332,7 @@ impl Parameters {
         match self.get(name).unwrap_or("0").parse() {
             Ok(0) => Ok(None),
             Ok(number) => Ok(Some(number)),
-            Err(_) => Err(wrong(name, "a number from 0 to 4294967295")),
+            Err(_) => Err(invalid_parameter(name, "a number from 0 to 4294967295")),
         }
     }
 
@@ -342,9 +345,10 @@ impl Parameters {
     fn name(&self, name: &str, default: Option<&str>) -> Result<String, Error> {
         match self.get(name).or(default) {
             Some(value) if value.len() <= MAX_NAME_LEN => Ok(value.to_owned()),
-            Some(_) => Err(wrong(name, "a name of at most 63 bytes")),
+            Some(_) => Err(invalid_parameter(name, "a name of at most 63 bytes")),
             None if name == "row" => Err(Error::new(
-                "a URL that names a row for this service, such as ?row=orders, because two services must not share one",
+                "a URL that names a row for this service, such as ?row=orders, \
+                 because two services must not share one",
             )),
             None => Err(Error::new(format_args!("{FORM}, with a database"))),
         }
@@ -386,7 +390,10 @@ impl Parameters {
 
         match (self.choice("sslmode", &choices)?, roots) {
             (None | Some(SslMode::VerifyFull), Roots::System) => Ok(SslMode::VerifyFull),
-            (_, Roots::System) => Err(wrong("sslmode", "verify-full, because sslrootcert is system")),
+            (_, Roots::System) => Err(invalid_parameter(
+                "sslmode",
+                "verify-full, because sslrootcert is system",
+            )),
             (mode, _) => Ok(mode.unwrap_or(SslMode::Prefer)),
         }
     }
@@ -428,7 +435,7 @@ impl Parameters {
 
         if self.choice("sslnegotiation", &[("postgres", false), ("direct", true)])? == Some(true) {
             if ssl_mode < SslMode::Require {
-                return Err(wrong(
+                return Err(invalid_parameter(
                     "sslmode",
                     "require or stronger, because sslnegotiation is direct",
                 ));
@@ -452,7 +459,10 @@ impl Parameters {
         }
 
         let is_on = self.choice("keepalives", &[("0", false), ("1", true)])?;
-        Ok(is_on.unwrap_or(true).then_some(keepalive))
+        if is_on == Some(false) {
+            return Ok(None);
+        }
+        Ok(Some(keepalive))
     }
 }
 
