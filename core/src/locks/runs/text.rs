@@ -269,8 +269,10 @@ mod tests {
 
     #[test]
     fn stored_run_is_kept_unless_table_has_its_removal() {
-        let (key, record) = (Key::new("a").unwrap(), finished(0, RunOutcome::Succeeded, None));
-        let (stored, mut table) = (encode(&key, &record, Setback::Include), Runs::default());
+        let key = Key::new("a").unwrap();
+        let record = finished(0, RunOutcome::Succeeded, None);
+        let stored = encode(&key, &record, Setback::Include);
+        let mut table = Runs::default();
         assert_eq!(Carried::new(&table, parse(&stored)).text, stored);
         let removal = RunRecord::after(Some(&record), 5, None);
         table.insert(&key, &removal, usize::MAX);
