@@ -8,7 +8,7 @@ use crate::locks::LockEvent;
 use alloc::string::String;
 use bytes::Bytes;
 pub use cluster::{AbandonReason, ClusterEvent, CoordinatorLostReason, LeaveReason};
-pub use message::{Message, MessageId, MessageKind, NewMessage, ReplyTo, Target};
+pub use message::{FeedId, Message, MessageId, MessageKind, NewMessage, ReplyTo, SubscriberSetId, Target};
 
 /// Identifies a name lookup from [`Node::poll_resolve`](crate::Node::poll_resolve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,10 +78,29 @@ pub enum Event {
         /// The reply to a request. For a plain message, an empty reply means that the receiver has queued it.
         result: Result<Bytes, DeliveryError>,
     },
-    /// The next value of a [subscription](MessageKind::Subscription).
+    /// The place in a feed at which a [subscription](MessageKind::Subscription)'s next private
+    /// [`Value`](Self::Value) belongs.
     ///
-    /// Values arrive in order, without duplicates or gaps, until the [`Outcome`](Self::Outcome). If the
-    /// application cannot buffer them, it has to [cancel](crate::Node::cancel) the subscription.
+    /// A subscription starts to read the feed at its first mark. At each mark, it has to wait for the private
+    /// value before it reads on. If its [`Outcome`](Self::Outcome) comes instead, its stream ends at the mark.
+    /// Read like this, the values are in order, without duplicates or gaps.
+    Mark {
+        /// The subscription's id.
+        id: MessageId,
+        /// The feed, which is the same for all marks of a subscription.
+        feed: FeedId,
+    },
+    /// The next value for all subscriptions that [read this feed](Self::Mark).
+    ///
+    /// If the application cannot buffer the value for a subscription, it has to [cancel](crate::Node::cancel)
+    /// that subscription.
+    SharedValue {
+        /// The feed.
+        feed: FeedId,
+        /// The value.
+        value: Bytes,
+    },
+    /// The private value for a subscription's oldest [`Mark`](Self::Mark) that has none yet.
     Value {
         /// The subscription's id.
         id: MessageId,

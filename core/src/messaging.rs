@@ -5,8 +5,8 @@
 //! until its answer has arrived (`delivered`). A broadcast is one call per receiver, so a slow receiver does
 //! not delay the others.
 //!
-//! **Streams.** A subscription is a request whose answer can be preceded by a *stream* of values (`streams`).
-//! Its call ends with the first value.
+//! **Streams.** A subscription is a request whose answer can be preceded by a *stream* of values. Its call
+//! ends when the stream begins. The owner's side is `streams`, and the subscriber's side is `subscriptions`.
 //!
 //! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has three
 //! lanes: an ordered lane for calls, an unordered lane for answers, and an ordered lane for values.
@@ -30,6 +30,7 @@ mod peer;
 mod receiver;
 mod sender;
 mod streams;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod windows;
@@ -38,7 +39,9 @@ use crate::base::{
     ACK_DELAY, Config, DeliveryError, Duration, Instant, NodeId, SendRefusal, Stats, Timers, Usage, earliest,
 };
 use crate::crypto::Rng;
-use crate::event::{Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, ReplyTo, Target};
+use crate::event::{
+    Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, ReplyTo, SubscriberSetId, Target,
+};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::FrameWriter;
 use alloc::boxed::Box;
@@ -48,11 +51,13 @@ use alloc::vec::Vec;
 use broadcasts::{Broadcast, Broadcasts};
 use bytes::Bytes;
 use calls::Submission;
+use core::cmp::Reverse;
 use core::net::SocketAddr;
 use frame::{CallResult, STATUS_OK, encode_answer};
 use numbers::Generation;
 use outcomes::{Outcomes, Receivers, finish};
 use peer::{Common, Peer};
+use streams::Streams;
 use windows::MAX_QUEUED;
 
 /// Length of the receive window, in fragments. It is large enough for the default `window_bytes`.
@@ -72,7 +77,8 @@ struct Limits {
     /// The send window: messages and bytes in flight to a peer. These also limit a peer's unread messages.
     window_messages: usize,
     window_bytes: usize,
-    /// Maximum bytes in one topic's window for one peer, and in one stream's unacknowledged values.
+    /// Maximum bytes in one topic's window for one peer, and in the unacknowledged values of one stream or
+    /// feed.
     topic_bytes: usize,
     /// Maximum bytes of unacknowledged answers across all peers. Beyond that, each peer still has room for
     /// `window_bytes`. The same limit applies to the values of all streams.
@@ -90,6 +96,19 @@ impl Limits {
             topic_bytes: window_bytes.saturating_mul(8),
             answer_bytes: window_bytes.saturating_mul(64),
         }
+    }
+
+    /// Checks the size of a reply or a value, and counts it as refused if it is too large.
+    fn check_reply(&self, cx: &mut Context<'_>, reply: &[u8]) -> Result<(), DeliveryError> {
+        let size = reply.len();
+        let max = self.max_message;
+        if size <= max {
+            return Ok(());
+        }
+
+        cx.stats.messages_refused += 1;
+        let text = format!("it has {size} bytes; the limit is max_message_size = {max}");
+        Err(DeliveryError::BadReply(text))
     }
 }
 
@@ -335,7 +354,6 @@ impl Messaging {
             return;
         };
         let Limits {
-            max_message,
             window_bytes,
             answer_bytes,
             ..
@@ -348,10 +366,10 @@ impl Messaging {
         let is_over_budget = self.answer_bytes > answer_bytes.saturating_add(window_bytes)
             && entry.peer.answer_bytes() > window_bytes;
 
-        let answer = if size > max_message {
-            cx.stats.messages_refused += 1;
-            let text = format!("it has {size} bytes; the limit is max_message_size = {max_message}");
-            Err(DeliveryError::BadReply(text))
+        let answer = if let Ok(reply) = &answer
+            && let Err(error) = self.common.limits.check_reply(cx, reply)
+        {
+            Err(error)
         } else if size > 0 && !has_room {
             cx.stats.messages_refused += 1;
             Err(DeliveryError::BadReply(format!(
@@ -366,50 +384,111 @@ impl Messaging {
         if answer.status != STATUS_OK && !answer.payload.is_empty() && is_over_budget {
             answer.payload = Bytes::from_static(b"no room for more answers");
         }
-        self.with_peer(cx, to.sender, |peer, _, _| peer.answer(to, answer));
+        self.with_peer(cx, to.sender, |peer, cx, _| peer.answer(cx.now, to, answer));
+
+        // The end of a stream adds a mark to its feed.
+        self.limit_values(cx);
     }
 
-    /// Sends a value to a subscriber. Returns whether further values can follow.
-    pub(crate) fn send_value(&mut self, cx: &mut Context<'_>, to: ReplyTo, value: Bytes) -> bool {
-        let takes_values = self
+    /// Sends a subscription its first value, and adds it to a set. Returns whether further values can follow.
+    pub(crate) fn open_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: ReplyTo,
+        set: SubscriberSetId,
+        first: Bytes,
+    ) -> bool {
+        let is_subscription = self
             .peers
             .get(&to.sender)
-            .is_some_and(|entry| entry.peer.takes_values(to));
+            .is_some_and(|entry| entry.peer.can_open_stream(to));
 
         // A plain request takes the value as its reply. An oversized value goes the same way, and `answer`
         // turns it into an error.
-        if !takes_values || value.len() > self.common.limits.max_message {
-            self.answer(cx, to, Ok(value));
+        if !is_subscription || first.len() > self.common.limits.max_message {
+            self.answer(cx, to, Ok(first));
             return false;
         }
 
-        let is_open = self.with_peer(cx, to.sender, |peer, cx, common| {
-            peer.send_value(cx, common, to, value)
+        self.with_peer(cx, to.sender, |peer, cx, _| {
+            peer.open_stream(cx.now, to, set, first)
         });
-        if self.value_bytes > self.common.limits.answer_bytes {
-            self.abort_largest_streams(cx);
-        }
-        is_open
+        self.limit_values(cx);
+        true
     }
 
-    /// Aborts streams, largest first, until an eighth of the room for values is free, so that this search is
-    /// rare.
-    fn abort_largest_streams(&mut self, cx: &mut Context<'_>) {
-        let mut streams = Vec::new();
-        for (&peer, entry) in &self.peers {
-            streams.extend(entry.peer.streams().sizes().map(|(id, bytes)| (bytes, peer, id)));
+    /// Sends a value to one subscriber.
+    pub(crate) fn send_private(&mut self, cx: &mut Context<'_>, to: ReplyTo, value: Bytes) {
+        if self.peers.contains_key(&to.sender) {
+            self.with_peer(cx, to.sender, |peer, cx, common| {
+                peer.send_private(cx, common, to, value)
+            });
+            self.limit_values(cx);
         }
-        streams.sort_unstable();
+    }
 
-        let target = self.common.limits.answer_bytes / 8 * 7;
-        for (_, peer, id) in streams.into_iter().rev() {
+    /// Sends a value to a set's subscribers on one node.
+    pub(crate) fn send_shared(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: NodeId,
+        set: SubscriberSetId,
+        value: Bytes,
+    ) {
+        if self.peers.contains_key(&to) {
+            self.with_peer(cx, to, |peer, cx, common| {
+                peer.send_shared(cx, common, set, value)
+            });
+            self.limit_values(cx);
+        }
+    }
+
+    /// Aborts streams if all values together exceed their limit. It frees an eighth of the room at once, so
+    /// that this search is rare.
+    fn limit_values(&mut self, cx: &mut Context<'_>) {
+        let limit = self.common.limits.answer_bytes;
+        if self.value_bytes <= limit {
+            return;
+        }
+
+        // Private values go first, because aborting a stream affects only one subscriber.
+        let target = limit / 8 * 7;
+        for (peer, id) in self.largest_first(Streams::stream_sizes) {
             if self.value_bytes <= target {
-                break;
+                return;
             }
             self.with_peer(cx, peer, |peer, cx, _| {
                 peer.abort_stream(cx, id, DeliveryError::TooSlow)
             });
         }
+
+        for (peer, feed) in self.largest_first(Streams::feed_sizes) {
+            if self.value_bytes <= target {
+                return;
+            }
+            self.with_peer(cx, peer, |peer, cx, _| {
+                peer.abort_feed(cx, feed, &DeliveryError::TooSlow)
+            });
+        }
+    }
+
+    /// Lists the streams or the feeds of all peers by falling size, without the empty ones.
+    fn largest_first<'a, K, I>(&'a self, sizes: impl Fn(&'a Streams) -> I) -> Vec<(NodeId, K)>
+    where
+        K: Ord,
+        I: Iterator<Item = (K, usize)>,
+    {
+        let mut all = Vec::new();
+        for (&peer, entry) in &self.peers {
+            for (key, bytes) in sizes(entry.peer.streams()) {
+                if bytes > 0 {
+                    all.push((Reverse(bytes), peer, key));
+                }
+            }
+        }
+
+        all.sort_unstable();
+        all.into_iter().map(|(_, peer, key)| (peer, key)).collect()
     }
 
     /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait

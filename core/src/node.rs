@@ -314,7 +314,7 @@ impl Node {
                 }
                 handled
             }
-            kind::DATA..=kind::LOST | kind::REQUEST..=kind::VALUE => {
+            kind::DATA..=kind::LOST | kind::REQUEST..=kind::MARK => {
                 if self.membership.get(peer).is_none() {
                     self.stats.drop(DropReason::NotAMember);
                     return;

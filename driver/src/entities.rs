@@ -360,10 +360,11 @@ impl<Q, R> Entities<Q, R> {
     /// The same as for [`Topic::request`]. Dropping the stream cancels the subscription.
     ///
     /// # Limits
-    /// If a stream's unread values total eight times `window_bytes` (8 MiB), it ends after those values. If
-    /// all of this node's streams together reach 64 times `window_bytes`, the largest ones lose their unread
-    /// values and end. Each value counts as its size plus 64 bytes. An owner that already sends 65,536
-    /// streams to this node refuses further subscriptions with [`MessageError::Full`].
+    /// A subscription loses its unread values and ends with [`MessageError::TooSlow`] when it is about eight
+    /// times `window_bytes` (8 MiB) behind, or has that much in unread private values. Subscriptions to one
+    /// set share one copy of its values. If all of this node's unread values reach 64 times `window_bytes`,
+    /// the subscriptions that are furthest behind end. An owner that already sends 65,536 streams to this
+    /// node refuses further subscriptions with [`MessageError::Full`].
     pub fn subscribe<'a>(
         &'a self,
         key: &str,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::{
     DeliveryError, Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockKey,
-    LockRequest, Message, MessageId, NewMessage, ReplyTo, SendRefusal, Target,
+    LockRequest, Message, MessageId, NewMessage, NodeId, ReplyTo, SendRefusal, SubscriberSetId, Target,
 };
 use std::ops::{Deref, DerefMut};
 
@@ -26,10 +26,18 @@ pub enum Command {
         /// The answer.
         answer: Result<Bytes, DeliveryError>,
     },
-    /// See [`Node::send_value`](quorate_core::Node::send_value).
+    /// See [`Node::open_stream`](quorate_core::Node::open_stream) and
+    /// [`Node::send_private`](quorate_core::Node::send_private).
     Value {
         /// The subscription or request.
         to: ReplyTo,
+        /// The value.
+        value: Bytes,
+    },
+    /// See [`Node::send_shared`](quorate_core::Node::send_shared).
+    SharedValue {
+        /// The subscribers' node.
+        to: NodeId,
         /// The value.
         value: Bytes,
     },
@@ -239,10 +247,20 @@ impl Node {
         self.record_command(Command::Answer { to, answer });
     }
 
-    pub fn send_value(&mut self, now: Instant, to: ReplyTo, value: Bytes) -> bool {
-        let is_open = self.node.send_value(now, to, value.clone());
-        self.record_command(Command::Value { to, value });
+    pub fn open_stream(&mut self, now: Instant, to: ReplyTo, set: SubscriberSetId, first: Bytes) -> bool {
+        let is_open = self.node.open_stream(now, to, set, first.clone());
+        self.record_command(Command::Value { to, value: first });
         is_open
+    }
+
+    pub fn send_shared(&mut self, now: Instant, to: NodeId, set: SubscriberSetId, value: Bytes) {
+        self.node.send_shared(now, to, set, value.clone());
+        self.record_command(Command::SharedValue { to, value });
+    }
+
+    pub fn send_private(&mut self, now: Instant, to: ReplyTo, value: Bytes) {
+        self.node.send_private(now, to, value.clone());
+        self.record_command(Command::Value { to, value });
     }
 
     pub fn cancel(&mut self, now: Instant, id: MessageId) {

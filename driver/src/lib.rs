@@ -89,7 +89,7 @@ pub use quorate_core::{
 pub use shards::Shards;
 #[cfg(feature = "testing")]
 pub use testing::PacketFilter;
-pub use topics::{Caller, Inbox, Reply, Subscribers, Subscription, Topic};
+pub use topics::{Caller, Inbox, Reply, SubscriberId, Subscribers, Subscription, Topic};
 
 /// The parts of a [`Config`].
 pub mod config {

@@ -6,6 +6,7 @@
 //! under that mutex.
 
 mod activity;
+mod departures;
 mod ledger;
 mod outbox;
 pub(crate) mod overview;
@@ -23,15 +24,18 @@ use crate::shared::work::Work;
 use crate::sync::Mutex;
 pub(crate) use activity::NamedCounts;
 use bytes::{BufMut as _, Bytes, BytesMut};
+pub(crate) use departures::Departures;
 use ledger::{CallResult, Failure, Ledger};
-pub(crate) use outbox::{Addressed, Output};
+pub(crate) use outbox::Output;
 use queue::{Queue, ReaderId};
-use quorate_core::{Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats};
+use quorate_core::{
+    Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats, SubscriberSetId,
+};
 use routes::Routes;
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-pub(crate) use streams::SubscriberSetId;
+use streams::{NewStream, Source};
 
 /// Returns the key of a request for the holder of a lock.
 ///
@@ -204,12 +208,12 @@ impl Mailboxes {
     }
 
     /// Moves up to `limit` replies into the empty `batch`.
-    pub(crate) fn take_replies(&self, batch: &mut Vec<Addressed>, limit: usize) {
+    pub(crate) fn take_replies(&self, batch: &mut Vec<Output>, limit: usize) {
         lock(&self.routes).ledger().outbox().take_replies(batch, limit);
     }
 
     /// Moves up to `limit` outputs of any kind into the empty `batch`.
-    pub(crate) fn take_outputs(&self, batch: &mut Vec<Addressed>, limit: usize) {
+    pub(crate) fn take_outputs(&self, batch: &mut Vec<Output>, limit: usize) {
         lock(&self.routes).ledger().outbox().take_all(batch, limit);
     }
 
@@ -318,29 +322,46 @@ impl Mailbox {
         self.with(Queue::release);
     }
 
+    const fn source(&self, set: SubscriberSetId) -> Source {
+        Source {
+            queue: self.reader.queue,
+            set,
+        }
+    }
+
     pub(crate) fn count_streams(&self, set: SubscriberSetId) -> usize {
-        lock(&self.all.routes)
-            .ledger()
-            .streams()
-            .count(self.reader.queue, set)
+        lock(&self.all.routes).ledger().streams().count(self.source(set))
+    }
+
+    pub(crate) fn has_stream(&self, set: SubscriberSetId, stream: ReplyTo) -> bool {
+        lock(&self.all.routes).ledger().streams().source(stream) == Some(self.source(set))
     }
 
     /// Sends a value to a subscriber set, or ends its streams with an error.
-    pub(crate) fn send_to_streams(&self, set: SubscriberSetId, value: CallResult) {
-        let id = self.reader.queue;
+    pub(crate) fn send_shared(&self, set: SubscriberSetId, value: CallResult) {
         self.all.with_routes_and_wake(|routes| {
             let limit = routes.total_bytes();
-            routes.with_queue(id, |_, ledger| ledger.send_to_streams(id, set, value, limit));
+            routes.with_queue(self.reader.queue, |_, ledger| {
+                ledger.send_shared(self.source(set), value, limit);
+            });
+        });
+    }
+
+    /// Sends a value to one of this mailbox's streams, or ends that stream with an error.
+    pub(crate) fn send_private(&self, to: ReplyTo, value: CallResult) {
+        self.all.with_routes_and_wake(|routes| {
+            let limit = routes.total_bytes();
+            routes.with_queue(self.reader.queue, |_, ledger| {
+                ledger.send_private(to, value, limit)
+            });
         });
     }
 
     /// Ends the streams of a subscriber set that the reader has given up.
     pub(crate) fn end_streams(&self, set: SubscriberSetId) {
-        let id = self.reader.queue;
         self.all.with_routes_and_wake(|routes| {
-            let limit = routes.total_bytes();
-            routes.with_queue(id, |queue, ledger| {
-                ledger.send_to_streams(id, set, Err(queue.stream_error()), limit);
+            routes.with_queue(self.reader.queue, |queue, ledger| {
+                ledger.end_set(self.source(set), &queue.stream_error());
             });
         });
     }
@@ -379,6 +400,10 @@ pub(crate) struct Responder {
 }
 
 impl Responder {
+    pub(crate) const fn request(&self) -> ReplyTo {
+        self.request
+    }
+
     pub(crate) const fn sender(&self) -> NodeId {
         self.request.sender()
     }
@@ -395,20 +420,25 @@ impl Responder {
             .is_some_and(|own| Arc::ptr_eq(&own.all, &mailbox.all) && own.reader == mailbox.reader)
     }
 
-    /// Sends a first value, and adds the stream to `set`, or to a new subscriber set if that is `None`.
+    /// Sends a first value, and adds the stream to a set. Its end will be reported to `departures`.
     ///
-    /// Returns the mailbox and the set, or `None` if the reader has been released.
+    /// Returns the mailbox, or `None` if the request has already ended, so that no stream was opened.
     pub(crate) fn open_stream(
         mut self,
-        set: Option<SubscriberSetId>,
+        set: SubscriberSetId,
+        departures: Option<Arc<Departures>>,
         first: Bytes,
-    ) -> Option<(Mailbox, SubscriberSetId)> {
+    ) -> Option<Mailbox> {
         let mailbox = self.mailbox.take()?;
-        let set = set.unwrap_or(SubscriberSetId(self.request));
+        let stream = NewStream {
+            to: self.request,
+            set,
+            departures,
+        };
 
         let now = mailbox.now();
-        mailbox.with(|queue, ledger| queue.open_stream(ledger, now, self.request, set, first))?;
-        Some((mailbox, set))
+        let is_open = mailbox.with(|queue, ledger| queue.open_stream(ledger, now, stream, first))?;
+        is_open.then_some(mailbox)
     }
 
     fn finish(&mut self, result: CallResult) {

@@ -109,7 +109,8 @@ struct Receiving {
 /// 2. takes a limited number of cancellations, replies and commands;
 /// 3. runs the timers, if the socket is empty or they are more than 10 ms late;
 /// 4. delivers a limited number of messages, and takes a limited number of stream values;
-/// 5. sends a limited number of datagrams.
+/// 5. sends a limited number of datagrams;
+/// 6. wakes a limited number of subscribers.
 ///
 /// Events are delivered after each input. If a pass reaches one of its limits, the task yields and then
 /// continues.
@@ -340,8 +341,11 @@ impl<I: Io> Driver<I> {
         });
     }
 
-    /// Publishes the node's state and schedules the next pass. Returns `Ready` if the driver is done.
+    /// Wakes subscribers, publishes the node's state and schedules the next pass. Returns `Ready` if the driver
+    /// is done.
     fn end_pass(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.more |= self.messages.wake_subscribers();
+
         let now = self.io.now();
         self.view.publish(&self.node, &self.shared, now);
         self.problem_log.check(&self.node, now);

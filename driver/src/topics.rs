@@ -22,7 +22,7 @@ use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, No
 pub(crate) use route::{Delivery, Route};
 pub use serve::{Caller, HandlerError};
 use std::fmt;
-pub use subscribers::Subscribers;
+pub use subscribers::{SubscriberId, Subscribers};
 pub use subscription::Subscription;
 
 /// Default for [`Topic::concurrency`].

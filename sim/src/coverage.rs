@@ -421,6 +421,7 @@ impl Coverage {
             } => self.count(Situation::Shed),
             Command::Answer { .. }
             | Command::Value { .. }
+            | Command::SharedValue { .. }
             | Command::Lock { .. }
             | Command::Unlock { .. }
             | Command::ReadRun { .. }

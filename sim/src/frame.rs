@@ -29,7 +29,7 @@ impl FrameType {
         "join", "leave", "heartbeat", "leave-ack", "probe-request", "probe-result", "gossip", "digest", "digest-ack",
         "details-request", "details",
         "data", "ack", "open", "opened", "stale", "skip", "refused", "lost", "request", "response", "cancel-request",
-        "leave-notice", "subscribe", "value",
+        "leave-notice", "subscribe", "value", "shared-value", "mark",
         // Consensus.
         "bootstrap-request", "bootstrap-vote", "pre-vote", "pre-vote-reply", "request-vote", "vote", "append", "round",
         "entries", "seat", "new-term", "append-reply", "snapshot", "snapshot-reply", "timeout-now", "announcement",

@@ -29,8 +29,8 @@ pub enum MessageKind {
     Message,
     /// A request that the receiver answers once it has handled it.
     Request,
-    /// A request to a single node, which can [send values](crate::Node::send_value) before it answers. The
-    /// deadline applies only until the first value.
+    /// A request to a single node, which can [open a stream](crate::Node::open_stream) of values before it
+    /// answers. The deadline applies only until the first value.
     Subscription,
 }
 
@@ -63,7 +63,7 @@ impl NewMessage {
     /// Bytes charged to a queue or window for each waiting message, on top of its size. This bounds the
     /// number of tiny messages too.
     pub const OVERHEAD: usize = 256;
-    /// Like [`OVERHEAD`](Self::OVERHEAD), for each value of a stream.
+    /// Like [`OVERHEAD`](Self::OVERHEAD), for each value and each mark of a stream.
     pub const VALUE_OVERHEAD: usize = 64;
     /// Encoded size of the timeout and of the topic and key lengths.
     pub(crate) const FIELDS: usize = 7;
@@ -106,6 +106,23 @@ impl ReplyTo {
         self.id
     }
 }
+
+/// Names a set of subscribers that get the same [shared values](crate::Node::send_shared).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubscriberSetId(u64);
+
+impl SubscriberSetId {
+    /// Names a set after a request, usually that of its first subscriber. Different requests to this node give
+    /// different ids.
+    pub const fn new(request: ReplyTo) -> Self {
+        Self(request.delivery)
+    }
+}
+
+/// Identifies a *feed*: the [shared values](crate::Event::SharedValue) that this node receives from one
+/// subscriber set. A node never uses an id for two feeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FeedId(pub(crate) MessageId);
 
 /// A received message or request, which needs exactly one [answer](crate::Node::answer).
 ///

@@ -305,17 +305,17 @@ impl Calls {
         self.end(scope, id, answer);
     }
 
-    /// Removes a subscription without reporting an outcome, because its stream has begun. Returns whether a
-    /// caller is waiting for that stream.
-    pub(super) fn on_first_value(&mut self, scope: &CallScope<'_, '_>, id: MessageId) -> bool {
-        let is_sent_subscription =
-            |call: &Call| call.kind == MessageKind::Subscription && !call.is_unsent(scope.sender);
-        if !self.calls.get(&id).is_some_and(is_sent_subscription) {
-            return false;
+    /// Removes a subscription without reporting an outcome, because its stream has begun. Returns its
+    /// deadline, if a caller is waiting for that stream.
+    pub(super) fn on_stream_opened(&mut self, scope: &CallScope<'_, '_>, id: MessageId) -> Option<Instant> {
+        let call = self.calls.get(&id)?;
+        if call.kind != MessageKind::Subscription || call.is_unsent(scope.sender) {
+            return None;
         }
 
         self.on_arrival(id);
-        self.remove(id).is_some_and(|call| call.is_awaited)
+        let call = self.remove(id)?;
+        call.is_awaited.then_some(call.deadline)
     }
 
     fn on_arrival(&mut self, id: MessageId) {

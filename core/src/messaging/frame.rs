@@ -1,11 +1,13 @@
 //! The bodies of the messaging frames.
 
-use super::numbers::{Epoch, Generation, Sequence, ValueNumber};
+use super::numbers::{Epoch, FeedKey, Generation, Sequence, ValueNumber};
 use crate::base::{DeliveryError, Duration, Instant};
 use crate::event::{MessageId, NewMessage};
 use crate::outbox::BadFrame;
 use crate::wire::Tagged as _;
-use crate::wire::kind::{CANCEL_REQUEST, DATA, LEAVE_NOTICE, REQUEST, RESPONSE, SUBSCRIBE, VALUE};
+use crate::wire::kind::{
+    CANCEL_REQUEST, DATA, LEAVE_NOTICE, MARK, REQUEST, RESPONSE, SHARED_VALUE, SUBSCRIBE, VALUE,
+};
 use crate::wire::{FrameWriter, Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -26,7 +28,7 @@ pub(super) enum LaneId {
     Ordered,
     /// Answers, delivered as soon as they are complete.
     Unordered,
-    /// The values of streams, delivered in order.
+    /// The values and marks of streams, delivered in order.
     Values,
 }
 
@@ -37,7 +39,7 @@ impl LaneId {
     pub(super) const fn of(kind: u8) -> Self {
         match kind {
             RESPONSE => Self::Unordered,
-            VALUE => Self::Values,
+            VALUE | SHARED_VALUE | MARK => Self::Values,
             _ => Self::Ordered,
         }
     }
@@ -149,6 +151,20 @@ pub(super) struct CallHead {
 
 wire! { struct CallHead { id, timeout, topic_len, key_len } }
 
+/// The entry of a feed that stands for one subscriber's next private value, or for the end of its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Mark {
+    pub(super) feed: FeedKey,
+    /// The mark's number in the feed.
+    pub(super) number: ValueNumber,
+    /// The subscription.
+    pub(super) id: MessageId,
+    /// The number of the private value in its stream.
+    pub(super) value: ValueNumber,
+}
+
+wire! { struct Mark { feed, number, id, value } }
+
 /// The kind of a message in a lane, with the fields that only its first fragment carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Head {
@@ -156,10 +172,17 @@ pub(super) enum Head {
     Request(CallHead),
     /// A request whose answer can follow a stream of values.
     Subscribe(CallHead),
+    /// A private value, which is for one subscriber.
     Value {
         id: MessageId,
         number: ValueNumber,
     },
+    /// A value for all subscribers that read a feed.
+    SharedValue {
+        feed: FeedKey,
+        number: ValueNumber,
+    },
+    Mark(Mark),
     Response {
         id: MessageId,
         status: u8,
@@ -181,6 +204,8 @@ wire! { enum Head {
     LEAVE_NOTICE = LeaveNotice { confirms },
     SUBSCRIBE = Subscribe(call),
     VALUE = Value { id, number },
+    SHARED_VALUE = SharedValue { feed, number },
+    MARK = Mark(mark),
 } }
 
 impl Head {
@@ -192,7 +217,12 @@ impl Head {
     pub(super) const fn call(self) -> Option<CallHead> {
         match self {
             Self::Data(call) | Self::Request(call) | Self::Subscribe(call) => Some(call),
-            Self::Response { .. } | Self::Value { .. } | Self::Cancel(_) | Self::LeaveNotice { .. } => None,
+            Self::Response { .. }
+            | Self::Value { .. }
+            | Self::SharedValue { .. }
+            | Self::Mark(_)
+            | Self::Cancel(_)
+            | Self::LeaveNotice { .. } => None,
         }
     }
 
@@ -209,8 +239,8 @@ impl Head {
         let (call, max_key) = match self {
             Self::Data(call) => (call, 0),
             Self::Request(call) | Self::Subscribe(call) => (call, NewMessage::MAX_KEY),
-            Self::Response { .. } | Self::Value { .. } => return true,
-            Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
+            Self::Response { .. } | Self::Value { .. } | Self::SharedValue { .. } => return true,
+            Self::Mark(_) | Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
         };
 
         call.topic_len > 0

@@ -57,8 +57,14 @@ impl AddAssign<usize> for Sequence {
 
 wire! { struct MessageId { 0 } }
 
-/// The number of a value in its stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The number by which an owner names one of its feeds. A process never uses one twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FeedKey(pub(super) u64);
+
+wire! { struct FeedKey { 0 } }
+
+/// The number of an entry in its feed, or of a private value in its stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ValueNumber(pub(super) u64);
 
 wire! { struct ValueNumber { 0: number } }

@@ -4,13 +4,16 @@ mod streams;
 
 use super::calls::{CallScope, CallState, Calls, Submission};
 use super::delivered::{Delivered, MAX_DELIVERED};
-use super::frame::{Ack, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Refused, Skip, Stale};
-use super::frame::{CallHead, EncodedAnswer, decode_answer, encode_answer};
-use super::numbers::{Generation, ValueNumber};
+use super::frame::{
+    Ack, Begin, Fragment, Head, LaneId, Lost, Mark, NoRoom, Open, Opened, Refused, Skip, Stale,
+};
+use super::frame::{CallHead, CallResult, EncodedAnswer, decode_answer, encode_answer};
+use super::numbers::Generation;
 use super::outcomes::Outcomes;
 use super::receiver::{Arrival, Receiver};
 use super::sender::{Outgoing, Report, Sender};
 use super::streams::{MAX_STREAMS, Streams};
+use super::subscriptions::Subscriptions;
 use super::windows::MAX_OPEN;
 use super::{Limits, RECEIVE_WINDOW};
 use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, Stats, UsageRow, earliest};
@@ -18,7 +21,7 @@ use crate::crypto::Rng;
 use crate::event::{ClusterEvent, Event, Message, MessageId, ReplyTo};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FrameWriter, Wire as _, kind};
-use alloc::collections::BTreeMap;
+use alloc::format;
 use bytes::Bytes;
 use core::net::SocketAddr;
 
@@ -54,8 +57,7 @@ pub(super) struct Peer {
     calls: Calls,
     delivered: Delivered,
     streams: Streams,
-    /// The streams that this node receives, each with the number of its next value.
-    subscriptions: BTreeMap<MessageId, ValueNumber>,
+    subscriptions: Subscriptions,
     sender: Sender,
     receiver: Receiver,
     /// This node's leave notice to the peer.
@@ -74,7 +76,7 @@ impl Peer {
             calls: Calls::default(),
             delivered: Delivered::default(),
             streams: Streams::default(),
-            subscriptions: BTreeMap::new(),
+            subscriptions: Subscriptions::default(),
             sender: Sender::new(),
             receiver: Receiver::default(),
             own_notice: Notice::None,
@@ -144,44 +146,66 @@ impl Peer {
         });
     }
 
-    pub(super) fn answer(&mut self, to: ReplyTo, answer: EncodedAnswer) {
-        if self.streams.bytes_if_open(to).is_none() {
+    pub(super) fn answer(&mut self, now: Instant, to: ReplyTo, answer: EncodedAnswer) {
+        if self.is_streaming(to) {
+            self.streams.finish(now, to.id, answer);
+        } else {
             self.delivered.answer(&mut self.sender, to, answer);
-        } else if let Some(answer) = self.streams.finish(to.id, answer) {
-            self.delivered.end_stream(&mut self.sender, to.id, answer);
         }
     }
 
-    /// Handles an answer or a value.
+    /// Handles an answer, a value or a mark.
     fn on_arrival(&mut self, cx: &mut Context<'_>, common: &mut Common, arrival: Arrival) {
         let Arrival { head, bytes, .. } = arrival;
         match head {
-            Head::Value { id, number } => self.on_value(cx, common, id, number, bytes),
-            Head::Response { id, status } => {
-                let answer = decode_answer(status, bytes);
-                // A subscription whose stream has begun is no longer tracked as a call.
-                match self.subscriptions.remove(&id) {
-                    Some(_) => common.outcomes.report(cx, id, self.id, answer),
-                    None => self.with_calls(cx, common, |calls, scope| calls.on_answer(scope, id, answer)),
-                }
-            }
+            Head::Response { id, status } => self.on_answer(cx, common, id, decode_answer(status, bytes)),
+            Head::Value { id, number } => self.on_private_value(cx, common, id, number, bytes),
+            Head::SharedValue { feed, number } => self.on_shared_value(cx, common, feed, number, bytes),
+            Head::Mark(mark) => self.on_mark(cx, common, mark),
             _ => debug_assert!(false, "{head:?} belongs to the ordered lane"),
         }
     }
 
+    fn on_answer(&mut self, cx: &mut Context<'_>, common: &mut Common, id: MessageId, answer: CallResult) {
+        // A subscription whose stream has begun is no longer tracked as a call.
+        let was_streaming = self.subscriptions.remove(id);
+        if was_streaming {
+            common.outcomes.report(cx, id, self.id, answer);
+        } else {
+            self.with_calls(cx, common, |calls, scope| calls.on_answer(scope, id, answer));
+        }
+    }
+
+    /// Fails the calls that were waiting for an answer or a value that is too large for this node.
+    fn on_oversized(&mut self, cx: &mut Context<'_>, common: &mut Common, begin: Begin) {
+        let error = DeliveryError::BadReply(format!(
+            "it has {} bytes; the limit of the caller is max_message_size = {}",
+            begin.total, common.limits.max_message
+        ));
+
+        match begin.head {
+            Head::Response { id, .. } | Head::Value { id, .. } => self.on_answer(cx, common, id, Err(error)),
+            Head::SharedValue { feed, .. } => self.end_readers(cx, common, feed, &error),
+            _ => {}
+        }
+    }
+
     fn on_report(&mut self, cx: &mut Context<'_>, common: &mut Common, report: Report) {
+        let too_large =
+            || DeliveryError::BadReply("it is larger than the max_message_size of the subscriber".into());
+
         match report {
             Report::Acknowledged(Head::Response { id, .. }) | Report::Refused(Head::Response { id, .. }) => {
                 self.delivered.remove(id);
             }
-            Report::Acknowledged(Head::Value { id, number }) => {
-                if let Some(answer) = self.streams.on_acknowledged(id, number) {
+            Report::Acknowledged(head) if head.lane() == LaneId::Values => {
+                if let Some((id, answer)) = self.streams.on_acknowledged(head) {
                     self.delivered.end_stream(&mut self.sender, id, answer);
                 }
             }
-            Report::Refused(Head::Value { id, .. }) => {
-                let text = "it is larger than the max_message_size of the subscriber";
-                self.abort_stream(cx, id, DeliveryError::BadReply(text.into()));
+            Report::Refused(Head::Value { id, .. }) => self.abort_stream(cx, id, too_large()),
+            Report::Refused(Head::SharedValue { feed, .. } | Head::Mark(Mark { feed, .. })) => {
+                self.abort_feed(cx, feed, &too_large());
             }
             Report::EpochLost => {
                 self.disconnect_streams(cx, common);
@@ -244,6 +268,10 @@ impl Peer {
             kind::STALE => sender.on_stale(cx.stats, Stale::decode_exact(body)?.epoch),
             kind::LOST => self.on_lost(cx, Lost::decode_exact(body)?),
             _ => receiver.on_fragment(cx.now, limits, cx.stats, &Fragment::decode(kind, body)?),
+        }
+
+        if let Some(begin) = self.receiver.take_oversized() {
+            self.on_oversized(cx, common, begin);
         }
         Ok(())
     }
@@ -356,7 +384,7 @@ impl Peer {
         }
 
         if is_subscription && self.streams.len() >= MAX_STREAMS {
-            self.answer(reply_to, encode_answer(Err(DeliveryError::Full)));
+            self.answer(cx.now, reply_to, encode_answer(Err(DeliveryError::Full)));
             return None;
         }
 
@@ -474,8 +502,9 @@ impl Peer {
 
     pub(super) fn timer(&self) -> Option<Instant> {
         let channel = earliest(self.sender.timer(self.is_waiting()), self.receiver.timer());
-        let own = earliest(self.calls.timer(), self.streams.timer());
-        earliest(channel, earliest(own, self.delivered.timer()))
+        let calls = earliest(self.calls.timer(), self.delivered.timer());
+        let streams = earliest(self.streams.timer(), self.subscriptions.timer());
+        earliest(channel, earliest(calls, streams))
     }
 
     /// Returns whether this node depends on the peer's state, and therefore has to probe it.

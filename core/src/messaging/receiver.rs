@@ -9,19 +9,18 @@
 //! - at most `window_bytes` and 1,024 fragments for the receive window of each lane;
 //! - at most `max_message_size` for an answer being assembled, and the same for a value.
 
+use super::frame::write_frame;
 use super::frame::{
     Ack, Begin, Fragment, Head, LaneId, Lost, NoRoom, Open, Opened, Ranges, Refused, Skip, Stale,
 };
-use super::frame::{encode_answer, write_frame};
 use super::numbers::{Epoch, Generation, Sequence};
 use super::{ACK_DELAY, ACK_EVERY, Limits, RECEIVE_WINDOW};
-use crate::base::{DeliveryError, DropReason, Instant, Stats};
+use crate::base::{DropReason, Instant, Stats};
 use crate::crypto::Rng;
 use crate::event::NewMessage;
 use crate::log::trace;
 use crate::wire::{FrameWriter, kind};
 use alloc::collections::VecDeque;
-use alloc::format;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
@@ -164,6 +163,7 @@ pub(super) struct Receiver {
     stale_due: Option<Epoch>,
     /// The answers and values, which are read after each frame.
     answers: VecDeque<Arrival>,
+    oversized: Option<Begin>,
     /// The number of the newest loss that the sender has reported.
     last_loss: Generation,
     /// The loss report that has to be acknowledged.
@@ -267,7 +267,7 @@ impl Receiver {
             self.store(id, index, Slot::Consumed);
         } else if fit == Fit::Never {
             stats.drop(DropReason::BeyondWindow);
-            self.refuse(now, limits, id, fragment);
+            self.refuse(id, fragment);
             return;
         } else if !has_room {
             trace!("messaging", index, "no room for a fragment");
@@ -301,27 +301,15 @@ impl Receiver {
     }
 
     /// Notifies the sender that a message is too large, so that it abandons the message and the lane can
-    /// continue. If the message is an answer or a value, this node's request fails.
-    fn refuse(&mut self, now: Instant, limits: &Limits, lane: LaneId, fragment: &Fragment<'_>) {
+    /// continue.
+    fn refuse(&mut self, lane: LaneId, fragment: &Fragment<'_>) {
         self.lanes[lane as usize].refused = Some(fragment.sequence);
+        self.oversized = fragment.begin;
+    }
 
-        if let Some(Begin {
-            head: Head::Response { id, .. } | Head::Value { id, .. },
-            total,
-        }) = fragment.begin
-        {
-            let max = limits.max_message;
-            let text = format!("it has {total} bytes; the limit of the caller is max_message_size = {max}");
-            let answer = encode_answer(Err(DeliveryError::BadReply(text)));
-            self.answers.push_back(Arrival {
-                head: Head::Response {
-                    id,
-                    status: answer.status,
-                },
-                bytes: answer.payload,
-                received_at: now,
-            });
-        }
+    /// Returns the start of the message that the last fragment belonged to, if it was refused as too large.
+    pub(super) const fn take_oversized(&mut self) -> Option<Begin> {
+        self.oversized.take()
     }
 
     fn store(&mut self, id: LaneId, index: usize, slot: Slot) {

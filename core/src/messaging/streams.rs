@@ -1,62 +1,86 @@
 //! The streams that this node sends to one peer. A *stream* is the series of values that precedes the answer
 //! to a subscription.
 //!
-//! Each stream keeps its values until they are acknowledged. The streams take turns at the lane, so a busy
-//! stream delays the others by at most one round trip. The answer travels in a different lane, so it is sent
-//! only after the last acknowledgement. If a stream is *aborted*, its answer is sent immediately and its
-//! subscriber gets only the first values.
+//! The peer's streams from one subscriber set share a *feed*, which carries each *shared value* once for all
+//! of them. A *private value* is for one subscriber and travels in that subscriber's own stream, so that a
+//! large snapshot delays nobody else. It enters the lane after a small *mark* in the feed, which tells the
+//! subscriber where it belongs among the shared values.
+//!
+//! The end of a stream has a mark too. Without it, the subscriber would go on reading shared values until the
+//! answer arrived, and could miss a private value in between.
+//!
+//! The answer travels in a different lane, so it is sent only after its mark and all private values have been
+//! acknowledged. If a stream is *aborted*, its answer is sent immediately and its subscriber gets only the
+//! first values.
 
-use super::frame::{EncodedAnswer, Head, LaneId};
-use super::numbers::ValueNumber;
+mod backlog;
+mod turns;
+
+use super::frame::{EncodedAnswer, Head, LaneId, Mark};
+use super::numbers::{FeedKey, ValueNumber};
 use super::sender::{Outgoing, Sender};
 use super::{Limits, RECEIVE_WINDOW};
 use crate::base::{Duration, Instant};
-use crate::event::{MessageId, NewMessage, ReplyTo};
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use crate::event::{MessageId, ReplyTo, SubscriberSetId};
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use backlog::{Backlog, cost};
 use bytes::Bytes;
-use core::ops::Bound;
+use turns::{Turn, Turns};
 
 /// Maximum number of streams to one peer. At this limit, the peer's further subscriptions are refused.
 pub(super) const MAX_STREAMS: usize = 65_536;
-/// Time within which a value has to be acknowledged.
+/// Time within which a value or a mark has to be acknowledged.
 const MAX_DELAY: Duration = Duration::from_secs(3);
-/// Interval at which streams are checked against [`MAX_DELAY`].
+/// Interval at which feeds and streams are checked against [`MAX_DELAY`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The shared values and marks from one subscriber set to the peer. It exists as long as it has a stream.
 #[derive(Debug)]
-struct Value {
-    submitted_at: Instant,
-    payload: Bytes,
+struct Feed {
+    set: SubscriberSetId,
+    streams: BTreeSet<MessageId>,
+    entries: Backlog,
+    /// The part of `entries` that is shared values, in bytes.
+    shared_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Stream {
     to: ReplyTo,
-    /// The unacknowledged values, oldest first.
-    values: VecDeque<Value>,
-    /// The number of the first value in `values`.
-    first: ValueNumber,
-    /// How many of `values` have been passed to the lane.
-    in_lane: usize,
-    bytes: usize,
+    feed: FeedKey,
+    private_values: Backlog,
+    /// The first of the stream's marks that has not entered the lane.
+    unsent_mark: ValueNumber,
+    /// The first of the stream's marks that has not been acknowledged.
+    unacknowledged_mark: ValueNumber,
     /// The answer that follows the last value, once the application has given it.
     answer: Option<EncodedAnswer>,
+}
+
+impl Stream {
+    /// Returns whether a private value is waiting whose mark has entered the lane.
+    fn is_ready(&self) -> bool {
+        let next = self.private_values.next_unsent();
+        next.is_some_and(|number| number < self.unsent_mark)
+    }
+}
+
+/// The feeds and streams that have waited too long for an acknowledgement.
+#[derive(Debug, Default)]
+pub(super) struct Late {
+    pub(super) feeds: Vec<FeedKey>,
+    pub(super) streams: Vec<MessageId>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     streams: BTreeMap<MessageId, Stream>,
-    /// The streams with values that are not in the lane yet.
-    waiting: BTreeSet<MessageId>,
-    /// The stream that had the last turn at the lane.
-    last_turn: Option<MessageId>,
+    feeds: BTreeMap<FeedKey, Feed>,
+    feed_of_set: BTreeMap<SubscriberSetId, FeedKey>,
+    turns: Turns,
     bytes: usize,
     check_at: Option<Instant>,
-}
-
-const fn cost(value: &Bytes) -> usize {
-    value.len() + NewMessage::VALUE_OVERHEAD
 }
 
 impl Streams {
@@ -64,163 +88,292 @@ impl Streams {
         self.streams.len()
     }
 
-    /// Returns the size of all unacknowledged values, including their overhead.
+    /// Returns the size of all unacknowledged values and marks, including their overhead.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns each stream's id and size in bytes.
-    pub(super) fn sizes(&self) -> impl Iterator<Item = (MessageId, usize)> {
-        self.streams.iter().map(|(&id, stream)| (id, stream.bytes))
+    /// Returns each stream's id and the size of its private values, in bytes.
+    pub(super) fn stream_sizes(&self) -> impl Iterator<Item = (MessageId, usize)> {
+        self.streams
+            .iter()
+            .map(|(&id, stream)| (id, stream.private_values.bytes()))
+    }
+
+    /// Returns each feed's key and size in bytes.
+    pub(super) fn feed_sizes(&self) -> impl Iterator<Item = (FeedKey, usize)> {
+        self.feeds.iter().map(|(&key, feed)| (key, feed.entries.bytes()))
     }
 
     pub(super) fn contains(&self, id: MessageId) -> bool {
         self.streams.contains_key(&id)
     }
 
-    /// Returns whether a stream exists whose first value has not entered the lane yet.
+    /// Returns whether a stream exists whose first mark has not entered the lane yet.
     pub(super) fn is_unsent(&self, id: MessageId) -> bool {
         self.streams
             .get(&id)
-            .is_some_and(|stream| stream.first == ValueNumber::FIRST && stream.in_lane == 0)
+            .is_some_and(|stream| stream.unsent_mark == ValueNumber::FIRST)
     }
 
-    /// Returns a stream's size in bytes, if it can take more values.
+    /// Returns the size of a stream's private values, if it can take more of them.
     pub(super) fn bytes_if_open(&self, to: ReplyTo) -> Option<usize> {
         let stream = self.streams.get(&to.id)?;
-        (stream.to == to && stream.answer.is_none()).then_some(stream.bytes)
+        (stream.to == to && stream.answer.is_none()).then_some(stream.private_values.bytes())
     }
 
-    pub(super) fn open(&mut self, to: ReplyTo) {
+    pub(super) fn feed_of(&self, set: SubscriberSetId) -> Option<FeedKey> {
+        self.feed_of_set.get(&set).copied()
+    }
+
+    /// Returns the size of a feed's shared values. Marks are left out, because they are their streams' doing.
+    pub(super) fn shared_bytes(&self, key: FeedKey) -> usize {
+        self.feeds.get(&key).map_or(0, |feed| feed.shared_bytes)
+    }
+
+    /// Returns the subscriptions that a feed serves.
+    pub(super) fn subscribers(&self, key: FeedKey) -> Vec<ReplyTo> {
+        let ids = self.feeds.get(&key).into_iter().flat_map(|feed| &feed.streams);
+        ids.filter_map(|id| self.streams.get(id))
+            .map(|stream| stream.to)
+            .collect()
+    }
+
+    /// Adds a stream to the feed of its set. It still needs its first value.
+    pub(super) fn open(&mut self, to: ReplyTo, set: SubscriberSetId) {
+        // A delivery opens at most one feed, so no key is used twice.
+        let key = *self.feed_of_set.entry(set).or_insert(FeedKey(to.delivery));
+        let feed = self.feeds.entry(key).or_insert_with(|| Feed {
+            set,
+            streams: BTreeSet::new(),
+            entries: Backlog::default(),
+            shared_bytes: 0,
+        });
+        feed.streams.insert(to.id);
+
         let stream = Stream {
             to,
-            values: VecDeque::new(),
-            first: ValueNumber::FIRST,
-            in_lane: 0,
-            bytes: 0,
+            feed: key,
+            private_values: Backlog::default(),
+            unsent_mark: ValueNumber::FIRST,
+            unacknowledged_mark: ValueNumber::FIRST,
             answer: None,
         };
         let earlier = self.streams.insert(to.id, stream);
         debug_assert!(earlier.is_none(), "a repeated id is not delivered");
     }
 
-    pub(super) fn push(&mut self, now: Instant, id: MessageId, value: Bytes) {
+    pub(super) fn push_shared(&mut self, now: Instant, key: FeedKey, value: Bytes) {
+        let Some(feed) = self.feeds.get_mut(&key) else {
+            return;
+        };
+
+        let head = Head::SharedValue {
+            feed: key,
+            number: feed.entries.next_number(),
+        };
+        let cost = feed.entries.push(now, head, value);
+        feed.shared_bytes += cost;
+        self.on_entry_added(now, key, cost);
+    }
+
+    pub(super) fn push_private(&mut self, now: Instant, id: MessageId, value: Bytes) {
+        self.push_mark(now, id);
+
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.bytes += cost(&value);
-            self.bytes += cost(&value);
-            stream.values.push_back(Value {
-                submitted_at: now,
-                payload: value,
-            });
-            self.waiting.insert(id);
-            self.check_at.get_or_insert(now + CHECK_INTERVAL);
+            let number = stream.private_values.next_number();
+            self.bytes += stream.private_values.push(now, Head::Value { id, number }, value);
         }
     }
 
-    /// Ends a stream after its pending values. Returns the answer if it can be sent right away.
-    pub(super) fn finish(&mut self, id: MessageId, answer: EncodedAnswer) -> Option<EncodedAnswer> {
-        self.streams.get_mut(&id)?.answer = Some(answer);
-        self.take_answer(id)
+    /// Marks the place in the feed at which a stream's next private value, or its end, belongs.
+    fn push_mark(&mut self, now: Instant, id: MessageId) {
+        let Some(stream) = self.streams.get(&id) else {
+            return;
+        };
+        let Some(feed) = self.feeds.get_mut(&stream.feed) else {
+            return;
+        };
+
+        let mark = Mark {
+            feed: stream.feed,
+            number: feed.entries.next_number(),
+            id,
+            value: stream.private_values.next_number(),
+        };
+        let cost = feed.entries.push(now, Head::Mark(mark), Bytes::new());
+        self.on_entry_added(now, mark.feed, cost);
     }
 
-    /// Removes a stream and returns its answer, if it is finished and all its values are acknowledged.
-    fn take_answer(&mut self, id: MessageId) -> Option<EncodedAnswer> {
-        let stream = self.streams.get_mut(&id)?;
-        if !stream.values.is_empty() {
-            return None;
+    fn on_entry_added(&mut self, now: Instant, key: FeedKey, cost: usize) {
+        self.bytes += cost;
+        self.turns.feeds.insert(key);
+        self.check_at.get_or_insert(now + CHECK_INTERVAL);
+    }
+
+    /// Ends an open stream after its pending values. [`on_acknowledged`](Self::on_acknowledged) returns the
+    /// answer when it is due.
+    pub(super) fn finish(&mut self, now: Instant, id: MessageId, answer: EncodedAnswer) {
+        self.push_mark(now, id);
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.answer = Some(answer);
         }
-
-        let answer = stream.answer.take()?;
-        self.remove(id);
-        Some(answer)
     }
 
-    /// Removes a stream. Values that are already in the lane are still sent.
+    /// Removes a stream whose subscriber is still reading. Its answer has to be sent right away.
+    pub(super) fn abort(&mut self, now: Instant, id: MessageId) -> Option<ReplyTo> {
+        let has_end_mark = self.streams.get(&id)?.answer.is_some();
+        if !has_end_mark {
+            self.push_mark(now, id);
+        }
+        self.remove(id)
+    }
+
+    /// Removes a stream, and its feed if no other stream uses that. Entries that are already in the lane are
+    /// still sent.
     pub(super) fn remove(&mut self, id: MessageId) -> Option<ReplyTo> {
         let stream = self.streams.remove(&id)?;
-        self.waiting.remove(&id);
-        self.bytes -= stream.bytes;
+        self.turns.streams.remove(id);
+        self.bytes -= stream.private_values.bytes();
+
+        if let Some(feed) = self.feeds.get_mut(&stream.feed) {
+            feed.streams.remove(&id);
+            if feed.streams.is_empty() {
+                self.remove_feed(stream.feed);
+            }
+        }
+
         debug_assert!(!self.streams.is_empty() || self.bytes == 0);
         Some(stream.to)
     }
 
-    /// Passes values to the lane while it has room. Returns whether there were any.
+    /// Removes a feed, so that its streams can be aborted without a mark for each.
+    pub(super) fn remove_feed(&mut self, key: FeedKey) -> BTreeSet<MessageId> {
+        let Some(feed) = self.feeds.remove(&key) else {
+            return BTreeSet::new();
+        };
+
+        self.feed_of_set.remove(&feed.set);
+        self.turns.feeds.remove(key);
+        self.bytes -= feed.entries.bytes();
+        feed.streams
+    }
+
+    /// Passes values and marks to the lane while it has room. Returns whether there were any.
     pub(super) fn fill_lane(&mut self, limits: &Limits, sender: &mut Sender) -> bool {
         let before = sender.len(LaneId::Values);
 
         while sender.len(LaneId::Values) < RECEIVE_WINDOW
             && sender.bytes(LaneId::Values) < limits.window_bytes
         {
-            let Some(id) = self.next_turn() else { break };
-            let Some(stream) = self.streams.get_mut(&id) else {
-                break;
+            let Some(turn) = self.turns.next() else { break };
+            let entry = match turn {
+                Turn::Feed(key) => self.take_feed_entry(key),
+                Turn::Stream(id) => self.take_private_value(id),
             };
-            let Some(value) = stream.values.get(stream.in_lane) else {
-                break;
-            };
+            let Some(entry) = entry else { break };
 
-            let number = stream.first + stream.in_lane;
-            sender.push(Outgoing::new(Head::Value { id, number }, value.payload.clone()));
-            stream.in_lane += 1;
-            if stream.in_lane == stream.values.len() {
-                self.waiting.remove(&id);
-            }
+            self.turns.charge(turn, cost(entry.len()));
+            sender.push(entry);
         }
 
         sender.len(LaneId::Values) > before
     }
 
-    /// Advances to the next waiting stream, in round-robin order.
-    fn next_turn(&mut self) -> Option<MessageId> {
-        let after = self.last_turn.map_or(Bound::Unbounded, Bound::Excluded);
-        let later = self.waiting.range((after, Bound::Unbounded)).next();
-        self.last_turn = later.or(self.waiting.first()).copied();
-        self.last_turn
+    fn take_feed_entry(&mut self, key: FeedKey) -> Option<Outgoing> {
+        let feed = self.feeds.get_mut(&key)?;
+        let entry = feed.entries.take_unsent()?;
+        if feed.entries.next_unsent().is_none() {
+            self.turns.feeds.remove(key);
+        }
+
+        // The lane keeps its order, so the private value can now follow its mark.
+        if let Head::Mark(mark) = entry.head
+            && let Some(stream) = self.streams.get_mut(&mark.id)
+        {
+            stream.unsent_mark = stream.unsent_mark.max(mark.value + 1);
+            if stream.is_ready() {
+                self.turns.streams.insert(mark.id);
+            }
+        }
+        Some(entry)
     }
 
-    /// Drops an acknowledged value. Returns the answer if that was the last value of a finished stream.
-    pub(super) fn on_acknowledged(&mut self, id: MessageId, number: ValueNumber) -> Option<EncodedAnswer> {
+    fn take_private_value(&mut self, id: MessageId) -> Option<Outgoing> {
         let stream = self.streams.get_mut(&id)?;
-        if stream.first != number || stream.in_lane == 0 {
+        let value = stream.private_values.take_unsent()?;
+        if !stream.is_ready() {
+            self.turns.streams.remove(id);
+        }
+        Some(value)
+    }
+
+    /// Drops an acknowledged value or mark. If that was the last of a finished stream, removes the stream and
+    /// returns its answer.
+    pub(super) fn on_acknowledged(&mut self, head: Head) -> Option<(MessageId, EncodedAnswer)> {
+        match head {
+            Head::SharedValue { feed, number } => {
+                let feed = self.feeds.get_mut(&feed)?;
+                let cost = feed.entries.on_acknowledged(number)?;
+                feed.shared_bytes -= cost;
+                self.bytes -= cost;
+                None
+            }
+            Head::Mark(mark) => {
+                let feed = self.feeds.get_mut(&mark.feed)?;
+                self.bytes -= feed.entries.on_acknowledged(mark.number)?;
+                self.streams.get_mut(&mark.id)?.unacknowledged_mark = mark.value + 1;
+                self.take_answer(mark.id)
+            }
+            Head::Value { id, number } => {
+                let stream = self.streams.get_mut(&id)?;
+                self.bytes -= stream.private_values.on_acknowledged(number)?;
+                self.take_answer(id)
+            }
+            _ => None,
+        }
+    }
+
+    fn take_answer(&mut self, id: MessageId) -> Option<(MessageId, EncodedAnswer)> {
+        let stream = self.streams.get_mut(&id)?;
+
+        // The mark of the end has the number after that of the last private value.
+        let is_end_acknowledged = stream.unacknowledged_mark > stream.private_values.next_number();
+        if !is_end_acknowledged || !stream.private_values.is_empty() {
             return None;
         }
 
-        let value = stream.values.pop_front()?;
-        stream.first = number + 1;
-        stream.in_lane -= 1;
-        stream.bytes -= cost(&value.payload);
-        self.bytes -= cost(&value.payload);
-
-        if stream.values.is_empty() {
-            // Don't let a quiet stream hold on to the buffer from an earlier burst.
-            stream.values.shrink_to(4);
-        }
-        self.take_answer(id)
+        let answer = stream.answer.take()?;
+        self.remove(id);
+        Some((id, answer))
     }
 
     pub(super) const fn timer(&self) -> Option<Instant> {
         self.check_at
     }
 
-    /// Returns the streams whose values have waited too long.
-    pub(super) fn find_late(&mut self, now: Instant) -> Vec<MessageId> {
+    /// Returns the feeds and streams whose oldest entry has waited too long.
+    pub(super) fn find_late(&mut self, now: Instant) -> Late {
+        let mut late = Late::default();
         if self.check_at.is_none_or(|at| now < at) {
-            return Vec::new();
+            return late;
         }
-        self.check_at = if self.bytes > 0 {
-            Some(now + CHECK_INTERVAL)
-        } else {
-            None
-        };
+        self.check_at = (self.bytes > 0).then(|| now + CHECK_INTERVAL);
 
-        let is_late = |stream: &Stream| {
-            let oldest = stream.values.front();
-            oldest.is_some_and(|value| value.submitted_at + MAX_DELAY <= now)
+        let is_late = |backlog: &Backlog| {
+            let since = backlog.waiting_since();
+            since.is_some_and(|since| since + MAX_DELAY <= now)
         };
-        self.streams
-            .iter()
-            .filter(|(_, stream)| is_late(stream))
-            .map(|(&id, _)| id)
-            .collect()
+        for (&key, feed) in &self.feeds {
+            if is_late(&feed.entries) {
+                late.feeds.push(key);
+            }
+        }
+        for (&id, stream) in &self.streams {
+            if is_late(&stream.private_values) {
+                late.streams.push(id);
+            }
+        }
+        late
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Node, State, context};
 use crate::base::{DeliveryError, Instant, NodeId, SendRefusal};
-use crate::event::{Message, MessageId, NewMessage, ReplyTo, Target};
+use crate::event::{Message, MessageId, NewMessage, ReplyTo, SubscriberSetId, Target};
 use crate::outbox::Context;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -78,23 +78,41 @@ impl Node {
         self.release_broadcasts(now);
     }
 
-    /// Sends a value to the sender of a [subscription](crate::MessageKind::Subscription). An
-    /// [`answer`](Self::answer) ends the stream after its values. For any other request, the value is the
-    /// reply.
+    /// Sends the first value to the sender of a [subscription](crate::MessageKind::Subscription), and adds it
+    /// to a set of subscribers. For any other request, the value is the reply.
     ///
-    /// Returns `false` if no further value can follow. The request then needs no answer. If the stream ends
-    /// later for any reason other than its answer, [`Event::Cancelled`](crate::Event::Cancelled) reports
-    /// that.
+    /// Further values follow with [`send_shared`](Self::send_shared) and [`send_private`](Self::send_private).
+    /// An [`answer`](Self::answer) ends the stream after them. If it ends for any other reason,
+    /// [`Event::Cancelled`](crate::Event::Cancelled) reports that.
+    ///
+    /// Returns `false` if no stream was opened. The request then needs no answer.
     ///
     /// # Limits
-    /// A stream ends with [`DeliveryError::TooSlow`] if a value is not acknowledged after 3 to 4 s, or if its
-    /// unacknowledged values reach eight times `window_bytes`. If the values of all streams reach 64 times
-    /// `window_bytes`, the largest streams end. A value above `max_message_size` ends its stream with
-    /// [`DeliveryError::BadReply`]. While a node sends 65,536 streams to a peer, it refuses further
-    /// subscriptions from that peer with [`DeliveryError::Full`].
-    #[must_use = "the stream may have ended"]
-    pub fn send_value(&mut self, now: Instant, to: ReplyTo, value: Bytes) -> bool {
-        self.messaging.send_value(context!(self, now), to, value)
+    /// A set has one *feed* for each node with subscribers, which carries its shared values. A private value,
+    /// such as the first one, travels in its subscriber's own stream. On a full link, feeds get half of the
+    /// bytes.
+    ///
+    /// A stream or a feed ends with [`DeliveryError::TooSlow`] if a value is not acknowledged after 3 to 4 s, or
+    /// if its unacknowledged values reach eight times `window_bytes`. If all values together reach 64 times
+    /// `window_bytes`, the streams with the most private bytes end, and after them the largest feeds. A value
+    /// above `max_message_size` ends the streams that it was meant for with [`DeliveryError::BadReply`].
+    ///
+    /// While a node sends 65,536 streams to a peer, it refuses further subscriptions from that peer with
+    /// [`DeliveryError::Full`].
+    #[must_use = "the request may not be a subscription, or may have been cancelled"]
+    pub fn open_stream(&mut self, now: Instant, to: ReplyTo, set: SubscriberSetId, first: Bytes) -> bool {
+        self.messaging.open_stream(context!(self, now), to, set, first)
+    }
+
+    /// Sends a value to all of a set's [subscribers](Self::open_stream) on one node, in a single message.
+    pub fn send_shared(&mut self, now: Instant, to: NodeId, set: SubscriberSetId, value: Bytes) {
+        self.messaging.send_shared(context!(self, now), to, set, value);
+    }
+
+    /// Sends a value to one [subscriber](Self::open_stream), in order with the shared values of its set. Does
+    /// nothing if its stream has ended.
+    pub fn send_private(&mut self, now: Instant, to: ReplyTo, value: Bytes) {
+        self.messaging.send_private(context!(self, now), to, value);
     }
 
     /// Prepares a [`leave`](Self::leave) that fails no keyed request and loses no cast.

@@ -44,6 +44,8 @@ kinds! {
     pub(crate) const LEAVE_NOTICE: u8 = 0x23;
     pub(crate) const SUBSCRIBE: u8 = 0x24;
     pub(crate) const VALUE: u8 = 0x25;
+    pub(crate) const SHARED_VALUE: u8 = 0x26;
+    pub(crate) const MARK: u8 = 0x27;
 
     // Frames of consensus and locks.
     pub(crate) const BOOTSTRAP_REQUEST: u8 = 0x40;

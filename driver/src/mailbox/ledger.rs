@@ -1,7 +1,7 @@
 //! The counters, timers and outputs that all of a node's mailboxes share.
 
-use super::outbox::{Outbox, Output};
-use super::streams::{Streams, SubscriberSetId};
+use super::outbox::{Outbox, Output, ValueKind};
+use super::streams::{NewStream, Source, Streams};
 use bytes::Bytes;
 use quorate_core::{DeliveryError, Instant, NodeId, ReplyTo, RisingMap, RisingSet};
 use std::mem;
@@ -113,43 +113,80 @@ impl Ledger {
             self.refused += 1;
         }
 
-        self.outbox.push_reply(to, Output::Answer(result));
+        self.outbox.push_reply(to, result);
     }
 
     pub(super) const fn streams(&self) -> &Streams {
         &self.streams
     }
 
-    pub(super) fn open_stream(&mut self, queue: QueueId, set: SubscriberSetId, to: ReplyTo, first: Bytes) {
-        self.streams.add(queue, set, to);
-        self.outbox.push_reply(to, Output::Value(first));
+    pub(super) fn open_stream(&mut self, queue: QueueId, stream: NewStream, value: Bytes) {
+        let NewStream { to, set, .. } = stream;
+        self.streams.add(queue, stream);
+        self.outbox
+            .push_for_set(set, Output::FirstValue { to, set, value });
     }
 
     /// Forgets a stream that the node has ended. Returns its mailbox.
     pub(super) fn remove_stream(&mut self, to: ReplyTo) -> Option<QueueId> {
-        self.streams.remove(to)
+        let source = self.streams.remove(to, &mut self.effects.wakers)?;
+        Some(source.queue)
     }
 
     /// Sends a value to a subscriber set, or ends its streams with an error.
     ///
     /// `limit` bounds the bytes of the values that the driver has not taken yet.
-    pub(super) fn send_to_streams(
-        &mut self,
-        queue: QueueId,
-        set: SubscriberSetId,
-        value: CallResult,
-        limit: usize,
-    ) {
-        let outbox = &mut self.outbox;
+    pub(super) fn send_shared(&mut self, source: Source, value: CallResult, limit: usize) {
+        let set = source.set;
         match value {
-            Ok(value) if outbox.has_room(set, limit) => self.streams.send(outbox, queue, set, value),
-            Ok(_) => self.streams.end(outbox, queue, set, DeliveryError::TooSlow),
-            Err(error) => self.streams.end(outbox, queue, set, error),
+            Ok(value) if self.outbox.has_room(set, ValueKind::Shared, limit) => {
+                for to in self.streams.replicas(source) {
+                    let value = value.clone();
+                    self.outbox
+                        .push_for_set(set, Output::SharedValue { to, set, value });
+                }
+            }
+            Ok(_) => self.end_set(source, &DeliveryError::TooSlow),
+            Err(error) => self.end_set(source, &error),
         }
     }
 
+    /// Like [`send_shared`](Self::send_shared), for one stream.
+    pub(super) fn send_private(&mut self, to: ReplyTo, value: CallResult, limit: usize) {
+        let Some(Source { set, .. }) = self.streams.source(to) else {
+            return;
+        };
+
+        match value {
+            Ok(value) if self.outbox.has_room(set, ValueKind::Private, limit) => {
+                self.outbox.push_for_set(set, Output::PrivateValue { to, value });
+            }
+            Ok(_) => self.end_stream(to, DeliveryError::TooSlow),
+            Err(error) => self.end_stream(to, error),
+        }
+    }
+
+    /// Ends a stream after the values that are queued for it.
+    fn end_stream(&mut self, to: ReplyTo, error: DeliveryError) {
+        debug_assert!(error.may_have_run());
+        if let Some(source) = self.streams.remove(to, &mut self.effects.wakers) {
+            let result = Err(error);
+            self.outbox
+                .push_for_set(source.set, Output::Answer { to, result });
+        }
+    }
+
+    pub(super) fn end_set(&mut self, source: Source, error: &DeliveryError) {
+        for to in self.streams.members(source) {
+            self.end_stream(to, error.clone());
+        }
+    }
+
+    /// Ends all streams of a mailbox.
     pub(super) fn end_streams(&mut self, queue: QueueId, error: &DeliveryError) {
-        self.streams.end_all(&mut self.outbox, queue, error);
+        while let Some(set) = self.streams.any_set(queue) {
+            self.end_set(Source { queue, set }, error);
+        }
     }
 
     pub(super) fn report_failure(&mut self, topic: &Bytes, message: ReplyTo, error: DeliveryError) {

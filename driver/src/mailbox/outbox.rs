@@ -1,68 +1,105 @@
 //! The replies and stream values that the driver has not yet passed to the node.
 //!
 //! Replies go first, in order. After them the subscriber sets take turns, so that one busy set cannot hold up
-//! the others. The values and the end of one set keep their order.
+//! the others. The values and the ends of one set's streams keep their order.
 
 use super::ledger::CallResult;
-use super::streams::SubscriberSetId;
 use bytes::Bytes;
-use quorate_core::{NewMessage, ReplyTo};
+use quorate_core::{NewMessage, NodeId, ReplyTo, SubscriberSetId};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 /// In a full outbox, no set may hold more than the limit divided by this number.
 const MIN_SHARES: usize = 64;
-/// The number of copies in a turn. It is the same for all sets, so a large audience gives no advantage.
-const COPIES_PER_TURN: usize = 64;
+/// The number of outputs in a set's turn.
+const OUTPUTS_PER_TURN: usize = 64;
 
-/// What the node has to send to a caller.
+/// Something that the node has to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Output {
-    Answer(CallResult),
-    Value(Bytes),
+    /// A reply, or the end of a stream.
+    Answer {
+        to: ReplyTo,
+        result: CallResult,
+    },
+    FirstValue {
+        to: ReplyTo,
+        set: SubscriberSetId,
+        value: Bytes,
+    },
+    PrivateValue {
+        to: ReplyTo,
+        value: Bytes,
+    },
+    /// A value for all of a set's subscribers on one replica.
+    SharedValue {
+        to: NodeId,
+        set: SubscriberSetId,
+        value: Bytes,
+    },
 }
 
-/// An output and its recipient.
-#[derive(Debug)]
-pub(crate) struct Addressed {
-    pub(crate) to: ReplyTo,
-    pub(crate) output: Output,
+/// Shared and private values have separate limits, so that private values cannot end a whole set.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ValueKind {
+    Shared,
+    Private,
 }
 
-/// One output for all streams of a set. It is copied for a recipient only when the driver takes it.
-#[derive(Debug)]
-struct FanOut {
-    output: Output,
-    recipients: Arc<[ReplyTo]>,
-    /// The number of recipients whose copies have been taken.
-    taken: usize,
+/// The size of queued values, in bytes. First values and answers need no limit, because each request has only
+/// one of each.
+#[derive(Debug, Default)]
+struct Load {
+    shared: usize,
+    private: usize,
 }
 
-impl FanOut {
-    fn cost(&self) -> usize {
-        let payload = match &self.output {
-            Output::Value(value) => value.len(),
-            Output::Answer(_) => 0,
+impl Load {
+    const fn of(output: &Output) -> Self {
+        let mut load = Self {
+            shared: 0,
+            private: 0,
         };
-        payload + self.recipients.len() * NewMessage::VALUE_OVERHEAD
+        match output {
+            Output::SharedValue { value, .. } => load.shared = value.len() + NewMessage::VALUE_OVERHEAD,
+            Output::PrivateValue { value, .. } => load.private = value.len() + NewMessage::VALUE_OVERHEAD,
+            Output::Answer { .. } | Output::FirstValue { .. } => {}
+        }
+        load
+    }
+
+    const fn get(&self, kind: ValueKind) -> usize {
+        match kind {
+            ValueKind::Shared => self.shared,
+            ValueKind::Private => self.private,
+        }
+    }
+
+    const fn add(&mut self, other: &Self) {
+        self.shared += other.shared;
+        self.private += other.private;
+    }
+
+    const fn remove(&mut self, other: &Self) {
+        self.shared -= other.shared;
+        self.private -= other.private;
     }
 }
 
 /// The queued outputs of one set. An empty backlog is removed.
 #[derive(Debug, Default)]
 struct Backlog {
-    queue: VecDeque<FanOut>,
-    bytes: usize,
+    queue: VecDeque<Output>,
+    load: Load,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// Replies and first values. There is at most one for each message that the node has delivered.
-    replies: VecDeque<Addressed>,
+    /// There is at most one reply for each message that the node has delivered.
+    replies: VecDeque<Output>,
     backlogs: BTreeMap<SubscriberSetId, Backlog>,
     /// The keys of `backlogs`, in the order of their turns.
     turns: VecDeque<SubscriberSetId>,
-    backlog_bytes: usize,
+    load: Load,
 }
 
 impl Outbox {
@@ -70,80 +107,66 @@ impl Outbox {
         self.replies.is_empty() && self.turns.is_empty()
     }
 
-    pub(super) fn push_reply(&mut self, to: ReplyTo, output: Output) {
-        self.replies.push_back(Addressed { to, output });
+    pub(super) fn push_reply(&mut self, to: ReplyTo, result: CallResult) {
+        self.replies.push_back(Output::Answer { to, result });
     }
 
-    /// Returns whether a set may queue another value. Beyond `limit` bytes in total, only the sets that stay
-    /// within a fair share may.
-    pub(super) fn has_room(&self, set: SubscriberSetId, limit: usize) -> bool {
-        if self.backlog_bytes <= limit {
+    /// Returns whether a set may queue another value. Beyond `limit` bytes of this kind in total, only the sets
+    /// that stay within a fair share may.
+    pub(super) fn has_room(&self, set: SubscriberSetId, kind: ValueKind, limit: usize) -> bool {
+        if self.load.get(kind) <= limit {
             return true;
         }
 
         let share = limit / self.backlogs.len().max(MIN_SHARES);
         self.backlogs
             .get(&set)
-            .is_none_or(|backlog| backlog.bytes <= share)
+            .is_none_or(|backlog| backlog.load.get(kind) <= share)
     }
 
-    pub(super) fn push_fan_out(&mut self, set: SubscriberSetId, recipients: Arc<[ReplyTo]>, output: Output) {
-        let fan_out = FanOut {
-            output,
-            recipients,
-            taken: 0,
-        };
-
+    /// Queues an output behind the earlier ones of its set.
+    pub(super) fn push_for_set(&mut self, set: SubscriberSetId, output: Output) {
         let backlog = self.backlogs.entry(set).or_default();
         if backlog.queue.is_empty() {
             self.turns.push_back(set);
         }
 
-        self.backlog_bytes += fan_out.cost();
-        backlog.bytes += fan_out.cost();
-        backlog.queue.push_back(fan_out);
+        let load = Load::of(&output);
+        self.load.add(&load);
+        backlog.load.add(&load);
+        backlog.queue.push_back(output);
     }
 
     /// Moves up to `limit` replies into `batch`.
-    pub(super) fn take_replies(&mut self, batch: &mut Vec<Addressed>, limit: usize) {
+    pub(super) fn take_replies(&mut self, batch: &mut Vec<Output>, limit: usize) {
         let count = limit.min(self.replies.len());
         batch.extend(self.replies.drain(..count));
     }
 
     /// Fills `batch` up to a length of `limit` with replies, and then with values and ends of streams.
-    pub(super) fn take_all(&mut self, batch: &mut Vec<Addressed>, limit: usize) {
-        // A stream's first value is among the replies, so no other value may overtake them.
+    pub(super) fn take_all(&mut self, batch: &mut Vec<Output>, limit: usize) {
         self.take_replies(batch, limit.saturating_sub(batch.len()));
 
         while batch.len() < limit {
             let Some(set) = self.turns.pop_front() else {
                 return;
             };
-            self.take_turn(set, batch, limit.min(batch.len() + COPIES_PER_TURN));
+            self.take_turn(set, batch, OUTPUTS_PER_TURN.min(limit - batch.len()));
         }
     }
 
-    /// Fills `batch` up to a length of `limit` with a set's oldest outputs.
-    fn take_turn(&mut self, set: SubscriberSetId, batch: &mut Vec<Addressed>, limit: usize) {
+    /// Moves up to `limit` of a set's oldest outputs into `batch`.
+    fn take_turn(&mut self, set: SubscriberSetId, batch: &mut Vec<Output>, limit: usize) {
         let Some(backlog) = self.backlogs.get_mut(&set) else {
             return;
         };
 
-        while batch.len() < limit
-            && let Some(fan_out) = backlog.queue.front_mut()
-        {
-            let room = limit - batch.len();
-            for &to in fan_out.recipients.iter().skip(fan_out.taken).take(room) {
-                let output = fan_out.output.clone();
-                batch.push(Addressed { to, output });
-                fan_out.taken += 1;
-            }
-
-            if fan_out.taken == fan_out.recipients.len() {
-                self.backlog_bytes -= fan_out.cost();
-                backlog.bytes -= fan_out.cost();
-                backlog.queue.pop_front();
-            }
+        let count = limit.min(backlog.queue.len());
+        for output in backlog.queue.drain(..count) {
+            let load = Load::of(&output);
+            self.load.remove(&load);
+            backlog.load.remove(&load);
+            batch.push(output);
         }
 
         if backlog.queue.is_empty() {

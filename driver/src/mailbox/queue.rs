@@ -11,7 +11,7 @@ mod tests;
 use super::activity::{Activity, GaveUp, NamedCounts, Sample};
 use super::ledger::{CallResult, Ledger, QueueId};
 use super::overview::Row;
-use super::streams::SubscriberSetId;
+use super::streams::NewStream;
 use bytes::Bytes;
 use quorate_core::{
     DeliveryError, Instant, LockKey, Message, MessageId, NewMessage, NodeId, ReplyTo, RisingMap, Shedding,
@@ -454,19 +454,20 @@ impl Queue {
         self.end_taken(ledger, to, result);
     }
 
-    /// Turns a taken request into a stream, unless it has already ended.
+    /// Turns a taken request into a stream. Returns `false` if the request has already ended.
     pub(super) fn open_stream(
         &mut self,
         ledger: &mut Ledger,
         now: Instant,
-        to: ReplyTo,
-        set: SubscriberSetId,
+        stream: NewStream,
         first: Bytes,
-    ) {
-        self.on_handled(now, to);
-        if self.remove_taken(ledger, to).is_some() {
-            ledger.open_stream(self.id, set, to, first);
+    ) -> bool {
+        self.on_handled(now, stream.to);
+        let is_open = self.remove_taken(ledger, stream.to).is_some();
+        if is_open {
+            ledger.open_stream(self.id, stream, first);
         }
+        is_open
     }
 
     pub(super) const fn on_stream_ended(&mut self, now: Instant) {

@@ -1,39 +1,35 @@
-//! The streams that this node feeds: requests that have received a value and are waiting for more.
+//! The streams that this node sends: requests that have received a value and are waiting for more.
 //!
-//! A *subscriber set* consists of the streams of one mailbox that get the same values.
+//! A *subscriber set* consists of the streams of one mailbox that get the same shared values.
 
+use super::departures::Departures;
 use super::ledger::QueueId;
-use super::outbox::{Outbox, Output};
-use bytes::Bytes;
-use quorate_core::{DeliveryError, ReplyTo};
+use quorate_core::{NodeId, ReplyTo, SubscriberSetId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::task::Waker;
 
-/// Identifies a subscriber set by the request that started it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SubscriberSetId(pub(super) ReplyTo);
+/// A subscription that joins a set.
+#[derive(Debug)]
+pub(super) struct NewStream {
+    pub(super) to: ReplyTo,
+    pub(super) set: SubscriberSetId,
+    /// Where the set reports its ended streams, if it tracks presence.
+    pub(super) departures: Option<Arc<Departures>>,
+}
 
 #[derive(Debug, Default)]
 struct SubscriberSet {
-    streams: BTreeSet<ReplyTo>,
-    /// A copy of `streams` that queued outputs share. It is made on demand, and dropped at each change.
-    snapshot: Option<Arc<[ReplyTo]>>,
-}
-
-impl SubscriberSet {
-    fn recipients(&mut self) -> Arc<[ReplyTo]> {
-        let snapshot = self
-            .snapshot
-            .get_or_insert_with(|| self.streams.iter().copied().collect());
-        Arc::clone(snapshot)
-    }
+    /// Contains only the replicas that have streams.
+    by_replica: BTreeMap<NodeId, BTreeSet<ReplyTo>>,
+    departures: Option<Arc<Departures>>,
 }
 
 /// The mailbox and the set that a stream belongs to.
-#[derive(Clone, Copy, Debug)]
-struct Source {
-    queue: QueueId,
-    set: SubscriberSetId,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Source {
+    pub(super) queue: QueueId,
+    pub(super) set: SubscriberSetId,
 }
 
 #[derive(Debug, Default)]
@@ -52,72 +48,71 @@ impl Streams {
         self.sets.contains_key(&queue)
     }
 
-    pub(super) fn count(&self, queue: QueueId, id: SubscriberSetId) -> usize {
-        let set = self.sets.get(&queue).and_then(|sets| sets.get(&id));
-        set.map_or(0, |set| set.streams.len())
+    pub(super) fn source(&self, stream: ReplyTo) -> Option<Source> {
+        self.sources.get(&stream).copied()
     }
 
-    pub(super) fn add(&mut self, queue: QueueId, id: SubscriberSetId, stream: ReplyTo) {
-        self.sources.insert(stream, Source { queue, set: id });
-
-        let set = self.sets.entry(queue).or_default().entry(id).or_default();
-        set.streams.insert(stream);
-        set.snapshot = None;
+    /// Returns one of a mailbox's sets, if it has any.
+    pub(super) fn any_set(&self, queue: QueueId) -> Option<SubscriberSetId> {
+        self.sets.get(&queue)?.keys().next().copied()
     }
 
-    /// Forgets a stream that the node has ended. Returns its mailbox.
-    pub(super) fn remove(&mut self, stream: ReplyTo) -> Option<QueueId> {
+    fn by_replica(&self, source: Source) -> impl Iterator<Item = (&NodeId, &BTreeSet<ReplyTo>)> {
+        let set = self
+            .sets
+            .get(&source.queue)
+            .and_then(|sets| sets.get(&source.set));
+        set.into_iter().flat_map(|set| &set.by_replica)
+    }
+
+    pub(super) fn count(&self, source: Source) -> usize {
+        self.by_replica(source).map(|(_, streams)| streams.len()).sum()
+    }
+
+    /// Returns the replicas on which a set has subscribers.
+    pub(super) fn replicas(&self, source: Source) -> impl Iterator<Item = NodeId> {
+        self.by_replica(source).map(|(&replica, _)| replica)
+    }
+
+    pub(super) fn members(&self, source: Source) -> Vec<ReplyTo> {
+        self.by_replica(source)
+            .flat_map(|(_, streams)| streams)
+            .copied()
+            .collect()
+    }
+
+    pub(super) fn add(&mut self, queue: QueueId, stream: NewStream) {
+        let NewStream { to, set, departures } = stream;
+        self.sources.insert(to, Source { queue, set });
+
+        let set = self.sets.entry(queue).or_default().entry(set).or_default();
+        set.by_replica.entry(to.sender()).or_default().insert(to);
+        set.departures = departures;
+    }
+
+    /// Forgets a stream, and reports its departure. Returns where it belonged.
+    ///
+    /// Every stream ends here, so a set with presence hears of each exactly once.
+    pub(super) fn remove(&mut self, stream: ReplyTo, wakers: &mut Vec<Waker>) -> Option<Source> {
         let source = self.sources.remove(&stream)?;
+        let sets = self.sets.get_mut(&source.queue)?;
+        let set = sets.get_mut(&source.set)?;
 
-        let set = self.sets.get_mut(&source.queue)?.get_mut(&source.set)?;
-        set.streams.remove(&stream);
-        set.snapshot = None;
-
-        if set.streams.is_empty() {
-            self.remove_set(source.queue, source.set);
+        if let Some(departures) = &set.departures {
+            wakers.extend(departures.push(stream));
         }
-        Some(source.queue)
-    }
 
-    fn remove_set(&mut self, queue: QueueId, id: SubscriberSetId) -> Option<SubscriberSet> {
-        let sets = self.sets.get_mut(&queue)?;
-        let set = sets.remove(&id);
+        let streams = set.by_replica.get_mut(&stream.sender())?;
+        streams.remove(&stream);
+        if streams.is_empty() {
+            set.by_replica.remove(&stream.sender());
+        }
+        if set.by_replica.is_empty() {
+            sets.remove(&source.set);
+        }
         if sets.is_empty() {
-            self.sets.remove(&queue);
+            self.sets.remove(&source.queue);
         }
-        set
-    }
-
-    /// Queues a value for the current streams of a set.
-    pub(super) fn send(&mut self, outbox: &mut Outbox, queue: QueueId, id: SubscriberSetId, value: Bytes) {
-        if let Some(set) = self.sets.get_mut(&queue).and_then(|sets| sets.get_mut(&id)) {
-            outbox.push_fan_out(id, set.recipients(), Output::Value(value));
-        }
-    }
-
-    /// Ends the streams of a set, after the values that are queued for them.
-    pub(super) fn end(
-        &mut self,
-        outbox: &mut Outbox,
-        queue: QueueId,
-        id: SubscriberSetId,
-        error: DeliveryError,
-    ) {
-        debug_assert!(error.may_have_run());
-        let Some(mut set) = self.remove_set(queue, id) else {
-            return;
-        };
-
-        for stream in &set.streams {
-            self.sources.remove(stream);
-        }
-        outbox.push_fan_out(id, set.recipients(), Output::Answer(Err(error)));
-    }
-
-    /// Ends all streams of a mailbox.
-    pub(super) fn end_all(&mut self, outbox: &mut Outbox, queue: QueueId, error: &DeliveryError) {
-        while let Some(&id) = self.sets.get(&queue).and_then(|sets| sets.keys().next()) {
-            self.end(outbox, queue, id, error.clone());
-        }
+        Some(source)
     }
 }

@@ -2,10 +2,11 @@
 
 use super::ledger::Ledger;
 use super::outbox::Output;
+use super::streams::NewStream;
 use bytes::Bytes;
 use quorate_core::{
     Config, DeliveryError, Duration, Instant, Message, MessageKind, NewMessage, Node, NodeId, ReplyTo,
-    Target, WallTime,
+    SubscriberSetId, Target, WallTime,
 };
 
 pub(super) const TOPIC: Bytes = Bytes::from_static(b"topic");
@@ -65,28 +66,43 @@ impl Sender {
     }
 }
 
-/// An output and its recipient, in a form that `assert_eq!` can compare.
-#[derive(Debug, PartialEq)]
-pub(super) struct Sent(ReplyTo, Output);
-
-pub(super) fn take_sent(ledger: &mut Ledger) -> Vec<Sent> {
+pub(super) fn take_sent(ledger: &mut Ledger) -> Vec<Output> {
     let mut batch = Vec::new();
     ledger.outbox().take_all(&mut batch, 1000);
-    batch.into_iter().map(|sent| Sent(sent.to, sent.output)).collect()
+    batch
 }
 
-pub(super) fn confirmed(to: ReplyTo) -> Sent {
+/// Returns a stream that starts a set of its own.
+pub(super) const fn new_stream(to: ReplyTo) -> NewStream {
+    NewStream {
+        to,
+        set: SubscriberSetId::new(to),
+        departures: None,
+    }
+}
+
+pub(super) fn confirmed(to: ReplyTo) -> Output {
     replied(to, "")
 }
 
-pub(super) fn replied(to: ReplyTo, reply: &'static str) -> Sent {
-    Sent(to, Output::Answer(Ok(reply.into())))
+pub(super) fn replied(to: ReplyTo, reply: &'static str) -> Output {
+    Output::Answer {
+        to,
+        result: Ok(reply.into()),
+    }
 }
 
-pub(super) fn failed(to: ReplyTo, error: DeliveryError) -> Sent {
-    Sent(to, Output::Answer(Err(error)))
+pub(super) fn failed(to: ReplyTo, error: DeliveryError) -> Output {
+    Output::Answer {
+        to,
+        result: Err(error),
+    }
 }
 
-pub(super) fn streamed(to: ReplyTo, value: &'static str) -> Sent {
-    Sent(to, Output::Value(value.into()))
+pub(super) fn streamed(to: ReplyTo, value: &'static str) -> Output {
+    Output::FirstValue {
+        to,
+        set: SubscriberSetId::new(to),
+        value: value.into(),
+    }
 }

@@ -57,7 +57,7 @@ pub(crate) enum LockCommand {
 /// An outcome of a message or request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// The message was not sent to any node. No further outcome follows.
+    /// The message has failed on this node, without an answer. No further outcome follows.
     Refused(MessageError),
     /// A cast or broadcast is on its way, and can no longer be cancelled.
     Departed,

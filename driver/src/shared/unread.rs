@@ -1,64 +1,139 @@
 //! Buffers the values that this node receives for its subscriptions, until the application reads them.
+//!
+//! Subscriptions to the same subscriber set share a [`Feed`]. The driver only appends a shared value to that,
+//! and wakes the feed's readers later, a limited number in each pass.
+
+mod feed;
+#[cfg(test)]
+mod tests;
 
 use super::Shared;
 use super::slot::{OpKey, lock};
 use crate::error::MessageError;
 use crate::sync::Mutex;
 use bytes::Bytes;
-use quorate_core::{MessageId, NewMessage};
+use feed::{Effects, Feed};
+use quorate_core::{FeedId, MessageId};
+use slab::Slab;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
+use std::mem;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// The limit for all streams combined, as a multiple of the limit for one stream.
+/// The limit for all feeds combined, as a multiple of the limit for one stream.
 const STREAMS: usize = 8;
+/// The number of readers in a feed's turn at being woken.
+const WAKES_PER_TURN: usize = 256;
 
-#[derive(Debug, Default)]
-struct Buffer {
-    values: VecDeque<Bytes>,
-    bytes: usize,
-    /// The error that follows the values.
-    end: Option<MessageError>,
-    waker: Option<Waker>,
+/// Locates a subscription's reader. It is valid until the subscription's [`Values`] is dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReaderKey {
+    feed: usize,
+    reader: usize,
 }
 
 #[derive(Debug, Default)]
 struct Buffers {
-    by_id: BTreeMap<MessageId, Buffer>,
+    /// A slab, because readers look up their feed at every poll.
+    feeds: Slab<Feed>,
+    feed_keys: BTreeMap<FeedId, usize>,
+    reader_keys: BTreeMap<MessageId, ReaderKey>,
+    /// The feeds whose readers have to be woken, in the order of their turns.
+    to_wake: VecDeque<FeedId>,
     bytes: usize,
 }
 
-/// Returns how many bytes a value counts against the limits.
-const fn cost(value: &Bytes) -> usize {
-    value.len() + NewMessage::VALUE_OVERHEAD
-}
-
 impl Buffers {
-    /// Drops the values of the largest streams until at most `limit` bytes remain, and returns those of them
-    /// that were still open.
-    ///
-    /// Streams that have already ended are not spared, because their subscriber may never read again.
-    fn drop_largest(&mut self, limit: usize, wakers: &mut Vec<Waker>) -> Vec<MessageId> {
-        let mut by_size: Vec<_> = self.by_id.iter_mut().collect();
-        by_size.sort_unstable_by_key(|(id, buffer)| (buffer.bytes, **id));
+    /// Runs `act` on a feed. Every change to a feed goes through here, so that `bytes` stays up to date.
+    fn with_feed<T>(&mut self, key: usize, act: impl FnOnce(&mut Feed) -> T) -> T {
+        let feed = &mut self.feeds[key];
+        self.bytes -= feed.bytes();
+        let result = act(feed);
+        self.bytes += feed.bytes();
+        result
+    }
 
-        let mut ended = Vec::new();
-        for (&id, buffer) in by_size.into_iter().rev() {
+    /// Runs `act` on a subscription's feed and reader, unless the application has dropped the subscription.
+    fn with_reader(&mut self, id: MessageId, act: impl FnOnce(&mut Feed, usize)) {
+        if let Some(&key) = self.reader_keys.get(&id) {
+            self.with_feed(key.feed, |feed| act(feed, key.reader));
+        }
+    }
+
+    fn add_reader(&mut self, id: MessageId, feed: FeedId) -> ReaderKey {
+        let feed = *self
+            .feed_keys
+            .entry(feed)
+            .or_insert_with(|| self.feeds.insert(Feed::new(feed)));
+        let reader = self.feeds[feed].add_reader(id);
+
+        let key = ReaderKey { feed, reader };
+        self.reader_keys.insert(id, key);
+        key
+    }
+
+    /// Removes a reader, and its feed if it was the last. Returns whether its stream was still open.
+    fn remove_reader(&mut self, id: MessageId, key: ReaderKey) -> bool {
+        self.reader_keys.remove(&id);
+        let was_open = self.with_feed(key.feed, |feed| feed.remove_reader(key.reader));
+
+        if !self.feeds[key.feed].has_readers() {
+            let feed = self.feeds.remove(key.feed);
+            self.feed_keys.remove(&feed.id());
+        }
+        if self.feeds.is_empty() {
+            self.feeds = Slab::new();
+        }
+        was_open
+    }
+
+    fn push_shared(&mut self, id: FeedId, value: Bytes, limit: usize, effects: &mut Effects) {
+        let Some(&key) = self.feed_keys.get(&id) else {
+            return;
+        };
+
+        if !self.feeds[key].needs_waking() {
+            self.to_wake.push_back(id);
+        }
+        self.with_feed(key, |feed| feed.push_shared(value, limit, effects));
+    }
+
+    /// Gives the next feed its turn at being woken. Returns the amount of work done, or `None` if there is none.
+    fn take_wakers(&mut self, wakers: &mut Vec<Waker>) -> Option<usize> {
+        let id = self.to_wake.pop_front()?;
+        let Some(&key) = self.feed_keys.get(&id) else {
+            return Some(1);
+        };
+
+        let feed = &mut self.feeds[key];
+        let visited = feed.take_wakers(WAKES_PER_TURN, wakers);
+        if feed.needs_waking() {
+            self.to_wake.push_back(id);
+        }
+        Some(visited.max(1))
+    }
+
+    /// Evicts the readers that are furthest behind, until at most `limit` bytes remain.
+    fn evict_slowest(&mut self, limit: usize, effects: &mut Effects) {
+        let mut by_backlog = Vec::new();
+        for (feed_key, feed) in &self.feeds {
+            for (reader, bytes) in feed.backlogs() {
+                let key = ReaderKey {
+                    feed: feed_key,
+                    reader,
+                };
+                by_backlog.push((Reverse(bytes), key));
+            }
+        }
+        by_backlog.sort_unstable();
+
+        for (_, key) in by_backlog {
             if self.bytes <= limit {
                 break;
             }
-
-            self.bytes -= buffer.bytes;
-            buffer.bytes = 0;
-            buffer.values = VecDeque::new();
-            wakers.extend(buffer.waker.take());
-
-            if buffer.end.is_none() {
-                ended.push(id);
-            }
-            buffer.end = Some(MessageError::TooSlow);
+            self.with_feed(key.feed, |feed| feed.evict(key.reader, effects));
         }
-        ended
     }
 }
 
@@ -67,9 +142,11 @@ impl Buffers {
 pub(crate) struct Unread {
     shared: Arc<Shared>,
     buffers: Arc<Mutex<Buffers>>,
-    /// The limit for the unread values of one stream.
+    /// The limit for the unread shared values of one stream, and for its unread private values.
     stream_bytes: usize,
-    too_slow: u64,
+    effects: Effects,
+    /// Whether `to_wake` may have entries. This saves idle passes from taking the mutex.
+    needs_waking: bool,
 }
 
 impl Unread {
@@ -78,89 +155,97 @@ impl Unread {
             shared,
             buffers: Arc::default(),
             stream_bytes,
-            too_slow: 0,
+            effects: Effects::default(),
+            needs_waking: false,
         }
     }
 
-    /// Creates the buffer for a subscription, and returns its reading end.
-    pub(crate) fn open(&self, id: MessageId) -> Values {
-        lock(&self.buffers).by_id.insert(id, Buffer::default());
+    /// Starts a subscription at the current end of its feed, and returns its reading end.
+    pub(crate) fn open(&self, id: MessageId, feed: FeedId) -> Values {
+        let key = lock(&self.buffers).add_reader(id, feed);
         Values {
             shared: Arc::clone(&self.shared),
             buffers: Arc::clone(&self.buffers),
             id,
+            key,
         }
     }
 
-    /// Adds a value to its stream. Returns the streams that have ended for lack of room, which the node has
-    /// to cancel.
-    pub(crate) fn push(&mut self, id: MessageId, value: Bytes) -> Vec<MessageId> {
+    pub(crate) fn push_shared(&mut self, feed: FeedId, value: Bytes) {
+        let limit = self.stream_bytes;
+        self.change(|buffers, effects| buffers.push_shared(feed, value, limit, effects));
+        self.needs_waking = true;
+    }
+
+    pub(crate) fn push_mark(&mut self, id: MessageId) {
+        let limit = self.stream_bytes;
+        self.change(|buffers, effects| {
+            buffers.with_reader(id, |feed, reader| feed.push_mark(reader, limit, effects));
+        });
+    }
+
+    pub(crate) fn push_private(&mut self, id: MessageId, value: Bytes) {
+        let limit = self.stream_bytes;
+        self.change(|buffers, effects| {
+            buffers.with_reader(id, |feed, reader| {
+                feed.push_private(reader, value, limit, effects)
+            });
+        });
+    }
+
+    /// Ends a stream with `error` after its buffered values, unless it has already ended.
+    pub(crate) fn end(&mut self, id: MessageId, error: MessageError) {
+        self.change(|buffers, effects| {
+            buffers.with_reader(id, |feed, reader| feed.end(reader, error, effects));
+        });
+    }
+
+    /// Runs `act` under the mutex, enforces the limit for all feeds, and then wakes the affected readers.
+    fn change(&mut self, act: impl FnOnce(&mut Buffers, &mut Effects)) {
         let mut buffers = lock(&self.buffers);
-        let Buffers { by_id, bytes } = &mut *buffers;
-        let Some(buffer) = by_id.get_mut(&id).filter(|buffer| buffer.end.is_none()) else {
-            return Vec::new();
-        };
-        let waker = buffer.waker.take();
+        act(&mut buffers, &mut self.effects);
 
-        let mut ended = Vec::new();
-        if buffer.bytes >= self.stream_bytes {
-            buffer.end = Some(MessageError::TooSlow);
-            ended.push(id);
-        } else {
-            buffer.bytes += cost(&value);
-            *bytes += cost(&value);
-            buffer.values.push_back(value);
-        }
-
-        let mut other_wakers = Vec::new();
         let limit = self.stream_bytes.saturating_mul(STREAMS);
-        if *bytes > limit {
-            // Free a whole stream's worth at once, so that the search for the largest streams is rare.
-            ended.extend(buffers.drop_largest(limit - self.stream_bytes, &mut other_wakers));
+        if buffers.bytes > limit {
+            // Free a whole stream's worth at once, so that the search for the slowest readers is rare.
+            buffers.evict_slowest(limit - self.stream_bytes, &mut self.effects);
         }
 
         // Release the mutex before waking the readers, which need it.
         drop(buffers);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-        for waker in other_wakers {
-            waker.wake();
-        }
-
-        self.too_slow += ended.len() as u64;
-        ended
+        self.effects.wakers.drain(..).for_each(Waker::wake);
     }
 
-    /// Ends a stream with `error` after its buffered values, unless it has already ended.
-    pub(crate) fn end(&self, id: MessageId, error: MessageError) {
-        let mut buffers = lock(&self.buffers);
-        let Some(buffer) = buffers.by_id.get_mut(&id) else {
-            return;
-        };
-        buffer.end.get_or_insert(error);
-
-        let waker = buffer.waker.take();
-        drop(buffers);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+    /// Returns the streams that have ended for lack of room since the last call. The node has to cancel them.
+    pub(crate) fn take_too_slow(&mut self) -> Vec<MessageId> {
+        mem::take(&mut self.effects.too_slow)
     }
 
-    /// Returns the number of streams that have ended for lack of room.
-    pub(crate) const fn too_slow(&self) -> u64 {
-        self.too_slow
+    /// Wakes about `limit` readers for new shared values. Returns whether there may be more.
+    pub(crate) fn wake_readers(&mut self, limit: usize) -> bool {
+        let mut done = 0;
+        while self.needs_waking && done < limit {
+            // Take the mutex for one turn at a time, so that the readers can start meanwhile.
+            let work = lock(&self.buffers).take_wakers(&mut self.effects.wakers);
+            self.effects.wakers.drain(..).for_each(Waker::wake);
+
+            match work {
+                Some(work) => done += work,
+                None => self.needs_waking = false,
+            }
+        }
+        self.needs_waking
     }
 
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn len(&self) -> usize {
-        lock(&self.buffers).by_id.len()
+        lock(&self.buffers).reader_keys.len()
     }
 }
 
 impl Drop for Unread {
     fn drop(&mut self) {
-        let ids: Vec<_> = lock(&self.buffers).by_id.keys().copied().collect();
+        let ids: Vec<_> = lock(&self.buffers).reader_keys.keys().copied().collect();
         for id in ids {
             self.end(id, MessageError::Closed);
         }
@@ -173,44 +258,20 @@ pub(crate) struct Values {
     shared: Arc<Shared>,
     buffers: Arc<Mutex<Buffers>>,
     id: MessageId,
+    key: ReaderKey,
 }
 
 impl Values {
     /// Returns the next value, or the end of the stream.
     pub(crate) fn poll_next(&self, waker: &Waker) -> Poll<Result<Bytes, MessageError>> {
-        let mut buffers = lock(&self.buffers);
-        let Buffers { by_id, bytes } = &mut *buffers;
-        let Some(buffer) = by_id.get_mut(&self.id) else {
-            return Poll::Ready(Err(MessageError::Closed));
-        };
-
-        if let Some(value) = buffer.values.pop_front() {
-            buffer.bytes -= cost(&value);
-            *bytes -= cost(&value);
-            return Poll::Ready(Ok(value));
-        }
-
-        // Do not let a quiet stream hold on to the memory from an earlier burst.
-        buffer.values.shrink_to(4);
-        buffer.waker = Some(waker.clone());
-
-        match &buffer.end {
-            Some(error) => Poll::Ready(Err(error.clone())),
-            None => Poll::Pending,
-        }
+        lock(&self.buffers).with_feed(self.key.feed, |feed| feed.poll_next(self.key.reader, waker))
     }
 }
 
 impl Drop for Values {
     fn drop(&mut self) {
-        let mut buffers = lock(&self.buffers);
-        let Some(buffer) = buffers.by_id.remove(&self.id) else {
-            return;
-        };
-        buffers.bytes -= buffer.bytes;
-        drop(buffers);
-
-        if buffer.end.is_none() {
+        let was_open = lock(&self.buffers).remove_reader(self.id, self.key);
+        if was_open {
             self.shared.cancel(OpKey::Message(self.id));
         }
     }

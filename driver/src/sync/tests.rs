@@ -115,6 +115,100 @@ fn published_value_wakes_its_subscriber() {
 }
 
 #[test]
+fn shared_and_private_values_wake_subscribers_on_different_threads() {
+    const SUBSCRIBERS: usize = 2;
+
+    /// The value 0 subscribes. Odd values are shared, and even ones are sent to each subscriber privately.
+    async fn publisher(mut inbox: Inbox<u64, u64>) {
+        let mut subscribers = Subscribers::new();
+        let mut ids = Vec::new();
+
+        while let Some((value, reply)) = inbox.next().await {
+            if value == 0 {
+                ids.push(subscribers.add(reply, &value));
+                continue;
+            }
+
+            if value.is_multiple_of(2) {
+                for &id in &ids {
+                    subscribers.send_to(id, &value);
+                }
+            } else {
+                subscribers.send(&value);
+            }
+            reply.send(value);
+        }
+    }
+
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let entities = cluster.topic("feed").entities().shards(1);
+        spawn(entities.clone().run(|_, inbox| async {
+            publisher(inbox).await;
+            Ok(())
+        }));
+
+        let (sender, received) = async_channel::bounded(SUBSCRIBERS);
+        for _ in 0..SUBSCRIBERS {
+            let mut values = entities.subscribe("key", &0).await.unwrap();
+            assert_eq!(values.next().await.unwrap().unwrap(), 0);
+
+            let sender = sender.clone();
+            spawn(async move {
+                while let Some(Ok(value)) = values.next().await {
+                    sender.try_send(value).unwrap();
+                }
+            });
+        }
+
+        // Send one value at a time, so that a later one cannot make up for a lost wake-up.
+        for value in 1..=3 {
+            let entities = entities.clone();
+            spawn(async move { entities.request("key", &value).await });
+
+            for _ in 0..SUBSCRIBERS {
+                let next = within(AT_ONCE, "receiving a value", received.recv()).await;
+                assert_eq!(next.unwrap(), value);
+            }
+        }
+        cluster.shutdown().await;
+    });
+}
+
+#[test]
+fn dropped_subscription_wakes_the_wait_for_departures() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+
+        // Keep the set outside the instance, which might be polled for other reasons.
+        let (sender, replies) = async_channel::bounded(1);
+        let entities = cluster.topic::<(), ()>("feed").entities().shards(1);
+        spawn(entities.clone().run(move |_, mut inbox| {
+            let sender = sender.clone();
+            async move {
+                while let Some(((), reply)) = inbox.next().await {
+                    sender.try_send(reply).unwrap();
+                }
+                Ok(())
+            }
+        }));
+
+        spawn(async move {
+            let values = entities.subscribe("key", &()).await.unwrap();
+            drop(values);
+        });
+
+        let mut subscribers = Subscribers::with_presence();
+        let id = subscribers.add(replies.recv().await.unwrap(), &());
+        spin(200);
+
+        let left = within(AT_ONCE, "noticing the departure", subscribers.left()).await;
+        assert_eq!(left, id);
+        cluster.shutdown().await;
+    });
+}
+
+#[test]
 fn late_renewal_does_not_revive_an_expired_lease() {
     explore(FOCUSED_RUNS, || async {
         let cluster = Node::start().cluster;

@@ -1,15 +1,16 @@
 //! Connects the node's messages to their callers and to the mailboxes.
 
 use super::Node;
-use crate::mailbox::{Addressed, Mailboxes, Output};
+use crate::error::MessageError;
+use crate::mailbox::{Mailboxes, Output};
 use crate::shared::Shared;
 use crate::shared::command::Outcome;
 use crate::shared::slot::{OpKey, Writer as SlotWriter};
-use crate::shared::unread::Unread;
+use crate::shared::unread::{Unread, Values};
 use bytes::Bytes;
 use quorate_core::{
-    Config, DeliveryError, Event, Instant, Message, MessageId, MessageKind, NewMessage, RisingMap, Stats,
-    Target,
+    Config, DeliveryError, Event, FeedId, Instant, Message, MessageId, MessageKind, NewMessage, RisingMap,
+    Stats, Target,
 };
 use std::sync::Arc;
 
@@ -19,11 +20,15 @@ const BATCH: usize = 128;
 const BATCHES: usize = 8;
 /// Maximum number of outputs that are passed to the node at the end of a pass.
 const OUTPUT_BOUND: usize = BATCH * BATCHES;
+/// Maximum number of subscribers that a pass wakes for shared values.
+const WAKE_BOUND: usize = 2048;
 
 /// A caller that is waiting for the outcomes of its message.
 struct PendingSend {
     kind: MessageKind,
     slot: SlotWriter<Outcome>,
+    /// The later values of a subscription whose first mark has arrived, but not yet its first value.
+    later_values: Option<Values>,
 }
 
 /// The messages that handles have sent, and those on their way to and from handlers.
@@ -31,11 +36,13 @@ pub(super) struct Messages {
     mailboxes: Arc<Mailboxes>,
     callers: RisingMap<MessageId, PendingSend>,
     unread: Unread,
+    /// The number of subscriptions that have ended because their values were not read.
+    too_slow: u64,
     /// When the mailboxes have to be checked. It is read again at the end of each pass.
     timer: Option<Instant>,
     /// Buffers that are reused to avoid allocations.
     received: Vec<Message>,
-    outputs: Vec<Addressed>,
+    outputs: Vec<Output>,
 }
 
 impl Messages {
@@ -44,6 +51,7 @@ impl Messages {
             mailboxes,
             callers: RisingMap::default(),
             unread: Unread::new(shared, config.tuning.window_bytes.saturating_mul(8)),
+            too_slow: 0,
             timer: None,
             received: Vec::new(),
             outputs: Vec::new(),
@@ -78,7 +86,14 @@ impl Messages {
         // The caller may have given up since the check above.
         let is_awaited = slot.set_operation(OpKey::Message(id));
         if is_awaited {
-            self.callers.insert(id, PendingSend { kind, slot });
+            self.callers.insert(
+                id,
+                PendingSend {
+                    kind,
+                    slot,
+                    later_values: None,
+                },
+            );
         } else {
             node.cancel(now, id);
         }
@@ -101,14 +116,9 @@ impl Messages {
                 Some(caller) => caller.slot.push(Outcome::Departed),
                 None => {}
             },
-            Event::Value { id, value } => match self.callers.remove(&id) {
-                // The first value completes the call. Later ones go to the subscription's buffer.
-                Some(caller) => {
-                    let later_values = self.unread.open(id);
-                    caller.slot.finish(Some(Outcome::Stream(value, later_values)));
-                }
-                None => self.add_value(node, now, id, value),
-            },
+            Event::Mark { id, feed } => self.on_mark(id, feed),
+            Event::SharedValue { feed, value } => self.unread.push_shared(feed, value),
+            Event::Value { id, value } => self.on_private_value(id, value),
             Event::Outcome { id, from, result } => match self.callers.get(&id) {
                 Some(caller) => caller
                     .slot
@@ -126,17 +136,49 @@ impl Messages {
             Event::Cancelled(request) => self.mailboxes.cancel(request),
             event => debug_assert!(false, "the driver does not know {event:?}"),
         }
+
+        self.cancel_slow_subscriptions(node, now);
     }
 
-    fn add_value(&mut self, node: &mut Node, now: Instant, id: MessageId, value: Bytes) {
-        for ended in self.unread.push(id, value) {
-            node.cancel(now, ended);
+    fn on_mark(&mut self, id: MessageId, feed: FeedId) {
+        match self.callers.get_mut(&id) {
+            // Shared values may overtake the first value, so they are kept from the first mark on.
+            Some(caller) if caller.later_values.is_none() => {
+                caller.later_values = Some(self.unread.open(id, feed));
+            }
+            _ => self.unread.push_mark(id),
         }
+    }
+
+    fn on_private_value(&mut self, id: MessageId, value: Bytes) {
+        // The first value completes the call. Later ones go to the subscription's buffer.
+        match self.callers.remove(&id) {
+            Some(caller) => {
+                let outcome = caller.later_values.map(|later| Outcome::Stream(value, later));
+                caller.slot.finish(outcome);
+            }
+            None => self.unread.push_private(id, value),
+        }
+    }
+
+    fn cancel_slow_subscriptions(&mut self, node: &mut Node, now: Instant) {
+        for id in self.unread.take_too_slow() {
+            self.too_slow += 1;
+            node.cancel(now, id);
+
+            // The caller may still be waiting for its first value.
+            self.finish(id, Some(Outcome::Refused(MessageError::TooSlow)));
+        }
+    }
+
+    /// Wakes a limited number of subscribers for new shared values. Returns whether there may be more.
+    pub(super) fn wake_subscribers(&mut self) -> bool {
+        self.unread.wake_readers(WAKE_BOUND)
     }
 
     pub(super) fn add_to(&self, stats: &mut Stats) {
         self.mailboxes.add_to(stats);
-        stats.subscribers_too_slow += self.unread.too_slow();
+        stats.subscribers_too_slow += self.too_slow;
     }
 
     fn finish(&mut self, id: MessageId, last: Option<Outcome>) {
@@ -160,15 +202,17 @@ impl Messages {
 
     fn send_batch(&mut self, node: &mut Node, now: Instant) -> usize {
         let count = self.outputs.len();
-        for Addressed { to, output } in self.outputs.drain(..) {
+        for output in self.outputs.drain(..) {
             match output {
-                Output::Answer(answer) => node.answer(now, to, answer),
-                Output::Value(value) => {
-                    let is_accepted = node.send_value(now, to, value);
-                    if !is_accepted {
+                Output::Answer { to, result } => node.answer(now, to, result),
+                Output::FirstValue { to, set, value } => {
+                    let is_open = node.open_stream(now, to, set, value);
+                    if !is_open {
                         self.mailboxes.cancel(to);
                     }
                 }
+                Output::PrivateValue { to, value } => node.send_private(now, to, value),
+                Output::SharedValue { to, set, value } => node.send_shared(now, to, set, value),
             }
         }
         count

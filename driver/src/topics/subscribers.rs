@@ -4,9 +4,20 @@ use super::{Format, Reply};
 #[cfg(doc)]
 use crate::MessageError;
 use crate::locking::Lease;
-use crate::mailbox::{Mailbox, SubscriberSetId};
-use quorate_core::DeliveryError;
+use crate::log::MESSAGES;
+use crate::mailbox::{Departures, Mailbox};
+use bytes::Bytes;
+use quorate_core::{DeliveryError, ReplyTo, SubscriberSetId};
 use std::fmt;
+use std::future::{pending, poll_fn};
+use std::sync::Arc;
+
+/// Identifies one subscription in a set of [`Subscribers`].
+///
+/// No id is used twice, so a client that subscribes again gets a new one. Ids from one replica are ordered by
+/// the arrival of their requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubscriberId(ReplyTo);
 
 /// The callers of [`Entities::subscribe`](crate::Entities::subscribe) to which an instance sends its updates.
 ///
@@ -39,14 +50,29 @@ use std::fmt;
 ///
 /// An instance that has a subscriber is never idle.
 ///
+/// To find out who has left, create the set [`with_presence`](Self::with_presence).
+///
 /// # Limits
-/// Each value costs one message per subscriber. A stream ends with [`MessageError::TooSlow`] if a value is
-/// not acknowledged within 3 to 4 s, or if its unacknowledged values total eight times `window_bytes`
-/// (8 MiB). If all of this node's streams together reach 64 times `window_bytes`, the largest ones end. Each
-/// value counts as its size plus 64 bytes.
+/// A value from [`send`](Self::send) costs one message for each replica with subscribers, however many they
+/// are. A *private* value, from [`add`](Self::add) or [`send_to`](Self::send_to), costs one message and a
+/// small mark. On a full link, private values get half of the bytes.
+///
+/// Subscribers that cannot keep up end with [`MessageError::TooSlow`]:
+///
+/// - one subscriber, if a private value is not acknowledged within 3 to 4 s, or if its unacknowledged private
+///   values total eight times `window_bytes` (8 MiB);
+/// - all subscribers on one replica, if the same happens to the values from `send`;
+/// - those with the most private values, and then those with the most other values, if all of this node's
+///   unacknowledged values reach 64 times `window_bytes`. Each message counts as its size plus 64 bytes.
+///
+/// [`Subscription`](crate::Subscription) lists the limits for unread values.
 pub struct Subscribers<R> {
     /// One set for each inbox that the replies came from, so usually just one.
     sets: Vec<InboxSet<R>>,
+    /// `None` unless the set tracks presence.
+    departures: Option<Arc<Departures>>,
+    /// Whether a call of `left` without presence has been logged.
+    has_warned: bool,
 }
 
 /// The subscribers that came through one inbox.
@@ -57,67 +83,96 @@ struct InboxSet<R> {
     format: Format<R>,
 }
 
+/// Encodes a value. A stream must not continue with a gap, so an error has to end it.
+fn encode<R>(format: Format<R>, lease: &Lease, value: &R) -> Result<Bytes, DeliveryError> {
+    let value = format.write_reply(value)?;
+
+    // Another node may own the state by now, so the value could be stale.
+    if !lease.is_lock_held() {
+        return Err(DeliveryError::Dropped);
+    }
+    Ok(value)
+}
+
 impl<R> InboxSet<R> {
     fn len(&self) -> usize {
         self.mailbox.count_streams(self.id)
-    }
-
-    fn send(&self, value: &R) {
-        // A stream must not continue with a gap, so a value that cannot be sent ends it.
-        let result = match self.format.write_reply(value) {
-            Ok(_) if !self.lease.is_lock_held() => Err(DeliveryError::Dropped),
-            result => result,
-        };
-        self.mailbox.send_to_streams(self.id, result);
     }
 }
 
 impl<R> Subscribers<R> {
     /// Creates an empty set of subscribers.
     pub const fn new() -> Self {
-        Self { sets: Vec::new() }
+        Self {
+            sets: Vec::new(),
+            departures: None,
+            has_warned: false,
+        }
+    }
+
+    /// Creates an empty set that reports its departures through [`left`](Self::left).
+    ///
+    /// The set remembers each departure until it has been reported, so keep calling `left`.
+    pub fn with_presence() -> Self {
+        let mut subscribers = Self::new();
+        subscribers.departures = Some(Arc::default());
+        subscribers
     }
 
     /// Sends the first value to a request's caller, and adds that caller as a subscriber. Does not wait.
     ///
     /// A caller that used [`request`](crate::Entities::request) gets the value as its reply, and does not
     /// stay subscribed. If the value cannot be encoded, or is larger than `max_message_size`, the caller gets
-    /// [`MessageError::BadReply`].
-    pub fn add(&mut self, reply: Reply<R>, first: &R) {
+    /// [`MessageError::BadReply`]. In both cases, the returned id is that of a subscriber who has left.
+    pub fn add(&mut self, reply: Reply<R>, first: &R) -> SubscriberId {
+        let request = reply.responder.request();
+
+        let is_open = self.open_stream(reply, first);
+        if !is_open
+            && let Some(departures) = &self.departures
+            && let Some(reader) = departures.push(request)
+        {
+            reader.wake();
+        }
+        SubscriberId(request)
+    }
+
+    /// Returns whether the mailbox has taken on the stream, and will therefore report its end.
+    fn open_stream(&mut self, reply: Reply<R>, first: &R) -> bool {
         let Reply {
             responder,
             lease,
             format,
         } = reply;
 
-        let value = match format.write_reply(first) {
+        let value = match encode(format, &lease, first) {
             Ok(value) => value,
             Err(error) => {
                 responder.answer(Err(error));
-                return;
+                return false;
             }
         };
-        if !lease.is_lock_held() {
-            responder.answer(Err(DeliveryError::Dropped));
-            return;
+
+        let departures = self.departures.clone();
+        if let Some(set) = self.sets.iter().find(|set| responder.is_from(&set.mailbox)) {
+            return responder.open_stream(set.id, departures, value).is_some();
         }
 
-        if let Some(set) = self.sets.iter().find(|set| responder.is_from(&set.mailbox)) {
-            responder.open_stream(Some(set.id), value);
-            return;
-        }
+        let id = SubscriberSetId::new(responder.request());
+        let Some(mailbox) = responder.open_stream(id, departures, value) else {
+            return false;
+        };
 
         // This is the first subscriber from its inbox. Forget the sets that have emptied, so that they cannot
         // pile up in a value that outlives many instances.
-        if let Some((mailbox, id)) = responder.open_stream(None, value) {
-            self.sets.retain(|set| set.len() > 0);
-            self.sets.push(InboxSet {
-                mailbox,
-                id,
-                lease,
-                format,
-            });
-        }
+        self.sets.retain(|set| set.len() > 0);
+        self.sets.push(InboxSet {
+            mailbox,
+            id,
+            lease,
+            format,
+        });
+        true
     }
 
     /// Sends a value to all subscribers. Does not wait.
@@ -127,9 +182,48 @@ impl<R> Subscribers<R> {
     pub fn send(&self, value: &R) {
         for set in &self.sets {
             if set.len() > 0 {
-                set.send(value);
+                let value = encode(set.format, &set.lease, value);
+                set.mailbox.send_shared(set.id, value);
             }
         }
+    }
+
+    /// Sends a value to one subscriber, in order with the values from [`send`](Self::send). Does not wait.
+    ///
+    /// Does nothing if the subscriber has left, or belongs to another set. If the value cannot be encoded, or
+    /// is larger than `max_message_size`, only this subscriber's stream ends with [`MessageError::BadReply`].
+    pub fn send_to(&self, subscriber: SubscriberId, value: &R) {
+        let SubscriberId(to) = subscriber;
+        if let Some(set) = self.sets.iter().find(|set| set.mailbox.has_stream(set.id, to)) {
+            let value = encode(set.format, &set.lease, value);
+            set.mailbox.send_private(to, value);
+        }
+    }
+
+    /// Waits until a subscriber has left, and returns its id.
+    ///
+    /// Each id from [`add`](Self::add) is returned exactly once, when its stream has ended for any reason: the
+    /// subscriber dropped it or was too slow, its replica stopped or died, or the stream never opened. When
+    /// the instance's lease is suspended, all subscribers leave.
+    ///
+    /// Only a set [`with_presence`](Self::with_presence) reports departures. On any other set, this logs a
+    /// warning and never returns.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future loses no departure.
+    pub async fn left(&mut self) -> SubscriberId {
+        let Some(departures) = &self.departures else {
+            if !self.has_warned {
+                self.has_warned = true;
+                tracing::warn!(
+                    target: MESSAGES,
+                    "Subscribers::left never returns, because the set was not created with Subscribers::with_presence"
+                );
+            }
+            return pending().await;
+        };
+
+        SubscriberId(poll_fn(|cx| departures.poll_next(cx)).await)
     }
 
     /// Returns the number of subscribers.

@@ -38,8 +38,11 @@ pub(crate) enum Command {
     /// Measure requests to entities, beside a plain topic and beside one `update` for each request in Postgres, if that is
     /// installed. Also measures the memory of idle entities.
     Entities(EntityArgs),
-    /// Measure entities with group commit beside plain Postgres with fsync, and one key with 10,000 subscribers.
+    /// Measure entities with group commit beside plain Postgres with fsync.
     Live(EntityArgs),
+    /// Measure how long a value takes to reach 10,000 and 100,000 subscribers of one key, beside one subscription
+    /// per replica that feeds a local channel. Also measures the memory of a subscriber.
+    Fanout(EntityArgs),
     /// Run one process of a benchmark, which takes orders on standard input.
     #[command(hide = true)]
     Worker(ProcessSettings),

@@ -9,6 +9,7 @@ mod args;
 mod baseline;
 mod child;
 mod entities;
+mod fanout;
 mod latencies;
 mod live;
 mod load;
@@ -42,6 +43,7 @@ fn main() -> ExitCode {
         Command::Locks(args) => locks::run(&args),
         Command::Entities(args) => entities::run(&args),
         Command::Live(args) => live::run(&args),
+        Command::Fanout(args) => fanout::run(&args),
         Command::Worker(settings) => worker::run(settings),
     };
 

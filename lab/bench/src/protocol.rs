@@ -32,14 +32,16 @@ pub(crate) enum Order {
     Entities { load: Load },
     /// Update rows in Postgres. Answered by `Slice`.
     Updates { to: SocketAddr, keys: u32, load: Load },
-    /// Run entities that save in Postgres, and entities with subscribers. Answered by `Done`.
+    /// Run entities that save in Postgres. Answered by `Done`.
     OwnLive { postgres: SocketAddr },
     /// Send requests to this number of the entities that save. Answered by `Slice`.
     Additions { keys: u32, load: Load },
-    /// Subscribe this many times to one key. Answered by `Done`.
-    Subscribe { count: usize },
-    /// Send values to those subscribers. Answered by `Slice`.
-    Publish { load: Load },
+    /// Run entities whose subscribers are on this number of replicas. Answered by `Done`.
+    OwnBoards { replicas: usize },
+    /// Start this number of tasks that read one of those entities. Answered by `Done`.
+    Subscribe { route: Route, count: usize },
+    /// Send values to those readers. Answered by `Slice`.
+    Publish { route: Route, load: Load },
     /// Send messages to all members. Answered by `Broadcasts`.
     Broadcast {
         size: usize,
@@ -67,7 +69,7 @@ impl Order {
             | Self::Entities { load }
             | Self::Updates { load, .. }
             | Self::Additions { load, .. }
-            | Self::Publish { load }
+            | Self::Publish { load, .. }
             | Self::Ping { load, .. } => Duration::from_millis(load.millis),
             Self::Broadcast { millis, .. }
             | Self::Locks {
@@ -76,6 +78,16 @@ impl Order {
             _ => Duration::ZERO,
         }
     }
+}
+
+/// How an entity's values reach the readers on a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Route {
+    /// Each reader has its own subscription.
+    Direct,
+    /// The replica has one subscription, and passes its values on through a local channel.
+    Relayed,
 }
 
 /// Parameters of a measurement.

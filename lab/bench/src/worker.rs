@@ -6,7 +6,7 @@ use crate::locks::clients::Clients;
 use crate::output::json_line;
 use crate::protocol::{Counters, Group, Order, Report};
 use crate::runtime::{Loss, Runtime};
-use crate::{against, baseline, entities, load};
+use crate::{against, baseline, entities, fanout, load};
 use anyhow::Context as _;
 use core::sync::atomic::{AtomicU64, Ordering};
 use quorate::{Bytes, Cluster, Config, Entities, Locks, WorkError};
@@ -153,11 +153,17 @@ impl Worker {
             Order::Additions { keys, load } => {
                 Report::Slice(self.live()?.additions(runtime, keys, load).await?)
             }
-            Order::Subscribe { count } => {
-                self.live()?.subscribe(runtime, count).await?;
+            Order::OwnBoards { replicas } => {
+                fanout::own(runtime, self.cluster()?, replicas);
                 Report::Done
             }
-            Order::Publish { load } => Report::Slice(self.live()?.publish(runtime, load).await?),
+            Order::Subscribe { route, count } => {
+                fanout::subscribe(runtime, self.cluster()?, route, count).await?;
+                Report::Done
+            }
+            Order::Publish { route, load } => {
+                Report::Slice(fanout::publish(runtime, self.cluster()?, route, load).await?)
+            }
             Order::Broadcast { size, paced, millis } => Report::Broadcasts(
                 load::broadcasts(self.runtime, self.cluster()?, size, paced, millis).await?,
             ),
@@ -178,8 +184,8 @@ impl Worker {
         })
     }
 
-    fn live(&mut self) -> anyhow::Result<&mut Live> {
-        self.live.as_mut().context("no node was started")
+    fn live(&self) -> anyhow::Result<&Live> {
+        self.live.as_ref().context("no node was started")
     }
 
     fn entities(&self) -> anyhow::Result<&Entities<Bytes, Bytes>> {

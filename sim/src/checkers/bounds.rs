@@ -132,7 +132,9 @@ impl Bounds {
                 let members = world.processes().filter(|(_, process)| process.ended.is_none());
                 (message.size(), members.count() as u64)
             }
-            Command::Value { value, .. } => (value.len(), 1),
+            // A private value also has a mark.
+            Command::Value { value, .. } => (value.len(), 2),
+            Command::SharedValue { value, .. } => (value.len(), 1),
             Command::Answer { answer, .. } => (answer.as_ref().map_or(0, |reply| reply.len()), 1),
             // A lock call, its reply and a log entry or quorum round cost as much as a small message to two
             // members.

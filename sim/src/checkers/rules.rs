@@ -118,6 +118,7 @@ rules! {
         WorkersFitCapacity, WorkStopsWithLease, OldInstanceIsNotPolled, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
         ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
         RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests, StreamHasNoGap, StreamEndsWithError,
+        SubscriberLeavesOnce,
     }
     ordinary {
         // locks
@@ -135,7 +136,7 @@ rules! {
         // program
         RecoveredNodeIsHealthy, WatchIsCurrent, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler,
         ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
-        BurstIsAnswered, OpenStreamIsCurrent, AlarmIsNotEarly, DueAlarmFires,
+        BurstIsAnswered, OpenStreamIsCurrent, PresenceMatchesStreams, AlarmIsNotEarly, DueAlarmFires,
         // deployments
         DeploymentDropsNoInstance, DeploymentLeavesNoDoubt,
     }

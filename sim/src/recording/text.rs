@@ -287,6 +287,11 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> Des
             format!("value to {}", name(to.sender())),
             format!("{:?}: {}", to.id(), payload(value)),
         ),
+        Command::SharedValue { to, value } => Description::new(
+            Class::Message,
+            format!("shared value to {}", name(*to)),
+            payload(value),
+        ),
         Command::Cancel(id) => Description::new(Class::Message, "cancel".into(), format!("{id:?}")),
         Command::Lock { request, result } => lock(request, result),
         Command::Unlock {

@@ -20,7 +20,7 @@ use crate::world::{NodeIndex, START};
 use bytes::Bytes;
 pub(crate) use calm::SHARD_CHECKS;
 use counters::Counters;
-use feeds::{Feeds, Watches};
+use feeds::Feeds;
 use ledger::Ledger;
 use quorate_core::{Duration, Instant};
 use quorate_driver::{Cluster, Election, Entities, Shards};
@@ -139,7 +139,6 @@ impl Program {
                 .entities()
                 .shards(self.plan.numbered),
             feeds: feeds::entities(&cluster),
-            watches: Watches::default(),
             random: Random::new(0, "user", 0),
             program: Rc::clone(&self),
             env: env.clone(),
@@ -188,7 +187,6 @@ struct User {
     named: Shards<String>,
     counters: Entities<Bytes, Bytes>,
     feeds: Entities<Bytes, Bytes>,
-    watches: Watches,
     env: Env,
     random: Random,
 }
@@ -203,7 +201,6 @@ impl User {
             named: self.named.clone(),
             counters: self.counters.clone(),
             feeds: self.feeds.clone(),
-            watches: Rc::clone(&self.watches),
             env: self.env.clone(),
             random: Random::new(self.env.random(), "user", 0),
         }

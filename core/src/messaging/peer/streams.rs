@@ -6,16 +6,16 @@
 
 use super::{Common, Peer};
 use crate::base::{DeliveryError, DropReason, Duration, Instant};
-use crate::event::{Event, MessageId, ReplyTo};
+use crate::event::{Event, MessageId, ReplyTo, SubscriberSetId};
 use crate::messaging::delivered::MAX_DELIVERED;
-use crate::messaging::frame::{Head, LaneId, encode_answer};
-use crate::messaging::numbers::ValueNumber;
+use crate::messaging::frame::{Head, LaneId, Mark, encode_answer};
+use crate::messaging::numbers::{FeedKey, ValueNumber};
 use crate::messaging::sender::Outgoing;
 use crate::messaging::streams::MAX_STREAMS;
+use crate::messaging::subscriptions::Continuity;
 use crate::outbox::Context;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use core::mem;
 
 /// How long a peer must be silent before its streams end. Silence begins about 1 s after its last frame.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
@@ -23,31 +23,79 @@ const MAX_SILENCE: Duration = Duration::from_secs(2);
 impl Peer {
     // The owner's side.
 
-    /// Adds a value to a stream, opening the stream if this is its first. Returns whether it can take more
-    /// values.
-    pub(in crate::messaging) fn send_value(
+    /// Returns whether a request is a subscription that is waiting for its first value.
+    pub(in crate::messaging) fn can_open_stream(&self, to: ReplyTo) -> bool {
+        self.delivered.is_subscription(to)
+    }
+
+    pub(in crate::messaging) fn is_streaming(&self, to: ReplyTo) -> bool {
+        self.streams.bytes_if_open(to).is_some()
+    }
+
+    /// Turns a subscription into a stream, unless it has been answered or cancelled.
+    pub(in crate::messaging) fn open_stream(
+        &mut self,
+        now: Instant,
+        to: ReplyTo,
+        set: SubscriberSetId,
+        first: Bytes,
+    ) {
+        let was_waiting = self.delivered.take_subscription(to);
+        if was_waiting {
+            self.streams.open(to, set);
+            self.streams.push_private(now, to.id, first);
+        }
+    }
+
+    pub(in crate::messaging) fn send_private(
         &mut self,
         cx: &mut Context<'_>,
         common: &Common,
         to: ReplyTo,
         value: Bytes,
-    ) -> bool {
-        let is_first = self.delivered.take_subscription(to);
-        if is_first {
-            self.streams.open(to);
-        }
+    ) {
+        let Some(bytes) = self.streams.bytes_if_open(to) else {
+            return;
+        };
 
-        match self.streams.bytes_if_open(to) {
-            Some(bytes) if bytes < common.limits.topic_bytes => self.streams.push(cx.now, to.id, value),
-            Some(_) => self.abort_stream(cx, to.id, DeliveryError::TooSlow),
-            None => {}
+        // A stream must not continue with a gap, so a value that cannot be sent ends it.
+        if let Err(error) = common.limits.check_reply(cx, &value) {
+            self.fail_stream(cx, to, error);
+        } else if bytes >= common.limits.topic_bytes {
+            self.abort_stream(cx, to.id, DeliveryError::TooSlow);
+        } else {
+            self.streams.push_private(cx.now, to.id, value);
         }
-        self.streams.bytes_if_open(to).is_some()
     }
 
-    /// Returns whether a request is a subscription that can take a value.
-    pub(in crate::messaging) fn takes_values(&self, to: ReplyTo) -> bool {
-        self.streams.bytes_if_open(to).is_some() || self.delivered.is_subscription(to)
+    pub(in crate::messaging) fn send_shared(
+        &mut self,
+        cx: &mut Context<'_>,
+        common: &Common,
+        set: SubscriberSetId,
+        value: Bytes,
+    ) {
+        let Some(feed) = self.streams.feed_of(set) else {
+            return;
+        };
+
+        if let Err(error) = common.limits.check_reply(cx, &value) {
+            for to in self.streams.subscribers(feed) {
+                self.fail_stream(cx, to, error.clone());
+            }
+        } else if self.streams.shared_bytes(feed) >= common.limits.topic_bytes {
+            self.abort_feed(cx, feed, &DeliveryError::TooSlow);
+        } else {
+            self.streams.push_shared(cx.now, feed, value);
+        }
+    }
+
+    /// Ends a stream with an error after its pending values, and tells the application.
+    fn fail_stream(&mut self, cx: &mut Context<'_>, to: ReplyTo, error: DeliveryError) {
+        if self.is_streaming(to) {
+            self.streams.finish(cx.now, to.id, encode_answer(Err(error)));
+            cx.events.push_back(Event::Cancelled(to));
+        }
     }
 
     /// Ends a stream, discarding its unsent values, and tells both the subscriber and the application.
@@ -57,7 +105,7 @@ impl Peer {
         id: MessageId,
         error: DeliveryError,
     ) {
-        let Some(to) = self.streams.remove(id) else {
+        let Some(to) = self.streams.abort(cx.now, id) else {
             return;
         };
 
@@ -69,9 +117,67 @@ impl Peer {
             .end_stream(&mut self.sender, id, encode_answer(Err(error)));
     }
 
+    /// Aborts all streams of a feed.
+    pub(in crate::messaging) fn abort_feed(
+        &mut self,
+        cx: &mut Context<'_>,
+        feed: FeedKey,
+        error: &DeliveryError,
+    ) {
+        for id in self.streams.remove_feed(feed) {
+            self.abort_stream(cx, id, error.clone());
+        }
+    }
+
     // The subscriber's side.
 
-    pub(super) fn on_value(
+    pub(super) fn on_shared_value(
+        &mut self,
+        cx: &mut Context<'_>,
+        common: &mut Common,
+        key: FeedKey,
+        number: ValueNumber,
+        value: Bytes,
+    ) {
+        match self.subscriptions.on_feed_entry(key, number) {
+            Continuity::InOrder(feed) => cx.events.push_back(Event::SharedValue { feed, value }),
+            Continuity::Broken => self.end_readers(cx, common, key, &DeliveryError::Disconnected),
+            Continuity::Unknown => cx.stats.drop(DropReason::StaleFrame),
+        }
+    }
+
+    pub(super) fn on_mark(&mut self, cx: &mut Context<'_>, common: &mut Common, mark: Mark) {
+        let id = mark.id;
+        if self.subscriptions.on_feed_entry(mark.feed, mark.number) == Continuity::Broken {
+            self.end_readers(cx, common, mark.feed, &DeliveryError::Disconnected);
+        }
+
+        match self.subscriptions.on_mark(mark) {
+            Continuity::InOrder(feed) => cx.events.push_back(Event::Mark { id, feed }),
+            Continuity::Broken => {
+                self.end_subscription(cx, common, id, DeliveryError::Disconnected);
+            }
+            Continuity::Unknown if mark.value == ValueNumber::FIRST => self.on_first_mark(cx, common, mark),
+            Continuity::Unknown => cx.stats.drop(DropReason::StaleFrame),
+        }
+    }
+
+    /// Turns a call into a subscription. A peer can thus open no feed that nobody has asked for.
+    fn on_first_mark(&mut self, cx: &mut Context<'_>, common: &mut Common, mark: Mark) {
+        let id = mark.id;
+        let awaited_until = self.with_calls(cx, common, |calls, scope| calls.on_stream_opened(scope, id));
+
+        if let Some(deadline) = awaited_until {
+            let feed = self.subscriptions.open(mark, deadline);
+            cx.events.push_back(Event::Mark { id, feed });
+        } else {
+            // The call may have timed out or been cancelled without the owner knowing.
+            cx.stats.drop(DropReason::StaleFrame);
+            self.send_cancellation(id);
+        }
+    }
+
+    pub(super) fn on_private_value(
         &mut self,
         cx: &mut Context<'_>,
         common: &mut Common,
@@ -79,26 +185,12 @@ impl Peer {
         number: ValueNumber,
         value: Bytes,
     ) {
-        if number == ValueNumber::FIRST && !self.subscriptions.contains_key(&id) {
-            let is_awaited = self.with_calls(cx, common, |calls, scope| calls.on_first_value(scope, id));
-            if is_awaited {
-                self.subscriptions.insert(id, number);
-            } else {
-                // The call may have timed out or been cancelled without the owner knowing.
-                self.send_cancellation(id);
-            }
-        }
-
-        match self.subscriptions.get_mut(&id) {
-            Some(expected) if *expected == number => {
-                *expected = number + 1;
-                cx.events.push_back(Event::Value { id, value });
-            }
-            // A value is missing or repeated, so the stream can no longer be trusted.
-            Some(_) => {
+        match self.subscriptions.on_private_value(id, number) {
+            Continuity::InOrder(_) => cx.events.push_back(Event::Value { id, value }),
+            Continuity::Broken => {
                 self.end_subscription(cx, common, id, DeliveryError::Disconnected);
             }
-            None => cx.stats.drop(DropReason::StaleFrame),
+            Continuity::Unknown => cx.stats.drop(DropReason::StaleFrame),
         }
     }
 
@@ -110,7 +202,7 @@ impl Peer {
         id: MessageId,
         error: DeliveryError,
     ) -> bool {
-        let is_open = self.subscriptions.remove(&id).is_some();
+        let is_open = self.subscriptions.remove(id);
         if is_open {
             self.send_cancellation(id);
             common.outcomes.report(cx, id, self.id, Err(error));
@@ -118,17 +210,17 @@ impl Peer {
         is_open
     }
 
-    fn send_cancellation(&mut self, id: MessageId) {
-        // Only a faulty peer can hit this limit, by sending values that nobody asked for.
-        if self.sender.len(LaneId::Ordered) < 2 * (MAX_DELIVERED + MAX_STREAMS) {
-            self.sender.push(Outgoing::new(Head::Cancel(id), Bytes::new()));
+    /// Ends the subscriptions that read a feed.
+    pub(super) fn end_readers(
+        &mut self,
+        cx: &mut Context<'_>,
+        common: &mut Common,
+        feed: FeedKey,
+        error: &DeliveryError,
+    ) {
+        for id in self.subscriptions.readers(feed) {
+            self.end_subscription(cx, common, id, error.clone());
         }
-    }
-
-    // Both sides.
-
-    pub(super) fn has_streams(&self) -> bool {
-        self.streams.len() > 0 || !self.subscriptions.is_empty()
     }
 
     pub(super) fn end_subscriptions(
@@ -137,19 +229,31 @@ impl Peer {
         common: &mut Common,
         error: &DeliveryError,
     ) {
-        for id in mem::take(&mut self.subscriptions).into_keys() {
-            self.send_cancellation(id);
-            common.outcomes.report(cx, id, self.id, Err(error.clone()));
+        for id in self.subscriptions.ids() {
+            self.end_subscription(cx, common, id, error.clone());
         }
+    }
+
+    fn send_cancellation(&mut self, id: MessageId) {
+        // Only a faulty peer can hit this limit, by opening streams that nobody asked for.
+        if self.sender.len(LaneId::Ordered) < 2 * (MAX_DELIVERED + MAX_STREAMS) {
+            self.sender.push(Outgoing::new(Head::Cancel(id), Bytes::new()));
+        }
+    }
+
+    // Both sides.
+
+    pub(super) fn has_streams(&self) -> bool {
+        self.streams.len() > 0 || self.subscriptions.len() > 0
     }
 
     /// Ends the streams in both directions, because values or final answers may have been lost.
     pub(super) fn disconnect_streams(&mut self, cx: &mut Context<'_>, common: &mut Common) {
         self.end_subscriptions(cx, common, &DeliveryError::Disconnected);
 
-        let ids: Vec<MessageId> = self.streams.sizes().map(|(id, _)| id).collect();
-        for id in ids {
-            self.abort_stream(cx, id, DeliveryError::Disconnected);
+        let feeds: Vec<FeedKey> = self.streams.feed_sizes().map(|(key, _)| key).collect();
+        for feed in feeds {
+            self.abort_feed(cx, feed, &DeliveryError::Disconnected);
         }
     }
 
@@ -160,12 +264,20 @@ impl Peer {
             self.disconnect_streams(cx, common);
         }
 
-        for id in self.streams.find_late(cx.now) {
-            let error = match self.sender.silent_since() {
-                Some(_) => DeliveryError::Disconnected,
-                None => DeliveryError::TooSlow,
-            };
-            self.abort_stream(cx, id, error);
+        while let Some(id) = self.subscriptions.pop_expired(cx.now) {
+            self.end_subscription(cx, common, id, DeliveryError::Timeout);
+        }
+
+        let late = self.streams.find_late(cx.now);
+        let error = match self.sender.silent_since() {
+            Some(_) => DeliveryError::Disconnected,
+            None => DeliveryError::TooSlow,
+        };
+        for feed in late.feeds {
+            self.abort_feed(cx, feed, &error);
+        }
+        for id in late.streams {
+            self.abort_stream(cx, id, error.clone());
         }
     }
 }

@@ -35,7 +35,7 @@ impl Outgoing {
         Self::new(Head::Response { id, status }, payload)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::messaging) fn len(&self) -> usize {
         self.parts.iter().map(Bytes::len).sum()
     }
 

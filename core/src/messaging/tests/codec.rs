@@ -2,7 +2,7 @@ use super::*;
 use crate::messaging::frame::{
     Begin, CallHead, Head, LaneId, MAX_FRAGMENT, Ranges, Timeout, decode_answer, encode_answer,
 };
-use crate::messaging::numbers::ValueNumber;
+use crate::messaging::numbers::{FeedKey, ValueNumber};
 use crate::wire::Tagged as _;
 use crate::wire::put_frame;
 use crate::wire::vectors::check;
@@ -28,11 +28,12 @@ quickcheck! {
         let sequence = |number: u64| Sequence(number >> 3);
         let (id, payload) = (MessageId(numbers.2), [&b"tk"[..], &payload].concat());
         let call = CallHead { id, timeout: Timeout(numbers.3 as u32), topic_len: 1, key_len: 0 };
-        let head = match kind % 5 {
+        let head = match kind % 6 {
             0 => Head::Data(call),
             1 => Head::Request(CallHead { key_len: 1, ..call }),
             2 => Head::Subscribe(call),
             3 => Head::Value { id, number: ValueNumber(numbers.3 >> 3) },
+            4 => Head::SharedValue { feed: FeedKey(numbers.2), number: ValueNumber(numbers.3 >> 3) },
             _ => Head::Response { id, status: kind },
         };
         let total = payload.len() as u32 + u32::from(!end);
@@ -46,6 +47,29 @@ quickcheck! {
         };
         let body = encoded(|buf| fragment.put(buf));
         Fragment::decode(fragment.kind, &body) == Ok(fragment)
+    }
+
+    fn marks_round_trip_and_carry_no_bytes(feed: u64, number: u64, id: u64, value: u64) -> bool {
+        let head = Head::Mark(frame::Mark {
+            feed: FeedKey(feed),
+            number: ValueNumber(number >> 3),
+            id: MessageId(id),
+            value: ValueNumber(value >> 3),
+        });
+        let fragment = Fragment {
+            kind: kind::MARK,
+            epoch: Epoch(1),
+            sequence: Sequence(2),
+            begin: Some(Begin { head, total: 0 }),
+            end: true,
+            payload: &[],
+        };
+
+        let mut body = encoded(|buf| fragment.put(buf));
+        assert_eq!(Fragment::decode(kind::MARK, &body), Ok(fragment));
+
+        body.push(0);
+        Fragment::decode(kind::MARK, &body).is_err()
     }
 
     fn acks_round_trip(ordered: bool, epoch: u64, cumulative: u64, pairs: Vec<(u16, u16)>) -> bool {
@@ -273,6 +297,30 @@ fn documented_vectors_match_encoded_frames() {
                     },
                     None,
                     b"yes",
+                ),
+            ),
+            (
+                "messaging.shared_value",
+                fragment(
+                    Head::SharedValue {
+                        feed: FeedKey(7),
+                        number: ValueNumber(4),
+                    },
+                    None,
+                    b"yes",
+                ),
+            ),
+            (
+                "messaging.mark",
+                fragment(
+                    Head::Mark(frame::Mark {
+                        feed: FeedKey(7),
+                        number: ValueNumber(5),
+                        id,
+                        value: ValueNumber(2),
+                    }),
+                    None,
+                    b"",
                 ),
             ),
             ("messaging.ack", ack(LaneId::Unordered, ranges)),

@@ -213,6 +213,7 @@ quickcheck! {
             let kinds = [
                 kind::DATA, kind::ACK, kind::OPEN, kind::OPENED, kind::STALE, kind::SKIP, kind::LOST, kind::REQUEST,
                 kind::RESPONSE, kind::CANCEL_REQUEST, kind::LEAVE_NOTICE, kind::SUBSCRIBE, kind::VALUE,
+                kind::SHARED_VALUE, kind::MARK,
             ];
             let kind = kinds[usize::from(choice) % kinds.len()];
             // Half of the frames pass the epoch check.

@@ -1,5 +1,6 @@
 use super::*;
-use crate::mailbox::tests::{Sender, Sent, TOPIC, at, confirmed, failed, replied, streamed, take_sent};
+use crate::mailbox::Output;
+use crate::mailbox::tests::{Sender, TOPIC, at, confirmed, failed, new_stream, replied, streamed, take_sent};
 use DeliveryError::{Dropped, Full, Moved, NoHolder, NotServed};
 
 /// One mailbox. All times are in seconds.
@@ -61,9 +62,8 @@ impl Fixture {
 
     fn subscribe(&mut self) -> ReplyTo {
         let request = self.push_and_take(0);
-        let set = SubscriberSetId(request);
         self.queue
-            .open_stream(&mut self.ledger, at(0), request, set, "first".into());
+            .open_stream(&mut self.ledger, at(0), new_stream(request), "first".into());
         assert_eq!(self.sent(), [streamed(request, "first")]);
         request
     }
@@ -74,7 +74,7 @@ impl Fixture {
         }
     }
 
-    fn sent(&mut self) -> Vec<Sent> {
+    fn sent(&mut self) -> Vec<Output> {
         take_sent(&mut self.ledger)
     }
 

@@ -1,8 +1,8 @@
 use super::*;
 use crate::cluster::tests::TestClock;
+use crate::mailbox::Output;
 use crate::mailbox::holder_key;
-use crate::mailbox::streams::SubscriberSetId;
-use crate::mailbox::tests::{Sender, Sent, TOPIC, at, confirmed, failed, streamed, take_sent};
+use crate::mailbox::tests::{Sender, TOPIC, at, confirmed, failed, new_stream, streamed, take_sent};
 use crate::shared::slot::lock;
 use crate::shared::{Shared, View};
 use DeliveryError::{Dropped, Full, NoHolder, NotServed};
@@ -147,13 +147,13 @@ impl Fixture {
         let request = self.take(inbox);
 
         self.routes.with_queue(inbox.queue, |queue, ledger| {
-            queue.open_stream(ledger, at(0), request, SubscriberSetId(request), "first".into());
+            queue.open_stream(ledger, at(0), new_stream(request), "first".into());
         });
         assert_eq!(self.sent(), [streamed(request, "first")]);
         request
     }
 
-    fn sent(&mut self) -> Vec<Sent> {
+    fn sent(&mut self) -> Vec<Output> {
         take_sent(self.routes.ledger())
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::forged::{ForgedFrame, ReceivedFrame, forge, is_forged, record_frames, recorded_frames};
 use quorate_core::{
-    Config, Duration, Event, LockEvent, LockId, LockRequest, MessageKind, NewMessage, NodeId, Target,
+    Config, Duration, Event, LockEvent, LockId, LockRequest, MessageKind, NewMessage, NodeId,
+    SubscriberSetId, Target,
 };
 use quorate_sim::{
     FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World, await_recovery,
@@ -109,7 +110,8 @@ fn begin(schedule: &Schedule, frame: Option<ForgedFrame>) -> Sim<Users> {
     sim
 }
 
-/// Sends the frames that the built-in users never send: a subscription, two values, a cancellation and a leave notice.
+/// Sends the frames that the built-in users never send: a subscription, its marks and values, a
+/// cancellation and a leave notice.
 fn send_frames_of_entities(sim: &mut Sim<Users>) {
     let running: Vec<_> = sim.apps().map(|(index, _)| index).collect();
     let [subscriber, owner, ..] = running[..] else {
@@ -135,9 +137,16 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
         cx.node_mut(|node, now| {
             while let Some(message) = node.poll_message(now) {
                 if message.topic == STREAM_TOPIC {
+                    let to = message.reply_to;
+                    let set = SubscriberSetId::new(to);
+
                     // A forged subscription can have ended already.
-                    let _ = node.send_value(now, message.reply_to, "first".into())
-                        && node.send_value(now, message.reply_to, "second".into());
+                    let is_open = node.open_stream(now, to, set, "first".into());
+                    if is_open {
+                        node.send_shared(now, to.sender(), set, "shared".into());
+                        node.send_private(now, to, "private".into());
+                        node.send_shared(now, to.sender(), set, "last".into());
+                    }
                 }
             }
         });

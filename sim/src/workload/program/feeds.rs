@@ -1,40 +1,111 @@
-//! Entities with subscribers and alarms. Each instance numbers its values, so a subscriber sees each gap.
+//! Entities with subscribers and alarms.
+//!
+//! Each instance numbers its values and records who each one is for. A subscriber therefore knows which value
+//! has to come next, and notices any that is missing, repeated, reordered or meant for someone else.
 
+use super::services::first_of;
 use super::{Program, User};
 use crate::program::Env;
 use crate::workload::report;
+use crate::world::NodeIndex;
 use bytes::{Buf as _, Bytes};
 use quorate_core::Duration;
 use quorate_driver::messages::HandlerError;
-use quorate_driver::{Cluster, Entities, Inbox, MessageError, Subscribers, Subscription, WorkError};
-use std::cell::{Cell, RefCell};
+use quorate_driver::{
+    Cluster, Entities, Inbox, MessageError, Reply, SubscriberId, Subscribers, Subscription, WorkError,
+};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 use std::time::SystemTime;
 
-const WATCH: Bytes = Bytes::from_static(b"watch");
+/// The start of a request to subscribe. A [`StreamNumber`] follows.
+const WATCH: &[u8] = b"watch";
 const PUBLISH: Bytes = Bytes::from_static(b"publish");
 const WAKE: Bytes = Bytes::from_static(b"wake");
 const KEYS: u64 = 3;
 /// The number of rows in a page of alarms.
 const PAGE: usize = 2;
+/// The maximum padding of a shared value, in bytes.
+const SHARED_PADDING: u64 = 3_000;
+/// The maximum padding of a private value, in bytes. It fits the smallest `max_message_size` of any run.
+const PRIVATE_PADDING: u64 = 24_000;
+/// Private values go to this many of an instance's latest subscribers, whether or not they have left.
+const RECENT_SUBSCRIBERS: usize = 6;
 
-/// Identifies a value in a feed.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct FeedPosition {
+/// Identifies one attempt to subscribe. The subscriber chooses it, and names it in its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct StreamNumber(u64);
+
+impl StreamNumber {
+    fn to_request(self) -> Bytes {
+        [WATCH, self.0.to_be_bytes().as_slice()].concat().into()
+    }
+
+    fn from_request(request: &[u8]) -> Option<Self> {
+        let mut number = request.strip_prefix(WATCH)?;
+        Some(Self(number.get_u64()))
+    }
+}
+
+/// Identifies a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Position {
     /// The number of the instance that sent the value.
     instance: u64,
     /// The number of the value among those of that instance.
-    value: u64,
+    value: usize,
+}
+
+impl Position {
+    fn encode(self, padding: u64) -> Bytes {
+        let mut bytes = [self.instance, self.value as u64].map(u64::to_be_bytes).concat();
+        bytes.resize(bytes.len() + padding as usize, 0);
+        bytes.into()
+    }
+
+    fn decode(mut bytes: Bytes) -> Self {
+        Self {
+            instance: bytes.get_u64(),
+            value: bytes.get_u64() as usize,
+        }
+    }
+}
+
+/// Who a value is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Audience {
+    All,
+    Only(StreamNumber),
+    /// The value was sent to a subscriber that had already been reported as gone.
+    Nobody,
+}
+
+/// What an instance has done. It is kept after the instance ends, because values may still be in flight.
+#[derive(Debug)]
+struct History {
+    /// The instance's process, or `None` once the instance has returned or been dropped.
+    running_in: Option<NodeIndex>,
+    /// The audience of each value, by its number.
+    values: Vec<Audience>,
+    /// The subscribers that were added, and that `left` has not reported yet.
+    present: BTreeMap<SubscriberId, StreamNumber>,
+}
+
+/// A subscription that has yielded a value, and has neither ended nor been dropped.
+#[derive(Clone, Copy, Debug)]
+struct OpenStream {
+    process: Option<NodeIndex>,
+    last: Position,
 }
 
 /// The state that all processes share.
 #[derive(Debug, Default)]
 pub(super) struct Feeds {
     last_number: Cell<u64>,
-    /// The number of the last value of each instance that has neither returned nor been dropped.
-    instances: RefCell<BTreeMap<u64, u64>>,
+    instances: RefCell<BTreeMap<u64, History>>,
+    streams: RefCell<BTreeMap<StreamNumber, OpenStream>>,
     /// The table of alarms. Each alarm has a key of its own.
     alarms: RefCell<BTreeSet<(SystemTime, String)>>,
 }
@@ -44,35 +115,226 @@ impl Feeds {
         self.last_number.update(|number| number + 1);
         self.last_number.get()
     }
-}
 
-/// The last value of each stream that one process reads until its end.
-pub(super) type Watches = Rc<RefCell<BTreeMap<u64, FeedPosition>>>;
+    /// Returns the value with which an instance has accepted a stream.
+    fn first_value(&self, stream: StreamNumber, instance: u64) -> Option<Position> {
+        let instances = self.instances.borrow();
+        let values = &instances.get(&instance)?.values;
+        let value = values
+            .iter()
+            .position(|&audience| audience == Audience::Only(stream))?;
+        Some(Position { instance, value })
+    }
+
+    /// Returns the value that a stream has to yield after `last`, if it has been sent yet.
+    fn next_value(&self, stream: StreamNumber, last: Position) -> Option<Position> {
+        let instances = self.instances.borrow();
+        let values = &instances.get(&last.instance)?.values;
+        let audiences = [Audience::All, Audience::Only(stream)];
+        let value = (last.value + 1..values.len()).find(|&value| audiences.contains(&values[value]))?;
+        Some(Position { value, ..last })
+    }
+
+    /// Checks that a process's open streams have all their values, and that their instances still run.
+    fn check_open_streams(&self, process: Option<NodeIndex>) -> Result<(), String> {
+        for (&stream, open) in self.streams.borrow().iter() {
+            if open.process != process {
+                continue;
+            }
+
+            let last = open.last;
+            let is_running = self.instances.borrow()[&last.instance].running_in.is_some();
+            check!(
+                OpenStreamIsCurrent,
+                is_running,
+                "{stream:?} is open after {last:?}, but its instance has ended"
+            )?;
+
+            let missing = self.next_value(stream, last);
+            check!(
+                OpenStreamIsCurrent,
+                missing.is_none(),
+                "{stream:?} is open after {last:?}, but lacks {missing:?}"
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the subscribers present in a process's instances are exactly their open streams.
+    fn check_presence(&self, process: Option<NodeIndex>) -> Result<(), String> {
+        let streams = self.streams.borrow();
+        for (&instance, history) in self.instances.borrow().iter() {
+            if history.running_in != process {
+                continue;
+            }
+
+            let present: BTreeSet<_> = history.present.values().copied().collect();
+            let open: BTreeSet<_> = streams
+                .iter()
+                .filter(|(_, open)| open.last.instance == instance)
+                .map(|(&stream, _)| stream)
+                .collect();
+            check!(
+                PresenceMatchesStreams,
+                present == open,
+                "instance {instance} counts {present:?} as present, but its open streams are {open:?}"
+            )?;
+        }
+        Ok(())
+    }
+}
 
 /// An instance, for as long as its future exists.
 struct Instance {
     program: Rc<Program>,
+    env: Env,
     number: u64,
+    subscribers: Subscribers<Bytes>,
+    /// All subscribers so far, oldest first.
+    added: Vec<SubscriberId>,
+}
+
+/// What an instance waits for.
+enum Input {
+    Left(SubscriberId),
+    Inbox(Option<(Bytes, Reply<Bytes>)>),
 }
 
 impl Instance {
-    /// Encodes the last value, followed by `padding` bytes.
-    fn value(&self, padding: u64) -> Bytes {
-        let last = self.program.feeds.instances.borrow()[&self.number];
-        let mut bytes = [self.number, last].map(u64::to_be_bytes).concat();
-        bytes.resize(bytes.len() + padding as usize, 0);
-        bytes.into()
+    fn start(program: Rc<Program>, env: Env) -> Self {
+        let number = program.feeds.next_number();
+        let history = History {
+            running_in: env.process(),
+            values: Vec::new(),
+            present: BTreeMap::new(),
+        };
+        program.feeds.instances.borrow_mut().insert(number, history);
+
+        Self {
+            program,
+            env,
+            number,
+            subscribers: Subscribers::with_presence(),
+            added: Vec::new(),
+        }
     }
 
-    fn advance(&self) {
-        let mut instances = self.program.feeds.instances.borrow_mut();
-        instances.entry(self.number).and_modify(|last| *last += 1);
+    fn history(&self) -> RefMut<'_, History> {
+        RefMut::map(self.program.feeds.instances.borrow_mut(), |instances| {
+            instances
+                .get_mut(&self.number)
+                .expect("a history is never removed")
+        })
+    }
+
+    /// Records and encodes the next value. During the chaos, some values are padded.
+    fn new_value(&self, audience: Audience) -> Bytes {
+        let mut history = self.history();
+        let position = Position {
+            instance: self.number,
+            value: history.values.len(),
+        };
+        history.values.push(audience);
+
+        let (one_in, max_padding) = match audience {
+            Audience::All => (4, SHARED_PADDING),
+            Audience::Only(_) | Audience::Nobody => (8, PRIVATE_PADDING),
+        };
+        let is_padded = self.env.true_time() < self.program.until && self.env.random().is_multiple_of(one_in);
+        let padding = if is_padded {
+            self.env.random() % max_padding
+        } else {
+            0
+        };
+        position.encode(padding)
+    }
+
+    /// Waits for the next request, and keeps track of who leaves in the meantime.
+    async fn next_request(&mut self, inbox: &mut Inbox<Bytes, Bytes>) -> Option<(Bytes, Reply<Bytes>)> {
+        loop {
+            let left = async { Input::Left(self.subscribers.left().await) };
+            let request = async { Input::Inbox(inbox.next().await) };
+            let input = first_of(left, request).await;
+
+            match input {
+                Input::Left(id) => report(&self.env, self.on_left(id)),
+                Input::Inbox(request) => return request,
+            }
+        }
+    }
+
+    fn on_left(&self, id: SubscriberId) -> Result<(), String> {
+        let was_present = self.history().present.remove(&id).is_some();
+        check!(
+            SubscriberLeavesOnce,
+            was_present,
+            "{id:?} leaves instance {}, but was never added or has left before",
+            self.number
+        )
+    }
+
+    fn add(&mut self, stream: StreamNumber, reply: Reply<Bytes>) {
+        let first = self.new_value(Audience::Only(stream));
+        let id = self.subscribers.add(reply, &first);
+        self.added.push(id);
+        self.history().present.insert(id, stream);
+    }
+
+    /// Sends a burst of shared and private values.
+    fn publish(&self) {
+        let recent = &self.added[self.added.len().saturating_sub(RECENT_SUBSCRIBERS)..];
+        for _ in 0..=self.env.random() % 24 {
+            if recent.is_empty() || !self.env.random().is_multiple_of(4) {
+                self.subscribers.send(&self.new_value(Audience::All));
+                continue;
+            }
+
+            let id = recent[(self.env.random() % recent.len() as u64) as usize];
+            let stream = self.history().present.get(&id).copied();
+            let audience = stream.map_or(Audience::Nobody, Audience::Only);
+            self.subscribers.send_to(id, &self.new_value(audience));
+        }
     }
 }
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        self.program.feeds.instances.borrow_mut().remove(&self.number);
+        self.history().running_in = None;
+    }
+}
+
+/// The reader of a stream, for as long as its future exists. A crash drops it too.
+struct Reader {
+    program: Rc<Program>,
+    process: Option<NodeIndex>,
+    stream: StreamNumber,
+}
+
+impl Reader {
+    fn on_value(&self, received: Position) -> Result<(), String> {
+        let feeds = &self.program.feeds;
+        let stream = self.stream;
+        let open = OpenStream {
+            process: self.process,
+            last: received,
+        };
+        let before = feeds.streams.borrow_mut().insert(stream, open);
+
+        let expected = match before {
+            Some(before) => feeds.next_value(stream, before.last),
+            None => feeds.first_value(stream, received.instance),
+        };
+        check!(
+            StreamHasNoGap,
+            expected == Some(received),
+            "{stream:?} yields {received:?} instead of {expected:?}"
+        )
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.program.feeds.streams.borrow_mut().remove(&self.stream);
     }
 }
 
@@ -90,27 +352,18 @@ impl Program {
         mut inbox: Inbox<Bytes, Bytes>,
     ) -> Result<(), HandlerError> {
         let one_in = |count: u64| env.true_time() < self.until && env.random().is_multiple_of(count);
-        let instance = Instance {
-            program: Rc::clone(&self),
-            number: self.feeds.next_number(),
-        };
-        self.feeds.instances.borrow_mut().insert(instance.number, 0);
+        let mut instance = Instance::start(Rc::clone(&self), env.clone());
 
-        let mut subscribers = Subscribers::new();
-        while let Some((request, reply)) = inbox.next().await {
+        while let Some((request, reply)) = instance.next_request(&mut inbox).await {
             self.take_time(&env, 4, Duration::from_millis(400)).await;
             if one_in(64) {
                 return Err("on purpose".into());
             }
 
-            if request == WATCH {
-                subscribers.add(reply, &instance.value(0));
+            if let Some(stream) = StreamNumber::from_request(&request) {
+                instance.add(stream, reply);
             } else if request == PUBLISH {
-                for _ in 0..=env.random() % 24 {
-                    instance.advance();
-                    let padding = if one_in(4) { env.random() % 3_000 } else { 0 };
-                    subscribers.send(&instance.value(padding));
-                }
+                instance.publish();
                 reply.send(Bytes::new());
             } else if !one_in(4) {
                 // Any other request is an alarm.
@@ -178,24 +431,25 @@ impl User {
         let owner =
             feeds.run(move |key, inbox| Rc::clone(&program).feed(env.clone(), cluster.clone(), key, inbox));
 
-        super::services::first_of(owner, alarms)
+        first_of(owner, alarms)
     }
 
     /// Subscribes, publishes or sets an alarm. Any error is a valid result during the chaos.
     pub(super) async fn use_feeds(&mut self) {
         let key = format!("f{}", self.random.below(KEYS));
-        match self.random.below(8) {
-            0..3 => {
-                if let Ok(values) = self.feeds.subscribe(&key, &WATCH).await {
-                    let limit = if self.random.one_in(2) {
-                        Duration::MAX
-                    } else {
-                        self.random.scaled_millis(1, 10_000)
-                    };
-                    self.env.spawn(self.fork().watch(values, limit));
+        match self.random.below(16) {
+            0..4 => {
+                // Subscriptions of one process to one key share a feed.
+                for _ in 0..=self.random.below(3) {
+                    self.start_watching(&key).await;
                 }
             }
-            3..6 => {
+            4 => {
+                // The instance adds this caller too, although it opens no stream.
+                let request = StreamNumber(self.program.feeds.next_number()).to_request();
+                let _ = self.feeds.request(&key, &request).await;
+            }
+            5..12 => {
                 let _ = self.feeds.request(&key, &PUBLISH).await;
             }
             _ => {
@@ -209,34 +463,34 @@ impl User {
         }
     }
 
+    /// Subscribes to a key, and reads the stream in another task.
+    async fn start_watching(&mut self, key: &str) {
+        let stream = StreamNumber(self.program.feeds.next_number());
+        let Ok(values) = self.feeds.subscribe(key, &stream.to_request()).await else {
+            return;
+        };
+
+        let limit = if self.random.one_in(2) {
+            Duration::MAX
+        } else {
+            self.random.scaled_millis(1, 10_000)
+        };
+        self.env.spawn(self.fork().watch(stream, values, limit));
+    }
+
     /// Reads a stream until its end, or for at most this time.
-    async fn watch(self, mut values: Subscription<Bytes>, limit: Duration) {
-        let id = self.program.feeds.next_number();
+    async fn watch(self, stream: StreamNumber, mut values: Subscription<Bytes>, limit: Duration) {
+        let reader = Reader {
+            program: Rc::clone(&self.program),
+            process: self.env.process(),
+            stream,
+        };
+
         let read = async {
             let end = loop {
-                let mut value = match values.next().await {
-                    Some(Ok(value)) => value,
+                match values.next().await {
+                    Some(Ok(value)) => self.report(reader.on_value(Position::decode(value))),
                     end => break end.and_then(Result::err).map(|error| error.cause),
-                };
-
-                // All values of a stream must come from one instance, without a gap.
-                let position = FeedPosition {
-                    instance: value.get_u64(),
-                    value: value.get_u64(),
-                };
-                let previous = self.watches.borrow_mut().insert(id, position);
-                if let Some(FeedPosition {
-                    instance,
-                    value: last,
-                }) = previous
-                {
-                    self.report(check!(
-                        StreamHasNoGap,
-                        position.instance == instance && position.value == last + 1,
-                        "({}, {}) follows the value {last} of instance {instance}",
-                        position.instance,
-                        position.value
-                    ));
                 }
             };
 
@@ -258,24 +512,14 @@ impl User {
         };
 
         self.env.timeout(limit, read).await;
-        self.watches.borrow_mut().remove(&id);
     }
 
-    /// Checks the streams and the alarms, long after the last value and the last fault.
+    /// Checks the streams, the presence and the alarms, long after the last value and the last fault. By then,
+    /// each reader with a time limit has dropped its stream, and each dead process has been noticed.
     pub(super) async fn check_feeds(&self) -> Result<(), String> {
         let feeds = &self.program.feeds;
-        for &FeedPosition {
-            instance,
-            value: received,
-        } in self.watches.borrow().values()
-        {
-            let sent = feeds.instances.borrow().get(&instance).copied();
-            check!(
-                OpenStreamIsCurrent,
-                sent == Some(received),
-                "an open stream has the value {received} of instance {instance}, whose last value is {sent:?}"
-            )?;
-        }
+        feeds.check_open_streams(self.env.process())?;
+        feeds.check_presence(self.env.process())?;
 
         // A row from a clock that was ahead may not be due yet.
         let due = self.cluster.system_time() - Duration::from_secs(10);

@@ -47,7 +47,7 @@ impl Owner {
         let mut set = Subscribers::new();
         let accept = async { set.add(self.replies.recv().await.unwrap(), &Bytes::new()) };
         let both = zip(self.entities.subscribe("k", &Bytes::new()), accept);
-        let (stream, ()) = self
+        let (stream, _) = self
             .node
             .run(crate::shared::concurrent::unless(&mut self.run, both))
             .unwrap();

@@ -1,0 +1,85 @@
+//! Decides which feed or stream passes its next entry to the lane.
+
+use crate::event::MessageId;
+use crate::messaging::numbers::FeedKey;
+use alloc::collections::BTreeSet;
+use core::ops::Bound;
+
+/// A set whose members take turns.
+#[derive(Debug)]
+pub(super) struct RoundRobin<K> {
+    waiting: BTreeSet<K>,
+    last: Option<K>,
+}
+
+impl<K> Default for RoundRobin<K> {
+    fn default() -> Self {
+        Self {
+            waiting: BTreeSet::new(),
+            last: None,
+        }
+    }
+}
+
+impl<K: Copy + Ord> RoundRobin<K> {
+    pub(super) fn insert(&mut self, key: K) {
+        self.waiting.insert(key);
+    }
+
+    pub(super) fn remove(&mut self, key: K) {
+        self.waiting.remove(&key);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    fn advance(&mut self) -> Option<K> {
+        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.waiting.range((after, Bound::Unbounded)).next();
+        self.last = later.or_else(|| self.waiting.first()).copied();
+        self.last
+    }
+}
+
+/// Whose turn it is.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Turn {
+    Feed(FeedKey),
+    Stream(MessageId),
+}
+
+/// The feeds and streams that have an entry for the lane.
+///
+/// While both kinds are waiting, each gets half of the bytes, so a storm of snapshots cannot starve the feeds
+/// (deficit round robin; Shreedhar and Varghese, 1996).
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    pub(super) feeds: RoundRobin<FeedKey>,
+    pub(super) streams: RoundRobin<MessageId>,
+    /// The bytes that streams have sent beyond those of feeds. One entry bounds it in either direction.
+    lead_of_streams: isize,
+}
+
+impl Turns {
+    pub(super) fn next(&mut self) -> Option<Turn> {
+        // A kind that has the lane to itself runs up no debt.
+        if self.feeds.is_empty() || self.streams.is_empty() {
+            self.lead_of_streams = 0;
+        }
+
+        if self.lead_of_streams >= 0 && !self.feeds.is_empty() {
+            self.feeds.advance().map(Turn::Feed)
+        } else {
+            self.streams.advance().map(Turn::Stream)
+        }
+    }
+
+    /// Records the size of the entry that was sent in a turn.
+    pub(super) const fn charge(&mut self, turn: Turn, bytes: usize) {
+        self.lead_of_streams = match turn {
+            Turn::Feed(_) => self.lead_of_streams.saturating_sub_unsigned(bytes),
+            Turn::Stream(_) => self.lead_of_streams.saturating_add_unsigned(bytes),
+        };
+    }
+}

@@ -1,0 +1,376 @@
+//! One feed at the subscribers' replica: its shared values, stored once, and a cursor for each subscription.
+
+use crate::error::MessageError;
+use bytes::Bytes;
+use quorate_core::{FeedId, MessageId, NewMessage};
+use slab::Slab;
+use std::collections::VecDeque;
+use std::task::{Poll, Waker};
+
+/// Returns how many bytes a value counts against the limits.
+const fn cost(value: &Bytes) -> usize {
+    value.len() + NewMessage::VALUE_OVERHEAD
+}
+
+/// The bytes that a mark counts, so that marks without values cannot pile up.
+const MARK_COST: usize = NewMessage::VALUE_OVERHEAD;
+
+/// A place in a feed, given as the number of shared values before it.
+type Position = u64;
+
+#[derive(Debug)]
+struct SharedValue {
+    value: Bytes,
+    /// The cost of all earlier values in the feed, including those that have been dropped.
+    offset: u64,
+    /// The number of readers for which this is the next value.
+    cursors: usize,
+}
+
+/// The shared values from the one that the slowest reader needs next.
+#[derive(Debug, Default)]
+struct Log {
+    values: VecDeque<SharedValue>,
+    /// The position of the first of `values`.
+    start: Position,
+    /// The offset of the next new value.
+    end_offset: u64,
+    /// The number of readers that have read all values.
+    cursors_at_end: usize,
+}
+
+impl Log {
+    fn end(&self) -> Position {
+        self.start + self.values.len() as u64
+    }
+
+    fn get(&self, position: Position) -> Option<&SharedValue> {
+        self.values.get((position - self.start) as usize)
+    }
+
+    fn cursors_at(&mut self, position: Position) -> &mut usize {
+        match self.values.get_mut((position - self.start) as usize) {
+            Some(shared) => &mut shared.cursors,
+            None => &mut self.cursors_at_end,
+        }
+    }
+
+    /// Returns the cost of the values from a position on.
+    fn bytes_from(&self, position: Position) -> usize {
+        self.get(position)
+            .map_or(0, |shared| (self.end_offset - shared.offset) as usize)
+    }
+
+    fn push(&mut self, value: Bytes) {
+        let offset = self.end_offset;
+        self.end_offset += cost(&value) as u64;
+        self.values.push_back(SharedValue {
+            value,
+            offset,
+            cursors: self.cursors_at_end,
+        });
+        self.cursors_at_end = 0;
+        self.trim();
+    }
+
+    fn add_cursor(&mut self, position: Position) {
+        *self.cursors_at(position) += 1;
+    }
+
+    fn remove_cursor(&mut self, position: Position) {
+        *self.cursors_at(position) -= 1;
+        self.trim();
+    }
+
+    /// Drops the values that no reader needs any more.
+    fn trim(&mut self) {
+        while self.values.front().is_some_and(|shared| shared.cursors == 0) {
+            self.values.pop_front();
+            self.start += 1;
+        }
+
+        // Don't let a quiet feed hold on to the memory from an earlier burst.
+        if self.values.is_empty() {
+            self.values.shrink_to(4);
+        }
+    }
+}
+
+/// The end of a stream.
+#[derive(Debug)]
+struct End {
+    error: MessageError,
+    /// Shared values from here on arrived after the end, and are not for this reader.
+    position: Position,
+}
+
+/// One subscription.
+#[derive(Debug)]
+struct Reader {
+    id: MessageId,
+    /// The position of the next shared value. `None` once there is nothing left to read but the end.
+    cursor: Option<Position>,
+    /// Where the unread private values belong. The last of these values may not have arrived yet.
+    marks: VecDeque<Position>,
+    private_values: VecDeque<Bytes>,
+    /// The cost of `marks` and `private_values`.
+    private_bytes: usize,
+    /// Boxed, because a feed has many readers and few of them have ended.
+    end: Option<Box<End>>,
+    waker: Option<Waker>,
+}
+
+/// What the driver has to do once it has released the mutex.
+#[derive(Debug, Default)]
+pub(super) struct Effects {
+    pub(super) wakers: Vec<Waker>,
+    /// The open subscriptions that have ended for lack of room.
+    pub(super) too_slow: Vec<MessageId>,
+}
+
+/// The progress of waking a feed's readers for its last shared value.
+#[derive(Debug, Default)]
+struct WakeRound {
+    /// The number of slots for readers when that value arrived.
+    slots: usize,
+    next: usize,
+    left: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Feed {
+    id: FeedId,
+    log: Log,
+    readers: Slab<Reader>,
+    /// The sum of the readers' `private_bytes`.
+    private_bytes: usize,
+    waking: WakeRound,
+}
+
+impl Feed {
+    pub(super) fn new(id: FeedId) -> Self {
+        Self {
+            id,
+            log: Log::default(),
+            // Many feeds never have a second reader.
+            readers: Slab::with_capacity(1),
+            private_bytes: 0,
+            waking: WakeRound::default(),
+        }
+    }
+
+    pub(super) const fn id(&self) -> FeedId {
+        self.id
+    }
+
+    pub(super) fn has_readers(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
+    /// Returns the cost of everything that the feed stores.
+    pub(super) fn bytes(&self) -> usize {
+        self.log.bytes_from(self.log.start) + self.private_bytes
+    }
+
+    /// Returns each reader, and the cost of what it keeps in memory. Shared values count for all who need them.
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = (usize, usize)> {
+        self.readers
+            .iter()
+            .map(|(key, reader)| (key, self.lag(reader) + reader.private_bytes))
+    }
+
+    fn lag(&self, reader: &Reader) -> usize {
+        reader.cursor.map_or(0, |cursor| self.log.bytes_from(cursor))
+    }
+
+    /// Adds a reader that starts with the next shared value, and returns its key.
+    pub(super) fn add_reader(&mut self, id: MessageId) -> usize {
+        let cursor = self.log.end();
+        self.log.add_cursor(cursor);
+
+        self.readers.insert(Reader {
+            id,
+            cursor: Some(cursor),
+            marks: VecDeque::new(),
+            private_values: VecDeque::new(),
+            private_bytes: 0,
+            end: None,
+            waker: None,
+        })
+    }
+
+    /// Removes a reader. Returns whether its stream was still open.
+    pub(super) fn remove_reader(&mut self, key: usize) -> bool {
+        self.discard_unread(key);
+        self.readers.remove(key).end.is_none()
+    }
+
+    /// Appends a shared value. If the feed already holds `limit` bytes, first ends the readers that lag most.
+    pub(super) fn push_shared(&mut self, value: Bytes, limit: usize, effects: &mut Effects) {
+        if self.log.bytes_from(self.log.start) >= limit {
+            // Free an eighth of the room at once, so that this search is rare.
+            let max_lag = limit / 8 * 7;
+            let lagging = self
+                .readers
+                .iter()
+                .filter(|(_, reader)| self.lag(reader) > max_lag);
+            for key in lagging.map(|(key, _)| key).collect::<Vec<_>>() {
+                self.evict(key, effects);
+            }
+        }
+
+        self.log.push(value);
+        self.waking.slots = self.readers.capacity();
+        self.waking.left = self.waking.slots;
+    }
+
+    /// Makes a reader wait for a private value after the shared values so far.
+    pub(super) fn push_mark(&mut self, key: usize, limit: usize, effects: &mut Effects) {
+        if self.reserve(key, MARK_COST, limit, effects) {
+            self.readers[key].marks.push_back(self.log.end());
+        }
+    }
+
+    pub(super) fn push_private(&mut self, key: usize, value: Bytes, limit: usize, effects: &mut Effects) {
+        if self.reserve(key, cost(&value), limit, effects) {
+            let reader = &mut self.readers[key];
+            reader.private_values.push_back(value);
+            effects.wakers.extend(reader.waker.take());
+        }
+    }
+
+    /// Counts bytes against a reader, or ends it if it already has `limit`. Returns whether it is still open.
+    fn reserve(&mut self, key: usize, bytes: usize, limit: usize, effects: &mut Effects) -> bool {
+        let reader = &mut self.readers[key];
+        if reader.end.is_some() {
+            return false;
+        }
+        if reader.private_bytes >= limit {
+            self.evict(key, effects);
+            return false;
+        }
+
+        reader.private_bytes += bytes;
+        self.private_bytes += bytes;
+        true
+    }
+
+    /// Ends a stream after the values that have arrived for it, unless it has already ended.
+    pub(super) fn end(&mut self, key: usize, error: MessageError, effects: &mut Effects) {
+        let reader = &mut self.readers[key];
+        if reader.end.is_some() {
+            return;
+        }
+
+        let position = self.log.end();
+        reader.end = Some(Box::new(End { error, position }));
+        effects.wakers.extend(reader.waker.take());
+        self.release_if_finished(key);
+    }
+
+    /// Drops a reader's unread values, and ends its stream with `TooSlow`.
+    ///
+    /// A stream that has already ended is not spared, because its subscriber may never read again.
+    pub(super) fn evict(&mut self, key: usize, effects: &mut Effects) {
+        self.discard_unread(key);
+
+        let reader = &mut self.readers[key];
+        if reader.end.is_none() {
+            effects.too_slow.push(reader.id);
+        }
+        reader.end = Some(Box::new(End {
+            error: MessageError::TooSlow,
+            position: self.log.end(),
+        }));
+        effects.wakers.extend(reader.waker.take());
+    }
+
+    /// Frees the cursor of an ended stream that has nothing left to read, so that it holds back no later values.
+    fn release_if_finished(&mut self, key: usize) {
+        let reader = &self.readers[key];
+        let Some(end) = &reader.end else {
+            return;
+        };
+
+        // A mark whose value has not arrived by now will never get one.
+        let last = reader.marks.front().unwrap_or(&end.position);
+        if reader.private_values.is_empty() && reader.cursor == Some(*last) {
+            self.discard_unread(key);
+        }
+    }
+
+    fn discard_unread(&mut self, key: usize) {
+        let reader = &mut self.readers[key];
+        if let Some(cursor) = reader.cursor.take() {
+            self.log.remove_cursor(cursor);
+        }
+
+        self.private_bytes -= reader.private_bytes;
+        reader.private_bytes = 0;
+        reader.marks = VecDeque::new();
+        reader.private_values = VecDeque::new();
+    }
+
+    /// Returns a reader's next value, or the end of its stream.
+    pub(super) fn poll_next(&mut self, key: usize, waker: &Waker) -> Poll<Result<Bytes, MessageError>> {
+        if let Some(value) = self.take_value(key) {
+            self.release_if_finished(key);
+            return Poll::Ready(Ok(value));
+        }
+
+        let reader = &mut self.readers[key];
+        if let Some(end) = &reader.end {
+            return Poll::Ready(Err(end.error.clone()));
+        }
+
+        reader.waker = Some(waker.clone());
+        Poll::Pending
+    }
+
+    fn take_value(&mut self, key: usize) -> Option<Bytes> {
+        let reader = &mut self.readers[key];
+        let cursor = reader.cursor?;
+
+        // At a mark, the reader has to wait for its private value, even if later shared values have arrived.
+        if reader.marks.front() == Some(&cursor) {
+            let value = reader.private_values.pop_front()?;
+            reader.marks.pop_front();
+            if reader.marks.is_empty() {
+                reader.marks.shrink_to(4);
+                reader.private_values.shrink_to(4);
+            }
+
+            let bytes = MARK_COST + cost(&value);
+            reader.private_bytes -= bytes;
+            self.private_bytes -= bytes;
+            return Some(value);
+        }
+
+        let value = self.log.get(cursor)?.value.clone();
+        reader.cursor = Some(cursor + 1);
+        self.log.add_cursor(cursor + 1);
+        self.log.remove_cursor(cursor);
+        Some(value)
+    }
+
+    /// Returns whether some readers may not have been woken for the last shared value.
+    pub(super) const fn needs_waking(&self) -> bool {
+        self.waking.left > 0
+    }
+
+    /// Visits up to `limit` slots, and takes the wakers of their readers. Returns the number of slots visited.
+    ///
+    /// It goes round in a circle, so that a steady flow of values does not favour the first readers.
+    pub(super) fn take_wakers(&mut self, limit: usize, wakers: &mut Vec<Waker>) -> usize {
+        let count = limit.min(self.waking.left);
+        self.waking.left -= count;
+
+        for _ in 0..count {
+            if let Some(reader) = self.readers.get_mut(self.waking.next) {
+                wakers.extend(reader.waker.take());
+            }
+            self.waking.next = (self.waking.next + 1) % self.waking.slots;
+        }
+        count
+    }
+}
