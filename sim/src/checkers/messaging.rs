@@ -85,6 +85,8 @@ struct NodeMessages {
     /// The members, according to the events so far.
     members: BTreeSet<NodeId>,
     channels: BTreeMap<NodeIndex, Channel>,
+    /// The size of the largest value that the node has been given for a subscriber.
+    largest_value: usize,
 }
 
 impl NodeMessages {
@@ -205,7 +207,11 @@ impl Messaging {
                 state.sent.insert(*id, sent);
             }
             Command::Answer { to, answer } => self.on_answer(world, node, *to, answer),
-            Command::Value { to, value } => self.on_value(world, node, *to, value),
+            Command::Value { to, value } => {
+                self.note_value_size(node, value);
+                self.on_value(world, node, *to, value);
+            }
+            Command::SharedValue { value, .. } => self.note_value_size(node, value),
             Command::Cancel(id) => self.state(node).cancelled.push(*id),
             _ => {}
         }
@@ -218,6 +224,21 @@ impl Messaging {
         {
             *fate = MessageFate::Answered(answer.clone());
         }
+    }
+
+    fn note_value_size(&mut self, node: NodeIndex, value: &Bytes) {
+        let state = self.state(node);
+        state.largest_value = state.largest_value.max(value.len());
+    }
+
+    /// Returns whether an owner has sent any value that is too large for itself or for this subscriber.
+    fn has_oversized_value(&mut self, world: &World, owner: NodeId, subscriber: NodeIndex) -> bool {
+        let Some(owner) = world.find(owner) else {
+            return false;
+        };
+
+        let limit = |node| world.process(node).config.max_message_size;
+        self.state(owner).largest_value > limit(owner).min(limit(subscriber))
     }
 
     /// Handles a value, which a plain request takes as its reply. The built-in program checks the values of

@@ -63,12 +63,8 @@ pub(super) struct Turns {
 
 impl Turns {
     pub(super) fn next(&mut self) -> Option<Turn> {
-        // A kind that has the lane to itself runs up no debt.
-        if self.feeds.is_empty() || self.streams.is_empty() {
-            self.lead_of_streams = 0;
-        }
-
-        if self.lead_of_streams >= 0 && !self.feeds.is_empty() {
+        let is_turn_of_feeds = self.lead_of_streams >= 0 || self.streams.is_empty();
+        if is_turn_of_feeds && !self.feeds.is_empty() {
             self.feeds.advance().map(Turn::Feed)
         } else {
             self.streams.advance().map(Turn::Stream)
@@ -76,10 +72,24 @@ impl Turns {
     }
 
     /// Records the size of the entry that was sent in a turn.
-    pub(super) const fn charge(&mut self, turn: Turn, bytes: usize) {
-        self.lead_of_streams = match turn {
-            Turn::Feed(_) => self.lead_of_streams.saturating_sub_unsigned(bytes),
-            Turn::Stream(_) => self.lead_of_streams.saturating_add_unsigned(bytes),
-        };
+    ///
+    /// A kind that has the lane to itself can catch up, but does not get ahead. Otherwise it would have to pause
+    /// for a long time when the other kind returns.
+    pub(super) fn charge(&mut self, turn: Turn, bytes: usize) {
+        let lead = &mut self.lead_of_streams;
+        match turn {
+            Turn::Feed(_) => {
+                *lead = lead.saturating_sub_unsigned(bytes);
+                if self.streams.is_empty() {
+                    *lead = (*lead).max(0);
+                }
+            }
+            Turn::Stream(_) => {
+                *lead = lead.saturating_add_unsigned(bytes);
+                if self.feeds.is_empty() {
+                    *lead = (*lead).min(0);
+                }
+            }
+        }
     }
 }

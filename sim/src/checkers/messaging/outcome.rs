@@ -112,6 +112,9 @@ impl Messaging {
         from: NodeId,
         result: &DeliveryResult,
     ) -> Result<(), String> {
+        let blames_oversized_value =
+            matches!(result, Err(DeliveryError::BadReply(_))) && self.has_oversized_value(world, from, node);
+
         let NodeMessages { sent, channels, .. } = slot(&mut self.states, node.0);
         let sent = unfinished_message(sent, node, id)?;
         let violation =
@@ -134,7 +137,8 @@ impl Messaging {
 
         // A refusal that the receiver did not give itself means that the message has not arrived and never
         // will.
-        let mut is_true = sent.allows_outcome(from, result);
+        let mut is_true = sent.allows_outcome(from, result)
+            || (blames_oversized_value && sent.message.kind == MessageKind::Subscription);
         if !is_true && is_refusal(result) {
             let fate = sent.fates.get(&from);
             check!(
