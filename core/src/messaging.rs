@@ -122,6 +122,14 @@ struct PeerEntry {
     has_messages: bool,
 }
 
+/// A stream or a feed, with the size of its unacknowledged values.
+#[derive(Debug)]
+struct MemoryUser<K> {
+    bytes: usize,
+    peer: NodeId,
+    key: K,
+}
+
 /// A member that has failed and may return.
 #[derive(Debug)]
 struct AbsentMember {
@@ -451,44 +459,43 @@ impl Messaging {
             return;
         }
 
-        // Private values go first, because aborting a stream affects only one subscriber.
+        // Private values go first, because aborting a stream affects only one subscriber. But if they use
+        // less than half of the room, it is the feeds that are to blame.
         let target = limit / 8 * 7;
-        for (peer, id) in self.largest_first(Streams::stream_sizes) {
-            if self.value_bytes <= target {
-                return;
+        let streams = self.largest_first(Streams::stream_sizes);
+        let mut private_bytes: usize = streams.iter().map(|stream| stream.bytes).sum();
+        for MemoryUser { bytes, peer, key } in streams {
+            if self.value_bytes <= target || private_bytes <= target / 2 {
+                break;
             }
+            private_bytes -= bytes;
             self.with_peer(cx, peer, |peer, cx, _| {
-                peer.abort_stream(cx, id, DeliveryError::TooSlow)
+                peer.abort_stream(cx, key, DeliveryError::TooSlow)
             });
         }
 
-        for (peer, feed) in self.largest_first(Streams::feed_sizes) {
+        for MemoryUser { peer, key, .. } in self.largest_first(Streams::feed_sizes) {
             if self.value_bytes <= target {
-                return;
+                break;
             }
             self.with_peer(cx, peer, |peer, cx, _| {
-                peer.abort_feed(cx, feed, &DeliveryError::TooSlow)
+                peer.abort_feed(cx, key, &DeliveryError::TooSlow)
             });
         }
     }
 
-    /// Lists the streams or the feeds of all peers by falling size, without the empty ones.
-    fn largest_first<'a, K, I>(&'a self, sizes: impl Fn(&'a Streams) -> I) -> Vec<(NodeId, K)>
+    /// Lists the streams or the feeds of all peers by falling size.
+    fn largest_first<'a, K, I>(&'a self, sizes: impl Fn(&'a Streams) -> I) -> Vec<MemoryUser<K>>
     where
-        K: Ord,
         I: Iterator<Item = (K, usize)>,
     {
         let mut all = Vec::new();
         for (&peer, entry) in &self.peers {
-            for (key, bytes) in sizes(entry.peer.streams()) {
-                if bytes > 0 {
-                    all.push((Reverse(bytes), peer, key));
-                }
-            }
+            all.extend(sizes(entry.peer.streams()).map(|(key, bytes)| MemoryUser { bytes, peer, key }));
         }
 
-        all.sort_unstable();
-        all.into_iter().map(|(_, peer, key)| (peer, key)).collect()
+        all.sort_by_key(|item| Reverse(item.bytes));
+        all
     }
 
     /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait

@@ -151,7 +151,7 @@ pub(super) struct CallHead {
 
 wire! { struct CallHead { id, timeout, topic_len, key_len } }
 
-/// The entry of a feed that stands for one subscriber's next private value, or for the end of its stream.
+/// The entry of a feed that stands for one subscriber's next private values, or for the end of its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) feed: FeedKey,
@@ -159,11 +159,23 @@ pub(super) struct Mark {
     pub(super) number: ValueNumber,
     /// The subscription.
     pub(super) id: MessageId,
-    /// The number of the private value in its stream.
+    /// The number that the first of the private values has in its stream.
     pub(super) value: ValueNumber,
+    /// How many values the mark stands for. The end counts as one.
+    pub(super) count: u8,
 }
 
-wire! { struct Mark { feed, number, id, value } }
+wire! { struct Mark { feed, number, id, value, count } }
+
+impl Mark {
+    /// The highest `count`. It bounds the work that one small frame can cause.
+    pub(super) const MAX_COUNT: u8 = 64;
+
+    /// Returns the number of the first value that needs a later mark.
+    pub(super) fn next_value(self) -> ValueNumber {
+        self.value + usize::from(self.count)
+    }
+}
 
 /// The kind of a message in a lane, with the fields that only its first fragment carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -240,7 +252,8 @@ impl Head {
             Self::Data(call) => (call, 0),
             Self::Request(call) | Self::Subscribe(call) => (call, NewMessage::MAX_KEY),
             Self::Response { .. } | Self::Value { .. } | Self::SharedValue { .. } => return true,
-            Self::Mark(_) | Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
+            Self::Mark(mark) => return total == 0 && (1..=Mark::MAX_COUNT).contains(&mark.count),
+            Self::Cancel(_) | Self::LeaveNotice { .. } => return total == 0,
         };
 
         call.topic_len > 0

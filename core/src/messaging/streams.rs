@@ -43,6 +43,8 @@ struct Feed {
     entries: Backlog,
     /// The part of `entries` that is shared values, in bytes.
     shared_bytes: usize,
+    /// The number of the latest shared value.
+    last_shared: Option<ValueNumber>,
 }
 
 #[derive(Debug)]
@@ -50,9 +52,11 @@ struct Stream {
     to: ReplyTo,
     feed: FeedKey,
     private_values: Backlog,
-    /// The first of the stream's marks that has not entered the lane.
+    /// The number that the stream's latest mark has in the feed.
+    last_mark: Option<ValueNumber>,
+    /// The first value whose mark has not entered the lane.
     unsent_mark: ValueNumber,
-    /// The first of the stream's marks that has not been acknowledged.
+    /// The first value whose mark has not been acknowledged.
     unacknowledged_mark: ValueNumber,
     /// The answer that follows the last value, once the application has given it.
     answer: Option<EncodedAnswer>,
@@ -148,6 +152,7 @@ impl Streams {
             streams: BTreeSet::new(),
             entries: Backlog::default(),
             shared_bytes: 0,
+            last_shared: None,
         });
         feed.streams.insert(to.id);
 
@@ -155,6 +160,7 @@ impl Streams {
             to,
             feed: key,
             private_values: Backlog::default(),
+            last_mark: None,
             unsent_mark: ValueNumber::FIRST,
             unacknowledged_mark: ValueNumber::FIRST,
             answer: None,
@@ -168,11 +174,11 @@ impl Streams {
             return;
         };
 
-        let head = Head::SharedValue {
-            feed: key,
-            number: feed.entries.next_number(),
-        };
-        let cost = feed.entries.push(now, head, value);
+        let number = feed.entries.next_number();
+        let cost = feed
+            .entries
+            .push(now, Head::SharedValue { feed: key, number }, value);
+        feed.last_shared = Some(number);
         feed.shared_bytes += cost;
         self.on_entry_added(now, key, cost);
     }
@@ -188,19 +194,33 @@ impl Streams {
 
     /// Marks the place in the feed at which a stream's next private value, or its end, belongs.
     fn push_mark(&mut self, now: Instant, id: MessageId) {
-        let Some(stream) = self.streams.get(&id) else {
+        let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
         let Some(feed) = self.feeds.get_mut(&stream.feed) else {
             return;
         };
 
+        // Private values with no shared value between them share a mark. A burst for one subscriber would
+        // otherwise clog the feed, and make it late for all the others.
+        if let Some(number) = stream.last_mark
+            && feed.last_shared < Some(number)
+            && let Some(Head::Mark(mark)) = feed.entries.unsent_head_mut(number)
+            && mark.count < Mark::MAX_COUNT
+        {
+            mark.count += 1;
+            return;
+        }
+
         let mark = Mark {
             feed: stream.feed,
             number: feed.entries.next_number(),
             id,
             value: stream.private_values.next_number(),
+            count: 1,
         };
+        stream.last_mark = Some(mark.number);
+
         let cost = feed.entries.push(now, Head::Mark(mark), Bytes::new());
         self.on_entry_added(now, mark.feed, cost);
     }
@@ -291,7 +311,7 @@ impl Streams {
         if let Head::Mark(mark) = entry.head
             && let Some(stream) = self.streams.get_mut(&mark.id)
         {
-            stream.unsent_mark = stream.unsent_mark.max(mark.value + 1);
+            stream.unsent_mark = stream.unsent_mark.max(mark.next_value());
             if stream.is_ready() {
                 self.turns.streams.insert(mark.id);
             }
@@ -322,7 +342,7 @@ impl Streams {
             Head::Mark(mark) => {
                 let feed = self.feeds.get_mut(&mark.feed)?;
                 self.bytes -= feed.entries.on_acknowledged(mark.number)?;
-                self.streams.get_mut(&mark.id)?.unacknowledged_mark = mark.value + 1;
+                self.streams.get_mut(&mark.id)?.unacknowledged_mark = mark.next_value();
                 self.take_answer(mark.id)
             }
             Head::Value { id, number } => {

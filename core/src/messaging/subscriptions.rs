@@ -65,7 +65,7 @@ impl Subscriptions {
     pub(super) fn open(&mut self, mark: Mark, deadline: Instant) -> FeedId {
         let subscription = Subscription {
             feed: mark.feed,
-            next_mark: mark.value + 1,
+            next_mark: mark.next_value(),
             next_value: ValueNumber::FIRST,
         };
         self.by_id.insert(mark.id, subscription);
@@ -119,7 +119,7 @@ impl Subscriptions {
             return Continuity::Broken;
         }
 
-        subscription.next_mark = mark.value + 1;
+        subscription.next_mark = mark.next_value();
         self.in_order(mark.feed)
     }
 

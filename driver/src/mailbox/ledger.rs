@@ -1,6 +1,6 @@
 //! The counters, timers and outputs that all of a node's mailboxes share.
 
-use super::outbox::{Outbox, Output, ValueKind};
+use super::outbox::{Outbox, Output};
 use super::streams::{NewStream, Source, Streams};
 use bytes::Bytes;
 use quorate_core::{DeliveryError, Instant, NodeId, ReplyTo, RisingMap, RisingSet};
@@ -139,7 +139,7 @@ impl Ledger {
     pub(super) fn send_shared(&mut self, source: Source, value: CallResult, limit: usize) {
         let set = source.set;
         match value {
-            Ok(value) if self.outbox.has_room(set, ValueKind::Shared, limit) => {
+            Ok(value) if self.outbox.has_room_for_shared(set, limit) => {
                 for to in self.streams.replicas(source) {
                     let value = value.clone();
                     self.outbox
@@ -158,7 +158,7 @@ impl Ledger {
         };
 
         match value {
-            Ok(value) if self.outbox.has_room(set, ValueKind::Private, limit) => {
+            Ok(value) if self.outbox.has_room_for_private(to, limit) => {
                 self.outbox.push_for_set(set, Output::PrivateValue { to, value });
             }
             Ok(_) => self.end_stream(to, DeliveryError::TooSlow),

@@ -6,9 +6,10 @@
 use super::ledger::CallResult;
 use bytes::Bytes;
 use quorate_core::{NewMessage, NodeId, ReplyTo, SubscriberSetId};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
-/// In a full outbox, no set may hold more than the limit divided by this number.
+/// In a full outbox, no set or subscriber may hold more than the limit divided by this number.
 const MIN_SHARES: usize = 64;
 /// The number of outputs in a set's turn.
 const OUTPUTS_PER_TURN: usize = 64;
@@ -38,68 +39,69 @@ pub(crate) enum Output {
     },
 }
 
-/// Shared and private values have separate limits, so that private values cannot end a whole set.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum ValueKind {
-    Shared,
-    Private,
+/// The bytes of queued values, in total and for each recipient.
+#[derive(Debug)]
+struct Shares<K> {
+    /// Contains only the recipients that have values.
+    by_recipient: BTreeMap<K, usize>,
+    total: usize,
 }
 
-/// The size of queued values, in bytes. First values and answers need no limit, because each request has only
-/// one of each.
-#[derive(Debug, Default)]
-struct Load {
-    shared: usize,
-    private: usize,
-}
-
-impl Load {
-    const fn of(output: &Output) -> Self {
-        let mut load = Self {
-            shared: 0,
-            private: 0,
-        };
-        match output {
-            Output::SharedValue { value, .. } => load.shared = value.len() + NewMessage::VALUE_OVERHEAD,
-            Output::PrivateValue { value, .. } => load.private = value.len() + NewMessage::VALUE_OVERHEAD,
-            Output::Answer { .. } | Output::FirstValue { .. } => {}
-        }
-        load
-    }
-
-    const fn get(&self, kind: ValueKind) -> usize {
-        match kind {
-            ValueKind::Shared => self.shared,
-            ValueKind::Private => self.private,
+impl<K> Default for Shares<K> {
+    fn default() -> Self {
+        Self {
+            by_recipient: BTreeMap::new(),
+            total: 0,
         }
     }
+}
 
-    const fn add(&mut self, other: &Self) {
-        self.shared += other.shared;
-        self.private += other.private;
+impl<K: Ord> Shares<K> {
+    /// Returns whether a recipient may queue another value. Beyond `limit` bytes in total, only those that stay
+    /// within a fair share may.
+    fn has_room(&self, recipient: &K, limit: usize) -> bool {
+        if self.total <= limit {
+            return true;
+        }
+
+        let share = limit / self.by_recipient.len().max(MIN_SHARES);
+        self.by_recipient
+            .get(recipient)
+            .is_none_or(|&bytes| bytes <= share)
     }
 
-    const fn remove(&mut self, other: &Self) {
-        self.shared -= other.shared;
-        self.private -= other.private;
+    fn add(&mut self, recipient: K, value: &Bytes) {
+        self.total += cost(value);
+        *self.by_recipient.entry(recipient).or_default() += cost(value);
+    }
+
+    fn remove(&mut self, recipient: K, value: &Bytes) {
+        self.total -= cost(value);
+        if let Entry::Occupied(mut bytes) = self.by_recipient.entry(recipient) {
+            *bytes.get_mut() -= cost(value);
+            if *bytes.get() == 0 {
+                bytes.remove();
+            }
+        }
     }
 }
 
-/// The queued outputs of one set. An empty backlog is removed.
-#[derive(Debug, Default)]
-struct Backlog {
-    queue: VecDeque<Output>,
-    load: Load,
+const fn cost(value: &Bytes) -> usize {
+    value.len() + NewMessage::VALUE_OVERHEAD
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     /// There is at most one reply for each message that the node has delivered.
     replies: VecDeque<Output>,
-    backlogs: BTreeMap<SubscriberSetId, Backlog>,
+    /// The queued outputs of each set that has any.
+    backlogs: BTreeMap<SubscriberSetId, VecDeque<Output>>,
     /// The keys of `backlogs`, in the order of their turns.
     turns: VecDeque<SubscriberSetId>,
-    load: Load,
+    // Shared and private values have separate limits, so that private values cannot end a whole set. First
+    // values and answers need none, because each request has only one of each.
+    shared_values: Shares<SubscriberSetId>,
+    private_values: Shares<ReplyTo>,
 }
 
 impl Outbox {
@@ -111,30 +113,27 @@ impl Outbox {
         self.replies.push_back(Output::Answer { to, result });
     }
 
-    /// Returns whether a set may queue another value. Beyond `limit` bytes of this kind in total, only the sets
-    /// that stay within a fair share may.
-    pub(super) fn has_room(&self, set: SubscriberSetId, kind: ValueKind, limit: usize) -> bool {
-        if self.load.get(kind) <= limit {
-            return true;
-        }
+    pub(super) fn has_room_for_shared(&self, set: SubscriberSetId, limit: usize) -> bool {
+        self.shared_values.has_room(&set, limit)
+    }
 
-        let share = limit / self.backlogs.len().max(MIN_SHARES);
-        self.backlogs
-            .get(&set)
-            .is_none_or(|backlog| backlog.load.get(kind) <= share)
+    pub(super) fn has_room_for_private(&self, to: ReplyTo, limit: usize) -> bool {
+        self.private_values.has_room(&to, limit)
     }
 
     /// Queues an output behind the earlier ones of its set.
     pub(super) fn push_for_set(&mut self, set: SubscriberSetId, output: Output) {
-        let backlog = self.backlogs.entry(set).or_default();
-        if backlog.queue.is_empty() {
-            self.turns.push_back(set);
+        match &output {
+            Output::SharedValue { value, .. } => self.shared_values.add(set, value),
+            Output::PrivateValue { to, value } => self.private_values.add(*to, value),
+            Output::Answer { .. } | Output::FirstValue { .. } => {}
         }
 
-        let load = Load::of(&output);
-        self.load.add(&load);
-        backlog.load.add(&load);
-        backlog.queue.push_back(output);
+        let backlog = self.backlogs.entry(set).or_default();
+        if backlog.is_empty() {
+            self.turns.push_back(set);
+        }
+        backlog.push_back(output);
     }
 
     /// Moves up to `limit` replies into `batch`.
@@ -161,15 +160,17 @@ impl Outbox {
             return;
         };
 
-        let count = limit.min(backlog.queue.len());
-        for output in backlog.queue.drain(..count) {
-            let load = Load::of(&output);
-            self.load.remove(&load);
-            backlog.load.remove(&load);
+        let count = limit.min(backlog.len());
+        for output in backlog.drain(..count) {
+            match &output {
+                Output::SharedValue { value, .. } => self.shared_values.remove(set, value),
+                Output::PrivateValue { to, value } => self.private_values.remove(*to, value),
+                Output::Answer { .. } | Output::FirstValue { .. } => {}
+            }
             batch.push(output);
         }
 
-        if backlog.queue.is_empty() {
+        if backlog.is_empty() {
             self.backlogs.remove(&set);
         } else {
             self.turns.push_back(set);

@@ -12,7 +12,7 @@ use super::slot::{OpKey, lock};
 use crate::error::MessageError;
 use crate::sync::Mutex;
 use bytes::Bytes;
-use feed::{Effects, Feed};
+use feed::{Effects, Feed, Removed};
 use quorate_core::{FeedId, MessageId};
 use slab::Slab;
 use std::cmp::Reverse;
@@ -73,10 +73,10 @@ impl Buffers {
         key
     }
 
-    /// Removes a reader, and its feed if it was the last. Returns whether its stream was still open.
-    fn remove_reader(&mut self, id: MessageId, key: ReaderKey) -> bool {
+    /// Removes a reader, and its feed if it was the last.
+    fn remove_reader(&mut self, id: MessageId, key: ReaderKey) -> Removed {
         self.reader_keys.remove(&id);
-        let was_open = self.with_feed(key.feed, |feed| feed.remove_reader(key.reader));
+        let removed = self.with_feed(key.feed, |feed| feed.remove_reader(key.reader));
 
         if !self.feeds[key.feed].has_readers() {
             let feed = self.feeds.remove(key.feed);
@@ -85,7 +85,7 @@ impl Buffers {
         if self.feeds.is_empty() {
             self.feeds = Slab::new();
         }
-        was_open
+        removed
     }
 
     fn push_shared(&mut self, id: FeedId, value: Bytes, limit: usize, effects: &mut Effects) {
@@ -93,10 +93,11 @@ impl Buffers {
             return;
         };
 
-        if !self.feeds[key].needs_waking() {
+        let is_listed = self.feeds[key].needs_waking();
+        self.with_feed(key, |feed| feed.push_shared(value, limit, effects));
+        if !is_listed && self.feeds[key].needs_waking() {
             self.to_wake.push_back(id);
         }
-        self.with_feed(key, |feed| feed.push_shared(value, limit, effects));
     }
 
     /// Gives the next feed its turn at being woken. Returns the amount of work done, or `None` if there is none.
@@ -114,7 +115,7 @@ impl Buffers {
         Some(visited.max(1))
     }
 
-    /// Evicts the readers that are furthest behind, until at most `limit` bytes remain.
+    /// Evicts the readers that keep the most in memory, until at most `limit` bytes remain.
     fn evict_slowest(&mut self, limit: usize, effects: &mut Effects) {
         let mut by_backlog = Vec::new();
         for (feed_key, feed) in &self.feeds {
@@ -270,8 +271,8 @@ impl Values {
 
 impl Drop for Values {
     fn drop(&mut self) {
-        let was_open = lock(&self.buffers).remove_reader(self.id, self.key);
-        if was_open {
+        let removed = lock(&self.buffers).remove_reader(self.id, self.key);
+        if removed.was_open {
             self.shared.cancel(OpKey::Message(self.id));
         }
     }

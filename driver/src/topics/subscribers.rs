@@ -6,8 +6,9 @@ use crate::MessageError;
 use crate::locking::Lease;
 use crate::log::MESSAGES;
 use crate::mailbox::{Departures, Mailbox};
+use crate::shared::coop::StreamBudget;
 use bytes::Bytes;
-use quorate_core::{DeliveryError, ReplyTo, SubscriberSetId};
+use quorate_core::{DeliveryError, Instant, ReplyTo, SubscriberSetId};
 use std::fmt;
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
@@ -62,8 +63,9 @@ pub struct SubscriberId(ReplyTo);
 /// - one subscriber, if a private value is not acknowledged within 3 to 4 s, or if its unacknowledged private
 ///   values total eight times `window_bytes` (8 MiB);
 /// - all subscribers on one replica, if the same happens to the values from `send`;
-/// - those with the most private values, and then those with the most other values, if all of this node's
-///   unacknowledged values reach 64 times `window_bytes`. Each message counts as its size plus 64 bytes.
+/// - those with the most values, if all of this node's unacknowledged values reach 64 times `window_bytes`.
+///   Private values go first, unless they take up less than half. Each message counts as its size plus 64
+///   bytes.
 ///
 /// [`Subscription`](crate::Subscription) lists the limits for unread values.
 pub struct Subscribers<R> {
@@ -71,6 +73,8 @@ pub struct Subscribers<R> {
     sets: Vec<InboxSet<R>>,
     /// `None` unless the set tracks presence.
     departures: Option<Arc<Departures>>,
+    /// Makes a loop over `left` yield during a mass departure.
+    budget: StreamBudget,
     /// Whether a call of `left` without presence has been logged.
     has_warned: bool,
 }
@@ -106,6 +110,7 @@ impl<R> Subscribers<R> {
         Self {
             sets: Vec::new(),
             departures: None,
+            budget: StreamBudget::nested(),
             has_warned: false,
         }
     }
@@ -223,7 +228,9 @@ impl<R> Subscribers<R> {
             return pending().await;
         };
 
-        SubscriberId(poll_fn(|cx| departures.poll_next(cx)).await)
+        // A set has no clock, so its budget counts only departures.
+        let next = poll_fn(|cx| self.budget.poll(cx, Instant::ZERO, |cx| departures.poll_next(cx)));
+        SubscriberId(next.await)
     }
 
     /// Returns the number of subscribers.

@@ -6,7 +6,7 @@
 
 use super::{Common, Peer};
 use crate::base::{DeliveryError, DropReason, Duration, Instant};
-use crate::event::{Event, MessageId, ReplyTo, SubscriberSetId};
+use crate::event::{Event, FeedId, MessageId, ReplyTo, SubscriberSetId};
 use crate::messaging::delivered::MAX_DELIVERED;
 use crate::messaging::frame::{Head, LaneId, Mark, encode_answer};
 use crate::messaging::numbers::{FeedKey, ValueNumber};
@@ -153,7 +153,7 @@ impl Peer {
         }
 
         match self.subscriptions.on_mark(mark) {
-            Continuity::InOrder(feed) => cx.events.push_back(Event::Mark { id, feed }),
+            Continuity::InOrder(feed) => report_mark(cx, mark, feed),
             Continuity::Broken => {
                 self.end_subscription(cx, common, id, DeliveryError::Disconnected);
             }
@@ -169,7 +169,7 @@ impl Peer {
 
         if let Some(deadline) = awaited_until {
             let feed = self.subscriptions.open(mark, deadline);
-            cx.events.push_back(Event::Mark { id, feed });
+            report_mark(cx, mark, feed);
         } else {
             // The call may have timed out or been cancelled without the owner knowing.
             cx.stats.drop(DropReason::StaleFrame);
@@ -279,5 +279,12 @@ impl Peer {
         for id in late.streams {
             self.abort_stream(cx, id, error.clone());
         }
+    }
+}
+
+/// Emits one event for each value that a mark stands for.
+fn report_mark(cx: &mut Context<'_>, mark: Mark, feed: FeedId) {
+    for _ in 0..mark.count {
+        cx.events.push_back(Event::Mark { id: mark.id, feed });
     }
 }

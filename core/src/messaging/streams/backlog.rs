@@ -68,6 +68,15 @@ impl Backlog {
         cost
     }
 
+    /// Returns the head of an entry that has not entered the lane, and can therefore still change.
+    pub(super) fn unsent_head_mut(&mut self, number: ValueNumber) -> Option<&mut Head> {
+        let index = usize::try_from(number.0.checked_sub(self.first.0)?).ok()?;
+        if index < self.in_lane {
+            return None;
+        }
+        Some(&mut self.entries.get_mut(index)?.head)
+    }
+
     /// Returns the next entry for the lane.
     pub(super) fn take_unsent(&mut self) -> Option<Outgoing> {
         let entry = self.entries.get(self.in_lane)?;

@@ -55,6 +55,7 @@ quickcheck! {
             number: ValueNumber(number >> 3),
             id: MessageId(id),
             value: ValueNumber(value >> 3),
+            count: 1 + value as u8 % frame::Mark::MAX_COUNT,
         });
         let fragment = Fragment {
             kind: kind::MARK,
@@ -318,6 +319,7 @@ fn documented_vectors_match_encoded_frames() {
                         number: ValueNumber(5),
                         id,
                         value: ValueNumber(2),
+                        count: 1,
                     }),
                     None,
                     b"",

@@ -74,6 +74,8 @@ fn join(net: &mut Net, first: Stream) -> Stream {
 fn received(net: &Net, sent: MessageId) -> (Vec<u64>, Option<CallResult>) {
     let mut own_feed: Option<FeedId> = None;
     let mut values = Vec::new();
+    // No mark before this index is waiting for its value.
+    let mut filled = 0;
     let mut outcome = None;
 
     for event in &net.peers[0].events {
@@ -91,8 +93,9 @@ fn received(net: &Net, sent: MessageId) -> (Vec<u64>, Option<CallResult>) {
                 values.push(Some(name_of(value)))
             }
             Event::Value { id, value } if *id == sent => {
-                let mark = values.iter_mut().find(|value| value.is_none());
-                *mark.expect("a value follows its mark") = Some(name_of(value));
+                let mark = values[filled..].iter().position(Option::is_none);
+                filled += mark.expect("a value follows its mark");
+                values[filled] = Some(name_of(value));
             }
             Event::Outcome { id, result, .. } if *id == sent => {
                 own_feed = None;
@@ -148,7 +151,8 @@ fn values_arrive_in_order_before_the_answer_when_the_network_is_bad() {
         let other = Stream::open(&mut net, owner, Some(stream.set), named(0));
 
         let is_private = |name: &u64| name.is_multiple_of(3);
-        for name in 1..300 {
+        // The values are more than the lane takes at once.
+        for name in 1..1500 {
             let value = padded(name, name as usize % 7 * 400);
             if is_private(&name) {
                 stream.send_private(&mut net, value);
@@ -162,8 +166,8 @@ fn values_arrive_in_order_before_the_answer_when_the_network_is_bad() {
         net.run(ms(10_000));
 
         let end = Some(Err(DeliveryError::Dropped));
-        let shared = (0..300).filter(|name| *name == 0 || !is_private(name));
-        assert_eq!(received(&net, stream.sent), ((0..300).collect(), end.clone()));
+        let shared = (0..1500).filter(|name| *name == 0 || !is_private(name));
+        assert_eq!(received(&net, stream.sent), ((0..1500).collect(), end.clone()));
         assert_eq!(received(&net, other.sent), (shared.collect(), end));
         assert_eq!(net.stored_items(0) + net.stored_items(1), 0);
     }
@@ -451,6 +455,24 @@ fn flood_ends_only_its_own_stream_and_delays_no_other_stream() {
 }
 
 #[test]
+fn burst_of_small_private_values_ends_only_its_own_stream() {
+    let (mut net, flooded) = open();
+    let bystander = join(&mut net, flooded);
+
+    // At 1,024 entries per round trip, the values alone need 6 s.
+    net.latency = ms(50);
+    for name in 1..60_000 {
+        flooded.send_private(&mut net, named(name));
+    }
+    bystander.send_shared(&mut net, named(1));
+
+    net.run(ms(500));
+    assert_eq!(received(&net, bystander.sent), (vec![0, 1], None));
+    net.run(ms(5000));
+    assert!(flooded.is_cancelled(&net) && !bystander.is_cancelled(&net));
+}
+
+#[test]
 fn feeds_and_private_values_share_a_full_link_equally() {
     let (mut net, watcher) = open();
     let snapshots = [(); 40].map(|()| Stream::open(&mut net, 1, None, named(0)));
@@ -498,7 +520,7 @@ fn largest_feeds_end_when_all_feeds_have_too_many_bytes() {
     let large = [(); 10].map(|()| Stream::open(&mut net, 1, None, named(0)));
     net.run(ms(20));
 
-    small.send_shared(&mut net, named(1));
+    small.send_private(&mut net, named(1));
     let value = Bytes::from(vec![0; 1_000_000]);
     for stream in large.into_iter().flat_map(|stream| [stream; 7]) {
         stream.send_shared(&mut net, value.clone());

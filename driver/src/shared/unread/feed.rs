@@ -128,13 +128,40 @@ pub(super) struct Effects {
     pub(super) too_slow: Vec<MessageId>,
 }
 
-/// The progress of waking a feed's readers for its last shared value.
+/// The readers that have left a waker, in the order in which they did.
 #[derive(Debug, Default)]
-struct WakeRound {
-    /// The number of slots for readers when that value arrived.
-    slots: usize,
-    next: usize,
-    left: usize,
+struct Parked {
+    keys: VecDeque<usize>,
+    /// Whether a key is in `keys`. A key stays there if its reader is dropped, so the reader cannot hold this.
+    is_listed: Vec<bool>,
+    /// How many of `keys` have to be woken, because a shared value has arrived since they were added.
+    due: usize,
+}
+
+impl Parked {
+    fn insert(&mut self, key: usize) {
+        if self.is_listed.len() <= key {
+            self.is_listed.resize(key + 1, false);
+        }
+        if !self.is_listed[key] {
+            self.is_listed[key] = true;
+            self.keys.push_back(key);
+        }
+    }
+
+    fn pop_due(&mut self) -> Option<usize> {
+        self.due = self.due.checked_sub(1)?;
+        let key = self.keys.pop_front()?;
+        self.is_listed[key] = false;
+        Some(key)
+    }
+}
+
+/// A reader that has been removed. It has to be dropped outside the mutex, because a waker can own its task.
+#[derive(Debug)]
+pub(super) struct Removed {
+    pub(super) was_open: bool,
+    _waker: Option<Waker>,
 }
 
 #[derive(Debug)]
@@ -144,7 +171,7 @@ pub(super) struct Feed {
     readers: Slab<Reader>,
     /// The sum of the readers' `private_bytes`.
     private_bytes: usize,
-    waking: WakeRound,
+    parked: Parked,
 }
 
 impl Feed {
@@ -155,7 +182,7 @@ impl Feed {
             // Many feeds never have a second reader.
             readers: Slab::with_capacity(1),
             private_bytes: 0,
-            waking: WakeRound::default(),
+            parked: Parked::default(),
         }
     }
 
@@ -172,11 +199,19 @@ impl Feed {
         self.log.bytes_from(self.log.start) + self.private_bytes
     }
 
-    /// Returns each reader, and the cost of what it keeps in memory. Shared values count for all who need them.
+    /// Returns each reader, and the bytes that its eviction would help to free.
+    ///
+    /// A shared value is freed only with the last reader that needs it, so those readers split its cost. A
+    /// crowd that has yet to read one new value thus weighs less than a single reader that has stalled.
     pub(super) fn backlogs(&self) -> impl Iterator<Item = (usize, usize)> {
-        self.readers
-            .iter()
-            .map(|(key, reader)| (key, self.lag(reader) + reader.private_bytes))
+        let mut lags: Vec<usize> = self.readers.iter().map(|(_, reader)| self.lag(reader)).collect();
+        lags.sort_unstable();
+
+        self.readers.iter().map(move |(key, reader)| {
+            let lag = self.lag(reader);
+            let as_far_behind = lags.len() - lags.partition_point(|&other| other < lag);
+            (key, lag.div_ceil(as_far_behind) + reader.private_bytes)
+        })
     }
 
     fn lag(&self, reader: &Reader) -> usize {
@@ -199,10 +234,14 @@ impl Feed {
         })
     }
 
-    /// Removes a reader. Returns whether its stream was still open.
-    pub(super) fn remove_reader(&mut self, key: usize) -> bool {
+    pub(super) fn remove_reader(&mut self, key: usize) -> Removed {
         self.discard_unread(key);
-        self.readers.remove(key).end.is_none()
+
+        let reader = self.readers.remove(key);
+        Removed {
+            was_open: reader.end.is_none(),
+            _waker: reader.waker,
+        }
     }
 
     /// Appends a shared value. If the feed already holds `limit` bytes, first ends the readers that lag most.
@@ -220,8 +259,7 @@ impl Feed {
         }
 
         self.log.push(value);
-        self.waking.slots = self.readers.capacity();
-        self.waking.left = self.waking.slots;
+        self.parked.due = self.parked.keys.len();
     }
 
     /// Makes a reader wait for a private value after the shared values so far.
@@ -324,6 +362,7 @@ impl Feed {
         }
 
         reader.waker = Some(waker.clone());
+        self.parked.insert(key);
         Poll::Pending
     }
 
@@ -355,22 +394,19 @@ impl Feed {
 
     /// Returns whether some readers may not have been woken for the last shared value.
     pub(super) const fn needs_waking(&self) -> bool {
-        self.waking.left > 0
+        self.parked.due > 0
     }
 
-    /// Visits up to `limit` slots, and takes the wakers of their readers. Returns the number of slots visited.
-    ///
-    /// It goes round in a circle, so that a steady flow of values does not favour the first readers.
+    /// Takes the wakers of up to `limit` readers that are due. Returns the number of those readers.
     pub(super) fn take_wakers(&mut self, limit: usize, wakers: &mut Vec<Waker>) -> usize {
-        let count = limit.min(self.waking.left);
-        self.waking.left -= count;
-
-        for _ in 0..count {
-            if let Some(reader) = self.readers.get_mut(self.waking.next) {
+        for count in 0..limit {
+            let Some(key) = self.parked.pop_due() else {
+                return count;
+            };
+            if let Some(reader) = self.readers.get_mut(key) {
                 wakers.extend(reader.waker.take());
             }
-            self.waking.next = (self.waking.next + 1) % self.waking.slots;
         }
-        count
+        limit
     }
 }

@@ -88,7 +88,7 @@ quickcheck! {
                     reader.has_ended = true;
                 }
                 10 => {
-                    assert_eq!(feed.remove_reader(reader.key), !reader.has_ended);
+                    assert_eq!(feed.remove_reader(reader.key).was_open, !reader.has_ended);
                     readers.remove(index);
                 }
                 _ => assert_eq!(poll(&mut feed, reader.key), reader.poll()),
@@ -124,6 +124,25 @@ fn marks_without_values_end_their_reader() {
 }
 
 #[test]
+fn crowd_that_lacks_one_value_weighs_less_than_a_stalled_reader() {
+    let (id, feed_id) = ids();
+    let mut feed = Feed::new(feed_id);
+    let mut effects = Effects::default();
+
+    let stalled = feed.add_reader(id);
+    feed.push_mark(stalled, NO_LIMIT, &mut effects);
+    feed.push_private(stalled, vec![0; 1000].into(), NO_LIMIT, &mut effects);
+    for _ in 0..99 {
+        feed.add_reader(id);
+    }
+    feed.push_shared(vec![0; 40_000 - 64].into(), NO_LIMIT, &mut effects);
+
+    for (reader, bytes) in feed.backlogs() {
+        assert_eq!(bytes, if reader == stalled { 1528 } else { 400 });
+    }
+}
+
+#[test]
 fn every_reader_is_woken_although_others_join_between_turns() {
     let (id, feed_id) = ids();
     let mut feed = Feed::new(feed_id);
@@ -131,6 +150,9 @@ fn every_reader_is_woken_although_others_join_between_turns() {
     let readers = [(); 4].map(|()| feed.add_reader(id));
 
     // The first value leaves the round of wakes half done.
+    for reader in readers {
+        assert!(poll(&mut feed, reader).is_pending());
+    }
     feed.push_shared(Bytes::new(), NO_LIMIT, &mut effects);
     feed.take_wakers(2, &mut effects.wakers);
     for reader in readers {
@@ -138,6 +160,7 @@ fn every_reader_is_woken_although_others_join_between_turns() {
         assert!(poll(&mut feed, reader).is_pending());
     }
 
+    effects.wakers.clear();
     feed.push_shared(Bytes::new(), NO_LIMIT, &mut effects);
     while feed.needs_waking() {
         feed.add_reader(id);
