@@ -178,7 +178,10 @@ impl Election {
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let request = topic.encode_for_holder(&self.key, "", request);
-        let look_up = move || async move { Ok(self.leader().await?.map(|leader| leader.node)) };
+        let look_up = move || {
+            let election = self.clone();
+            async move { Ok(election.leader().await?.map(|leader| leader.node)) }
+        };
 
         async move {
             let delivery = topic.request_holder(&self.route, request?, look_up).await;

@@ -8,6 +8,7 @@ mod calls;
 mod log;
 mod membership;
 mod overview;
+mod owners;
 mod plan;
 mod planner;
 mod replicas;
@@ -22,12 +23,12 @@ use crate::shared::coop::TimeSlice;
 use crate::shared::slot::lock;
 use crate::shared::work::end_of_loop;
 use crate::sync::{Event, Mutex};
-use crate::topics::{Route, Subscription, Topic};
+use crate::topics::{Subscription, Topic};
 pub use overview::ShardsInfo;
+use owners::OwnerTable;
 use quorate_core::{Duration, LockFilter, MessageKind, NodeId};
 use replicas::{PREFIX, ReplicaInfo, SetId};
 use running::Running;
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
@@ -131,6 +132,7 @@ struct ShardSet {
     /// resumable.
     has_entities: bool,
     known: Arc<Known>,
+    owners: Arc<OwnerTable>,
 }
 
 /// The state that the clones of [`Shards`] share.
@@ -138,8 +140,6 @@ struct ShardSet {
 struct Known {
     names: Mutex<Arc<Names>>,
     names_changed: Event,
-    /// The route to the owner of each shard that has been sent a request. At most [`MAX_COUNT`] entries.
-    routes: Mutex<BTreeMap<String, Arc<Route>>>,
 }
 
 /// The names of a set's shards.
@@ -379,14 +379,14 @@ impl<S> Shards<S> {
     ) -> impl Future<Output = Result<Option<NodeId>, LockError>> + use<'_, S, N> {
         let set = &self.set;
         let shard = shard.to_string();
-        async move { set.owner(&shard).await }
+        async move { set.read_owner(&shard).await }
     }
 
     /// Sends a request to a shard's work, which may be running on this node, and returns the reply from its
     /// [inbox](Topic::inbox) for `topic`.
     ///
     /// While the shard is moving, or its inbox is not open, the request waits, up to the topic's timeout. It
-    /// runs at most once. This value and its clones cache the owners, so most requests need no lookup.
+    /// runs at most once. The node caches the owners for all its handles, so most requests need no lookup.
     ///
     /// # Errors
     /// The error names the shard and the replica. Its cause is one of the errors of
@@ -411,6 +411,7 @@ impl ShardSet {
     fn new(cluster: &Cluster, name: String, names: Names) -> Self {
         Self {
             cluster: cluster.clone(),
+            owners: OwnerTable::of(cluster, &name, names.id.numbered()),
             name,
             ttl: None,
             finish_within: None,
@@ -418,7 +419,6 @@ impl ShardSet {
             known: Arc::new(Known {
                 names: Mutex::new(Arc::new(names)),
                 names_changed: Event::new(),
-                routes: Mutex::default(),
             }),
         }
     }
@@ -456,29 +456,17 @@ impl ShardSet {
         Ok(replicas)
     }
 
-    /// Lists the shards' locks, in the order of `names`.
+    /// Lists the shards' locks, in the order of `names`, and records their owners for requests.
     async fn list(&self, names: &Names) -> Result<Vec<ShardLock>, LockError> {
         let mut locks = vec![ShardLock::default(); names.list.len()];
         let add = |shard: &str, row: &LockRow| {
+            self.record_owner(shard, row);
             if let Some(index) = names.position(shard) {
                 locks[index].add(row);
             }
         };
-        for_each_lock(&self.cluster, &self.name, add).await?;
+        for_each_lock(&self.cluster, &self.name, LockFilter::new(), add).await?;
         Ok(locks)
-    }
-
-    async fn owner(&self, shard: &str) -> Result<Option<NodeId>, LockError> {
-        self.check_shard(shard)?;
-
-        // If the replicas use a different number of shards, `shard_of` has chosen the wrong shard.
-        if self.names().id.is_numbered() {
-            let info = self.cluster.lock_info(self.replicas_key()).await?;
-            self.replicas(&info)?;
-        }
-
-        let info = self.cluster.lock_info(self.key(shard)).await?;
-        Ok(info.holders.first().map(|holder| holder.owner))
     }
 
     /// Validates the set and all of its names.
@@ -546,23 +534,32 @@ impl ShardSet {
         replicas::key(&self.name)
     }
 
-    /// Applies the settings that all locks of this set share.
-    fn configure(&self, mut lock: LockBuilder) -> LockBuilder {
+    /// Waits for one of this set's locks, with the settings that they all share. Cancel safe.
+    async fn acquire(&self, mut lock: LockBuilder) -> Result<LockGuard, LockError> {
         lock.request.ttl = self.ttl;
         lock.request.is_resumable = self.has_entities;
-        lock
+
+        let attempt = || async {
+            let result = lock.clone().acquire().await;
+            if matches!(result, Err(LockError::TableFull)) {
+                log::table_full(&self.cluster, &self.name, self.names().id.count);
+            }
+            result
+        };
+        self.cluster.retry(attempt).await
     }
 }
 
-/// Calls `visit` for each holder and waiter in the set called `name`, with the shard's name and the lock's
-/// row.
+/// Calls `visit` for each holder and waiter in the set called `name` that passes `filter`, with the shard's
+/// name and the lock's row.
 async fn for_each_lock(
     cluster: &Cluster,
     name: &str,
+    filter: LockFilter,
     mut visit: impl FnMut(&str, &LockRow),
 ) -> Result<(), LockError> {
     let prefix = format!("{name}/");
-    let mut pages = cluster.list_locks(LockFilter::new().key(&format!("{prefix}*")));
+    let mut pages = cluster.list_locks(filter.key(&format!("{prefix}*")));
     while let Some(rows) = pages.next().await {
         for row in &rows? {
             // The filter treats `*` and `?` in the set's name as wildcards, so it can match other keys too.

@@ -2,6 +2,7 @@
 
 mod answers;
 mod inbox;
+mod lookup;
 mod route;
 mod serve;
 mod subscribers;
@@ -18,6 +19,7 @@ pub use answers::{Answer, Answers};
 use bytes::Bytes;
 pub use inbox::{Inbox, Reply};
 pub(crate) use inbox::{InstanceGuard, SAVE_WITHIN};
+pub(crate) use lookup::SharedLookup;
 use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, NodeId, SendRefusal, Target};
 pub(crate) use route::{Delivery, Route};
 pub use serve::{Caller, HandlerError};

@@ -27,9 +27,12 @@ use alloc::vec::Vec;
 pub(super) use page::page;
 use watches::Watches;
 
-/// Maximum number of replies waiting for a quorum round. Further calls go unanswered, and their clients
-/// retry.
+/// Maximum number of replies waiting for a quorum round, not counting pages. Further calls go unanswered, and
+/// their clients retry.
 const MAX_PENDING: usize = 4096;
+/// Maximum number of pages waiting for a quorum round. A page costs far more than any other reply, and this
+/// bounds the time for which the pages of one round keep the leader from its renewals.
+const MAX_PENDING_PAGES: usize = 1024;
 /// How often a revocation is resent to the holder.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 
@@ -133,6 +136,12 @@ struct PendingReply {
     call: DeferredCall,
 }
 
+/// Removes and returns the replies that wait for `round` or an earlier one.
+fn take_due(queue: &mut VecDeque<PendingReply>, round: Round) -> Vec<PendingReply> {
+    let count = queue.partition_point(|pending| pending.round <= round);
+    queue.drain(..count).collect()
+}
+
 /// A call that is only answered after a quorum round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum DeferredCall {
@@ -183,8 +192,10 @@ pub struct Leases {
     waiting: BTreeMap<ClientRequest, WaiterState>,
     /// The waiters, ordered by when they are dropped.
     waiters_due: BTreeSet<(Instant, ClientRequest)>,
-    /// Replies that are waiting for a quorum round, oldest first.
+    /// Replies other than pages that are waiting for a quorum round, oldest first.
     pending: VecDeque<PendingReply>,
+    /// Pages wait in a queue of their own, so that a flood of lists cannot crowd out renewals.
+    pending_pages: VecDeque<PendingReply>,
     /// Revoked tokens whose holders have not stopped yet, and when to resend each revocation.
     revoked: BTreeMap<Token, Instant>,
     /// The requests that are waiting for the result of each token's revocation.
@@ -325,14 +336,18 @@ impl Leases {
 
     /// Defers the reply to a call until the round after `round`, the newest one that has begun, completes.
     fn defer_reply(&mut self, round: Round, to: RaftId, call: DeferredCall) {
+        let (queue, limit) = match call {
+            DeferredCall::List { .. } => (&mut self.pending_pages, MAX_PENDING_PAGES),
+            _ => (&mut self.pending, MAX_PENDING),
+        };
         debug_assert!(
-            self.pending.back().is_none_or(|last| last.round <= round + 1),
+            queue.back().is_none_or(|last| last.round <= round + 1),
             "rounds only rise"
         );
 
         // A round that began before the call arrived cannot prove that this replica still led at that time.
-        if self.pending.len() < MAX_PENDING {
-            self.pending.push_back(PendingReply {
+        if queue.len() < limit {
+            queue.push_back(PendingReply {
                 round: round + 1,
                 to,
                 call,
@@ -342,7 +357,8 @@ impl Leases {
 
     /// Returns the round that the oldest pending reply is waiting for.
     pub(crate) fn awaited_round(&self) -> Option<Round> {
-        self.pending.front().map(|pending| pending.round)
+        let oldest = [self.pending.front(), self.pending_pages.front()];
+        oldest.into_iter().flatten().map(|pending| pending.round).min()
     }
 
     /// **SAFETY (rounds)** Sends the replies that were waiting for this round, which proves that a quorum
@@ -352,9 +368,10 @@ impl Leases {
             return;
         }
 
-        while self.awaited_round().is_some_and(|needed| needed <= round)
-            && let Some(pending) = self.pending.pop_front()
-        {
+        // Pages go last, so that no renewal queues behind them on its way to the client.
+        let mut due = take_due(&mut self.pending, round);
+        due.append(&mut take_due(&mut self.pending_pages, round));
+        for pending in due {
             self.send_reply(cx, pending, actions);
         }
     }

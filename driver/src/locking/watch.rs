@@ -91,16 +91,28 @@ impl LockWatch {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {
+    /// Waits until the lock has changed, without reading its state. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
+        poll_fn(|cx| self.poll_notification(cx)).await
+    }
+
+    fn poll_notification(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let Some(call) = &mut self.call else {
-            return Poll::Ready(None);
+            return Poll::Ready(Err(Closed));
         };
 
+        let notification = ready!(call.reader.poll_next(cx));
+        if !matches!(notification, Some(Ok(Ok(())))) {
+            self.call = None;
+            return Poll::Ready(Err(Closed));
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {
         // Remember the notification, because reading the lock's state can take several polls.
         if !self.changed {
-            let notification = ready!(call.reader.poll_next(cx));
-            if !matches!(notification, Some(Ok(Ok(())))) {
-                self.call = None;
+            if ready!(self.poll_notification(cx)).is_err() {
                 return Poll::Ready(None);
             }
             self.changed = true;

@@ -1,11 +1,9 @@
 //! Sends requests and subscriptions to the owners of shards.
 
-use super::{MAX_COUNT, ShardSet};
+use super::ShardSet;
 use crate::error::{MessageError, RequestError};
-use crate::shared::slot::lock;
-use crate::topics::{Delivery, Route, Subscription, Topic};
+use crate::topics::{Delivery, Subscription, Topic};
 use quorate_core::{MessageKind, NewMessage};
-use std::sync::Arc;
 
 /// The outcome of a call to a shard, along with the names that an error needs.
 pub(super) struct ShardCall {
@@ -38,8 +36,9 @@ impl ShardSet {
         async move {
             let delivery = match request {
                 Ok(request) => {
-                    let route = self.route(&shard);
-                    topic.request_holder(&route, request, || self.owner(&shard)).await
+                    let route = self.owners.route(&shard);
+                    let look_up = || self.clone().find_owner(shard.clone());
+                    topic.request_holder(&route, request, look_up).await
                 }
                 Err(error) => error.into(),
             };
@@ -49,20 +48,6 @@ impl ShardSet {
                 entity,
             }
         }
-    }
-
-    /// Returns the cached route to a shard's owner, or caches a new one.
-    fn route(&self, shard: &str) -> Arc<Route> {
-        let mut routes = lock(&self.known.routes);
-        if let Some(route) = routes.get(shard) {
-            return Arc::clone(route);
-        }
-
-        // Callers can address any number of named shards, so the cache needs a bound.
-        if routes.len() >= MAX_COUNT {
-            routes.clear();
-        }
-        Arc::clone(routes.entry(shard.into()).or_default())
     }
 }
 

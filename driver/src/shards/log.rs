@@ -1,9 +1,10 @@
 //! Log events for shards.
 
+use crate::cluster::Cluster;
 use crate::log::{SHARDS, warn_limited};
 use crate::shared::Shared;
 use quorate_core::NodeId;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 pub(super) fn shards_settled(node: NodeId, shards: &str, count: usize) {
     info!(target: SHARDS, %node, shards, count, "the number of shards on this replica has changed");
@@ -15,6 +16,26 @@ pub(super) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, r
 
 pub(super) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
     debug!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
+}
+
+pub(super) fn too_few_shards(node: NodeId, shards: &str, count: usize, replicas: usize) {
+    warn!(
+        target: SHARDS, %node, shards, count, replicas,
+        "there are fewer than two shards per replica, so the load is uneven. \
+         Stop all replicas, and start them with more shards"
+    );
+}
+
+pub(super) fn table_full(cluster: &Cluster, shards: &str, count: usize) {
+    let node = cluster.id();
+    let max_locks = cluster.config().max_locks;
+    let max_lock_bytes = cluster.config().max_lock_bytes;
+    warn_limited!(
+        cluster.handle.shared, SHARDS, shards,
+        "the lock table is full, so shards cannot get an owner. \
+         Raise max_locks or max_lock_bytes on all replicas, or use fewer shards",
+        %node, shards, count, max_locks, max_lock_bytes
+    );
 }
 
 pub(super) fn shard_dropped(shared: &Shared, node: NodeId, shards: &str, shard: &str) {

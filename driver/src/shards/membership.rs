@@ -99,8 +99,8 @@ impl ShardSet {
 
     /// Acquires the replica lock with `info` as its metadata.
     async fn publish(&self, info: ReplicaInfo) -> Result<Published, LockError> {
-        let request = info.describe(self.configure(self.cluster.lock_shared(self.replicas_key())));
-        let guard = self.cluster.retry(|| request.clone().acquire()).await?;
+        let request = info.describe(self.cluster.lock_shared(self.replicas_key()));
+        let guard = self.acquire(request).await?;
         Ok(Published { guard, info })
     }
 

@@ -5,7 +5,7 @@ use super::steps::ShardLock;
 use super::{MAX_COUNT, for_each_lock};
 use crate::cluster::Cluster;
 use crate::error::LockError;
-use crate::locking::LockInfo;
+use crate::locking::{LockInfo, LockRow};
 use quorate_core::{LockFilter, NodeId};
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// This takes about one round trip per 12 shards, and the result is not a snapshot of a single moment.
+    /// This takes about one round trip per ten shards, and the result is not a snapshot of a single moment.
     pub async fn list_shards(&self) -> Result<BTreeMap<String, ShardsInfo>, LockError> {
         // Find the sets through their replica locks.
         let mut holders: BTreeMap<String, LockInfo> = BTreeMap::new();
@@ -59,10 +59,8 @@ impl Cluster {
             let mut locks: BTreeMap<String, ShardLock> = numbers
                 .map(|number| (number.to_string(), ShardLock::default()))
                 .collect();
-            for_each_lock(self, &name, |shard, row| {
-                locks.entry(shard.into()).or_default().add(row);
-            })
-            .await?;
+            let add = |shard: &str, row: &LockRow| locks.entry(shard.into()).or_default().add(row);
+            for_each_lock(self, &name, LockFilter::new(), add).await?;
 
             sets.insert(name, self.summarise(oldest.set_id.count, &replicas, locks));
         }

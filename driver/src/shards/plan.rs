@@ -36,7 +36,7 @@ struct Imbalance {
     deficit: Vec<usize>,
 }
 
-/// Returns the replica that should run each shard. `takers` is ordered by age, oldest first.
+/// Returns the replica that should run each shard. A tie goes to the later of the `takers`.
 pub(super) fn plan(takers: &[Taker], shards: &[Shard]) -> Vec<Option<NodeId>> {
     let indices: BTreeMap<NodeId, usize> = takers.iter().map(|taker| taker.id).zip(0..).collect();
     let index_of = |id: Option<NodeId>| indices.get(&id?).copied();
@@ -89,8 +89,7 @@ pub(super) fn plan(takers: &[Taker], shards: &[Shard]) -> Vec<Option<NodeId>> {
 
 /// Gives the shards that have no replica in `plan` to the least loaded adopters, and adds them to `loads`.
 fn assign_unclaimed(takers: &[Taker], plan: &mut [Option<NodeId>], loads: &mut [usize]) {
-    // Decide how many shards each replica gains. A tie goes to the newest, because in a rollout the others
-    // leave first.
+    // Decide how many shards each replica gains.
     let unclaimed = plan.iter().filter(|id| id.is_none()).count();
     let mut gains = vec![0; takers.len()];
     for _ in 0..unclaimed {

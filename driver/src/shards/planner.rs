@@ -1,12 +1,13 @@
 //! Lists the shards' locks whenever something has changed, and starts and stops this replica's shards.
 
-use super::replicas::ReplicaInfo;
+use super::replicas::{ReplicaInfo, Stage, sort_for_ties};
 use super::running::{Running, StopReason};
 use super::steps::{ListFacts, Memory, ShardLock, Step};
 use super::{Names, ShardSet, log};
 use crate::error::LockError;
 use crate::locking::LockWatch;
 use crate::shared::concurrent::first_of;
+use futures_util::FutureExt as _;
 use quorate_core::{Backoff, Duration, MemberState};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,6 +23,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// What each shard adds to [`IDLE_INTERVAL`].
 const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(5);
+/// With fewer shards per replica, some replicas have twice the load of others, or none at all.
+const MIN_SHARDS_PER_REPLICA: usize = 2;
 
 /// One replica's loop that collects the [`ListFacts`], and carries out the steps that follow from them.
 pub(super) struct Planner<'a> {
@@ -30,6 +33,10 @@ pub(super) struct Planner<'a> {
     names: Arc<Names>,
     /// The replicas as of the last list.
     replicas: Vec<ReplicaInfo>,
+    /// Whether the watch has reported a change since the replicas were read.
+    are_replicas_stale: bool,
+    /// Whether the set has too few shards for these replicas, which has then been logged.
+    has_too_few_shards: bool,
     memory: Memory,
 }
 
@@ -42,6 +49,8 @@ impl<'a> Planner<'a> {
             memory: Memory::new(&names),
             names,
             replicas: Vec::new(),
+            are_replicas_stale: true,
+            has_too_few_shards: false,
         }
     }
 
@@ -52,7 +61,7 @@ impl<'a> Planner<'a> {
         let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
 
         // A watch starts by reporting the current state, which is not a change.
-        watch.next().await;
+        watch.changed().await?;
 
         let mut backoff = LIST_BACKOFF;
         let mut last_unsettled = 0;
@@ -63,8 +72,7 @@ impl<'a> Planner<'a> {
             // Read the replicas last, because they would go stale during a long list.
             let began = cluster.instant();
             let shards = cluster.retry(|| self.set.list(&self.names)).await?;
-            let info = cluster.retry(|| cluster.lock_info(&key)).await?;
-            let replicas = self.set.replicas(&info)?;
+            let replicas = self.current_replicas(&mut watch).await?;
             let took = (cluster.instant() - began).min(MAX_LIST_TIME);
 
             let unsettled = self.carry_out(replicas, &shards, took);
@@ -74,6 +82,7 @@ impl<'a> Planner<'a> {
                 backoff = LIST_BACKOFF;
             }
             last_unsettled = unsettled;
+            self.warn_of_too_few_shards();
 
             // Log only the settled count, because a line per shard would flood the log at every start.
             let count = self.running.count();
@@ -93,6 +102,44 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Returns the replicas, sorted for the plan. They are read only if the watch has reported a change.
+    async fn current_replicas(&mut self, watch: &mut LockWatch) -> Result<Vec<ReplicaInfo>, LockError> {
+        // One read covers all changes so far.
+        while let Some(change) = watch.changed().now_or_never() {
+            change?;
+            self.are_replicas_stale = true;
+        }
+        if !self.are_replicas_stale {
+            return Ok(self.replicas.clone());
+        }
+
+        let set = self.set;
+        let info = set
+            .cluster
+            .retry(|| set.cluster.lock_info(set.replicas_key()))
+            .await?;
+        self.are_replicas_stale = false;
+
+        let mut replicas = set.replicas(&info)?;
+        sort_for_ties(&mut replicas, &set.name);
+        Ok(replicas)
+    }
+
+    /// Warns once when the replicas have outgrown the shards. Named shards are exempt, because their number is
+    /// not a setting.
+    fn warn_of_too_few_shards(&mut self) {
+        // Leave out new replicas, which a rollout adds only for a moment.
+        let is_settled = |replica: &&ReplicaInfo| replica.stage == Stage::Settled;
+        let replicas = self.replicas.iter().filter(is_settled).count();
+
+        let id = self.names.id;
+        let has_too_few = id.is_numbered() && replicas > 1 && id.count < MIN_SHARDS_PER_REPLICA * replicas;
+        if has_too_few && !self.has_too_few_shards {
+            log::too_few_shards(self.set.cluster.id(), &self.set.name, id.count, replicas);
+        }
+        self.has_too_few_shards = has_too_few;
+    }
+
     /// Switches to the set's latest names, and stops the shards that were removed.
     fn follow_names(&mut self) {
         let names = self.set.names();
@@ -106,7 +153,7 @@ impl<'a> Planner<'a> {
 
     /// Waits until the next list is due: after `pause`, or the idle interval if there is none, or as soon as
     /// something changes.
-    async fn wait(&self, watch: &mut LockWatch, pause: Option<Duration>) -> Result<(), LockError> {
+    async fn wait(&mut self, watch: &mut LockWatch, pause: Option<Duration>) -> Result<(), LockError> {
         let set = self.set;
         let set_id = self.names.id;
         let cluster = &set.cluster;
@@ -122,10 +169,9 @@ impl<'a> Planner<'a> {
                 Ok(())
             };
             let replicas_changed = async {
-                match watch.next().await {
-                    Some(_) => Ok(()),
-                    None => Err(LockError::Closed),
-                }
+                watch.changed().await?;
+                self.are_replicas_stale = true;
+                Ok(())
             };
             let changed = first_of(names_changed, replicas_changed);
             if let Some(result) = cluster.within(step, changed).await {

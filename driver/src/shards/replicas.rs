@@ -4,13 +4,17 @@
 use crate::cluster::Cluster;
 use crate::locking::{LockBuilder, LockInfo, LockRow};
 use quorate_core::NodeId;
+use twox_hash::XxHash64;
 
 /// The prefix of the replica lock's key. No set's name may begin with it, so no shard has such a key.
 pub(super) const PREFIX: &str = "shards:";
 
-// The names of the metadata entries.
+/// The metadata entry with the holder's number of shards. Each shard's lock has it too, with 0 for named
+/// shards.
+pub(super) const COUNT: &str = "count";
+
+// The names of the other metadata entries.
 const SINCE: &str = "since";
-const COUNT: &str = "count";
 const NAMES: &str = "names";
 const STAGE: &str = "stage";
 
@@ -77,7 +81,7 @@ impl ReplicaInfo {
     }
 
     /// Reads the facts from a row of the replica lock. Returns `None` if the row does not describe a replica.
-    fn of(row: &LockRow) -> Option<Self> {
+    pub(super) fn of(row: &LockRow) -> Option<Self> {
         let number = |name| row.get(name).and_then(|text| text.parse().ok());
         Some(Self {
             id: row.owner,
@@ -112,6 +116,18 @@ impl ReplicaInfo {
     pub(super) fn is_lost(&self, cluster: &Cluster) -> bool {
         self.stage != Stage::Finishing && !cluster.is_alive(self.id)
     }
+}
+
+/// Sorts the replicas of the set called `name` for the plan, in which a tie goes to the later replica.
+///
+/// New replicas come last, because in a rollout the others leave first. Otherwise each set has an order of its
+/// own, so that the same replicas don't get the extra shard of every set.
+pub(super) fn sort_for_ties(replicas: &mut [ReplicaInfo], name: &str) {
+    let seed = XxHash64::oneshot(0, name.as_bytes());
+    replicas.sort_by_cached_key(|replica| {
+        let is_new = replica.stage == Stage::New;
+        (is_new, XxHash64::oneshot(seed, &replica.id.to_bytes()))
+    });
 }
 
 /// Returns the key of the replica lock for the set called `name`.

@@ -1,5 +1,6 @@
 //! The shards that this replica requests or runs.
 
+use super::replicas::COUNT;
 use super::{MOVES, ShardSet, log};
 use crate::error::LockError;
 use crate::locking::LockGuard;
@@ -272,11 +273,12 @@ impl Running {
             let _permit = self.all.requests.acquire().await;
 
             let moves = self.with_entry(name, |entry| entry.moves).unwrap_or(0);
-            let mut request = set.configure(set.cluster.lock(set.key(name)));
+            let count = set.names().id.numbered();
+            let mut request = set.cluster.lock(set.key(name)).metadata(COUNT, count.to_string());
             if moves > 0 {
                 request = request.metadata(MOVES, moves.to_string());
             }
-            set.cluster.retry(|| request.clone().acquire()).await
+            set.acquire(request).await
         };
 
         let begin = async {

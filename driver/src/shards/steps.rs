@@ -48,7 +48,7 @@ pub(super) struct ListFacts<'a> {
     pub(super) now: Instant,
     /// The shards that this replica knows.
     pub(super) set_id: SetId,
-    /// All replicas, oldest first.
+    /// All replicas, [sorted for ties](super::replicas::sort_for_ties).
     pub(super) replicas: &'a [ReplicaInfo],
     /// The replicas that may have died.
     pub(super) lost: BTreeSet<NodeId>,

@@ -1,11 +1,12 @@
 //! Finds the holder of a lock, and sends a request to it.
 
-use super::Topic;
+use super::{SharedLookup, Topic};
 use crate::cluster::Cluster;
 use crate::error::{LockError, MessageError};
+use crate::shared::concurrent::unless;
 use crate::shared::slot::lock;
 use crate::shared::unread::Values;
-use crate::sync::Mutex;
+use crate::sync::{Event, Mutex};
 use bytes::Bytes;
 use quorate_core::{Backoff, Duration, NewMessage, NodeId};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ struct Replica {
 /// The result of a lookup.
 #[derive(Clone, Debug)]
 struct Found {
-    /// Increases with each lookup.
+    /// Increases with each lookup, and with each holder that is offered.
     number: u64,
     holder: Result<Replica, MessageError>,
 }
@@ -33,8 +34,9 @@ struct Found {
 #[derive(Debug)]
 pub(crate) struct Route {
     found: Mutex<Found>,
-    /// Held during a lookup, so that only one is in flight.
-    lookup: async_lock::Mutex<()>,
+    lookup: SharedLookup<Found>,
+    /// Notified when a new holder is [offered](Self::offer).
+    offered: Event,
 }
 
 impl Default for Route {
@@ -44,7 +46,8 @@ impl Default for Route {
                 number: 0,
                 holder: Err(MessageError::NoHolder),
             }),
-            lookup: async_lock::Mutex::new(()),
+            lookup: SharedLookup::default(),
+            offered: Event::new(),
         }
     }
 }
@@ -66,33 +69,47 @@ impl Route {
         Some(found)
     }
 
-    /// Looks up the holder, or shares the result of another request's lookup.
+    /// Looks up the holder, or shares another request's lookup. Returns early if a holder is offered.
+    ///
+    /// Cancel safe: the lookup continues for the other requests.
     async fn find<F>(&self, cluster: &Cluster, look_up: impl Fn() -> F) -> Found
     where
-        F: Future<Output = Result<Option<NodeId>, LockError>>,
+        F: Future<Output = Result<Option<NodeId>, LockError>> + Send + 'static,
     {
-        let number = lock(&self.found).number;
-        let _turn = self.lookup.lock().await;
+        let begin = || {
+            let number = lock(&self.found).number + 1;
+            let cluster = cluster.clone();
+            let answer = look_up();
+            async move {
+                let holder = live_holder(&cluster, answer.await);
+                Found { number, holder }
+            }
+        };
+        let result = unless(self.offered.listen(), self.lookup.join(begin)).await;
 
-        // Skip the lookup if another request has completed one in the meantime.
-        if lock(&self.found).number == number {
-            let holder = match look_up().await {
-                Ok(Some(id)) if cluster.is_alive(id) => Ok(Replica {
-                    id,
-                    name: name_of(cluster, id),
-                }),
-                // A request to a dead replica would have an unknown outcome, so wait for the next holder.
-                Ok(Some(id)) if cluster.member(id).is_some() => Err(MessageError::Unreachable),
-                Ok(_) => Err(MessageError::NoHolder),
-                Err(error) => Err(MessageError::Lookup(error)),
-            };
-            *lock(&self.found) = Found {
-                number: number + 1,
-                holder,
-            };
+        // Another request may have stored this result already, or a later one.
+        let mut found = lock(&self.found);
+        if let Some(result) = result
+            && result.number > found.number
+        {
+            *found = result;
+        }
+        found.clone()
+    }
+
+    /// Stores a live holder that a list has shown, which saves a lookup.
+    pub(crate) fn offer(&self, cluster: &Cluster, id: NodeId) {
+        let mut found = lock(&self.found);
+        if found.holder.as_ref().is_ok_and(|known| known.id == id) {
+            return;
         }
 
-        lock(&self.found).clone()
+        let name = name_of(cluster, id);
+        found.number += 1;
+        found.holder = Ok(Replica { id, name });
+        drop(found);
+
+        self.offered.notify(usize::MAX);
     }
 
     /// Makes the next request look up the holder, unless there has been a later lookup than `number`.
@@ -101,6 +118,23 @@ impl Route {
         if found.number == number {
             found.holder = Err(MessageError::NoHolder);
         }
+    }
+}
+
+/// Returns the replica that a lookup has found, or the reason why no request can be sent to it.
+fn live_holder(
+    cluster: &Cluster,
+    answer: Result<Option<NodeId>, LockError>,
+) -> Result<Replica, MessageError> {
+    match answer {
+        Ok(Some(id)) if cluster.is_alive(id) => Ok(Replica {
+            id,
+            name: name_of(cluster, id),
+        }),
+        // A request to a dead replica would have an unknown outcome, so wait for the next holder.
+        Ok(Some(id)) if cluster.member(id).is_some() => Err(MessageError::Unreachable),
+        Ok(_) => Err(MessageError::NoHolder),
+        Err(error) => Err(MessageError::Lookup(error)),
     }
 }
 
@@ -146,7 +180,7 @@ impl<Q, R> Topic<Q, R> {
         look_up: impl Fn() -> F,
     ) -> Delivery
     where
-        F: Future<Output = Result<Option<NodeId>, LockError>>,
+        F: Future<Output = Result<Option<NodeId>, LockError>> + Send + 'static,
     {
         let cluster = &self.cluster;
         let deadline = self.deadline();
@@ -154,13 +188,16 @@ impl<Q, R> Topic<Q, R> {
 
         let mut backoff = RETRY_BACKOFF;
         let mut tried = None;
+
+        // The outcome if time runs out during a lookup. After an attempt, its error says more.
+        let mut failure = Delivery::from(MessageError::Lookup(LockError::Timeout));
         loop {
             let found = match route.known(cluster, tried) {
                 Some(found) => found,
                 // Box this large future, so that it does not inflate every request's future.
                 None => match Box::pin(cluster.within(time_left(), route.find(cluster, &look_up))).await {
                     Some(found) => found,
-                    None => return MessageError::Lookup(LockError::Timeout).into(),
+                    None => return failure,
                 },
             };
             tried = Some(found.number);
@@ -194,6 +231,7 @@ impl<Q, R> Topic<Q, R> {
             if cluster.sleep(pause).await.is_err() {
                 return MessageError::Closed.into();
             }
+            failure = attempt;
         }
     }
 }

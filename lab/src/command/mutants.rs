@@ -40,6 +40,7 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/witness.toml"),
     include_str!("../../mutants/standby.toml"),
     include_str!("../../mutants/locks.toml"),
+    include_str!("../../mutants/owners.toml"),
     include_str!("../../mutants/resume.toml"),
     include_str!("../../mutants/runs.toml"),
     include_str!("../../mutants/driver.toml"),

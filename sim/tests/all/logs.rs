@@ -6,6 +6,7 @@ use quorate_sim::{Duration, Host, Instant, Sim, config, simulate, virtual_time};
 use std::collections::BTreeMap;
 use std::env;
 use std::fmt::Debug;
+use std::future::pending;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use tracing::field::{Field, Visit};
@@ -119,6 +120,7 @@ impl Subscriber for Log {
 const CLUSTER: &str = "quorate::cluster";
 const ENTITIES: &str = "quorate::entities";
 const LOCKS: &str = "quorate::locks";
+const SHARDS: &str = "quorate::shards";
 
 #[test]
 fn log_has_events_of_cluster_and_locks() {
@@ -148,6 +150,64 @@ fn best_effort_node_warns_of_unreachable_seeds() {
             assert!(warning.fields["reason"].contains("127.0.0.1:9"));
         });
     });
+}
+
+#[test]
+fn replica_warns_once_of_too_few_shards() {
+    in_own_process("logs::replica_warns_once_of_too_few_shards", || {
+        let log = Log::default();
+        let _subscriber = subscriber::set_default(log.clone());
+
+        crate::replicas::run(async {
+            let replicas = Replicas::start(3, settings()).await;
+            for number in 0..3 {
+                let cluster = &replicas[number];
+                replicas.env.spawn(cluster.shards("few", 5).run(|_, _| pending()));
+                replicas
+                    .env
+                    .spawn(cluster.shards("enough", 6).run(|_, _| pending()));
+                replicas
+                    .env
+                    .spawn(cluster.named_shards("named", ["a"]).run(|_, _| pending()));
+            }
+            replicas.env.sleep(Duration::from_secs(60)).await;
+
+            let message = "there are fewer than two shards per replica, so the load is uneven. \
+                           Stop all replicas, and start them with more shards";
+            let warning = log.only(&replicas[0].id().to_string(), Level::WARN, SHARDS, message);
+            assert_eq!(warning.fields["shards"], "few");
+            assert_eq!(warning.number("count"), 5);
+            assert_eq!(warning.number("replicas"), 3);
+        });
+    });
+}
+
+#[test]
+fn replica_warns_when_lock_table_has_no_room_for_shards() {
+    in_own_process(
+        "logs::replica_warns_when_lock_table_has_no_room_for_shards",
+        || {
+            let log = Log::default();
+            let _subscriber = subscriber::set_default(log.clone());
+
+            crate::replicas::run(async {
+                let replicas = Replicas::start(1, settings().max_locks(10)).await;
+                replicas
+                    .env
+                    .spawn(replicas[0].shards("many", 50).run(|_, _| pending()));
+                replicas.env.sleep(Duration::from_secs(8)).await;
+
+                // Forty shards have been refused twice each.
+                let message = "the lock table is full, so shards cannot get an owner. \
+                           Raise max_locks or max_lock_bytes on all replicas, or use fewer shards";
+                let warnings = log.find(&replicas[0].id().to_string(), message);
+                assert_eq!(warnings.len(), 5);
+                assert_eq!(warnings[0].fields["shards"], "many");
+                assert_eq!(warnings[0].number("count"), 50);
+                assert_eq!(warnings[0].number("max_locks"), 10);
+            });
+        },
+    );
 }
 
 #[test]
@@ -206,7 +266,7 @@ fn entities_scenario(log: &Log) {
         let rooms = replicas[0].byte_topic("rooms").entities().shards(1);
         replicas.env.spawn(rooms.clone().run(|key, _inbox| async move {
             match &*key {
-                "hangs" => std::future::pending().await,
+                "hangs" => pending().await,
                 _ => Err("no database".into()),
             }
         }));
@@ -272,7 +332,7 @@ fn scenario(log: &Log) {
                     drop(task.await);
                 }
             }
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         })
     });
 

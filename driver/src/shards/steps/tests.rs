@@ -9,7 +9,7 @@ fn id(letter: u8) -> NodeId {
 /// One list, as text.
 #[derive(Clone, Copy, Debug, Default)]
 struct List {
-    /// A word for each replica, the oldest first: its letter, and `n` if it is new, `f` if it finishes, `l`
+    /// A word for each replica, in the order for ties: its letter, and `n` if it is new, `f` if it finishes, `l`
     /// if it is lost, `o` if it has other names.
     replicas: &'static str,
     /// The holder of each shard, or `-`.

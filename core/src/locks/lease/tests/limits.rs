@@ -101,6 +101,38 @@ fn appended_requests_count_for_limits() {
     assert_eq!(leader.leases.pending.len(), MAX_PENDING);
 }
 
+#[test]
+fn flood_of_lists_is_shed_and_answered_after_renewals() {
+    let mut leader = Leader::new(0);
+    leader.acquire(0, 1, 1, spec("a"));
+    leader.commit(0);
+    leader.replies();
+
+    for request in 0..MAX_PENDING as u64 {
+        let list = LockCall::List {
+            request: RequestNumber(request),
+            filter: LockFilter::new(),
+            after: None,
+        };
+        leader.call(0, 2, &list);
+    }
+    assert_eq!(leader.leases.awaited_round(), Some(leader.round + 1));
+    leader.renew(0, 1, 101);
+
+    // Pages wait for a round that begins after their call, like renewals.
+    leader.complete_round(leader.round);
+    assert_eq!(leader.replies(), []);
+
+    leader.round();
+    let replies = leader.replies();
+    assert!(
+        matches!(replies[0].1, LockReply::Renewed { .. }),
+        "{:?}",
+        replies[0]
+    );
+    assert_eq!(replies.len(), 1 + MAX_PENDING_PAGES);
+}
+
 fn without_wait(spec: LockSpec) -> LockSpec {
     LockSpec { wait: false, ..spec }
 }

@@ -1,0 +1,206 @@
+//! Finds the owners of shards, with as little work for the coordinator as possible.
+//!
+//! A node has one table of owners for each set, which the planner's lists fill. After a miss or a refusal, a
+//! request reads only its own shard's lock. If that shard has no live owner, many others usually have none
+//! either, so all requests for such shards wait for one shared list.
+
+use super::replicas::{COUNT, ReplicaInfo};
+use super::{MAX_COUNT, ShardSet, for_each_lock};
+use crate::cluster::Cluster;
+use crate::error::LockError;
+use crate::locking::LockRow;
+use crate::shared::Extension;
+use crate::shared::slot::lock;
+use crate::sync::Mutex;
+use crate::topics::{Route, SharedLookup};
+use quorate_core::{Duration, Instant, LockFilter, NodeId, Stats};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The pause between two shared lists.
+const LIST_PAUSE: Duration = Duration::from_millis(100);
+/// The number of tables from which a node forgets those that no handle uses.
+const MAX_TABLES: usize = 256;
+
+/// The holders that a list has found, by shard.
+type Holders = Arc<BTreeMap<String, NodeId>>;
+
+/// Identifies a table. Handles with different shard counts map keys differently, so they must not share one.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TableId {
+    name: String,
+    count: usize,
+}
+
+/// All tables of a node. They outlive their handles, because a service may create a handle for each request.
+#[derive(Debug, Default)]
+struct OwnerTables(Mutex<BTreeMap<TableId, Arc<OwnerTable>>>);
+
+impl Extension for OwnerTables {
+    fn add_to(&self, _: &mut Stats) {}
+}
+
+/// What a node knows about the owners of one set's shards.
+#[derive(Debug, Default)]
+pub(super) struct OwnerTable {
+    /// At most [`MAX_COUNT`] entries.
+    shards: Mutex<BTreeMap<String, Owner>>,
+    list: SharedLookup<Result<Holders, LockError>>,
+    /// The earliest time for the next shared list.
+    next_list_at: Mutex<Instant>,
+}
+
+/// What a node knows about the owner of one shard.
+#[derive(Debug, Default)]
+struct Owner {
+    route: Arc<Route>,
+    /// Whether the shard was last seen without a live owner.
+    is_missing: bool,
+}
+
+impl OwnerTable {
+    /// Returns the node's table for the set called `name`. `count` is 0 for named shards.
+    pub(super) fn of(cluster: &Cluster, name: &str, count: usize) -> Arc<Self> {
+        let all = cluster.handle.shared.extension::<OwnerTables>();
+        let mut tables = lock(&all.0);
+
+        let id = TableId {
+            name: name.into(),
+            count,
+        };
+        if tables.len() >= MAX_TABLES && !tables.contains_key(&id) {
+            tables.retain(|_, table| Arc::strong_count(table) > 1);
+        }
+        Arc::clone(tables.entry(id).or_default())
+    }
+
+    /// Returns the route to a shard's owner.
+    pub(super) fn route(&self, shard: &str) -> Arc<Route> {
+        self.with_owner(shard, |owner| Arc::clone(&owner.route))
+    }
+
+    fn with_owner<T>(&self, shard: &str, act: impl FnOnce(&mut Owner) -> T) -> T {
+        let mut shards = lock(&self.shards);
+        if let Some(owner) = shards.get_mut(shard) {
+            return act(owner);
+        }
+
+        // Callers can address any number of named shards, so the table needs a bound.
+        if shards.len() >= MAX_COUNT {
+            shards.clear();
+        }
+        act(shards.entry(shard.into()).or_default())
+    }
+}
+
+impl ShardSet {
+    /// Looks up a shard's owner for the requests that wait for it. Cancel safe.
+    pub(super) async fn find_owner(self, shard: String) -> Result<Option<NodeId>, LockError> {
+        let table = &self.owners;
+        if table.with_owner(&shard, |owner| owner.is_missing) {
+            let holders = table.list.join(|| self.clone().list_holders()).await?;
+            return Ok(holders.get(&shard).copied());
+        }
+
+        let holder = self.read_owner(&shard).await?;
+        let is_missing = holder.is_none_or(|id| !self.cluster.is_alive(id));
+        table.with_owner(&shard, |owner| owner.is_missing = is_missing);
+        Ok(holder)
+    }
+
+    /// Reads the holder of one shard's lock. Cancel safe.
+    pub(super) async fn read_owner(&self, shard: &str) -> Result<Option<NodeId>, LockError> {
+        self.check_shard(shard)?;
+
+        let info = self.cluster.lock_info(self.key(shard)).await?;
+        let Some(holder) = info.holders.first() else {
+            self.check_count_of_replicas().await?;
+            return Ok(None);
+        };
+
+        self.check_count(holder)?;
+        Ok(Some(holder.owner))
+    }
+
+    /// Lists the holders of all shards, including those whose names this replica does not know.
+    async fn list_holders(self) -> Result<Holders, LockError> {
+        let cluster = &self.cluster;
+        let next_list_at = &self.owners.next_list_at;
+        let postpone_next_list = || *lock(next_list_at) = cluster.instant() + LIST_PAUSE;
+
+        let pause = lock(next_list_at).saturating_since(cluster.instant());
+        if !pause.is_zero() {
+            cluster.sleep(pause).await?;
+        }
+
+        let mut holders = BTreeMap::new();
+        let mut counts_agree = Ok(());
+        let add = |shard: &str, row: &LockRow| {
+            // The list is dropped as soon as all its waiters have found their owners, which can be at any row.
+            postpone_next_list();
+
+            if let Err(error) = self.check_count(row) {
+                counts_agree = Err(error);
+            }
+            self.record_owner(shard, row);
+            holders.insert(shard.into(), row.owner);
+        };
+        let listed = for_each_lock(cluster, &self.name, LockFilter::new().held(), add).await;
+        postpone_next_list();
+
+        listed?;
+        counts_agree?;
+        Ok(Arc::new(holders))
+    }
+
+    /// Enters a row from a list into the table, if it shows a live owner with this replica's shard count.
+    pub(super) fn record_owner(&self, shard: &str, row: &LockRow) {
+        if row.token.is_none() || self.check_count(row).is_err() || !self.cluster.is_alive(row.owner) {
+            return;
+        }
+
+        let route = self.owners.with_owner(shard, |owner| {
+            owner.is_missing = false;
+            Arc::clone(&owner.route)
+        });
+        route.offer(&self.cluster, row.owner);
+    }
+
+    /// Checks that a shard's holder has the same shard count as this replica. Otherwise `shard_of` has chosen
+    /// the wrong shard.
+    ///
+    /// Every row has to pass this check, and its result must not be cached: all owners can be replaced by
+    /// replicas with another count while this one keeps running.
+    fn check_count(&self, holder: &LockRow) -> Result<(), LockError> {
+        let own = self.names().id.numbered();
+        let count = holder.get(COUNT).and_then(|count| count.parse().ok());
+        match count {
+            Some(others) if others != own => Err(LockError::OtherShardCount { own, others }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks whether a shard has no holder because the replicas have another shard count.
+    ///
+    /// No request is sent to such a shard, so this only chooses the error. It usually reads just one page,
+    /// however many replicas there are.
+    async fn check_count_of_replicas(&self) -> Result<(), LockError> {
+        let set_id = self.names().id;
+        if !set_id.is_numbered() {
+            return Ok(());
+        }
+
+        let key = self.replicas_key();
+        let mut pages = self.cluster.list_locks(LockFilter::new().key(&key));
+        let first_page = pages.next().await.transpose()?.unwrap_or_default();
+        let mut replicas = first_page.iter().filter_map(ReplicaInfo::of);
+        if replicas.all(|replica| replica.set_id.numbered() == set_id.count) {
+            return Ok(());
+        }
+
+        // The oldest replica decides, and it can be on any page.
+        let info = self.cluster.lock_info(key).await?;
+        self.replicas(&info)?;
+        Ok(())
+    }
+}

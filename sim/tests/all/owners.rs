@@ -1,0 +1,290 @@
+//! How replicas find the owners of shards, and what that costs the coordinator.
+
+use crate::replicas::{Replicas, at_fixed_rate, run, settings};
+use crate::{ms, secs};
+use bytes::Bytes;
+use quorate_core::LockFilter;
+use quorate_core::locks::{LockCall, LockMessage};
+use quorate_core::tap::Content;
+use quorate_sim::quorate::{Entities, LockError, MessageError};
+use quorate_sim::{Cluster, Duration, Env, Idle, Link, Observer, Sim, SimEvent, World};
+use std::cell::RefCell;
+use std::future::pending;
+use std::rc::Rc;
+
+const SHARDS: usize = 40;
+
+/// The filter of each page that a node has requested from a remote coordinator.
+#[derive(Clone, Default)]
+pub(crate) struct Pages(Rc<RefCell<Vec<LockFilter>>>);
+
+impl Pages {
+    /// Returns the pages since the last call.
+    pub(crate) fn take(&self) -> Vec<LockFilter> {
+        self.0.take()
+    }
+
+    /// Returns the number of pages since the last call, apart from the planners' lists of the shards.
+    fn take_lookups(&self) -> usize {
+        let of_planner = LockFilter::new().key("entities:rooms/*");
+        self.take().iter().filter(|&filter| *filter != of_planner).count()
+    }
+}
+
+impl Observer for Pages {
+    fn name(&self) -> &'static str {
+        "pages"
+    }
+
+    fn observe(&mut self, _: &World, event: &SimEvent<'_>) -> Result<(), String> {
+        if let SimEvent::FrameSent { content, .. } = event
+            && let Content::Lock(frame) = content
+            && let LockMessage::Call(LockCall::List { filter, .. }) = &frame.message
+        {
+            self.0.borrow_mut().push(filter.clone());
+        }
+        Ok(())
+    }
+}
+
+/// Runs a test in which every datagram takes `delay`.
+fn run_with_pages(delay: Duration, test: impl AsyncFnOnce(Pages)) {
+    let pages = Pages::default();
+    let link = Link::default().delay(delay, delay);
+    let builder = Sim::builder().link(link).observer(pages.clone());
+    builder.build_with(|_| Idle).block_on(test(pages));
+}
+
+fn rooms(cluster: &Cluster) -> Entities<Bytes, Bytes> {
+    cluster.byte_topic("rooms").entities().shards(SHARDS)
+}
+
+/// Runs entities that return each request.
+pub(crate) async fn echo(entities: Entities<Bytes, Bytes>) {
+    let run = entities.run(|_, mut inbox| async move {
+        while let Some((request, reply)) = inbox.next().await {
+            reply.send(request);
+        }
+        Ok(())
+    });
+    run.await.expect("valid settings");
+}
+
+/// Sends requests that reach all shards, each through a new handle.
+async fn request_all_rooms(cluster: &Cluster) {
+    for key in 0..SHARDS * 8 {
+        let reply = rooms(cluster).request(&key.to_string(), &Bytes::new()).await;
+        reply.expect("every shard has an owner");
+    }
+}
+
+#[test]
+fn first_requests_cost_at_most_one_page_per_shard() {
+    run_with_pages(ms(1), async |pages| {
+        let replicas = Replicas::start(4, settings()).await;
+        for owner in 0..3 {
+            replicas.env.spawn(echo(rooms(&replicas[owner])));
+        }
+        replicas.env.sleep(secs(35)).await;
+
+        // An owner knows the other owners from its planner, which has no reason to read the replicas again.
+        pages.take();
+        request_all_rooms(&replicas[1]).await;
+        replicas.env.sleep(secs(15)).await;
+        assert_eq!(pages.take_lookups(), 0);
+
+        // A mere caller reads each shard's lock once, and never the replicas.
+        request_all_rooms(&replicas[3]).await;
+        assert_eq!(pages.take_lookups(), SHARDS);
+    });
+}
+
+#[test]
+fn requests_for_shards_without_owner_share_one_list() {
+    run_with_pages(ms(1), async |pages| {
+        let replicas = Replicas::start(2, settings()).await;
+
+        // The caller knows none of the names.
+        let caller = replicas[1].clone();
+        let requests = at_fixed_rate(SHARDS as u32, ms(1), move |shard| {
+            let shards = caller.named_shards("s", [""; 0]);
+            let topic = caller.byte_topic("t");
+            async move { shards.request(shard, &topic, &Bytes::new()).await }
+        });
+
+        replicas.env.sleep(secs(1)).await;
+        pages.take();
+        replicas.env.sleep(secs(1)).await;
+        let count = pages.take().len();
+        assert!((5..=10).contains(&count), "{count} pages in a second");
+
+        let topic = replicas[0].byte_topic("t");
+        let names = (0..SHARDS).map(|shard| shard.to_string());
+        let shards = replicas[0].named_shards("s", names);
+        replicas.env.spawn(shards.run(move |_, lease| {
+            let mut inbox = topic.inbox(&lease);
+            async move {
+                while let Some((request, reply)) = inbox.next().await {
+                    reply.send(request);
+                }
+            }
+        }));
+
+        for request in requests.await {
+            assert!(request.result.is_ok() && request.ended < ms(2_300), "{request:?}");
+        }
+    });
+}
+
+#[test]
+fn lookup_outlives_requests_that_are_cancelled() {
+    run_with_pages(ms(20), async |pages| {
+        let replicas = Replicas::start(2, settings()).await;
+        replicas.env.spawn(echo(rooms(&replicas[0])));
+        replicas.env.sleep(secs(5)).await;
+        pages.take();
+
+        // Each of these requests gives up long before the coordinator can answer.
+        let caller = rooms(&replicas[1]);
+        let impatient = at_fixed_rate(100, ms(5), move |_| {
+            let caller = caller.clone();
+            async move {
+                Env::current()
+                    .timeout(ms(10), caller.request("a", &Bytes::new()))
+                    .await
+            }
+        });
+        impatient.await;
+
+        let reply = rooms(&replicas[1]).request("a", &Bytes::new()).await;
+        reply.expect("the shard has an owner");
+        assert_eq!(pages.take_lookups(), 1);
+    });
+}
+
+/// Runs `count` shards, whose work fails the test if it gets a key of another shard.
+async fn check_keys(cluster: Cluster, count: usize) {
+    let topic = &cluster.byte_topic("t");
+    let shards = &cluster.shards("s", count).ttl(secs(3));
+
+    let run = shards.clone().run(|shard, lease| async move {
+        let mut inbox = topic.inbox(&lease);
+        while let Some((key, reply)) = inbox.next().await {
+            assert_eq!(shards.shard_of(&key), shard, "a request runs in the wrong shard");
+            reply.send(key);
+        }
+    });
+    run.await.expect("no other replica has another count");
+}
+
+/// Sends a key to its shard, assuming that there are `count` shards.
+async fn send_key(cluster: Cluster, count: usize, key: u32) -> Result<(), MessageError> {
+    let shards = cluster.shards("s", count);
+    let topic = cluster.byte_topic("t");
+    let key = Bytes::from(key.to_string());
+
+    let reply = shards.request(shards.shard_of(&key), &topic, &key).await;
+    reply.map(drop).map_err(|error| error.cause)
+}
+
+#[test]
+fn caller_with_other_count_reaches_no_shard() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        replicas.env.spawn(check_keys(replicas[0].clone(), 4));
+        replicas.env.sleep(secs(1)).await;
+
+        // The owners that a handle with the right count has found are of no use to the other handle. Half of
+        // that one's shards do not even exist.
+        let other_count = MessageError::Lookup(LockError::OtherShardCount { own: 8, others: 4 });
+        for key in 0..40 {
+            assert_eq!(send_key(replicas[1].clone(), 4, key).await, Ok(()));
+            assert_eq!(
+                send_key(replicas[1].clone(), 8, key).await,
+                Err(other_count.clone())
+            );
+        }
+    });
+}
+
+#[test]
+fn no_request_runs_in_wrong_shard_when_count_changes() {
+    run(async {
+        let replicas = Replicas::start(4, settings()).await;
+        let [busy, idle, old, new] = [0, 1, 2, 3].map(|number| replicas[number].clone());
+
+        replicas.env.spawn(check_keys(old.clone(), 4));
+        for key in 0..20 {
+            assert_eq!(send_key(idle.clone(), 4, key).await, Ok(()));
+        }
+
+        // The busy caller learns of the new owner from the shared list, and the idle one from single reads.
+        let requests = at_fixed_rate(100, ms(100), move |key| send_key(busy.clone(), 4, key));
+        replicas.env.sleep(secs(1)).await;
+        old.shutdown_within(secs(1)).await;
+        replicas.env.sleep(secs(1)).await;
+        replicas.env.spawn(check_keys(new, 8));
+
+        let other_count = MessageError::Lookup(LockError::OtherShardCount { own: 4, others: 8 });
+        let requests = requests.await;
+        assert_eq!(requests[0].result, Ok(()));
+        assert_eq!(requests[99].result, Err(other_count.clone()));
+        for key in 0..20 {
+            assert_eq!(send_key(idle.clone(), 4, key).await, Err(other_count.clone()));
+        }
+    });
+}
+
+#[test]
+fn extra_shards_of_topics_go_to_different_replicas() {
+    const TOPICS: u64 = 30;
+
+    run(async {
+        let replicas = Replicas::start(4, settings()).await;
+        for number in 0..4 {
+            for topic in 0..TOPICS {
+                let shards = replicas[number].shards(topic.to_string(), 4);
+                replicas.env.spawn(shards.run(|_, _| pending()));
+            }
+        }
+        replicas.env.sleep(secs(5)).await;
+
+        // Each replica has one shard of each topic, so the three others tie for those of the one that stops.
+        replicas[3].shutdown().await;
+        replicas.env.sleep(secs(5)).await;
+
+        let mut extra = Vec::new();
+        for number in 0..3 {
+            extra.push(replicas.stats(number).await.shards_running - TOPICS);
+        }
+        assert_eq!(extra.iter().sum::<u64>(), TOPICS);
+        assert!(extra.iter().all(|&count| count < TOPICS * 2 / 3), "{extra:?}");
+    });
+}
+
+#[test]
+fn lease_survives_flood_of_lists() {
+    // Slow quorum rounds let the lists pile up at the coordinator.
+    let link = Link::default().delay(ms(80), ms(80));
+    let builder = Sim::builder().link(link).checkers(false);
+
+    builder.build_with(|_| Idle).block_on(async {
+        let replicas = Replicas::start(12, settings()).await;
+        let guard = replicas[1].lock("held").ttl(secs(2)).acquire().await.unwrap();
+
+        for number in 2..12 {
+            for _ in 0..1000 {
+                let cluster = replicas[number].clone();
+                replicas.env.spawn(async move {
+                    loop {
+                        let _ = cluster.lock_info("free").await;
+                    }
+                });
+            }
+        }
+
+        let at_risk = replicas.env.timeout(secs(6), guard.lease().at_risk()).await;
+        assert!(at_risk.is_none(), "a renewal was late");
+        assert!(guard.is_held());
+    });
+}
