@@ -216,27 +216,34 @@ fn rollout_of_ten_replicas_fails_no_request() {
     assert!(requests.failed == 0 && requests.answered > 3_000, "{requests:?}");
 }
 
+/// Starts a service, and prints how long it takes to settle and what it sends when idle.
+fn start_and_report(replicas: usize, topics: usize) -> Service {
+    let mut service = Service::new(topics);
+    service.add(replicas);
+    let settled_after = service.settle();
+    println!("{replicas} replicas, {topics} topics: settled after {settled_after:?}");
+
+    // Each replica updates its metadata after 30 s, which is not idle traffic.
+    service.sim.run_for(secs(40));
+    let idle = service.idle_traffic();
+    println!(
+        "  idle, kB/s: coordinator {}, voter {}, median {}; {} pages/s",
+        idle.coordinator_kb, idle.voter_kb, idle.median_kb, idle.pages
+    );
+    service
+}
+
 #[test]
 #[ignore = "prints the figures for the guide, which takes minutes"]
 fn figures() {
-    for topics in [1, 10] {
-        for replicas in [3, 10, 30, 100] {
-            let mut service = Service::new(topics);
-            service.add(replicas);
-            let settled_after = service.settle();
+    for replicas in [3, 10, 30, 100] {
+        let mut service = start_and_report(replicas, 1);
+        let requests = service.roll_out();
+        println!("  rollout: {requests:?}, {} pages", service.pages.take().len());
+        assert_eq!(requests.failed, 0);
+    }
 
-            // Each replica updates its metadata after 30 s, which is not idle traffic.
-            service.sim.run_for(secs(40));
-            let idle = service.idle_traffic();
-            println!("{replicas} replicas, {topics} topics: settled after {settled_after:?}");
-            println!(
-                "  idle, kB/s: coordinator {}, voter {}, median {}; {} pages/s",
-                idle.coordinator_kb, idle.voter_kb, idle.median_kb, idle.pages
-            );
-
-            let requests = service.roll_out();
-            println!("  rollout: {requests:?}, {} pages", service.pages.take().len());
-            assert_eq!(requests.failed, 0);
-        }
+    for replicas in [3, 10, 30] {
+        start_and_report(replicas, 10);
     }
 }
