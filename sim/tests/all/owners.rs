@@ -236,6 +236,19 @@ fn no_request_runs_in_wrong_shard_when_count_changes() {
 }
 
 #[test]
+fn planner_reads_replicas_again_when_one_joins() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        for number in 0..2 {
+            let shards = replicas[number].shards("s", 4);
+            replicas.env.spawn(shards.run(|_, _| pending()));
+            replicas.env.sleep(secs(1)).await;
+        }
+        assert_eq!(replicas.stats(1).await.shards_running, 2);
+    });
+}
+
+#[test]
 fn extra_shards_of_topics_go_to_different_replicas() {
     const TOPICS: u64 = 30;
 
