@@ -278,12 +278,12 @@ fn extra_shards_of_topics_go_to_different_replicas() {
 #[test]
 fn lease_survives_flood_of_lists() {
     // Slow quorum rounds let the lists pile up at the coordinator.
-    let link = Link::default().delay(ms(80), ms(80));
+    let link = Link::default().delay(ms(150), ms(150));
     let builder = Sim::builder().link(link).checkers(false);
 
     builder.build_with(|_| Idle).block_on(async {
         let replicas = Replicas::start(12, settings()).await;
-        let guard = replicas[1].lock("held").ttl(secs(2)).acquire().await.unwrap();
+        let guard = replicas[1].lock("held").ttl(secs(3)).acquire().await.unwrap();
 
         for number in 2..12 {
             for _ in 0..1000 {
@@ -296,7 +296,7 @@ fn lease_survives_flood_of_lists() {
             }
         }
 
-        let at_risk = replicas.env.timeout(secs(6), guard.lease().at_risk()).await;
+        let at_risk = replicas.env.timeout(secs(8), guard.lease().at_risk()).await;
         assert!(at_risk.is_none(), "a renewal was late");
         assert!(guard.is_held());
     });
