@@ -80,6 +80,20 @@ tests:
             exp_annotations:
               summary: "alpha sees two replicas and no standby. A crash of the coordinator costs all locks."
 
+  - name: a zone risk is only reported when it lasts
+    interval: 5m
+    input_series:
+      - { series: 'quorate_zone_risk{job="quorate", instance="alpha"}', values: 0 1 0 1 1 1 1 }
+    alert_rule_test:
+      - { alertname: QuorateZoneRisk, eval_time: 9m }
+      - { alertname: QuorateZoneRisk, eval_time: 24m }
+      - alertname: QuorateZoneRisk
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "The cluster of alpha may not survive the loss of a zone. `quorate check` says why."
+
   - name: surplus voters are reported at once
     interval: 1m
     input_series:

@@ -44,6 +44,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sees two replicas and no standby. A crash of the coordinator costs all locks."
 
+      # A zone can hold the majority for a while during a rollout, or after another zone has returned.
+      - alert: QuorateZoneRisk
+        expr: quorate_zone_risk == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} may not survive the loss of a zone. `quorate check` says why."
+
       - alert: QuorateSurplusVoters
         expr: quorate_surplus_voters > 0
         labels: { severity: critical }

@@ -89,6 +89,12 @@ spec:
       terminationGracePeriodSeconds: 50
       topologySpreadConstraints:
         - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: rooms
+        - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
@@ -116,6 +122,11 @@ spec:
               value: /run/secrets/quorate/key
             - name: QUORATE_WITNESS
               value: kubernetes:rooms
+            # Lets the cluster survive the loss of a zone. Pods have this label from Kubernetes 1.35 on.
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
           resources:
             requests:
               cpu: 100m

@@ -54,6 +54,13 @@ spec:
       serviceAccountName: worker
       # The application stops first. It has 30 s, and the agent then needs up to 50 s for its locks and its handover.
       terminationGracePeriodSeconds: 80
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: worker
       securityContext:
         runAsNonRoot: true
         # All containers get this group, and so may open the socket.
@@ -72,6 +79,11 @@ spec:
               value: /run/secrets/quorate/key
             - name: QUORATE_WITNESS
               value: kubernetes:worker
+            # Lets the cluster survive the loss of a zone. Pods have this label from Kubernetes 1.35 on.
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
           resources:
             requests:
               cpu: 50m

@@ -24,6 +24,7 @@ mod lost;
 mod monitor;
 mod peers;
 mod plausible;
+mod probation;
 mod relay;
 mod repair;
 mod reports;
@@ -37,9 +38,11 @@ mod surplus;
 mod testing;
 mod view;
 mod witness;
+mod zones;
 
 use crate::base::{
-    Config, ConsensusStatus, DropReason, Duration, GroupId, Instant, LockMode, NodeId, Role, Usage, WallTime,
+    Config, ConsensusStatus, DropReason, Duration, GroupId, Instant, LockMode, Member, NodeId, Role, Usage,
+    WallTime,
 };
 use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
@@ -47,6 +50,7 @@ use crate::locks::{Actions, CatchUp, Client, DepartedOwners, LockLimits, Service
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, Message, Observations, Replica, Rules, Term, codec};
 use crate::wire::{Wire as _, kind};
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use announce::Announcer;
@@ -59,13 +63,14 @@ use leader::Leader;
 use leaving::Leaving;
 use monitor::Monitor;
 use peers::Peers;
+use probation::Probation;
 use relay::Routes;
 use repair::Repair;
 use reports::Reports;
 use sightings::{Sighting, Sightings};
-use standby::Probation;
 use view::{ReplicaState, View, view};
 use witness::{Transfer, WitnessCalls};
+use zones::Zones;
 
 /// The discovery, session and membership state that consensus depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,19 +92,19 @@ enum Phase {
     Searching(Search),
     /// The node has a group, and follows or campaigns.
     Following,
-    Leading(Leader),
+    Leading(Box<Leader>),
 }
 
 impl Phase {
     fn begin(view: &View<'_>) -> Self {
         match view.raft.leadership() {
-            Some(leadership) => Self::Leading(Leader::new(view, leadership)),
+            Some(leadership) => Self::Leading(Box::new(Leader::new(view, leadership))),
             None if view.raft.group().is_some() => Self::Following,
             None => Self::Searching(Search::default()),
         }
     }
 
-    const fn leader(&self) -> Option<&Leader> {
+    fn leader(&self) -> Option<&Leader> {
         match self {
             Self::Leading(leader) => Some(leader),
             Self::Searching(_) | Self::Following => None,
@@ -117,11 +122,14 @@ pub(crate) struct Participant {
     rng: Rng,
     cluster: ClusterView,
     peers: Peers,
+    zones: Zones,
     sightings: Sightings,
     announcer: Announcer,
     routes: Routes,
     reports: Reports,
     witness: WitnessCalls,
+    /// The probation for the second of two seats. Every failure of that seat pauses all locks, and a failure
+    /// just before the seat's first reply ends the group.
     probation: Probation,
     /// The addresses to list in the witness record, unless `advertise` is set.
     local_addrs: Vec<SocketAddr>,
@@ -148,7 +156,7 @@ pub(crate) struct Participant {
     handled_at: Instant,
     /// A copy of the lock service from just before it last abandoned a group.
     #[cfg(feature = "simulation")]
-    abandoned: Option<alloc::boxed::Box<Service>>,
+    abandoned: Option<Box<Service>>,
 }
 
 /// Draws a random election timeout between one and two times `base`.
@@ -176,6 +184,7 @@ impl Participant {
                 is_cut_off: false,
             },
             peers: Peers::default(),
+            zones: Zones::new(me, config),
             sightings: Sightings::default(),
             announcer: Announcer::new(now),
             routes: Routes::default(),
@@ -230,14 +239,18 @@ impl Participant {
         self.departed_owners.remove(id);
     }
 
-    /// Records the address at which this node reaches a member.
-    pub(crate) fn set_member_addr(&mut self, id: NodeId, addr: SocketAddr) {
-        self.peers.set_addr(id, addr);
+    /// Records the address at which this node reaches a member, and the member's zone if that is known.
+    pub(crate) fn update_member(&mut self, member: &Member, zone: Option<&str>) {
+        self.peers.set_addr(member.id, member.addr);
+        if let Some(zone) = zone {
+            self.zones.insert(member.id, member.role, zone);
+        }
     }
 
     /// Handles the departure of a member.
     pub(crate) fn member_left(&mut self, cx: &mut Context<'_>, id: NodeId, reason: LeaveReason) {
         self.peers.member_left(id, reason);
+        self.zones.remove(id);
         if reason == LeaveReason::Left {
             self.witness.on_goodbye(id);
         }
@@ -687,6 +700,7 @@ impl Participant {
 
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         self.peers.usage(config, usage);
+        self.zones.usage(config, usage);
         self.sightings.usage(usage);
         self.routes.usage(usage);
         self.repair.usage(usage);

@@ -353,6 +353,11 @@ impl Membership {
         self.table.member(id)
     }
 
+    /// Returns a member's zone, which is empty if it has none. Returns `None` until its details have arrived.
+    pub(crate) fn zone(&self, id: NodeId) -> Option<&str> {
+        Some(self.table.get(id)?.details()?.zone)
+    }
+
     /// Returns the address of a member, or of the session with a peer that is not a member.
     pub(crate) fn address(&self, id: NodeId) -> Option<SocketAddr> {
         let addr = self.get(id).map(|member| member.addr);

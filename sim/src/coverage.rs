@@ -4,7 +4,7 @@ mod combinations;
 #[cfg(test)]
 mod tests;
 
-use crate::fault::FaultKind;
+use crate::fault::{FaultKind, zone_name};
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{
@@ -104,6 +104,7 @@ situations! {
     Elected "leader-elected",
     SeatEmptied "seat-emptied",
     SeatFilled "seat-filled",
+    VoterZoneLost "zone-with-voters-lost",
     SnapshotInstalled "snapshot-installed",
     LogCompacted "log-compacted",
     LogTruncated "log-truncated",
@@ -459,6 +460,9 @@ impl Coverage {
 
         match kind {
             FaultKind::Rotate => self.rotating.push(number),
+            FaultKind::ZoneOutage { zone } if has_voter_in(world, zone) => {
+                self.count(Situation::VoterZoneLost)
+            }
             FaultKind::Rebind { .. } | FaultKind::Swap { .. } => self.count(Situation::PathChange),
             FaultKind::Drift { ppm, .. } if ppm.unsigned_abs() > u32::from(config.drift_permille) * 1_000 => {
                 self.count(Situation::WildDrift);
@@ -494,6 +498,14 @@ impl Coverage {
             self.add(situation, stats.dropped(reason));
         }
     }
+}
+
+/// Returns whether a running process in this zone has a seat.
+fn has_voter_in(world: &World, zone: u8) -> bool {
+    world.processes().any(|(_, process)| {
+        let is_seated = process.node().is_some_and(|node| node.replica().is_seated());
+        process.ended.is_none() && is_seated && process.config.zone == zone_name(zone)
+    })
 }
 
 impl Observer for Coverage {

@@ -13,6 +13,11 @@ pub(crate) const MAX_DRIFT: i32 = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Host(pub usize);
 
+/// Returns the name of the simulated zone with this number: `zone-0`, `zone-1` and so on.
+pub fn zone_name(zone: u8) -> String {
+    format!("zone-{zone}")
+}
+
 /// A set of hosts: any of the first 64, or all hosts ([`HostSet::ALL`]).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostSet(u64);
@@ -378,6 +383,12 @@ pub enum FaultKind {
         /// Time by which the wall clocks are set back, at most 366 days.
         wall_back: Duration,
     },
+    /// Kills all processes in a zone at once. New ones start when the fault ends.
+    ZoneOutage {
+        /// Number of the zone, counted from 0. The fault strikes the hosts whose `zone` setting is
+        /// [`zone_name`] of this number.
+        zone: u8,
+    },
     /// Pauses a host's process, like SIGSTOP. It resumes when the fault ends.
     Pause {
         /// The host.
@@ -487,6 +498,7 @@ impl FaultKind {
         "swap",
         "crash",
         "blackout",
+        "zone-outage",
         "pause",
         "slow",
         "leave",
@@ -552,6 +564,7 @@ impl FaultKind {
             Self::Swap { .. } => "swap",
             Self::Crash { .. } => "crash",
             Self::Blackout { .. } => "blackout",
+            Self::ZoneOutage { .. } => "zone-outage",
             Self::Pause { .. } => "pause",
             Self::Slow { .. } => "slow",
             Self::Leave { .. } => "leave",

@@ -63,7 +63,9 @@ mod world;
 
 pub use app::{App, Cx, Idle, Recorder};
 pub use check::{Outcome, check};
-pub use fault::{Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet, WitnessFault};
+pub use fault::{
+    Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet, WitnessFault, zone_name,
+};
 pub use frame::FrameType;
 pub use log::virtual_time;
 pub use network::{Captured, Link};
@@ -88,8 +90,8 @@ pub use run::{run, run_observed};
 #[cfg(feature = "checkers")]
 pub use schedule::scenario;
 pub use schedule::{
-    Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, ParseError, Schedule, Shrunk, Workload,
-    shrink,
+    Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, MAX_ZONES, ParseError, Schedule, Shrunk,
+    Workload, shrink,
 };
 pub use sim::{Builder, RELEASED_WITNESS, Sim, WITNESS, block_on};
 /// Helpers for quorate's own tests.

@@ -12,7 +12,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of bootstraps or elections that fail before one succeeds.
 const TRIALS: u32 = 8;
 
-/// Maximum time that a replica has to keep up before it gets the second of two seats.
+/// Maximum time that a replica has to keep up before it gets the second of two seats, or a seat in a swap.
 pub(crate) const MAX_PROBATION: Duration = Duration::from_secs(60);
 
 /// Returns the maximum time from the end of the last fault until every member lists all others.
@@ -56,6 +56,57 @@ pub fn group_bound(config: &Config) -> Duration {
         + config.tuning.bootstrap_delay
         + config.tuning.bootstrap_wait
         + grace
+}
+
+/// Returns the maximum time that a working group needs to spread its seats over the zones. It swaps fewer
+/// than half of them, and each swap waits for a probation.
+#[cfg(feature = "checkers")]
+pub(crate) fn swap_bound(config: &Config) -> Duration {
+    if config.zone.is_empty() {
+        return Duration::ZERO;
+    }
+    (MAX_PROBATION + config.tuning.heartbeat_timeout) * u32::from(config.max_voters / 2)
+}
+
+/// Describes a swap that the leader still owes: one zone holds a majority of the seats, although a live voter
+/// without a seat is in a zone with at least two seats fewer.
+#[cfg(feature = "checkers")]
+pub(crate) fn uneven_spread(world: &World) -> Option<String> {
+    let voters = voters(world)?;
+    let mut replicas = voters
+        .iter()
+        .filter_map(|(_, process)| Some(process.node()?.replica()));
+    let leader = replicas.find(|replica| replica.leadership().is_some())?;
+    if leader.rules().has_fixed_seats() {
+        return None;
+    }
+
+    let seats = leader.seats()?;
+    let is_seated = |process: &Process| {
+        process
+            .node()
+            .is_some_and(|node| seats.contains(node.replica().id()))
+    };
+    let seats_beside = |process: &Process| {
+        let is_beside = |other: &Process| other.config.zone == process.config.zone;
+        voters
+            .iter()
+            .filter(|(_, other)| is_beside(other) && is_seated(other))
+            .count()
+    };
+
+    let fullest = voters.iter().map(|(_, process)| seats_beside(process)).max()?;
+    if 2 * fullest <= seats.len() {
+        return None;
+    }
+
+    let (index, _) = voters
+        .iter()
+        .find(|(_, process)| !is_seated(process) && seats_beside(process) + 2 <= fullest)?;
+    Some(format!(
+        "one zone has {fullest} of {} seats, although {index} could take one",
+        seats.len()
+    ))
 }
 
 /// Returns the maximum time until a waiter is granted a lock in an open group, if no holder keeps the lock.

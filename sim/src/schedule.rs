@@ -10,7 +10,7 @@ mod text;
 mod time;
 mod validate;
 
-use crate::fault::Fault;
+use crate::fault::{Fault, Host, HostSet};
 use quorate_core::Duration;
 
 pub use generate::Draw;
@@ -18,7 +18,7 @@ pub(crate) use generate::min_hosts;
 pub use kinds::Kinds;
 pub use shrink::{Shrunk, shrink};
 pub use text::ParseError;
-pub use validate::{Invalid, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS};
+pub use validate::{Invalid, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, MAX_ZONES};
 
 /// Cryptography of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -58,6 +58,9 @@ pub struct Schedule {
     pub hosts: usize,
     /// Number of observers among them, less than `hosts`. The last hosts are the observers.
     pub observers: usize,
+    /// Number of zones, 0 to 64. Hosts are assigned to them in turn, including the hosts that faults add.
+    /// With 0, no host has a zone.
+    pub zones: u8,
     /// The fixed number of voters, 0 to 15. With 0, the members have a witness or best-effort locks. A size
     /// below the number of voters breaks the assumption under which groups bootstrap.
     pub cluster_size: u8,
@@ -110,6 +113,7 @@ impl Default for Schedule {
             seed: 0,
             hosts: 3,
             observers: 0,
+            zones: 0,
             cluster_size: 0,
             voters: false,
             witness: false,
@@ -139,6 +143,17 @@ impl Schedule {
             chaos: Duration::ZERO,
             ..Self::default()
         }
+    }
+
+    /// Returns the number of a host's zone, or `None` if the schedule has no zones.
+    pub fn zone_of(&self, host: Host) -> Option<u8> {
+        let zone = host.0.checked_rem(self.zones.into())?;
+        Some(zone as u8)
+    }
+
+    /// Returns the schedule's hosts in a zone.
+    fn hosts_in(&self, zone: u8) -> HostSet {
+        HostSet::of((0..self.hosts).filter(|&host| self.zone_of(Host(host)) == Some(zone)))
     }
 }
 

@@ -6,7 +6,7 @@ mod runs;
 
 use crate::check::{self, Outcome};
 use crate::program::{self, Env, Program};
-use crate::schedule::{Draw, Invalid, MAX_HOSTS, Schedule};
+use crate::schedule::{Draw, Invalid, MAX_HOSTS, MAX_ZONES, Schedule};
 use crate::sim::STOP_TIMEOUT;
 pub use failure::Failure;
 use quorate_core::{Config, Duration, LockMode};
@@ -26,8 +26,8 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// and a *calm* follows. The simulator injects only faults under which quorate keeps its guarantees.
 /// `docs/guide/simulator.md` lists them.
 ///
-/// All replicas use `config`, except that the simulator sets their `seeds` and `name`, and removes
-/// `advertise`. If `config` has no key, the simulator supplies one. A witness URL is never opened: a
+/// All replicas use `config`, except that the simulator sets their `seeds`, `name` and `zone`, and
+/// removes `advertise`. If `config` has no key, the simulator supplies one. A witness URL is never opened: a
 /// simulated witness takes its place.
 ///
 /// ```
@@ -58,6 +58,7 @@ pub fn simulate(config: Config) -> Simulation {
     let seats = config.locks.fixed_voters();
     Simulation {
         replicas: if seats > 0 { seats..=seats } else { 2..=5 },
+        zones: 0,
         seeds: None,
         chaos: config
             .max_ttl
@@ -76,6 +77,7 @@ pub fn simulate(config: Config) -> Simulation {
 pub struct Simulation {
     config: Config,
     replicas: RangeInclusive<usize>,
+    zones: u8,
     seeds: Option<Box<dyn Iterator<Item = u64>>>,
     chaos: Duration,
     calm: Option<Duration>,
@@ -93,6 +95,13 @@ impl Simulation {
     /// settings, and to `2..=5` otherwise.
     pub const fn replicas(mut self, replicas: RangeInclusive<usize>) -> Self {
         self.replicas = replicas;
+        self
+    }
+
+    /// Assigns the replicas to this many zones in turn, at most 64. The faults then include whole zones that
+    /// crash or are cut off. Defaults to 0, which gives no replica a zone.
+    pub const fn zones(mut self, zones: u8) -> Self {
+        self.zones = zones;
         self
     }
 
@@ -123,8 +132,8 @@ impl Simulation {
         self
     }
 
-    /// Runs the `hosts`, `chaos` and `faults` of this schedule with each seed, instead of random faults. Its
-    /// other fields have no effect. Its faults may go beyond quorate's guarantees.
+    /// Runs the `hosts`, `zones`, `chaos` and `faults` of this schedule with each seed, instead of random
+    /// faults. Its other fields have no effect. Its faults may go beyond quorate's guarantees.
     ///
     /// The `SIM_SCHEDULE` environment variable names a file with a schedule that replaces this one and the
     /// seeds. That schedule runs with its own seed, and is not shrunk.
@@ -174,7 +183,7 @@ impl Simulation {
             return Err(format!("it was called inside of a tokio runtime: {remedy}"));
         }
 
-        let first = runs::replica_config(&self.config, 0);
+        let first = runs::replica_config(&self.config, 0, String::new());
         first.validate().map_err(|error| error.to_string())?;
         self.validate_ranges().map_err(|error| error.to_string())
     }
@@ -207,6 +216,9 @@ impl Simulation {
             return invalid("replicas", &self.replicas, allowed);
         }
 
+        if self.zones > MAX_ZONES {
+            return invalid("zones", &self.zones, format!("0 to {MAX_ZONES}"));
+        }
         if let Some(calm) = self.calm
             && calm > MAX_WAIT
         {

@@ -14,6 +14,7 @@ use crate::output::json_line;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -102,6 +103,9 @@ async fn status(view: &View) -> anyhow::Result<()> {
     row("version", status.version.to_string());
     row("cluster", node.cluster_name.to_string());
     row("members", members.len().to_string());
+    if let Some(zones) = zones(&members) {
+        row("zones", zones);
+    }
     row("lock mode", status.health.lock_mode.to_string());
     if let Some(witness) = &status.witness {
         row("witness", witness.to_string());
@@ -134,6 +138,26 @@ async fn status(view: &View) -> anyhow::Result<()> {
     }
 
     Ok(table.print(&mut io::stdout())?)
+}
+
+/// Describes how many members each zone has. Returns `None` if no member has a zone.
+fn zones(members: &[Member]) -> Option<String> {
+    let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
+    for member in members {
+        *sizes.entry(member.zone.to_string()).or_default() += 1;
+    }
+
+    let unlabelled = sizes.remove("");
+    if sizes.is_empty() {
+        return None;
+    }
+
+    let mut parts: Vec<_> = sizes
+        .iter()
+        .map(|(zone, size)| format!("{size} in {zone}"))
+        .collect();
+    parts.extend(unlabelled.map(|count| format!("{count} without a zone")));
+    Some(parts.join(", "))
 }
 
 /// Describes whether a standby covers a crash of the coordinator. Returns `None` if there are more than two
@@ -187,7 +211,9 @@ async fn members(view: &View) -> anyhow::Result<()> {
 
     let members: Vec<Member> = view.client.get("/v1/members").await?;
 
-    let mut table = Table::with_header(&["node", "name", "address", "role", "state", "version", "group"]);
+    let mut table = Table::with_header(&[
+        "node", "name", "zone", "address", "role", "state", "version", "group",
+    ]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
         let group = if member.leader {
@@ -200,6 +226,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
         table.row(vec![
             member.id,
             member.name.to_string(),
+            member.zone.to_string(),
             addr.unwrap_or_default(),
             member.role,
             member.state,

@@ -48,6 +48,8 @@ pub(crate) struct Nodes {
 struct MemberRow {
     id: NodeId,
     name: String,
+    /// The member's zone, or empty if it has none.
+    zone: String,
     addr: Option<SocketAddr>,
     role: Role,
     state: MemberState,
@@ -67,6 +69,7 @@ impl Nodes {
         let this = MemberRow {
             id: status.id,
             name: cluster.config().name.clone(),
+            zone: cluster.config().zone.clone(),
             addr: status
                 .addr
                 .or_else(|| Some(cluster.local_addr()).filter(|addr| !addr.ip().is_unspecified())),
@@ -112,6 +115,7 @@ impl Nodes {
         let others = self.others.into_iter().map(|member| MemberRow {
             id: member.id,
             name: member.name,
+            zone: member.zone,
             addr: Some(member.addr),
             role: member.role,
             state: member.state,

@@ -277,6 +277,9 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
                 .to_owned(),
         );
     }
+    if let Some(risk) = status.consensus.zone_risk {
+        warnings.push(risk.to_string());
+    }
     if status.consensus.is_witness_full {
         warnings.push(ClusterEvent::WitnessFull.to_string());
     }

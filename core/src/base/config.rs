@@ -194,6 +194,13 @@ config! {
     /// This node's name in member lists and in `voters`, at most 64 bytes. Empty by default, in which case
     /// the runtimes use the host name.
     name: String = String::new(),
+    /// The failure domain that this node runs in, such as an availability zone or a machine. At most 64
+    /// bytes. Empty by default, which means no zone.
+    ///
+    /// The coordinator spreads the voters so that no zone holds a majority, if the replicas allow that.
+    /// Replicas without a zone count as one zone. With `voters` or `cluster_size` the coordinator has no
+    /// choice, and only reports a poor spread in the `zone_risk` metric.
+    zone: String = String::new(),
     /// Application data that every member receives, at most 512 bytes. Empty by default.
     metadata: Vec<u8> = Vec::new(),
     /// Whether this node may become a voter. Default [`Role::Eligible`].
@@ -249,7 +256,7 @@ config! {
 
 /// Maximum length of `metadata`, in bytes.
 pub const MAX_METADATA: usize = 512;
-/// Maximum length of `name` and of `cluster_name`, in bytes.
+/// Maximum length of `name`, `zone` and `cluster_name`, in bytes.
 pub const MAX_NAME: usize = 64;
 /// Lease duration if neither the request nor `lock_ttl` sets one, unless `max_ttl` is shorter.
 pub const DEFAULT_LOCK_TTL: Duration = secs(15);

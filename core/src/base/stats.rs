@@ -317,6 +317,9 @@ stats! {
     /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks.
     /// Otherwise 0.
     lacks_standby: Gauge in boolean,
+    /// 1 if losing one of three or more zones would cost the quorum, or if only some replicas have a zone.
+    /// Otherwise 0.
+    zone_risk: Gauge in boolean,
     /// Number of live voters above the number that the settings allow, once there have been too many for a
     /// minute.
     surplus_voters: Gauge in members,

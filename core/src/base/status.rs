@@ -40,6 +40,8 @@ pub struct Member {
     pub addr: SocketAddr,
     /// Display name. Empty until it is known.
     pub name: String,
+    /// The member's [zone](Config#structfield.zone). Empty if it has none, and until it is known.
+    pub zone: String,
     /// Application data. Empty until it is known.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::metadata"))]
     pub metadata: Bytes,
@@ -429,6 +431,8 @@ pub struct ConsensusStatus {
     pub lacks_standby: bool,
     /// Whether the coordinator has more jobs than fit in the witness record.
     pub is_witness_full: bool,
+    /// Why the loss of a zone could cost the quorum, as judged by the coordinator.
+    pub zone_risk: Option<ZoneRisk>,
     /// Whether the group grants locks.
     pub open: bool,
     /// Time until the group grants locks, while it waits for another group's leases to expire.
@@ -450,6 +454,25 @@ pub struct ConsensusStatus {
     pub surplus_voters: usize,
     /// The group's most urgent problem, or `None` if this node knows of none.
     pub problem: Option<ConsensusProblem>,
+}
+
+/// Why the loss of one zone could cost the quorum. It displays as one sentence for operators.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum ZoneRisk {
+    /// Some members have a zone, but an eligible member has none.
+    #[error(
+        "only some replicas have a zone, so the voters may not be spread over the zones: \
+         set QUORATE_ZONE on all of them"
+    )]
+    MissingZones,
+    /// The members name three or more zones, but a quorum depends on one of them.
+    #[error(
+        "one zone has so many voters that losing it would cost the quorum: \
+         run more eligible replicas in the other zones"
+    )]
+    ConcentratedVoters,
 }
 
 /// Lock counts for the group's table and for this node.

@@ -22,7 +22,7 @@ use {crate::base::WallTime, std::time::SystemTime};
 pub enum ClusterEvent {
     /// A process became a member. For each id, `MemberJoined` and `MemberLeft` strictly alternate.
     MemberJoined(Member),
-    /// A member's address changed, or this node learned its name, metadata or release.
+    /// A member's address changed, or this node learned its name, zone, metadata or release.
     MemberUpdated(Member),
     /// A process is no longer a member.
     MemberLeft {

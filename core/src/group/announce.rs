@@ -105,12 +105,14 @@ impl Announcer {
             connect_to_first_voters(cx, view);
         }
 
-        // The first voters may all be leaving. Later voters only announce themselves to a leader that asks.
-        if leader.is_some_and(Leader::lacks_learners) && view.bound_of_first_voters().is_some() {
-            let unknown = peers
-                .voters()
-                .iter()
-                .copied()
+        // The first voters may all be leaving, or be in the wrong zones. Later voters only announce
+        // themselves to a leader that asks.
+        if let Some(leader) = leader
+            && view.bound_of_first_voters().is_some()
+        {
+            let unknown = leader
+                .wanted_learners(view)
+                .into_iter()
                 .filter(|&id| view.announcement_of(id).is_none());
             for id in self.recipients(view, unknown) {
                 cx.send(id, kind::KEEPALIVE, |_| {});

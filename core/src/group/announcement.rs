@@ -1,7 +1,7 @@
 //! The ANNOUNCEMENT frame, which carries a node's state and its latest sighting of a leader.
 
 use super::sightings::Sighting;
-use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, RecordVersion, WallTime};
+use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, RecordVersion, WallTime, ZoneRisk};
 use crate::raft::{Position, Replica, Seats};
 use crate::wire::{Reader, Wire, known_flags, put_flags, wire};
 use alloc::vec::Vec;
@@ -48,8 +48,17 @@ impl AgedSighting {
             awaits_runs,
             has_standby,
             has_too_many_jobs,
+            lacks_zones,
+            has_concentrated_voters,
         ] = known_flags(reader.u8()?);
 
+        let zone_risk = if lacks_zones {
+            Some(ZoneRisk::MissingZones)
+        } else if has_concentrated_voters {
+            Some(ZoneRisk::ConcentratedVoters)
+        } else {
+            None
+        };
         let opens_after = if is_open {
             Duration::ZERO
         } else {
@@ -72,6 +81,7 @@ impl AgedSighting {
             awaits_runs,
             has_standby,
             has_too_many_jobs,
+            zone_risk,
             mandate_left,
         };
         Some(Self {
@@ -92,6 +102,8 @@ impl AgedSighting {
             sighting.awaits_runs,
             sighting.has_standby,
             sighting.has_too_many_jobs,
+            sighting.zone_risk == Some(ZoneRisk::MissingZones),
+            sighting.zone_risk == Some(ZoneRisk::ConcentratedVoters),
         ];
         put_flags(flags, buf);
 
@@ -327,6 +339,16 @@ mod tests {
             ..bare.clone()
         };
 
+        let with_risk = |risk| Announcement {
+            sighting: Some(just_seen(Sighting {
+                zone_risk: Some(risk),
+                ..sighting(group, 0)
+            })),
+            ..bare.clone()
+        };
+        let missing_zones = with_risk(ZoneRisk::MissingZones);
+        let concentrated_voters = with_risk(ZoneRisk::ConcentratedVoters);
+
         let mut vectors = Vec::new();
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
@@ -342,6 +364,8 @@ mod tests {
         for (name, announcement) in [
             ("announcement.other_record", troubled),
             ("announcement.standby", standby),
+            ("announcement.missing_zones", missing_zones),
+            ("announcement.concentrated_voters", concentrated_voters),
         ] {
             let mut buf = Vec::new();
             announcement.put(&mut buf);

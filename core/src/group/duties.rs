@@ -223,6 +223,11 @@ impl Participant {
             if gives_up {
                 self.probation.record_failure(cx.now);
             }
+            if let SeatChange::Empty(seat) = change
+                && let Phase::Leading(leader) = &mut self.phase
+            {
+                leader.on_seat_emptied(view!(self, cx), seat);
+            }
         }
         self.apply(cx, actions);
     }

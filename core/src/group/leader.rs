@@ -3,11 +3,12 @@
 mod plan;
 mod seats;
 
+use super::probation::Probation;
 use super::rounds::Rounds;
 use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
-use super::{standby, witness};
+use super::{standby, witness, zones};
 use crate::base::{Duration, Instant, LockMode, RaftId};
 use crate::raft::{Leadership, Round};
 use alloc::collections::BTreeMap;
@@ -66,6 +67,10 @@ pub(super) struct Leader {
     standby: Option<RaftId>,
     /// Whether the group could use more learners than the leader has found.
     lacks_learners: bool,
+    /// The extra learner from an underrepresented zone, while one zone holds a majority of the seats.
+    swap_learner: Option<RaftId>,
+    /// The probation for a swap. Without it, a flapping zone would get its seats back after every outage.
+    swap_probation: Probation,
     /// The last number that the tokens were lifted above.
     lifted: u64,
     /// When the leader next scans the lock table for departed processes.
@@ -90,6 +95,8 @@ impl Leader {
             awaits_seat_change: false,
             standby: None,
             lacks_learners: false,
+            swap_learner: None,
+            swap_probation: Probation::default(),
             lifted: 0,
             sweep_at: view.now,
             handover: Handover::default(),
@@ -189,6 +196,7 @@ impl Leader {
             awaits_runs: self.awaits_runs(),
             has_standby,
             has_too_many_jobs: view.locks.has_too_many_jobs(),
+            zone_risk: zones::risk(view),
             mandate_left,
         })
     }
@@ -255,10 +263,6 @@ impl Leader {
     /// Returns the replica that the witness record should name as the standby.
     pub(super) const fn standby(&self) -> Option<RaftId> {
         self.standby
-    }
-
-    pub(super) const fn lacks_learners(&self) -> bool {
-        self.lacks_learners
     }
 
     /// Returns whether the leader should step down and stop serving clients, because no quorum follows it.

@@ -1,6 +1,6 @@
 //! The leaders that this node has heard of, and when each last had a quorum.
 
-use crate::base::{Config, Duration, GroupId, Instant, RaftId, Usage};
+use crate::base::{Config, Duration, GroupId, Instant, RaftId, Usage, ZoneRisk};
 use crate::raft::Term;
 use alloc::collections::BTreeMap;
 
@@ -26,6 +26,8 @@ pub(super) struct Sighting {
     pub(super) has_standby: bool,
     /// Whether some job records do not fit into the witness record.
     pub(super) has_too_many_jobs: bool,
+    /// The leader's verdict on the zones. Other nodes may not know the current seats.
+    pub(super) zone_risk: Option<ZoneRisk>,
     /// Time from `confirmed` until the mandate ends. Only set while the witness is failing for the leader.
     pub(super) mandate_left: Option<Duration>,
 }

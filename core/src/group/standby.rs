@@ -5,45 +5,8 @@
 //! empties its seat. The witness confirms only one of these writes. Nothing here is part of the safety proof.
 
 use super::view::View;
-use crate::base::{Backoff, Config, Duration, Instant, LockMode, RaftId};
+use crate::base::{Instant, LockMode, RaftId};
 use crate::event::CoordinatorLostReason;
-
-/// Maximum length of the [`Probation`].
-const MAX_PROBATION: Duration = Duration::from_secs(60);
-/// Time without a failure after which the [`Probation`] returns to its initial length.
-const QUIET: Duration = Duration::from_secs(600);
-
-/// How long a learner has to keep up before it gets the second seat.
-///
-/// Every failure of that seat pauses all locks, and a failure just before the seat's first reply ends the
-/// group, so the time doubles with each failure. It applies to all learners, because a process that keeps
-/// crashing has a new id each time.
-#[derive(Debug, Default)]
-pub(super) struct Probation {
-    failures: u32,
-    failed_at: Instant,
-}
-
-impl Probation {
-    pub(super) fn length(&self, now: Instant, config: &Config) -> Duration {
-        let backoff = Backoff::new(config.tuning.election_timeout * 2, MAX_PROBATION);
-        backoff.delay_after(self.recent_failures(now))
-    }
-
-    /// Records that this node has given up on the other of two seats.
-    pub(super) fn record_failure(&mut self, now: Instant) {
-        self.failures = self.recent_failures(now).saturating_add(1);
-        self.failed_at = now;
-    }
-
-    fn recent_failures(&self, now: Instant) -> u32 {
-        if now - self.failed_at < QUIET {
-            self.failures
-        } else {
-            0
-        }
-    }
-}
 
 /// Returns the other seat, if this replica has one of the two seats of a group with a witness.
 pub(super) fn other_seat(view: &View<'_>) -> Option<RaftId> {
@@ -141,22 +104,4 @@ fn may_promote(view: &View<'_>, heard_at: Instant, due_at: Instant) -> bool {
     let is_retry = record.is_some_and(|record| record.term > view.raft.term());
 
     is_named && (is_recent || is_retry)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn probation_doubles_up_to_a_minute_and_is_reset_after_quiet_time() {
-        let (config, mut probation) = (Config::default(), Probation::default());
-        let now = Instant::from_millis(5_000);
-        for seconds in [1, 2, 4, 8, 16, 32].into_iter().chain([60; 40]) {
-            assert_eq!(probation.length(now, &config).as_secs(), seconds);
-            probation.record_failure(now);
-        }
-        assert_eq!(probation.length(now + QUIET, &config).as_secs(), 1);
-        probation.record_failure(now + QUIET);
-        assert_eq!(probation.length(now + QUIET, &config).as_secs(), 2);
-    }
 }

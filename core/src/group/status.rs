@@ -74,6 +74,7 @@ pub(super) fn status(
         has_standby: sighting.is_some_and(|sighting| sighting.has_standby),
         lacks_standby: could_have_standby && sighting.is_some_and(|sighting| !sighting.has_standby),
         is_witness_full: sighting.is_some_and(|sighting| sighting.has_too_many_jobs),
+        zone_risk: sighting.and_then(|sighting| sighting.zone_risk),
         open: raft.has_opened(),
         grace_left: if is_grace_useless { None } else { grace_left(view) },
         mandate_left: view.locks.mandate_left(view.now),

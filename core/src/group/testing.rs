@@ -78,6 +78,7 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
         awaits_runs: false,
         has_standby: false,
         has_too_many_jobs: false,
+        zone_risk: None,
         mandate_left: None,
     }
 }

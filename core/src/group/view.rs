@@ -3,9 +3,10 @@
 use super::announcement::Announcement;
 use super::monitor::Monitor;
 use super::peers::Peers;
+use super::probation::Probation;
 use super::sightings::{Sighting, Sightings, max_age};
-use super::standby::Probation;
 use super::witness::WitnessCalls;
+use super::zones::Zones;
 use super::{ClusterView, conflict, founding};
 use crate::base::{Config, GroupId, Instant, LockMode, NodeId, RaftId, SMALL_CLUSTER};
 use crate::locks::Service;
@@ -23,6 +24,7 @@ pub(super) struct View<'a> {
     pub(super) locks: &'a Service,
     pub(super) raft: &'a Replica,
     pub(super) peers: &'a Peers,
+    pub(super) zones: &'a Zones,
     pub(super) sightings: &'a Sightings,
     /// When this node may take over the witness record, unless something forbids that in the meantime.
     pub(super) takeover_at: Option<Instant>,
@@ -48,6 +50,7 @@ macro_rules! view {
             locks: &$participant.locks,
             raft: $participant.locks.raft(),
             peers: &$participant.peers,
+            zones: &$participant.zones,
             sightings: &$participant.sightings,
             takeover_at: $participant.founding.takeover_at(),
             monitor: &$participant.monitor,

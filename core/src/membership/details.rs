@@ -1,5 +1,5 @@
-//! Fetches the names and metadata of members that were learnt through gossip, whose records do not include
-//! them.
+//! Fetches the details (name, zone and metadata) of members that were learnt through gossip, whose records do
+//! not include them.
 
 use super::scope::{Scope, Timer};
 use super::table::Entry;
@@ -9,7 +9,7 @@ use crate::wire::{FRAME_HEADER_LEN, MAX_FRAME_BODY, Reader, Wire as _, kind, wir
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// Maximum number of members per request. Bounds the answer to about 10 KB.
+/// Maximum number of members per request. Bounds the answer to about 11 KB.
 const PER_REQUEST: usize = 16;
 /// Maximum number of members requested in one pass.
 const PER_PASS: usize = 64;
@@ -21,7 +21,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 /// startup, a thousand members all asking each other would open a million sessions.
 const FIRST_DIRECT: u8 = 5;
 
-/// The version of a process's name and metadata.
+/// The version of a process's details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DetailsVersion(pub(super) u32);
 
@@ -29,14 +29,15 @@ wire! { struct DetailsVersion { 0 } }
 
 impl DetailsVersion {
     pub(super) const NONE: Self = Self(0);
-    /// This node's version. Its name and metadata do not change while it runs.
+    /// This node's version. Its details do not change while it runs.
     pub(super) const OWN: Self = Self(1);
 }
 
-/// A process's name and metadata. In a frame, other fields may lie between the version and the name.
+/// A process's name, zone and metadata. In a frame, other fields may lie between the version and the name.
 pub(super) struct Details<'a> {
     pub(super) version: DetailsVersion,
     pub(super) name: &'a str,
+    pub(super) zone: &'a str,
     pub(super) metadata: &'a [u8],
 }
 
@@ -45,31 +46,37 @@ impl<'a> Details<'a> {
         Self {
             version: DetailsVersion::OWN,
             name: &config.name,
+            zone: &config.zone,
             metadata: &config.metadata,
         }
     }
 
     pub(super) fn read(reader: &mut Reader<'a>, version: DetailsVersion) -> Option<Self> {
         let name = core::str::from_utf8(reader.short_bytes()?).ok()?;
+        let zone = core::str::from_utf8(reader.short_bytes()?).ok()?;
         let metadata = reader.long_bytes()?;
-        if name.len() > MAX_NAME || metadata.len() > MAX_METADATA {
+        if name.len() > MAX_NAME || zone.len() > MAX_NAME || metadata.len() > MAX_METADATA {
             return None;
         }
 
         Some(Self {
             version,
             name,
+            zone,
             metadata,
         })
     }
 
-    /// Writes the name and metadata.
+    /// Writes the name, zone and metadata.
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
-        // Config validation and `read` enforce both limits.
-        debug_assert!(self.name.len() <= MAX_NAME && self.metadata.len() <= MAX_METADATA);
+        // Config validation and `read` enforce these limits.
+        debug_assert!(self.name.len() <= MAX_NAME && self.zone.len() <= MAX_NAME);
+        debug_assert!(self.metadata.len() <= MAX_METADATA);
 
-        buf.push(self.name.len() as u8);
-        buf.extend_from_slice(self.name.as_bytes());
+        for text in [self.name, self.zone] {
+            buf.push(text.len() as u8);
+            buf.extend_from_slice(text.as_bytes());
+        }
         (self.metadata.len() as u16).put(buf);
         buf.extend_from_slice(self.metadata);
     }
@@ -96,7 +103,7 @@ pub(super) fn handle_request(cx: &mut Scope<'_>, from: NodeId, body: &[u8]) -> R
         (id, details.version).put(&mut frame);
         details.put(&mut frame);
         if frame.len() > MAX_FRAME_BODY - FRAME_HEADER_LEN {
-            // An entry has at most 599 bytes, so the earlier entries fit into this frame and this one fits
+            // An entry has at most 664 bytes, so the earlier entries fit into this frame and this one fits
             // into the next.
             cx.send(from, kind::DETAILS, |buf| buf.extend(frame.drain(..start)));
         }
@@ -183,6 +190,15 @@ impl MissingDetails {
 mod tests {
     use super::*;
     use crate::membership::tests::{Bench, id, secs};
+
+    #[test]
+    fn zone_is_refused_when_too_long_or_not_utf8() {
+        for (zone, is_valid) in [(&[b'z'; 64][..], true), (&[b'z'; 65], false), (&[0xff], false)] {
+            let body = [&[0, zone.len() as u8], zone, &[0, 0]].concat();
+            let details = Details::read(&mut Reader::new(&body), DetailsVersion::OWN);
+            assert_eq!(details.is_some(), is_valid, "{zone:?}");
+        }
+    }
 
     #[test]
     fn member_itself_is_asked_when_source_does_not_answer() {

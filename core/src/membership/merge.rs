@@ -235,7 +235,7 @@ impl Membership {
         }
     }
 
-    /// Handles DETAILS, whose entries (id, version, name and metadata) run to the end of the frame.
+    /// Handles DETAILS, whose entries (id, version, name, zone, metadata) run to the end of the frame.
     pub(super) fn handle_details(
         &mut self,
         cx: &mut Context<'_>,

@@ -37,7 +37,7 @@ pub(super) enum Timer {
     Tombstones,
     /// Retransmit LEAVE, or stop waiting for its acknowledgements.
     Leave,
-    /// Request names and metadata.
+    /// Request the details of members.
     Details,
     /// Retransmit JOIN to this peer.
     Join(NodeId),

@@ -15,9 +15,9 @@ use core::net::SocketAddr;
 #[derive(Debug)]
 pub(super) struct Entry {
     member: Member,
-    /// Newest known version of its name and metadata.
+    /// Newest known version of its details.
     details: DetailsVersion,
-    /// Version of the name and metadata in `member`.
+    /// Version of the details in `member`.
     received_details: DetailsVersion,
     /// The latest known accuser.
     accuser: NodeId,
@@ -38,6 +38,7 @@ impl Entry {
                 id: record.id,
                 addr: record.addr,
                 name: String::new(),
+                zone: String::new(),
                 metadata: Bytes::new(),
                 role: record.role,
                 version: record.version,
@@ -78,7 +79,7 @@ impl Entry {
         self.accuser = accuser;
     }
 
-    /// Returns the name and metadata, if this node has received them.
+    /// Returns the details, if this node has received them.
     pub(super) fn details(&self) -> Option<Details<'_>> {
         if self.received_details == DetailsVersion::NONE {
             return None;
@@ -87,25 +88,24 @@ impl Entry {
         Some(Details {
             version: self.received_details,
             name: &self.member.name,
+            zone: &self.member.zone,
             metadata: &self.member.metadata,
         })
     }
 
-    /// Returns whether the name and metadata exist in a newer version than this node has received.
+    /// Returns whether the details exist in a newer version than this node has received.
     pub(super) fn lacks_details(&self) -> bool {
         self.received_details < self.details
     }
 
-    /// Records that a version of the name and metadata exists. Returns whether it is newer than all known
-    /// versions.
+    /// Records that a version of the details exists. Returns whether it is newer than all known versions.
     pub(super) fn expect_details(&mut self, version: DetailsVersion) -> bool {
         let is_newer = version > self.details;
         self.details = self.details.max(version);
         is_newer
     }
 
-    /// Stores the name and metadata that `from` has sent, unless they are outdated. Returns whether they
-    /// changed.
+    /// Stores the details that `from` has sent, unless they are outdated. Returns whether they changed.
     ///
     /// A version from the member itself always counts as the newest.
     pub(super) fn set_details(&mut self, from: NodeId, details: &Details<'_>) -> bool {
@@ -118,9 +118,11 @@ impl Entry {
         self.expect_details(details.version);
 
         let member = &mut self.member;
-        let changed = member.name != details.name || member.metadata != details.metadata;
+        let changed =
+            member.name != details.name || member.zone != details.zone || member.metadata != details.metadata;
         if changed {
             member.name = String::from(details.name);
+            member.zone = String::from(details.zone);
             member.metadata = Bytes::copy_from_slice(details.metadata);
         }
         changed

@@ -284,11 +284,12 @@ impl Node {
                 Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                     let peer = member.id;
                     self.participant.member_joined(peer, member.role);
-                    self.participant.set_member_addr(peer, member.addr);
+                    self.participant.update_member(member, self.membership.zone(peer));
                     self.messaging.member_joined(context!(self, now), peer);
                 }
                 Event::Cluster(ClusterEvent::MemberUpdated(member)) => {
-                    self.participant.set_member_addr(member.id, member.addr);
+                    self.participant
+                        .update_member(member, self.membership.zone(member.id));
                 }
                 // The peer may have missed a key rotation. Dialling it shows it the missing key before it
                 // becomes ready. Only seeds are dialled, because a HELLO under an unknown key proves nothing

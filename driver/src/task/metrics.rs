@@ -53,6 +53,7 @@ fn set_gauges(stats: &mut Stats, status: &Status) {
 
     stats.has_standby = group.has_standby.into();
     stats.lacks_standby = group.lacks_standby.into();
+    stats.zone_risk = group.zone_risk.is_some().into();
     stats.witness_full = group.is_witness_full.into();
     stats.witness_copied = matches!(group.problem, Some(ConsensusProblem::WitnessCopied { .. })).into();
     if let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = group.problem {

@@ -197,10 +197,10 @@ impl Reported {
             let last = self
                 .members
                 .get(&member.id)
-                .map(|last| (last.addr, &last.name, &last.metadata));
+                .map(|last| (last.addr, &last.name, &last.zone, &last.metadata));
             check!(
                 ListMatchesEvents,
-                last == Some((member.addr, &member.name, &member.metadata)),
+                last == Some((member.addr, &member.name, &member.zone, &member.metadata)),
                 "{index} lists {} at {} as {:?} and has not reported it",
                 describe_id(world, member.id),
                 member.addr,
@@ -366,6 +366,7 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
             member.incarnation,
             member.addr,
             &member.name,
+            &member.zone,
             &member.metadata[..],
         );
         let truth = (
@@ -373,6 +374,7 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
             peer_node.status(world.clock(peer.host)).incarnation,
             peer.config.advertise.unwrap_or(peer.addr),
             &peer.config.name,
+            &peer.config.zone,
             &peer.config.metadata[..],
         );
         check!(

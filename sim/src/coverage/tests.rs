@@ -61,6 +61,7 @@ fn situations_are_counted_when_they_occur() {
         ("5s +1s crash host=1", &["replaced-at-its-address"]),
         ("5s +20s leave host=1", &["left-and-told"]),
         ("5s +5s blackout wall_back=0s", &["all-dead-and-back"]),
+        ("zones 3\n5s +20s zone-outage zone=1", &["zone-with-voters-lost"]),
         ("5s rebind host=1", &["path-changed"]),
         (
             "5s +10s pause host=1",

@@ -4,7 +4,7 @@ const FAULT_ROW = 16;
 /** Up to this number of rows, faults get room for their labels and do not share a bar. */
 const ROOMY_FAULT_ROWS = 8;
 const FAMILIES = {
-  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
+  host: ["rebind", "swap", "crash", "blackout", "zone-outage", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
     "crowd", "grow", "zero", "surge", "kill-most"],
   clock: ["drift", "jump", "freeze", "wall"],
   names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record", "witness-crash", "witness-cut",

@@ -2,17 +2,18 @@
 //! them.
 
 use crate::app::App;
-use crate::recovery::{CHECK_INTERVAL, group_bound, unmet_requirement, voters};
+use crate::recovery::{CHECK_INTERVAL, group_bound, swap_bound, uneven_spread, unmet_requirement, voters};
 use crate::sim::Sim;
 use quorate_core::Config;
 use quorate_core::raft::Index;
 
-/// Waits until there is a working group, and reports a violation if this takes too long.
+/// Waits until there is a working group whose seats are spread over the zones, and reports a violation if
+/// this takes too long.
 pub(super) fn recover<A: App>(sim: &mut Sim<A>, config: &Config) {
     let healed = sim.world().healed().unwrap_or(sim.world().now());
-    let bound = group_bound(config);
+    let bound = group_bound(config) + swap_bound(config);
     while sim.violations().is_empty() {
-        let unmet = unmet_requirement(sim);
+        let unmet = unmet_requirement(sim).or_else(|| uneven_spread(sim.world()));
         let elapsed = sim.now().saturating_since(healed);
         let message = unmet.as_deref().unwrap_or_default();
         sim.expect(check!(

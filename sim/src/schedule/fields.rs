@@ -1,7 +1,7 @@
 //! The fields of schedules and faults. Printing, parsing, validation and shrinking all use these
 //! descriptions.
 
-use super::{Crypto, MAX_CHAOS, Schedule, time};
+use super::{Crypto, MAX_CHAOS, MAX_ZONES, Schedule, time};
 use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use quorate_core::{Duration, parse_duration};
@@ -314,6 +314,7 @@ impl Schedule {
             "observers",
             Field::Number(&mut self.observers, 0..=super::MAX_HOSTS as i64 - 1),
         );
+        visit("zones", Field::Number(&mut self.zones, 0..=MAX_ZONES.into()));
 
         let max = i64::from(quorate_core::MAX_CLUSTER_SIZE);
         visit("cluster_size", Field::Number(&mut self.cluster_size, 0..=max));
@@ -426,6 +427,7 @@ impl FaultKind {
             },
             Self::Crash { host: HOST },
             Self::Blackout { wall_back: ZERO },
+            Self::ZoneOutage { zone: 0 },
             Self::Pause { host: HOST },
             Self::Slow {
                 host: HOST,
@@ -573,6 +575,7 @@ impl FaultKind {
                 visit("with", Field::Host(with));
             }
             Self::Blackout { wall_back } => visit("wall_back", Field::Time(wall_back, MAX_SHIFT)),
+            Self::ZoneOutage { zone } => visit("zone", Field::Number(zone, 0..=i64::from(MAX_ZONES) - 1)),
             Self::Slow { host, each } => {
                 visit("host", Field::Host(host));
                 visit("each", Field::Time(each, MAX_DELAY));

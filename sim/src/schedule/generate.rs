@@ -97,6 +97,8 @@ impl Schedule {
     /// voters. One run in eight is *exotic*: it can have [exotic faults](FaultKind::is_exotic), best-effort
     /// locks, or more voters than seats.
     ///
+    /// Five runs in eight have two to four [zones](Self::zones), which can crash or be cut off as a whole.
+    ///
     /// About one run in 16 has only rolling updates, see [`deployments`](Self::deployments).
     ///
     /// All faults end no later than the chaos.
@@ -115,6 +117,7 @@ impl Schedule {
             seed,
             hosts,
             observers,
+            zones: Random::new(seed, "zones", 0).choose(&[0, 0, 0, 2, 3, 3, 3, 4]),
             cluster_size,
             voters: cluster_size > 0 && one_in(3, "voters"),
             // More voters than a fixed group can have need a witness.
@@ -453,7 +456,10 @@ fn stopped_hosts(kind: &FaultKind) -> Option<HostSet> {
         FaultKind::Crash { host } | FaultKind::Leave { host } | FaultKind::Pause { host } => {
             Some(HostSet::of([host.0]))
         }
-        FaultKind::Blackout { .. } | FaultKind::RollingUpdate => Some(HostSet::ALL),
+        // A zone outage does not name its hosts, so assume that it strikes all of them.
+        FaultKind::Blackout { .. } | FaultKind::ZoneOutage { .. } | FaultKind::RollingUpdate => {
+            Some(HostSet::ALL)
+        }
         _ => None,
     }
 }

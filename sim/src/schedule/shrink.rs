@@ -235,6 +235,7 @@ const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| run.seeds = true,
     |run| run.by_name = false,
     |run| run.hints = false,
+    |run| run.zones = 0,
     |run| run.deployments = false,
     |run| run.program = false,
     |run| run.single_faults = 0,

@@ -2,12 +2,14 @@
 
 use super::Schedule;
 use super::fields::Field;
-use crate::fault::{Fault, HostSet};
+use crate::fault::{Fault, FaultKind, HostSet};
 use quorate_core::Duration;
 use std::fmt;
 
 /// Maximum number of hosts of a schedule. A [`HostSet`] cannot name more.
 pub const MAX_HOSTS: usize = 64;
+/// Maximum number of zones of a schedule, which allows one for each host.
+pub const MAX_ZONES: u8 = 64;
 /// Maximum number of faults of a schedule.
 pub const MAX_FAULTS: usize = 20_000;
 /// Minimum value of `max_ttl`.
@@ -163,6 +165,13 @@ impl Schedule {
                 report(name, field.to_string(), allowed);
             }
         });
+
+        if let FaultKind::ZoneOutage { zone } = fault.kind
+            && zone >= self.zones
+        {
+            let allowed = format!("among the {} zones, counted from 0", self.zones);
+            report("zone", zone.to_string(), allowed);
+        }
 
         if fault.at > self.chaos || fault.duration > self.chaos - fault.at {
             let end = super::time::write(fault.end());

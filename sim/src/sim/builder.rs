@@ -5,7 +5,7 @@ use super::witness::{WITNESS, Witness};
 use super::{Purpose, Sim, stream};
 use crate::app::{App, Recorder, Reports};
 use crate::dns::{CLUSTER, Dns};
-use crate::fault::{FaultKind, Host};
+use crate::fault::{FaultKind, Host, zone_name};
 use crate::network::{Link, Network, RandomStreams, below};
 use crate::observe::Observer;
 use crate::program::{Env, Hub, Program, SharedValues};
@@ -78,6 +78,12 @@ impl Builder {
     /// Starts members on this many hosts, at most 64. They start within the first 300 ms and find each other.
     pub const fn hosts(mut self, hosts: usize) -> Self {
         self.schedule.hosts = hosts;
+        self
+    }
+
+    /// Assigns the hosts to this many zones in turn, at most 64. [`FaultKind::ZoneOutage`] kills a zone.
+    pub const fn zones(mut self, zones: u8) -> Self {
+        self.schedule.zones = zones;
         self
     }
 
@@ -281,6 +287,9 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
         .max_ttl(schedule.max_ttl)
         .name(name(schedule, host.0))
         .metadata(vec![host.0 as u8; host.0 * 37 % 200]);
+    if let Some(zone) = schedule.zone_of(host) {
+        config = config.zone(zone_name(zone));
+    }
 
     let size = usize::from(schedule.cluster_size);
     let first_observer = schedule.hosts.saturating_sub(schedule.observers);

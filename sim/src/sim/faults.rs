@@ -4,7 +4,7 @@ use super::Sim;
 use super::processes::Membership;
 use super::witness::InTransit;
 use crate::app::App;
-use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault};
+use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault, zone_name};
 use crate::frame::FrameType;
 use crate::log;
 use crate::network::Path;
@@ -394,6 +394,13 @@ impl<A: App> Sim<A> {
                     self.crash_host(host);
                 }
             }
+            FaultKind::ZoneOutage { zone } => {
+                for host in (0..self.configs.len()).map(Host) {
+                    if self.is_in_zone(host, zone) {
+                        self.crash_host(host);
+                    }
+                }
+            }
             FaultKind::Leave { host } => self.leave_host(host),
             FaultKind::DeleteRecord => self.delete_record(),
             FaultKind::MaxTtl { to } => self.change_max_ttl(to.max(Duration::from_secs(1))),
@@ -661,8 +668,15 @@ impl<A: App> Sim<A> {
         self.agenda.any(|kind| match *kind {
             FaultKind::Crash { host: stopped } | FaultKind::Leave { host: stopped } => stopped == host,
             FaultKind::Blackout { .. } => host.0 < self.network.members,
+            FaultKind::ZoneOutage { zone } => self.is_in_zone(host, zone),
             _ => false,
         })
+    }
+
+    fn is_in_zone(&self, host: Host, zone: u8) -> bool {
+        self.configs
+            .get(host.0)
+            .is_some_and(|config| config.zone == zone_name(zone))
     }
 
     /// Applies the faults in progress to all hosts, and starts the processes that are missing.

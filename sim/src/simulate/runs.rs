@@ -29,10 +29,11 @@ const RECORDED: usize = 20_000;
 const SETTLING: Duration = Duration::from_secs(30);
 
 /// Returns the config of the replica on a host.
-pub(super) fn replica_config(config: &Config, host: usize) -> Config {
+pub(super) fn replica_config(config: &Config, host: usize, zone: String) -> Config {
     let mut config = config.clone();
     config.seeds = vec![CLUSTER.to_owned()];
     config.advertise = None;
+    config.zone = zone;
 
     config.name = match config.locks.voter_names().get(host) {
         Some(voter) => voter.clone(),
@@ -114,10 +115,16 @@ impl Service<'_> {
 
     /// Returns the test's own schedule with this seed, or else draws one.
     fn schedule(&self, seed: u64) -> Schedule {
-        let Simulation { config, replicas, .. } = self.settings;
+        let Simulation {
+            config,
+            replicas,
+            zones,
+            chaos,
+            ..
+        } = self.settings;
         match self.settings.schedule.clone() {
             Some(schedule) => Schedule { seed, ..schedule }.with_settings_of(config),
-            None => Schedule::draw_for_service(seed, config, replicas, self.settings.chaos),
+            None => Schedule::draw_for_service(seed, config, replicas, *zones, *chaos),
         }
     }
 
@@ -126,7 +133,7 @@ impl Service<'_> {
         let program = Rc::clone(self.program);
         let build = |builder: Builder| {
             builder
-                .config(move |host, _| replica_config(&config, host.0))
+                .config(move |host, scheduled| replica_config(&config, host.0, scheduled.zone))
                 .program(move |cluster, env| program(cluster, env))
                 .tokio(true)
                 .platform(self.settings.stop_timeout)
@@ -208,8 +215,9 @@ impl Service<'_> {
         let mut unannounced_violation = Some(&failure.violation);
         let shrunk = shrink(failure.schedule.clone(), usize::MAX, |smaller| {
             // With other settings or too few replicas, correct code could fail.
-            let is_allowed =
-                smaller.hosts >= min_hosts && smaller.clone().with_settings_of(config) == *smaller;
+            let is_allowed = smaller.hosts >= min_hosts
+                && smaller.zones == failure.schedule.zones
+                && smaller.clone().with_settings_of(config) == *smaller;
             if !self.shrinks || !is_allowed || runs == SHRINK_RUNS {
                 return false;
             }

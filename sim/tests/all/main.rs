@@ -38,6 +38,7 @@ mod stories;
 mod subscriptions;
 mod tokio_code;
 mod witness;
+mod zones;
 
 use quorate_core::Locks;
 use quorate_sim::{Config, Duration, config};

@@ -318,6 +318,38 @@ fn process_is_killed_when_it_ignores_stop_signal() {
 }
 
 #[test]
+fn replicas_are_assigned_to_zones_that_fail_as_a_whole() {
+    let summary = simulate(service().locks(Locks::witness("kubernetes:orders")))
+        .replicas(4..=4)
+        .zones(3)
+        .seeds(1..4)
+        .calm(secs(1))
+        .run(|cluster, env| async move {
+            let host = env.host().unwrap();
+            assert_eq!(cluster.config().zone, format!("zone-{}", host.0 % 3));
+            cluster.leaving().await;
+        })
+        .finally(|_| {});
+    assert!(summary.faults.contains_key("zone-outage"), "{summary:?}");
+}
+
+#[test]
+fn zone_outage_restarts_only_replicas_of_that_zone() {
+    with_faults(service(), "hosts 5\nzones 3\nchaos 5s\n1s +2s zone-outage zone=1")
+        .run(|cluster, env| async move {
+            if env.attempt() > 1 {
+                let restarted = env.shared::<Mutex<BTreeSet<usize>>>();
+                restarted.lock().unwrap().insert(env.host().unwrap().0);
+            }
+            cluster.leaving().await;
+        })
+        .finally(|env| {
+            let restarted = env.shared::<Mutex<BTreeSet<usize>>>();
+            assert_eq!(*restarted.lock().unwrap(), [1, 4].into());
+        });
+}
+
+#[test]
 fn replicas_have_config_of_user() {
     let config = service().locks(Locks::voters(["a", "b"])).metadata(*b"v2");
     with_faults(config, "hosts 3\nchaos 5s")

@@ -124,6 +124,8 @@ pub(crate) struct LockCounts {
 pub(crate) struct Member {
     pub(crate) id: String,
     pub(crate) name: Text,
+    #[serde(default)]
+    pub(crate) zone: Text,
     pub(crate) addr: Option<SocketAddr>,
     pub(crate) role: String,
     pub(crate) state: String,

@@ -210,6 +210,34 @@ fn voter(folder: &Folder, name: &str, seed: Option<&str>) -> Agent {
 }
 
 #[test]
+fn zones_are_shown_and_missing_zone_is_a_warning() {
+    let folder = Folder::new();
+    let start = |name: &str, zone: &str, seed: &[&str]| {
+        let mut command = quorate();
+        command
+            .env("QUORATE_INSECURE", "true")
+            .env("QUORATE_BEST_EFFORT_LOCKS", "true")
+            .env("QUORATE_ZONE", zone);
+        let args = [&["--bind", "127.0.0.1:0"], seed].concat();
+        Agent::start_with(command, folder.path(name), &args)
+    };
+    let first = start("a.sock", "west", &[]);
+    let second = start("b.sock", "", &["--seed", &first.addr_after("node at ")]);
+
+    wait_until("the check reports the missing zone", || {
+        let (code, text) = run(&mut ask(&second, &["check"]));
+        code == Some(1) && text.contains("only some replicas have a zone")
+    });
+    let status = output(&first, &["status"]);
+    assert!(status.contains("  1 in west, 1 without a zone\n"), "{status}");
+    let members = output(&first, &["members"]);
+    assert!(members.contains("  west  "), "{members}");
+
+    let metrics = second.request("GET", "/metrics", "");
+    assert!(metrics.contains("\nquorate_zone_risk 1\n"), "{metrics}");
+}
+
+#[test]
 fn check_reports_each_severity() {
     let folder = Folder::new();
 

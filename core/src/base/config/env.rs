@@ -357,6 +357,7 @@ mod tests {
             ("QUORATE_SEEDS", "a.example:5000, b.example"),
             ("QUORATE_BIND", "7000"),
             ("QUORATE_ADVERTISE", "10.0.0.1:5000"),
+            ("QUORATE_ZONE", "eu-west-1a"),
             ("QUORATE_METADATA", "http://10.0.0.1"),
             ("QUORATE_ROLE", "observer"),
             ("QUORATE_CLUSTER_SIZE", "3"),
@@ -371,6 +372,7 @@ mod tests {
         assert_eq!(config.seeds, ["a.example:5000", "b.example"]);
         assert_eq!(config.bind_addr(), Ok("[::]:7000".parse().unwrap()));
         assert_eq!(config.advertise, "10.0.0.1:5000".parse().ok());
+        assert_eq!(config.zone, "eu-west-1a");
         assert_eq!(config.metadata, b"http://10.0.0.1");
         assert_eq!(config.role, Role::Observer);
         assert_eq!(

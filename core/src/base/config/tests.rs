@@ -28,6 +28,7 @@ fn validate_reports_all_faults_with_range() {
         .locks(Locks::cluster_size(16))
         .max_voters(14)
         .tune(|tuning| tuning.heartbeat_interval(Duration::ZERO))
+        .zone("z".repeat(65))
         .metadata(alloc::vec![0; 513])
         .tune(|tuning| tuning.window_bytes(5_usize))
         .bind("nowhere".to_string());
@@ -38,6 +39,7 @@ fn validate_reports_all_faults_with_range() {
         "seeds",
         "security",
         "bind",
+        "zone",
         "metadata",
         "cluster_size",
         "max_voters",
@@ -49,6 +51,7 @@ fn validate_reports_all_faults_with_range() {
     let text = error.to_string();
     for part in [
         "cluster_size = 16: must be 1 to 15",
+        "zone = 65 bytes: must be 0 to 64 bytes",
         "metadata = 513 bytes: must be 0 to 512 bytes",
     ] {
         assert!(text.contains(part), "{text}");

@@ -154,7 +154,7 @@ impl Config {
         }
     }
 
-    /// Checks the node's addresses, names and metadata.
+    /// Checks the node's addresses, names, zone and metadata.
     fn check_identity(&self, faults: &mut Faults) {
         if let Err(error) = self.bind_addr() {
             faults.0.extend(error.faults);
@@ -171,6 +171,7 @@ impl Config {
 
         faults.length("cluster_name", self.cluster_name.len(), 1, MAX_NAME);
         faults.length("name", self.name.len(), 0, MAX_NAME);
+        faults.length("zone", self.zone.len(), 0, MAX_NAME);
         faults.length("metadata", self.metadata.len(), 0, MAX_METADATA);
     }
 

@@ -13,6 +13,8 @@ pub(super) struct Seat {
     pub(super) answers: bool,
     /// Whether the process has ended or failed. Only then does the group shrink.
     pub(super) is_gone: bool,
+    /// Number of seats in its zone that answer and stay.
+    pub(super) seats_in_zone: usize,
 }
 
 impl Seat {
@@ -29,6 +31,8 @@ pub(super) struct Learners {
     pub(super) spare: usize,
     /// The learner that gets the next seat, if one can take a seat now.
     pub(super) next: Option<RaftId>,
+    /// A learner that can take a seat now, and would improve the spread over the zones.
+    pub(super) for_swap: Option<RaftId>,
 }
 
 /// The settings that bound the number of seats.
@@ -65,6 +69,9 @@ pub(super) struct Plan {
 /// Plans one step towards the [target](SeatLimit::target) for the replicas that are staying.
 ///
 /// `can_spare` returns whether a quorum still answers without the given seat.
+///
+/// **SAFETY (zones)** Zones only affect which change is chosen. The replica still decides when a change is
+/// allowed, so a swap is an ordinary fill followed by an ordinary removal.
 pub(super) fn plan(
     seats: &[Seat],
     learners: Learners,
@@ -89,7 +96,11 @@ pub(super) fn plan(
         .iter()
         .filter(|seat| filled > target || (is_pair && !seat.answers))
         .filter(|seat| !seat.is_leader && can_spare(seat.id))
-        .max_by_key(|seat| (!seat.answers, seat.is_leaving, seat.id));
+        .max_by_key(|seat| {
+            // Zones only decide among the useful seats.
+            let seats_in_zone = if seat.is_useful() { seat.seats_in_zone } else { 0 };
+            (!seat.answers, seat.is_leaving, seats_in_zone, seat.id)
+        });
 
     let step = match (surplus, learners.next) {
         (Some(seat), _) if !seat.is_useful() => Some(Step::EmptySeat(seat.id)),
@@ -97,6 +108,9 @@ pub(super) fn plan(
         // A useful seat only goes after all the others, which may have to answer a round first. A leaving
         // leader keeps it, because its successor would otherwise depend on the leader's vote.
         (Some(seat), _) if !leader_leaves && useful == filled => Some(Step::EmptySeat(seat.id)),
+        // A swap starts with a surplus seat, and the arm above then takes one from the fullest zone. It waits
+        // until nothing else is wrong, because it briefly raises the quorum.
+        _ if useful == seats.len() && useful == target => learners.for_swap.map(Step::FillSeat),
         _ => None,
     };
 
@@ -114,25 +128,30 @@ mod tests {
     use alloc::vec::Vec;
 
     /// Each letter is a seat, the leader first: it is useful, leaving, silent or gone.
-    fn plan_for(letters: &str, spare: usize, has_witness: bool, can_spare: bool) -> Plan {
+    fn seats(letters: &str) -> Vec<Seat> {
         let seat = |(number, letter)| Seat {
             id: replica(number),
             is_leader: number == 0,
             is_leaving: letter == 'l',
             answers: matches!(letter, 'u' | 'l'),
             is_gone: letter == 'g',
+            seats_in_zone: 1,
         };
-        let seats: Vec<Seat> = (0..).zip(letters.chars()).map(seat).collect();
+        (0..).zip(letters.chars()).map(seat).collect()
+    }
+
+    fn plan_for(letters: &str, spare: usize, has_witness: bool, can_spare: bool) -> Plan {
         let learners = Learners {
             count: spare,
             spare,
             next: (spare > 0).then_some(replica(9)),
+            for_swap: None,
         };
         let limit = SeatLimit {
             max_voters: 5,
             has_witness,
         };
-        plan(&seats, learners, limit, |_| can_spare)
+        plan(&seats(letters), learners, limit, |_| can_spare)
     }
 
     fn fill() -> Option<Step> {
@@ -170,6 +189,33 @@ mod tests {
             );
             let needed = plan_for(letters, spare, false, false).step;
             assert!(!matches!(needed, Some(Step::EmptySeat(_))), "{letters} {spare}");
+        }
+    }
+
+    #[test]
+    fn swap_starts_only_while_all_seats_answer_and_stay() {
+        let learners = Learners {
+            count: 1,
+            spare: 1,
+            next: None,
+            for_swap: Some(replica(9)),
+        };
+        let limit = SeatLimit {
+            max_voters: 5,
+            has_witness: true,
+        };
+
+        for (letters, expected) in [
+            ("uuuuu", fill()),
+            ("uuu", fill()),
+            ("uusuu", None),
+            ("uuluu", None),
+            ("luuuu", None),
+            ("uuuuuu", None),
+            ("uuuuus", None),
+        ] {
+            let step = plan(&seats(letters), learners, limit, |_| false).step;
+            assert_eq!(step, expected, "{letters}");
         }
     }
 

@@ -2,8 +2,9 @@
 
 use super::plan::{self, Learners, Seat, SeatLimit};
 use super::{Leader, MAX_LEARNERS, Step};
-use crate::base::{LockMode, RaftId};
+use crate::base::{Duration, LockMode, NodeId, RaftId};
 use crate::group::view::View;
+use crate::group::zones::Spread;
 use crate::group::{standby, witness};
 use crate::raft::{Leadership, Progress, Round};
 use alloc::collections::btree_map::Entry;
@@ -62,6 +63,10 @@ impl Leader {
         let limit = usize::from(view.config.max_voters).saturating_sub(staying) + SPARE_LEARNERS;
         self.lacks_learners = desired.len() < limit;
 
+        // The learner for a swap comes on top of the limit, so that it displaces no spare.
+        self.swap_learner = self.choose_swap_learner(view, &desired);
+        desired.retain(|&voter| Some(voter) != self.swap_learner);
+
         // Responsive learners keep their place, and silent ones make room for untried voters.
         desired.sort_by_key(|&voter| {
             if !self.learners.contains_key(&voter) {
@@ -72,8 +77,67 @@ impl Leader {
                 2
             }
         });
-        desired.truncate(limit);
+        let others = desired.split_off(limit.min(desired.len()));
+        desired.extend(self.swap_learner);
+
+        // A replica that lost its seat while it was unreachable keeps campaigning, and reports an election,
+        // until the log tells it of the change.
+        desired.extend(others.into_iter().filter(|&voter| claims_seat(view, voter)));
+        desired.truncate(MAX_LEARNERS);
         desired
+    }
+
+    /// Chooses the candidate that is to take a seat from a zone with a majority, if any candidate can.
+    fn choose_swap_learner(&self, view: &View<'_>, candidates: &[RaftId]) -> Option<RaftId> {
+        let spread = self.spread(view);
+        let suitable = || {
+            candidates
+                .iter()
+                .copied()
+                .filter(|candidate| spread.is_improved_by(candidate.node))
+        };
+
+        // A learner that is responsive needs no time to catch up. The current choice goes first.
+        let responsive = suitable()
+            .filter(|&candidate| {
+                self.learners.contains_key(&candidate) && self.is_responsive(view, candidate)
+            })
+            .min_by_key(|&candidate| Some(candidate) != self.swap_learner);
+
+        // Otherwise the candidates take turns, so that those that never answer cannot block the swap.
+        let next_in_turn = suitable()
+            .filter(|&candidate| Some(candidate) > self.swap_learner)
+            .min();
+        responsive.or(next_in_turn).or_else(|| suitable().min())
+    }
+
+    /// Returns the members that the leader would like to hear from, because they could become learners.
+    pub(in crate::group) fn wanted_learners(&self, view: &View<'_>) -> Vec<NodeId> {
+        let voters = view.peers.voters().iter().copied();
+        if self.lacks_learners {
+            return voters.collect();
+        }
+
+        let has_answered =
+            |learner| self.contacts.contains_key(&learner) && self.is_responsive(view, learner);
+        if view.has_fixed_seats() || self.swap_learner.is_some_and(has_answered) {
+            return Vec::new();
+        }
+
+        let spread = self.spread(view);
+        voters.filter(|&voter| spread.is_improved_by(voter)).collect()
+    }
+
+    /// Returns how the seats that answer and stay are spread over the zones.
+    fn spread<'a>(&self, view: &View<'a>) -> Spread<'a> {
+        Spread::new(view, |seat| self.answers(view, seat) && !is_leaving(view, seat))
+    }
+
+    /// Records that a seat was emptied. If it had fallen silent, the next swap has to wait longer.
+    pub(in crate::group) fn on_seat_emptied(&mut self, view: &View<'_>, seat: RaftId) {
+        if !self.is_responsive(view, seat) {
+            self.swap_probation.record_failure(view.now);
+        }
     }
 
     /// Returns the next seat change, if one is due.
@@ -98,7 +162,12 @@ impl Leader {
         let namesake = |learner| view.raft.seat_with_name_of(learner);
         let is_replaceable =
             |seat| seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, 0);
-        let learner = self.next_learner(view, |learner| namesake(learner).is_none_or(is_replaceable));
+
+        // The longest-standing learner goes first.
+        let learner = self
+            .ready_learners(view)
+            .filter(|&learner| namesake(learner).is_none_or(is_replaceable))
+            .min_by_key(|&learner| self.learners.get(&learner));
 
         if let Some(learner) = learner
             && has_empty_seat
@@ -129,12 +198,16 @@ impl Leader {
 
     /// Returns the next step of the [plan](plan::plan) for seats that follow the number of replicas.
     fn follow_replicas(&mut self, view: &View<'_>) -> Option<Step> {
-        let seats: Vec<Seat> = view.seats().map(|id| self.describe_seat(view, id)).collect();
+        let spread = self.spread(view);
+        let seats: Vec<Seat> = view
+            .seats()
+            .map(|id| self.describe_seat(view, &spread, id))
+            .collect();
         let limit = SeatLimit {
             max_voters: view.config.max_voters.into(),
             has_witness: view.mode() == LockMode::Witness,
         };
-        let learners = self.describe_learners(view, &seats, limit);
+        let learners = self.describe_learners(view, &spread, &seats, limit);
 
         let plan = plan::plan(&seats, learners, limit, |seat| self.can_spare(view, seat, 0));
         self.awaits_seat_change = plan.awaits_change;
@@ -151,7 +224,7 @@ impl Leader {
         plan.step
     }
 
-    fn describe_seat(&self, view: &View<'_>, id: RaftId) -> Seat {
+    fn describe_seat(&self, view: &View<'_>, spread: &Spread<'_>, id: RaftId) -> Seat {
         let is_leader = id == view.raft.id();
         let answers = if standby::other_seat(view) == Some(id) {
             !self.gives_up(view, id)
@@ -167,10 +240,17 @@ impl Leader {
             is_leaving: is_leaving(view, id),
             answers,
             is_gone,
+            seats_in_zone: spread.seats_in_zone_of(id.node),
         }
     }
 
-    fn describe_learners(&self, view: &View<'_>, seats: &[Seat], limit: SeatLimit) -> Learners {
+    fn describe_learners(
+        &self,
+        view: &View<'_>,
+        spread: &Spread<'_>,
+        seats: &[Seat],
+        limit: SeatLimit,
+    ) -> Learners {
         let is_spare = |learner: RaftId| {
             !view.is_seated(learner)
                 && self.is_responsive(view, learner)
@@ -182,15 +262,27 @@ impl Leader {
             limit.has_witness && matches!(seats, [only] if !only.is_leaving) && limit.target(1 + spare) == 2;
 
         // A group of two seats ends if the new seat never answers, so the learner must have just replied.
-        let next = self.next_learner(view, |learner| {
+        let is_suitable = |learner| {
             self.silence(view.now, learner) <= view.config.tuning.consensus_heartbeat
                 && (!seeks_standby || self.has_passed_probation(view, learner))
-        });
+        };
+
+        // Prefer the zone with the fewest seats, and then the longest-standing learner.
+        let next = self
+            .ready_learners(view)
+            .filter(|&learner| is_suitable(learner))
+            .min_by_key(|&learner| (spread.seats_in_zone_of(learner.node), self.learners.get(&learner)));
+
+        let probation = self.swap_probation.length(view.now, view.config);
+        let for_swap = self
+            .ready_learners(view)
+            .find(|&learner| spread.is_improved_by(learner.node) && self.kept_up_for(learner) >= probation);
 
         Learners {
             count: self.learners.len(),
             spare,
             next,
+            for_swap,
         }
     }
 
@@ -212,15 +304,18 @@ impl Leader {
     }
 
     /// Returns whether a learner may take the second of two seats.
-    ///
-    /// Only a reply can end the probation, so the learner was alive just before it gets the seat.
     fn has_passed_probation(&self, view: &View<'_>, learner: RaftId) -> bool {
-        let Some(contact) = self.contacts.get(&learner) else {
-            return false;
-        };
+        self.kept_up_for(learner) >= view.probation.length(view.now, view.config)
+            && can_stand_by(view, learner)
+    }
 
-        let kept_up_for = contact.last - contact.since;
-        kept_up_for >= view.probation.length(view.now, view.config) && can_stand_by(view, learner)
+    /// Returns how long a learner had kept up at its last reply.
+    ///
+    /// Only a reply can therefore end a probation, so the learner was alive just before it gets its seat.
+    fn kept_up_for(&self, learner: RaftId) -> Duration {
+        self.contacts
+            .get(&learner)
+            .map_or(Duration::ZERO, |contact| contact.last - contact.since)
     }
 
     /// Records the round in which the leader first sees that a seat is leaving.
@@ -239,15 +334,12 @@ impl Leader {
         }
     }
 
-    /// Returns the longest-standing learner that can take a seat now and satisfies `is_suitable`.
-    fn next_learner(&self, view: &View<'_>, is_suitable: impl Fn(RaftId) -> bool) -> Option<RaftId> {
+    /// Returns the learners that can take a seat now, ordered by id.
+    fn ready_learners(&self, view: &View<'_>) -> impl Iterator<Item = RaftId> {
         self.learners
-            .iter()
-            .filter(|&(&learner, _)| {
-                view.raft.can_take_seat(learner) && self.is_responsive(view, learner) && is_suitable(learner)
-            })
-            .min_by_key(|&(&learner, &since)| (since, learner))
-            .map(|(&learner, _)| learner)
+            .keys()
+            .copied()
+            .filter(|&learner| view.raft.can_take_seat(learner) && self.is_responsive(view, learner))
     }
 
     /// Returns whether a seat is the leader's own, or has replied recently and has not ended since.
@@ -270,6 +362,14 @@ impl Leader {
 
 fn progress<'a>(view: &View<'a>, peer: RaftId) -> Option<&'a Progress> {
     view.raft.leadership()?.peer(peer)
+}
+
+/// Returns whether a replica reports that its own log gives it a seat.
+fn claims_seat(view: &View<'_>, replica: RaftId) -> bool {
+    let log = view
+        .announcement_of(replica.node)
+        .and_then(|last| last.log.as_ref());
+    log.is_some_and(|log| log.seats.contains(replica))
 }
 
 /// Returns whether a replica reports that it could promote itself.

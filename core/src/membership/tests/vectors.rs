@@ -25,7 +25,11 @@ struct LoneNode {
 
 impl LoneNode {
     fn new() -> Self {
-        let config = Config::default().name("a").metadata(*b"meta").advertise(addr(1));
+        let config = Config::default()
+            .name("a")
+            .zone("z")
+            .metadata(*b"meta")
+            .advertise(addr(1));
         let now = Instant::from_millis(1_000_000);
         Self {
             membership: Membership::new(A, &config, &[1; 32], now),
@@ -100,7 +104,7 @@ impl LoneNode {
 fn join(n: u8) -> Vec<u8> {
     let mut body = vec![0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1];
     (addr(n), addr(1)).put(&mut body);
-    body.extend_from_slice(&[0, 0, 0]);
+    body.extend_from_slice(&[0, 0, 0, 0]);
     body
 }
 

@@ -1,7 +1,7 @@
 //! Draws combinations of faults that are hard on a group but would rarely occur by chance.
 
 use super::add_unless_excluded;
-use super::draws::{draw_side, shuffled};
+use super::draws::{draw_side, draw_zone, shuffled};
 use crate::fault::{Delay, Fault, FaultKind, Host, HostSet, MAX_DRIFT};
 use crate::random::Random;
 use crate::schedule::Schedule;
@@ -15,18 +15,27 @@ const MAX_DRIFT_ONE_IN: u64 = 6;
 const QUORUM_LOSS_ONE_IN: u64 = 12;
 /// In one run in `RESTARTS_ONE_IN` of those with fixed seats, most voters restart together.
 const RESTARTS_ONE_IN: u64 = 3;
+/// In one run in `ZONE_SPLITS_ONE_IN` of those with zones, a zone is cut off from the others.
+const ZONE_SPLITS_ONE_IN: u64 = 3;
 /// Time after the start in which a group bootstraps, in milliseconds.
 const BOOTSTRAP_TIME: u64 = 4_000;
 
 /// Draws the combined faults of a run:
 ///
 /// - clocks with the maximum allowed drift, some fast and some slow, which is the critical case for leases;
-/// - the faults of [`draw_quorum_losses`] and [`draw_restarts`];
+/// - the faults of [`draw_quorum_losses`], [`draw_restarts`] and [`draw_zone_splits`];
 /// - hosts that crash together and restart soon, sometimes during a bootstrap: one voter, a quorum, one
 ///   fewer, or all. In addition, datagrams are delayed or held back, or the cluster is split.
 pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
     let mut faults = draw_max_drifts(run);
-    for fault in [draw_quorum_losses(run), draw_restarts(run), draw_crashes(run)].concat() {
+    for fault in [
+        draw_quorum_losses(run),
+        draw_restarts(run),
+        draw_crashes(run),
+        draw_zone_splits(run),
+    ]
+    .concat()
+    {
         if fault.end() <= run.chaos {
             add_unless_excluded(&mut faults, fault);
         }
@@ -177,6 +186,25 @@ fn draw_restarts(run: &Schedule) -> Vec<Fault> {
             let kind = FaultKind::Crash { host: Host(host) };
             faults.push(Fault::new(at, duration, kind));
         }
+    }
+    faults
+}
+
+/// Draws splits that cut off one zone, up to three times in a row. A zone that returns gets its seats back,
+/// so the next split can strike in the middle of a swap.
+fn draw_zone_splits(run: &Schedule) -> Vec<Fault> {
+    let mut random = Random::new(run.seed, "zone splits", 0);
+    if run.zones == 0 || !random.one_in(ZONE_SPLITS_ONE_IN) {
+        return Vec::new();
+    }
+
+    let left = run.hosts_in(draw_zone(&mut random, run));
+    let mut at = random.millis(0, run.chaos.as_millis() as u64);
+    let mut faults = Vec::new();
+    for _ in 0..random.between(1, 3) {
+        let duration = random.scaled_millis(500, 20_000);
+        faults.push(Fault::new(at, duration, FaultKind::Split { left }));
+        at += duration + random.scaled_millis(500, 10_000);
     }
     faults
 }

@@ -52,6 +52,9 @@ pub(super) const PLANS: &[Plan] = &[
             _ => random.scaled_millis(60_000, 86_400_000),
         },
     }),
+    large("zone-outage", 1500, |random, run| FaultKind::ZoneOutage {
+        zone: draw_zone(random, run),
+    }),
     // Too many members for all to exchange heartbeats with each other, or to fit on one page of a member
     // list.
     large("crowd", 250, |random, _| FaultKind::Crowd {
@@ -241,6 +244,7 @@ impl Plan {
             // As with `rebind`, a process has to stay at the first seed address.
             FaultKind::Swap { host, with } => host != with && (run.by_name || (host.0 > 0 && with.0 > 0)),
             FaultKind::Dns { .. } => run.seeds && run.by_name,
+            FaultKind::ZoneOutage { .. } => run.zones > 0,
             FaultKind::Split { .. } => run.hosts >= 2,
             FaultKind::Bridge { .. } => run.hosts >= 3,
             // In a ring of three, all hosts reach each other.
@@ -267,6 +271,11 @@ fn draw_duration(random: &mut Random) -> Duration {
 
 fn draw_host(random: &mut Random, run: &Schedule) -> Host {
     Host(random.below(run.hosts as u64) as usize)
+}
+
+/// Draws a zone that has a host, or 0 if the run has no zones.
+pub(super) fn draw_zone(random: &mut Random, run: &Schedule) -> u8 {
+    run.zone_of(draw_host(random, run)).unwrap_or(0)
 }
 
 fn draw_single_host(random: &mut Random, run: &Schedule) -> HostSet {

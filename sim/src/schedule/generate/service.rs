@@ -1,6 +1,7 @@
 //! Draws the schedules for [`simulate`](crate::simulate). They have the user's settings, only faults under
 //! which quorate keeps its guarantees, and a platform that scales and replaces the replicas.
 
+use super::draws::draw_zone;
 use super::{add_unless_excluded, excludes};
 use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
@@ -46,6 +47,7 @@ impl Schedule {
         seed: u64,
         config: &Config,
         replicas: &RangeInclusive<usize>,
+        zones: u8,
         chaos: Duration,
     ) -> Self {
         let min = min_hosts(config, replicas);
@@ -62,6 +64,7 @@ impl Schedule {
         };
 
         let mut schedule = Self {
+            zones,
             chaos: chaos.min(MAX_CHAOS.saturating_sub(warm_up)),
             ..Self::calm(seed, hosts)
         }
@@ -89,10 +92,12 @@ impl Schedule {
         let mut faults = Vec::new();
         let mut at = random.millis(0, 3_000);
         while at < self.chaos {
-            let episode = match random.below(5) {
+            let choices = if self.zones > 0 { 6 } else { 5 };
+            let episode = match random.below(choices) {
                 0 => self.draw_action(&mut random, at, replicas, Duration::from_secs(5)),
                 1 | 2 => vec![self.draw_lost_lease(&mut random, at, config)],
-                _ => draw_burst(&mut random, at, &pool),
+                3 | 4 => draw_burst(&mut random, at, &pool),
+                _ => vec![self.draw_lost_zone(&mut random, at)],
             };
             if let Some(end) = episode.iter().map(Fault::end).max() {
                 at = end + random.millis(3_000, 8_000);
@@ -128,11 +133,12 @@ impl Schedule {
             .collect()
     }
 
-    /// Keeps the seed, the hosts, the chaos and the faults. All other fields then describe `config`.
+    /// Keeps the seed, hosts, zones, chaos and faults. All other fields then describe `config`.
     pub(crate) fn with_settings_of(self, config: &Config) -> Self {
         Self {
             seed: self.seed,
             hosts: self.hosts,
+            zones: self.zones,
             chaos: self.chaos,
             faults: self.faults,
             cluster_size: config.locks.fixed_voters() as u8,
@@ -174,6 +180,14 @@ impl Schedule {
             on: on.map(FrameType::of),
             ..Fault::new(at, duration, kind)
         }
+    }
+
+    /// Draws a fault that kills a whole zone, or cuts it off.
+    fn draw_lost_zone(&self, random: &mut Random, at: Duration) -> Fault {
+        let zone = draw_zone(random, self);
+        let left = self.hosts_in(zone);
+        let kind = random.choose(&[FaultKind::ZoneOutage { zone }, FaultKind::Split { left }]);
+        Fault::new(at, random.millis(5_000, 20_000), kind)
     }
 
     /// Draws actions of the platform, one after the other.
@@ -301,7 +315,7 @@ mod tests {
     fn most_but_not_all_runs_warm_up() {
         let config = crate::config().locks(Locks::cluster_size(3));
         let cold_starts = (0..200)
-            .map(|seed| Schedule::draw_for_service(seed, &config, &(3..=3), Duration::from_secs(90)))
+            .map(|seed| Schedule::draw_for_service(seed, &config, &(3..=3), 0, Duration::from_secs(90)))
             .filter(|schedule| schedule.faults.iter().any(|fault| fault.at < config.max_ttl))
             .count();
         assert!((10..50).contains(&cold_starts), "{cold_starts}");
@@ -314,7 +328,7 @@ mod tests {
             .drift_permille(2);
         let mut seen = BTreeSet::new();
         for seed in 0..300 {
-            let schedule = Schedule::draw_for_service(seed, &config, &(2..=8), Duration::from_secs(90));
+            let schedule = Schedule::draw_for_service(seed, &config, &(2..=8), 3, Duration::from_secs(90));
             assert_eq!(schedule.validate(), Ok(()));
             seen.extend(sizes(&schedule));
             for fault in &schedule.faults {

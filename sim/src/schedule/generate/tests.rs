@@ -27,7 +27,7 @@ fn same_seed_draws_same_schedule() {
 fn every_kind_has_one_plan() {
     let mut names: Vec<_> = draws::PLANS.iter().map(|plan| plan.name).collect();
     let run = drawn_schedules()
-        .find(|run| run.witness && run.seeds && run.hosts > 3)
+        .find(|run| run.witness && run.seeds && run.hosts > 3 && run.zones > 0)
         .unwrap();
     for plan in draws::PLANS {
         let drawn = (0..100).find_map(|number| plan.draw(&mut Random::new(1, "test", number), &run));
@@ -159,6 +159,7 @@ fn single_allowed_kind_occurs_often() {
         let has_effect = |run: &Schedule| match *name {
             "witness" | "delete-record" | "max-ttl" => run.witness,
             "dns" | "rebind" | "swap" => run.seeds,
+            "zone-outage" => run.zones > 0,
             _ => run.hosts > 3,
         };
 
@@ -226,7 +227,7 @@ fn every_kind_occurs_in_some_runs_only() {
 fn cluster_settings_have_expected_shares() {
     type Matches = fn(&Schedule) -> bool;
     let witness = 7.0 / 8.0 * 2.0 / 3.0 + 1.0 / 8.0 / 4.0;
-    let cases: [(&str, Matches, f64); 9] = [
+    let cases: [(&str, Matches, f64); 10] = [
         ("a witness", |run| run.witness, witness),
         ("no seeds", |run| !run.seeds, witness / 2.0),
         ("two replicas", |run| run.witness && run.hosts == 2, 0.3),
@@ -236,6 +237,7 @@ fn cluster_settings_have_expected_shares() {
             0.5,
         ),
         ("the default timers", |run| !run.fast, 0.5),
+        ("zones", |run| run.zones > 0, 5.0 / 8.0),
         ("voters", |run| run.voters, 0.12),
         ("real cryptography", |run| run.crypto == Crypto::Real, 1.0 / 16.0),
         ("no load", |run| run.workload == Workload::default(), 1.0 / 16.0),

@@ -134,7 +134,7 @@ fn schedule_is_parsed_from_text() {
     let schedule = parse(text).unwrap();
     assert_eq!(
         schedule.to_string(),
-        "seed 0x2a\nhosts 3\nobservers 0\ncluster_size 0\nvoters false\nwitness false\nmax_ttl 30s\n\
+        "seed 0x2a\nhosts 3\nobservers 0\nzones 0\ncluster_size 0\nvoters false\nwitness false\nmax_ttl 30s\n\
          fast false\nsmall false\ncrypto real\nseeds true\nby_name true\nhints false\nprogram false\ndeployments false\nsingle_faults 0\nchaos 120s\n\
          messages 60\nrequests 0\nlocks 0\nmax_size 0\n\
          1.5s +3s loss from=* to=0,1 permille=300\n\
@@ -200,7 +200,7 @@ fn error_has_position_and_allowed_values() {
         (
             "host 3",
             "line 1, column 1: 'host' is neither a time, where a fault begins, nor a setting: must be one of seed, \
-             hosts, observers, cluster_size, voters, witness, max_ttl, fast, small, crypto, seeds, by_name, hints, program, deployments, single_faults, chaos, messages, requests, locks, max_size",
+             hosts, observers, zones, cluster_size, voters, witness, max_ttl, fast, small, crypto, seeds, by_name, hints, program, deployments, single_faults, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",
