@@ -18,7 +18,7 @@ use crate::shards::Shards;
 use crate::topics::{HandlerError, Inbox, SAVE_WITHIN, Subscription, Topic};
 pub use list::{EntityList, EntityRow};
 use owner::Owner;
-use quorate_core::Duration;
+use quorate_core::{Config, Duration};
 use std::fmt;
 use std::pin::Pin;
 use table::Limits;
@@ -26,12 +26,22 @@ use table::Limits;
 /// Default for [`Entities::shards`]. It must never change between versions, because that would need a full
 /// shutdown.
 const SHARDS: usize = 128;
-/// Default for [`Entities::ttl`]. It lets a dead replica's keys move within the 5 s that their callers wait.
-const TTL: Duration = Duration::from_secs(3);
+/// The shortest default for [`Entities::ttl`]. It lets a dead replica's keys move within the 5 s that their
+/// callers wait.
+const MIN_DEFAULT_TTL: Duration = Duration::from_secs(3);
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 255;
 /// Maximum length of the topic's name, in bytes. It leaves room for the rest of the shards' lock keys.
 const MAX_NAME: usize = 191;
+
+/// Returns the default for [`Entities::ttl`], which outlasts the election after a coordinator's crash.
+///
+/// That election starts within two election timeouts, and a lease is renewed when two thirds of it are left.
+/// Four timeouts leave two thirds of a timeout for the votes and the renewal.
+fn default_ttl(config: &Config) -> Duration {
+    let ttl = MIN_DEFAULT_TTL.max(config.tuning.election_timeout * 4);
+    ttl.min(config.max_ttl)
+}
 
 impl<Q, R> Topic<Q, R> {
     /// Returns the entities that receive this topic's requests.
@@ -40,7 +50,7 @@ impl<Q, R> Topic<Q, R> {
     pub fn entities(self) -> Entities<Q, R> {
         Entities {
             shards: shards_of(&self, SHARDS),
-            ttl: TTL.min(self.cluster().config().max_ttl),
+            ttl: default_ttl(self.cluster().config()),
             topic: self,
             limits: Limits {
                 idle_after: Duration::from_secs(120),
@@ -145,8 +155,10 @@ impl<Q, R> Entities<Q, R> {
         self
     }
 
-    /// Sets the length of the leases, from 1 s to `max_ttl`. The default is 3 s, or `max_ttl` if that is
-    /// shorter.
+    /// Sets the length of the leases, from 1 s to `max_ttl`.
+    ///
+    /// The default is 3 s, or four times `election_timeout` if that is longer, which makes it 6 s with
+    /// [`Config::wan`]. It never exceeds `max_ttl`.
     ///
     /// If a replica dies, its keys pause for this long, plus up to a second. A replica that is paused or
     /// partitioned for two thirds of this time can lose its keys, so raise it if your instances save rarely.

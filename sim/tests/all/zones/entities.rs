@@ -161,3 +161,19 @@ fn entities_survive_loss_of_most_of_large_cluster() {
     // The waits have no bound here: some requests time out before four replicas have taken over from 56.
     Service::start(0, [56, 2, 2], settings(), Link::default()).lose(0);
 }
+
+#[test]
+fn default_lease_outlasts_election_between_regions() {
+    let link = Link {
+        min_delay: ms(38),
+        max_delay: ms(42),
+        ..Link::default()
+    };
+
+    for seed in 0..8 {
+        let mut service = Service::start(seed, [1, 1, 1], settings().wan(), link);
+        // Each region has one host.
+        let region = service.sim.host(service.sim.leader().unwrap()).0 as u8;
+        service.lose(region);
+    }
+}
