@@ -163,18 +163,20 @@ fn swapping_stops_when_majority_cannot_be_avoided() {
 
 #[test]
 fn free_seat_goes_to_zone_with_fewest_voters() {
-    let mut cluster = Zoned::start(1, [2, 2, 1], settings());
-    // The learner in the full zone has waited longer.
-    for zone in [0, 2] {
-        cluster.join(zone);
-        cluster.sim.run_for(secs(2));
-    }
+    for seed in 0..8 {
+        let mut cluster = Zoned::start(seed, [2, 2, 1], settings());
+        // The learner in the full zone has waited longer.
+        for zone in [0, 2] {
+            cluster.join(zone);
+            cluster.sim.run_for(secs(2));
+        }
 
-    let before = cluster.log_length();
-    cluster.leave(cluster.voters_in(2)[0]);
-    cluster.sim.run_for(SPREADING);
-    assert_eq!(cluster.voters(), [2, 2, 1]);
-    assert_eq!(cluster.log_length() - before, 2, "a swap was needed");
+        let before = cluster.log_length();
+        cluster.leave(cluster.voters_in(2)[0]);
+        cluster.sim.run_for(SPREADING);
+        assert_eq!(cluster.voters(), [2, 2, 1]);
+        assert_eq!(cluster.log_length() - before, 2, "seed {seed}: a swap was needed");
+    }
 }
 
 #[test]

@@ -267,11 +267,14 @@ impl Leader {
                 && (!seeks_standby || self.has_passed_probation(view, learner))
         };
 
-        // Prefer the zone with the fewest seats, and then the longest-standing learner.
+        // Choose the zone before looking at the last replies, or the fastest learner would get the seat.
+        // Within the zones with the fewest seats, the longest-standing learner goes first.
+        let seats_in_zone = |learner: RaftId| spread.seats_in_zone_of(learner.node);
+        let fewest = self.ready_learners(view).map(seats_in_zone).min();
         let next = self
             .ready_learners(view)
-            .filter(|&learner| is_suitable(learner))
-            .min_by_key(|&learner| (spread.seats_in_zone_of(learner.node), self.learners.get(&learner)));
+            .filter(|&learner| Some(seats_in_zone(learner)) == fewest && is_suitable(learner))
+            .min_by_key(|&learner| self.learners.get(&learner));
 
         let probation = self.swap_probation.length(view.now, view.config);
         let for_swap = self
