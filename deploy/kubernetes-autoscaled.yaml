@@ -91,6 +91,8 @@ spec:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
+          # Count only the pods of one version, so that a rollout ends evenly spread.
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app: rooms

@@ -107,7 +107,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # Enables a warning if two voters share a zone. Pods have this label from Kubernetes 1.35 on.
+            # `quorate status` shows the zones. Pods have this label from Kubernetes 1.35 on.
             - name: QUORATE_ZONE
               valueFrom:
                 fieldRef:

@@ -123,8 +123,10 @@ pub(super) fn risk(view: &View<'_>) -> Option<ZoneRisk> {
         return None;
     }
 
+    // A seat whose node has departed survives nothing.
+    let spread = Spread::new(view, |seat| zones.by_node.contains_key(&seat.node));
+
     // With a witness, either of two seats can go on alone.
-    let spread = Spread::new(view, |_| true);
     let needed = if standby::other_seat(view).is_some() {
         1
     } else {

@@ -5,7 +5,9 @@ mod entities;
 use crate::replicas::settings;
 use crate::secs;
 use quorate_core::{Locks, Role, ZoneRisk};
-use quorate_sim::{Config, Duration, FaultKind, FrameType, HostSet, NodeIndex, Stage, zone_name};
+use quorate_sim::{
+    Config, Duration, FaultKind, FrameType, HostSet, NodeIndex, Stage, WitnessFault, zone_name,
+};
 
 /// A number for each of three zones.
 type Layout = [usize; 3];
@@ -228,6 +230,39 @@ fn standby_moves_to_other_zone() {
 
     let status = cluster.sim.node_of(cluster.leader()).status(cluster.sim.now());
     assert!(status.consensus.has_standby);
+}
+
+#[test]
+fn replica_that_cannot_write_to_witness_neither_replaces_nor_blocks_standby() {
+    let mut cluster = Zoned::start(1, [3, 0, 0], settings().max_voters(2));
+    let newcomer = cluster.join(1);
+    let fault = FaultKind::Witness {
+        hosts: cluster.hosts(&[newcomer]),
+        how: WitnessFault::ReadOnly,
+    };
+    cluster.sim.inject(fault, secs(600));
+    cluster.sim.run_for(SPREADING);
+    assert_eq!(cluster.voters(), [2, 0, 0]);
+
+    let leader = cluster.leader();
+    let standby = cluster.voters_in(0).into_iter().find(|&voter| voter != leader);
+    cluster.sim.crash(standby.unwrap());
+    cluster.sim.run_for(SPREADING * 2);
+    assert_eq!(cluster.voters(), [2, 0, 0]);
+}
+
+#[test]
+fn warning_stays_when_voter_in_fullest_zone_dies() {
+    let config = settings().locks(Locks::cluster_size(5)).max_ttl(secs(3));
+    let mut cluster = Zoned::start(1, [3, 1, 1], config);
+
+    let leader = cluster.leader();
+    let victim = cluster.voters_in(0).into_iter().find(|&voter| voter != leader);
+    cluster.sim.crash(victim.unwrap());
+    cluster.sim.run_for(SPREADING);
+
+    let status = cluster.sim.node_of(leader).status(cluster.sim.now());
+    assert_eq!(status.consensus.zone_risk, Some(ZoneRisk::ConcentratedVoters));
 }
 
 #[test]

@@ -270,15 +270,21 @@ impl Leader {
         // Choose the zone before looking at the last replies, or the fastest learner would get the seat.
         // Within the zones with the fewest seats, the longest-standing learner goes first.
         let seats_in_zone = |learner: RaftId| spread.seats_in_zone_of(learner.node);
-        let fewest = self.ready_learners(view).map(seats_in_zone).min();
+        let candidates = self
+            .ready_learners(view)
+            .filter(|&learner| !seeks_standby || can_stand_by(view, learner));
+        let fewest = candidates.map(seats_in_zone).min();
         let next = self
             .ready_learners(view)
             .filter(|&learner| Some(seats_in_zone(learner)) == fewest && is_suitable(learner))
             .min_by_key(|&learner| self.learners.get(&learner));
 
+        // A better spread is not worth a standby that cannot take over.
         let probation = self.swap_probation.length(view.now, view.config);
+        let has_standby = standby::other_seat(view).is_some();
         let for_swap = self
             .ready_learners(view)
+            .filter(|&learner| !has_standby || can_stand_by(view, learner))
             .find(|&learner| spread.is_improved_by(learner.node) && self.kept_up_for(learner) >= probation);
 
         Learners {

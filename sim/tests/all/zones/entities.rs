@@ -158,7 +158,7 @@ fn entities_survive_loss_of_one_of_unequal_zones() {
 
 #[test]
 fn entities_survive_loss_of_most_of_large_cluster() {
-    // The waits have no bound here: some requests time out before four replicas have taken over from 56.
+    // The waits have no bound here: some requests time out before four replicas have replaced 56.
     Service::start(0, [56, 2, 2], settings(), Link::default()).lose(0);
 }
 
