@@ -149,7 +149,7 @@ impl<Q, R> Entities<Q, R> {
     /// The replicas divide the shards among themselves as described for [`Shards`], using the locks
     /// `entities:TOPIC/0` and so on.
     ///
-    /// All replicas and callers must use the same number. To change it, stop all replicas.
+    /// All replicas and callers must use the same number. To change it, stop all of their processes.
     pub fn shards(mut self, count: usize) -> Self {
         self.shards = shards_of(&self.topic, count);
         self

@@ -324,7 +324,7 @@ impl<S> Shards<S> {
     /// # Errors
     /// [`WorkError::NotAcquired`] with
     /// - [`LockError::OtherShardCount`] if older replicas use a different number of shards. To change the
-    ///   number, stop all of them first;
+    ///   number, stop all of their processes first;
     /// - any other error that a retry cannot fix, such as an invalid ttl, name or number of shards.
     ///
     /// # Panics

@@ -1,8 +1,8 @@
 //! Finds the owners of shards, with as little work for the coordinator as possible.
 //!
 //! A node has one table of owners for each set, which the planner's lists fill. After a miss or a refusal, a
-//! request reads only its own shard's lock. If that shard has no live owner, many others usually have none
-//! either, so all requests for such shards wait for one shared list.
+//! request reads only its own shard's lock. While many shards have no live owner, as after a cold start, all
+//! requests for those shards wait for one shared list instead.
 
 use super::replicas::{COUNT, ReplicaInfo};
 use super::{MAX_COUNT, ShardSet, for_each_lock};
@@ -19,6 +19,11 @@ use std::sync::Arc;
 
 /// The pause between two shared lists.
 const LIST_PAUSE: Duration = Duration::from_millis(100);
+/// Up to this many shards without an owner are read one by one, which is cheaper than listing all shards.
+const FEW_MISSING: usize = 4;
+/// How long a shard counts as having no owner, unless a lookup confirms that. A list may take longer than any
+/// request waits, so without this limit a shard might never be read again.
+const MISSING_FOR: Duration = Duration::from_secs(3);
 /// The number of tables from which a node forgets those that no handle uses.
 const MAX_TABLES: usize = 256;
 
@@ -44,18 +49,25 @@ impl Extension for OwnerTables {
 #[derive(Debug, Default)]
 pub(super) struct OwnerTable {
     /// At most [`MAX_COUNT`] entries.
-    shards: Mutex<BTreeMap<String, Owner>>,
+    routes: Mutex<BTreeMap<String, Arc<Route>>>,
+    missing: Mutex<Missing>,
     list: SharedLookup<Result<Holders, LockError>>,
     /// The earliest time for the next shared list.
     next_list_at: Mutex<Instant>,
 }
 
-/// What a node knows about the owner of one shard.
+/// The shards that were recently seen without a live owner.
 #[derive(Debug, Default)]
-struct Owner {
-    route: Arc<Route>,
-    /// Whether the shard was last seen without a live owner.
-    is_missing: bool,
+struct Missing {
+    seen_at: BTreeMap<String, Instant>,
+}
+
+impl Missing {
+    /// Returns whether this shard is missing, and so many others that a list is the cheaper lookup.
+    fn calls_for_list(&mut self, shard: &str, now: Instant) -> bool {
+        self.seen_at.retain(|_, seen_at| now < *seen_at + MISSING_FOR);
+        self.seen_at.len() > FEW_MISSING && self.seen_at.contains_key(shard)
+    }
 }
 
 impl OwnerTable {
@@ -76,20 +88,16 @@ impl OwnerTable {
 
     /// Returns the route to a shard's owner.
     pub(super) fn route(&self, shard: &str) -> Arc<Route> {
-        self.with_owner(shard, |owner| Arc::clone(&owner.route))
-    }
-
-    fn with_owner<T>(&self, shard: &str, act: impl FnOnce(&mut Owner) -> T) -> T {
-        let mut shards = lock(&self.shards);
-        if let Some(owner) = shards.get_mut(shard) {
-            return act(owner);
+        let mut routes = lock(&self.routes);
+        if let Some(route) = routes.get(shard) {
+            return Arc::clone(route);
         }
 
         // Callers can address any number of named shards, so the table needs a bound.
-        if shards.len() >= MAX_COUNT {
-            shards.clear();
+        if routes.len() >= MAX_COUNT {
+            routes.clear();
         }
-        act(shards.entry(shard.into()).or_default())
+        Arc::clone(routes.entry(shard.into()).or_default())
     }
 }
 
@@ -97,14 +105,21 @@ impl ShardSet {
     /// Looks up a shard's owner for the requests that wait for it. Cancel safe.
     pub(super) async fn find_owner(self, shard: String) -> Result<Option<NodeId>, LockError> {
         let table = &self.owners;
-        if table.with_owner(&shard, |owner| owner.is_missing) {
+        let uses_list = lock(&table.missing).calls_for_list(&shard, self.cluster.instant());
+        let holder = if uses_list {
             let holders = table.list.join(|| self.clone().list_holders()).await?;
-            return Ok(holders.get(&shard).copied());
-        }
+            holders.get(&shard).copied()
+        } else {
+            self.read_owner(&shard).await?
+        };
 
-        let holder = self.read_owner(&shard).await?;
         let is_missing = holder.is_none_or(|id| !self.cluster.is_alive(id));
-        table.with_owner(&shard, |owner| owner.is_missing = is_missing);
+        let seen_at = &mut lock(&table.missing).seen_at;
+        if is_missing && seen_at.len() < MAX_COUNT {
+            seen_at.insert(shard, self.cluster.instant());
+        } else {
+            seen_at.remove(&shard);
+        }
         Ok(holder)
     }
 
@@ -159,11 +174,8 @@ impl ShardSet {
             return;
         }
 
-        let route = self.owners.with_owner(shard, |owner| {
-            owner.is_missing = false;
-            Arc::clone(&owner.route)
-        });
-        route.offer(&self.cluster, row.owner);
+        lock(&self.owners.missing).seen_at.remove(shard);
+        self.owners.route(shard).offer(&self.cluster, row.owner);
     }
 
     /// Checks that a shard's holder has the same shard count as this replica. Otherwise `shard_of` has chosen

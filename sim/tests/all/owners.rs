@@ -137,6 +137,51 @@ fn requests_for_shards_without_owner_share_one_list() {
 }
 
 #[test]
+fn request_for_unknown_shard_does_not_list_the_others() {
+    run_with_pages(ms(1), async |pages| {
+        let replicas = Replicas::start(2, settings()).await;
+        pages.take();
+
+        let shards = replicas[1].named_shards("s", [""; 0]);
+        let topic = replicas[1].byte_topic("t");
+        let error = shards.request("typo", &topic, &Bytes::new()).await.unwrap_err();
+        assert_eq!(error.cause, MessageError::NoHolder);
+
+        let pages = pages.take();
+        let single_read = LockFilter::new().key("s/typo");
+        assert!(
+            pages.len() > 1 && pages.iter().all(|page| *page == single_read),
+            "{pages:?}"
+        );
+    });
+}
+
+#[test]
+fn shards_that_were_missing_are_found_although_a_list_takes_too_long() {
+    run_with_pages(ms(20), async |_| {
+        let replicas = Replicas::start(2, settings()).await;
+        let request = |key: usize| {
+            let rooms = rooms(&replicas[1]);
+            async move {
+                let request = rooms.request(&key.to_string(), &Bytes::new());
+                Env::current().timeout(ms(250), request).await
+            }
+        };
+        for key in 0..SHARDS {
+            assert!(request(key).await.is_none());
+        }
+
+        replicas.env.spawn(echo(rooms(&replicas[0])));
+        replicas.env.sleep(secs(5)).await;
+
+        // The time is enough for one read and the request, but not for the later pages of a list.
+        for key in (0..SHARDS).rev() {
+            assert!(request(key).await.is_some_and(|reply| reply.is_ok()), "{key}");
+        }
+    });
+}
+
+#[test]
 fn lookup_outlives_requests_that_are_cancelled() {
     run_with_pages(ms(20), async |pages| {
         let replicas = Replicas::start(2, settings()).await;
