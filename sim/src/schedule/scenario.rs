@@ -47,6 +47,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "total-restart",
     "split-brain-attempt",
     "scaling",
+    "each-zone-fails",
     "takeover-while-invited",
     "grant-before-yielding",
     "groups-with-the-same-floor",
