@@ -439,6 +439,11 @@ impl LocalLeases {
                 continue;
             }
 
+            // A suspended lease has to become due, because only then does `expire` consider giving it up.
+            if held.is_suspended() && held.renew_at > now {
+                continue;
+            }
+
             // Renewing early is only worthwhile if the renewal can go out right away.
             let delay = burst::delay(places / MAX_LIST);
             if !delay.is_zero() && held.renew_at > now {
