@@ -21,6 +21,11 @@ use std::sync::Arc;
 const LIST_PAUSE: Duration = Duration::from_millis(100);
 /// Up to this many shards without an owner are read one by one, which is cheaper than listing all shards.
 const FEW_MISSING: usize = 4;
+/// The same limit for a distant coordinator. The pages of a list come one after the other, so it takes
+/// seconds, whereas single reads run in parallel and the distance limits their rate.
+const FEW_MISSING_IF_DISTANT: usize = 64;
+/// The coordinator counts as distant if even the fastest read has taken this long.
+const DISTANT: Duration = Duration::from_millis(20);
 /// How long a shard counts as having no owner, unless a lookup confirms that. A list may take longer than any
 /// request waits, so without this limit a shard might never be read again.
 const MISSING_FOR: Duration = Duration::from_secs(3);
@@ -60,13 +65,26 @@ pub(super) struct OwnerTable {
 #[derive(Debug, Default)]
 struct Missing {
     seen_at: BTreeMap<String, Instant>,
+    /// The time that the fastest single read has taken.
+    fastest_read: Option<Duration>,
 }
 
 impl Missing {
     /// Returns whether this shard is missing, and so many others that a list is the cheaper lookup.
     fn calls_for_list(&mut self, shard: &str, now: Instant) -> bool {
         self.seen_at.retain(|_, seen_at| now < *seen_at + MISSING_FOR);
-        self.seen_at.len() > FEW_MISSING && self.seen_at.contains_key(shard)
+
+        let is_distant = self.fastest_read.is_some_and(|took| took >= DISTANT);
+        let few = if is_distant {
+            FEW_MISSING_IF_DISTANT
+        } else {
+            FEW_MISSING
+        };
+        self.seen_at.len() > few && self.seen_at.contains_key(shard)
+    }
+
+    fn on_read(&mut self, took: Duration) {
+        self.fastest_read = Some(self.fastest_read.map_or(took, |fastest| fastest.min(took)));
     }
 }
 
@@ -127,7 +145,10 @@ impl ShardSet {
     pub(super) async fn read_owner(&self, shard: &str) -> Result<Option<NodeId>, LockError> {
         self.check_shard(shard)?;
 
+        let began = self.cluster.instant();
         let info = self.cluster.lock_info(self.key(shard)).await?;
+        lock(&self.owners.missing).on_read(self.cluster.instant() - began);
+
         let Some(holder) = info.holders.first() else {
             self.check_count_of_replicas().await?;
             return Ok(None);

@@ -174,6 +174,7 @@ fn default_lease_outlasts_election_between_regions() {
         let mut service = Service::start(seed, [1, 1, 1], settings().wan(), link);
         // Each region has one host.
         let region = service.sim.host(service.sim.leader().unwrap()).0 as u8;
-        service.lose(region);
+        let longest_wait = service.lose(region);
+        println!("seed {seed}: longest wait {longest_wait:.2?}");
     }
 }
