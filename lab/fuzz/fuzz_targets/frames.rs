@@ -1,10 +1,10 @@
-//! Passes forged frames to the voters of a group that has locks and elections, as if another voter had sent them.
+//! Passes forged frames to the voters of a group that has locks, elections and streams, as if another voter had sent them.
 //!
 //! Random bytes rarely have the right group and term. So an input can also change a frame that a voter has just sent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::{LockRequest, Locks, SecretKey, tap};
+use quorate_core::{LockRequest, Locks, MessageKind, NewMessage, SecretKey, SubscriberSetId, Target, tap};
 use quorate_sim::{Config, Duration, NodeIndex, Sim, Stage};
 
 const MAX_STEPS: usize = 24;
@@ -52,6 +52,7 @@ fuzz_target!(|data: &[u8]| {
                 let _ = stage.release(voter, id);
             }
             6 => begin_election(&mut stage, &voters),
+            7 if choice >= 128 => open_stream(&mut stage, voter, voters[(choice + 1) % 3]),
             _ => stage.heal(),
         }
         stage.run_for(Duration::from_millis(u64::from(action / 8).pow(2)));
@@ -64,6 +65,36 @@ fuzz_target!(|data: &[u8]| {
         assert!(stage.node_of(voter).members().count() <= 4096);
     }
 });
+
+/// Opens a stream, and leaves its marks and values in flight, so that a changed copy can overtake them.
+fn open_stream(stage: &mut Stage, subscriber: NodeIndex, owner: NodeIndex) {
+    let to = Target::Node(stage.id(owner));
+    let subscription = NewMessage::new(MessageKind::Subscription, "topic", "");
+
+    stage.set_reading(owner, false);
+    // A forged frame may have removed the owner from the members.
+    let _ = stage.with(subscriber, |cx| {
+        cx.node_mut(|node, now| node.send(now, to, subscription))
+    });
+    stage.run_for(Duration::from_millis(20));
+
+    stage.with(owner, |cx| {
+        cx.node_mut(|node, now| {
+            let Some(request) = node.poll_message(now) else {
+                return;
+            };
+
+            let to = request.reply_to;
+            let set = SubscriberSetId::new(to);
+            let is_open = node.open_stream(now, to, set, "first".into());
+            if is_open {
+                node.send_shared(now, to.sender(), set, "shared".into());
+                node.send_private(now, to, "private".into());
+            }
+        });
+    });
+    stage.set_reading(owner, true);
+}
 
 fn deliver(stage: &mut Stage, from: NodeIndex, to: NodeIndex, frames: &[u8]) {
     let peer = stage.id(from);
