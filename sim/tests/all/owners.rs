@@ -158,13 +158,14 @@ fn request_for_unknown_shard_does_not_list_the_others() {
 
 #[test]
 fn shards_that_were_missing_are_found_although_a_list_takes_too_long() {
-    run_with_pages(ms(2), async |_| {
+    run_with_pages(ms(1), async |_| {
         let replicas = Replicas::start(2, settings()).await;
+        let rooms = |cluster| rooms(cluster).shards(512);
         let request = |key: usize| {
             let rooms = rooms(&replicas[1]);
             async move {
                 let request = rooms.request(&key.to_string(), &Bytes::new());
-                Env::current().timeout(ms(25), request).await
+                Env::current().timeout(ms(50), request).await
             }
         };
         for key in 0..SHARDS {
