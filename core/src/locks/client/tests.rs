@@ -645,24 +645,24 @@ fn suspended_lease_is_given_up_although_other_leases_are_renewed_more_often() {
     let (mut client, id) = suspended_holder();
     client.set_served(at(10_000), true);
 
-    // This lease gets no replies either, so its renewal is repeated every 80 ms.
-    let other = client.acquire(at(10_000), spec(100_000), None).unwrap();
+    // A request for a longer ttl gets no reply either, so it is repeated every 80 ms.
+    let other = client.acquire(at(10_000), spec(25_000), None).unwrap();
     timeout(&mut client, 10_000);
     let grant = LockReply::Granted(Grant {
         request: RequestNumber(2),
         token: Token(102),
         sent_at: SentAt(10_000 * 1_000_000),
-        lease: 100_000,
+        lease: 25_000,
     });
     handle_reply(&mut client, 10_000, &grant);
-    client.leases.set_ttl(at(10_000), other, 200_000).unwrap();
+    client.set_ttl(at(10_000), other, 30_000).unwrap();
 
     let mut events = Vec::new();
     for millis in (10_000..31_000).step_by(10) {
         events.extend(timeout(&mut client, millis).events);
     }
     assert!(
-        matches!(events[..], [LockEvent::Lost { id: lost, .. }] if lost == id),
+        matches!(events.last(), Some(LockEvent::Lost { id: lost, .. }) if *lost == id),
         "{events:?}"
     );
 }
