@@ -174,6 +174,21 @@ fn values_arrive_in_order_before_the_answer_when_the_network_is_bad() {
 }
 
 #[test]
+fn answer_waits_for_the_private_values_that_its_mark_has_overtaken() {
+    let (mut net, stream) = open();
+
+    // The marks are acknowledged long before the lane has taken these 6 MB.
+    for name in 1..=30 {
+        stream.send_private(&mut net, padded(name, 200_000));
+    }
+    net.act(1, |m, cx| m.answer(cx, stream.to, Err(DeliveryError::Dropped)));
+    net.run(ms(2000));
+
+    let end = Some(Err(DeliveryError::Dropped));
+    assert_eq!(received(&net, stream.sent), ((0..=30).collect(), end));
+}
+
+#[test]
 fn shared_value_is_sent_once_for_all_subscribers_on_a_node() {
     let (mut net, first) = open();
     let second = join(&mut net, first);
