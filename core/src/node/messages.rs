@@ -95,8 +95,8 @@ impl Node {
     /// A stream or a feed ends with [`DeliveryError::TooSlow`] if a value is not acknowledged after 3 to 4 s, or
     /// if its unacknowledged values reach eight times `window_bytes`. If all values together reach 64 times
     /// `window_bytes`, the streams with the most private bytes end, or the largest feeds if they take up more
-    /// than half. A value
-    /// above `max_message_size` ends the streams that it was meant for with [`DeliveryError::BadReply`].
+    /// than half. A value above `max_message_size` ends the streams that it was meant for with
+    /// [`DeliveryError::BadReply`].
     ///
     /// While a node sends 65,536 streams to a peer, it refuses further subscriptions from that peer with
     /// [`DeliveryError::Full`].
