@@ -34,6 +34,10 @@ macro_rules! scenarios {
         fn simulated() {
             $crate::suite::run_simulated(|rt| Box::pin(super::$scenario(rt)));
         }
+
+        // Without this, a scenario that runs only in the simulator would count as dead code.
+        #[cfg(not(feature = "simulated"))]
+        const _: fn($crate::Runtime) = |rt| drop(super::$scenario(rt));
     };
     (@test $scenario:ident $runtime:ident) => {
         #[test]

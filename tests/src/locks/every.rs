@@ -317,7 +317,6 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
 }
 
 /// The first run succeeds, the second fails in each attempt, and the third takes three and a half periods.
-#[cfg(feature = "simulated")]
 async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
     const PERIOD: Duration = Duration::from_secs(1);
     let nodes = group(rt).await;

@@ -179,7 +179,6 @@ async fn filters_return_matching_rows(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn watch_reports_release_when_its_futures_are_dropped(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
 
