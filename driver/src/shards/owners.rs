@@ -26,8 +26,8 @@ const FEW_MISSING: usize = 4;
 const FEW_MISSING_IF_DISTANT: usize = 64;
 /// The coordinator counts as distant if even the fastest read has taken this long.
 const DISTANT: Duration = Duration::from_millis(20);
-/// How long a shard counts as having no owner, unless a lookup confirms that. A list may take longer than any
-/// request waits, so without this limit a shard might never be read again.
+/// How long a shard counts as having no owner, and how long its lookup waits for a list. A list may take longer
+/// than any request waits, so without this limit a shard might never be read again.
 const MISSING_FOR: Duration = Duration::from_secs(3);
 /// The number of tables from which a node forgets those that no handle uses.
 const MAX_TABLES: usize = 256;
@@ -124,11 +124,16 @@ impl ShardSet {
     pub(super) async fn find_owner(self, shard: String) -> Result<Option<NodeId>, LockError> {
         let table = &self.owners;
         let uses_list = lock(&table.missing).calls_for_list(&shard, self.cluster.instant());
-        let holder = if uses_list {
-            let holders = table.list.join(|| self.clone().list_holders()).await?;
-            holders.get(&shard).copied()
+        let listed = if uses_list {
+            let list = table.list.join(|| self.clone().list_holders());
+            self.cluster.within(MISSING_FOR, list).await
         } else {
-            self.read_owner(&shard).await?
+            None
+        };
+
+        let holder = match listed {
+            Some(holders) => holders?.get(&shard).copied(),
+            None => self.read_owner(&shard).await?,
         };
 
         let is_missing = holder.is_none_or(|id| !self.cluster.is_alive(id));
@@ -169,11 +174,17 @@ impl ShardSet {
             cluster.sleep(pause).await?;
         }
 
+        let is_numbered = self.names().id.is_numbered();
         let mut holders = BTreeMap::new();
         let mut counts_agree = Ok(());
         let add = |shard: &str, row: &LockRow| {
             // The list is dropped as soon as all its waiters have found their owners, which can be at any row.
             postpone_next_list();
+
+            // The keys of a set called `NAME/other` match the filter too, and its count is none of our business.
+            if is_numbered && shard.contains('/') {
+                return;
+            }
 
             if let Err(error) = self.check_count(row) {
                 counts_agree = Err(error);

@@ -69,13 +69,20 @@ impl Route {
         Some(found)
     }
 
-    /// Looks up the holder, or shares another request's lookup. Returns early if a holder is offered.
+    /// Looks up the holder, or shares another request's lookup. Returns early if a holder is offered. `tried`
+    /// has the same meaning as in [`known`](Self::known).
     ///
     /// Cancel safe: the lookup continues for the other requests.
-    async fn find<F>(&self, cluster: &Cluster, look_up: impl Fn() -> F) -> Found
+    async fn find<F>(&self, cluster: &Cluster, tried: Option<u64>, look_up: impl Fn() -> F) -> Found
     where
         F: Future<Output = Result<Option<NodeId>, LockError>> + Send + 'static,
     {
+        // Check again after listening, because another thread may just have offered a holder.
+        let offered = self.offered.listen();
+        if let Some(found) = self.known(cluster, tried) {
+            return found;
+        }
+
         let begin = || {
             let number = lock(&self.found).number + 1;
             let cluster = cluster.clone();
@@ -85,7 +92,7 @@ impl Route {
                 Found { number, holder }
             }
         };
-        let result = unless(self.offered.listen(), self.lookup.join(begin)).await;
+        let result = unless(offered, self.lookup.join(begin)).await;
 
         // Another request may have stored this result already, or a later one.
         let mut found = lock(&self.found);
@@ -194,11 +201,14 @@ impl<Q, R> Topic<Q, R> {
         loop {
             let found = match route.known(cluster, tried) {
                 Some(found) => found,
-                // Box this large future, so that it does not inflate every request's future.
-                None => match Box::pin(cluster.within(time_left(), route.find(cluster, &look_up))).await {
-                    Some(found) => found,
-                    None => return failure,
-                },
+                None => {
+                    // Box this large future, so that it does not inflate every request's future.
+                    let lookup = Box::pin(cluster.within(time_left(), route.find(cluster, tried, &look_up)));
+                    let Some(found) = lookup.await else {
+                        return failure;
+                    };
+                    found
+                }
             };
             tried = Some(found.number);
 

@@ -183,6 +183,53 @@ fn shards_that_were_missing_are_found_although_a_list_takes_too_long() {
 }
 
 #[test]
+fn steady_requests_do_not_wait_for_a_list_that_takes_too_long() {
+    const KEYS: u32 = 200;
+
+    run_with_pages(ms(50), async |_| {
+        let replicas = Replicas::start(2, settings()).await;
+        let rooms = |cluster| rooms(cluster).shards(1024);
+
+        // Each key gets a request every second, so its lookup always has a waiter.
+        let caller = rooms(&replicas[1]);
+        let requests = at_fixed_rate(KEYS * 10, ms(5), move |number| {
+            let caller = caller.clone();
+            async move { caller.request(&(number % KEYS).to_string(), &Bytes::new()).await }
+        });
+
+        // Once the shards have an owner, a list takes over 10 s.
+        replicas.env.sleep(secs(2)).await;
+        replicas.env.spawn(echo(rooms(&replicas[0])));
+
+        for request in &requests.await[KEYS as usize * 3..] {
+            assert!(request.result.is_ok(), "{request:?}");
+        }
+    });
+}
+
+#[test]
+fn shared_list_ignores_a_topic_whose_name_continues_the_own() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let archive = replicas[0].byte_topic("rooms/archive").entities().shards(4);
+        replicas.env.spawn(echo(archive));
+
+        let caller = rooms(&replicas[1]);
+        let requests = at_fixed_rate(SHARDS as u32, ms(1), move |key| {
+            let caller = caller.clone();
+            async move { caller.request(&key.to_string(), &Bytes::new()).await }
+        });
+
+        replicas.env.sleep(secs(1)).await;
+        replicas.env.spawn(echo(rooms(&replicas[0])));
+
+        for request in requests.await {
+            assert!(request.result.is_ok(), "{request:?}");
+        }
+    });
+}
+
+#[test]
 fn lookup_outlives_requests_that_are_cancelled() {
     run_with_pages(ms(20), async |pages| {
         let replicas = Replicas::start(2, settings()).await;
@@ -255,28 +302,35 @@ fn caller_with_other_count_reaches_no_shard() {
 
 #[test]
 fn no_request_runs_in_wrong_shard_when_count_changes() {
+    // With fewer shards, too few would be missing for a shared list.
+    const OLD: usize = 16;
+    const NEW: usize = 32;
+
     run(async {
         let replicas = Replicas::start(4, settings()).await;
         let [busy, idle, old, new] = [0, 1, 2, 3].map(|number| replicas[number].clone());
 
-        replicas.env.spawn(check_keys(old.clone(), 4));
+        replicas.env.spawn(check_keys(old.clone(), OLD));
         for key in 0..20 {
-            assert_eq!(send_key(idle.clone(), 4, key).await, Ok(()));
+            assert_eq!(send_key(idle.clone(), OLD, key).await, Ok(()));
         }
 
         // The busy caller learns of the new owner from the shared list, and the idle one from single reads.
-        let requests = at_fixed_rate(100, ms(100), move |key| send_key(busy.clone(), 4, key));
+        let requests = at_fixed_rate(100, ms(100), move |key| send_key(busy.clone(), OLD, key));
         replicas.env.sleep(secs(1)).await;
         old.shutdown_within(secs(1)).await;
-        replicas.env.sleep(secs(1)).await;
-        replicas.env.spawn(check_keys(new, 8));
+        replicas.env.sleep(secs(2)).await;
+        replicas.env.spawn(check_keys(new, NEW));
 
-        let other_count = MessageError::Lookup(LockError::OtherShardCount { own: 4, others: 8 });
+        let other_count = MessageError::Lookup(LockError::OtherShardCount {
+            own: OLD,
+            others: NEW,
+        });
         let requests = requests.await;
         assert_eq!(requests[0].result, Ok(()));
         assert_eq!(requests[99].result, Err(other_count.clone()));
         for key in 0..20 {
-            assert_eq!(send_key(idle.clone(), 4, key).await, Err(other_count.clone()));
+            assert_eq!(send_key(idle.clone(), OLD, key).await, Err(other_count.clone()));
         }
     });
 }
