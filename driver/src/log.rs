@@ -10,7 +10,7 @@ use crate::error::DriverError;
 pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, NotReady,
-    Security, WallTime, WitnessUrl,
+    Security, WallTime, WitnessUrl, ZoneRisk,
 };
 use std::net::SocketAddr;
 use tracing::{debug, info, warn};
@@ -33,7 +33,8 @@ pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
     let role = config.role;
     let locks = config.locks.mode();
     let witness = config.locks.witness_url().map(WitnessUrl::name);
-    info!(target: CLUSTER, %node, %addr, cluster_name, %role, %locks, witness, "this node starts");
+    let zone = Some(config.zone.as_str()).filter(|zone| !zone.is_empty());
+    info!(target: CLUSTER, %node, %addr, cluster_name, zone, %role, %locks, witness, "this node starts");
 
     if locks == LockMode::Alone {
         warn!(target: CLUSTER, %node, "this node is alone: its locks hold in this process only");
@@ -48,6 +49,10 @@ pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
 
 pub(crate) fn seeds_unreachable(node: NodeId, reason: &NotReady) {
     warn!(target: CLUSTER, %node, %reason, "this node is alone because it reaches none of its seeds");
+}
+
+pub(crate) fn zone_at_risk(node: NodeId, reason: ZoneRisk) {
+    warn!(target: CLUSTER, %node, %reason, "the cluster may not survive the loss of a zone");
 }
 
 pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {

@@ -144,7 +144,13 @@ async fn status(view: &View) -> anyhow::Result<()> {
 fn zones(members: &[Member]) -> Option<String> {
     let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
     for member in members {
-        *sizes.entry(member.zone.to_string()).or_default() += 1;
+        let zone = member.zone.to_string();
+
+        // An observer needs no zone, so it must not look like a mistake.
+        if zone.is_empty() && member.role == "observer" {
+            continue;
+        }
+        *sizes.entry(zone).or_default() += 1;
     }
 
     let unlabelled = sizes.remove("");
@@ -189,9 +195,19 @@ fn standby(status: &Status, members: &[Member]) -> Option<String> {
 /// Describes how many voters there are, and how many a quorum needs.
 fn voters(status: &Status) -> String {
     let node = &status.status;
-    match (node.eligible_present, node.settings.cluster_size) {
-        (present, 0) => present.to_string(),
-        (present, size) => format!("{present} of {size}, a quorum needs {}", node.quorum_size),
+    let present = node.eligible_present;
+
+    let size = node.settings.cluster_size;
+    if size > 0 {
+        return format!("{present} of {size}, a quorum needs {}", node.quorum_size);
+    }
+
+    // Without a fixed size, only some of the eligible replicas vote.
+    let consensus = &node.consensus;
+    match consensus.voters.len().max(consensus.announced_voters.len()) {
+        0 => format!("unknown (eligible replicas: {present})"),
+        voters if voters == present => voters.to_string(),
+        voters => format!("{voters} (eligible replicas: {present})"),
     }
 }
 

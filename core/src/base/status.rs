@@ -470,7 +470,7 @@ pub enum ZoneRisk {
     /// The members name three or more zones, but a quorum depends on one of them.
     #[error(
         "one zone has so many voters that losing it would cost the quorum: \
-         run more eligible replicas in the other zones"
+         run more eligible replicas in the other zones, or lower max_voters"
     )]
     ConcentratedVoters,
 }

@@ -1,5 +1,5 @@
 //! Logs why the group cannot make decisions, and that lock calls are waiting because of it. Also warns about
-//! unreachable seeds.
+//! unreachable seeds, and about voters that would not survive the loss of a zone.
 
 use super::Node;
 use crate::health::obstacle_of;
@@ -12,6 +12,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Time between two warnings about the same problem.
 const REPEAT: Duration = Duration::from_secs(60);
+/// How long a zone risk has to last before each warning. Rollouts and outages cause shorter ones.
+const ZONE_PATIENCE: Duration = Duration::from_secs(300);
 
 /// Checks the node's state once a second. It needs no timer of its own, because a node wakes at least that
 /// often while a lock request is in flight, or while it is alone and has seeds.
@@ -27,6 +29,8 @@ pub(super) struct ProblemLog {
     warn_at: Option<Instant>,
     /// When to warn about unreachable seeds. `None` while there is nothing to warn about.
     seed_warning_at: Option<Instant>,
+    /// When to warn about the zones. `None` while there is no risk.
+    zone_warning_at: Option<Instant>,
 }
 
 impl ProblemLog {
@@ -38,6 +42,7 @@ impl ProblemLog {
             was_able: false,
             warn_at: None,
             seed_warning_at: None,
+            zone_warning_at: None,
         }
     }
 
@@ -59,6 +64,21 @@ impl ProblemLog {
         }
     }
 
+    fn check_zones(&mut self, status: &Status, now: Instant) {
+        // Every node knows the coordinator's verdict, but one line for the cluster is enough.
+        let is_coordinator = status.consensus.coordinator == Some(status.id);
+        let Some(risk) = status.consensus.zone_risk.filter(|_| is_coordinator) else {
+            self.zone_warning_at = None;
+            return;
+        };
+
+        let due = self.zone_warning_at.get_or_insert(now + ZONE_PATIENCE);
+        if now >= *due {
+            *due = now + ZONE_PATIENCE;
+            log::zone_at_risk(status.id, risk);
+        }
+    }
+
     pub(super) fn check(&mut self, node: &Node, now: Instant) {
         if now < self.check_at {
             return;
@@ -68,6 +88,7 @@ impl ProblemLog {
         let status = node.status(now);
         let problem = obstacle_of(&status);
         self.check_seeds(&status, now);
+        self.check_zones(&status, now);
         self.check_problem(&status, problem.as_ref());
         self.check_grace(&status);
         self.check_waiting_calls(&status, problem.as_ref(), now);

@@ -153,6 +153,30 @@ fn best_effort_node_warns_of_unreachable_seeds() {
 }
 
 #[test]
+fn coordinator_warns_of_a_lasting_zone_risk() {
+    in_own_process("logs::coordinator_warns_of_a_lasting_zone_risk", || {
+        let log = Log::default();
+        let _subscriber = subscriber::set_default(log.clone());
+
+        crate::replicas::run(async {
+            let replicas = Replicas::start(3, settings().zone("west")).await;
+            let coordinator = replicas[0].id().to_string();
+            let config = settings().seed(replicas[0].local_addr().to_string());
+            let unlabelled = replicas.env.start(config).await.unwrap();
+
+            let message = "the cluster may not survive the loss of a zone";
+            replicas.env.sleep(Duration::from_secs(240)).await;
+            assert!(log.find(&coordinator, message).is_empty());
+
+            replicas.env.sleep(Duration::from_secs(120)).await;
+            let warning = log.only(&coordinator, Level::WARN, CLUSTER, message);
+            assert!(warning.fields["reason"].contains("only some replicas have a zone"));
+            assert!(log.find(&unlabelled.id().to_string(), message).is_empty());
+        });
+    });
+}
+
+#[test]
 fn replica_warns_once_of_too_few_shards() {
     in_own_process("logs::replica_warns_once_of_too_few_shards", || {
         let log = Log::default();

@@ -110,6 +110,10 @@ pub(crate) struct KeyUsage {
 pub(crate) struct Consensus {
     pub(crate) group: Option<String>,
     pub(crate) term: u64,
+    /// Empty unless the node has a copy of the lock table.
+    pub(crate) voters: Vec<IgnoredAny>,
+    /// The voters that other nodes have announced. A node in a large cluster may not know them.
+    pub(crate) announced_voters: Vec<IgnoredAny>,
     pub(crate) locks: LockCounts,
 }
 

@@ -460,6 +460,23 @@ fn all_agents_take_locks_when_they_have_same_settings() {
 }
 
 #[test]
+fn status_counts_only_the_replicas_that_vote() {
+    let folder = Folder::new();
+    fs::write(folder.path("witness"), quorate_witness::RELEASED).expect("a file");
+    let setting = format!("--witness=file:{}", folder.path("witness").display());
+
+    let first = start_agent(&folder, "a", &[&setting]);
+    let seed = first.addr_after("node at ");
+    let others = ["b", "c", "d"].map(|name| start_agent(&folder, name, &[&setting, "--seed", &seed]));
+
+    for agent in others.iter().chain([&first]) {
+        wait_until("three of the four replicas vote", || {
+            output(agent, &["status"]).contains("  3 (eligible replicas: 4)\n")
+        });
+    }
+}
+
+#[test]
 fn standby_is_shown_and_keeps_its_lock_when_coordinator_is_killed() {
     let folder = Folder::new();
     fs::write(folder.path("witness"), quorate_witness::RELEASED).expect("a file");
