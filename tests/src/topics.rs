@@ -228,7 +228,6 @@ fn request_many(
     results
 }
 
-#[cfg(feature = "simulated")]
 async fn requests_wait_when_handlers_reach_concurrency(rt: Runtime) {
     let node = crate::start(rt, config()).await;
     let topic = node.byte_topic("t").concurrency(3);

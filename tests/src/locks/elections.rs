@@ -172,7 +172,6 @@ async fn requests_reach_leader_when_it_changes(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn request_waits_for_inbox_which_ends_with_leadership(rt: Runtime) {
     let nodes = group(rt).await;
     let election = nodes[1].elect("boss");

@@ -421,7 +421,6 @@ async fn idle_instance_makes_room_for_new_key(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn instance_ends_when_idle_and_is_dropped_after_its_time_to_save(rt: Runtime) {
     let nodes = group(rt).await;
     for (save_time, value) in [(ms(900), 2), (ms(1100), 1)] {
@@ -447,7 +446,6 @@ async fn instance_ends_when_idle_and_is_dropped_after_its_time_to_save(rt: Runti
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn few_shards_save_at_a_time_unless_the_limit_is_near(rt: Runtime) {
     let nodes = group(rt).await;
     for (node, limit, most_saving) in [(&nodes[0], TIMEOUT, 4), (&nodes[1], ms(1900), 12)] {
@@ -469,7 +467,6 @@ async fn few_shards_save_at_a_time_unless_the_limit_is_near(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn keys_that_become_idle_together_end_in_turns(rt: Runtime) {
     let nodes = group(rt).await;
     let database = Database::new(rt, ms(1000));
@@ -485,7 +482,6 @@ async fn keys_that_become_idle_together_end_in_turns(rt: Runtime) {
 }
 
 /// In turns, the saves would outlast the leases, which nothing renews after the other voters have left.
-#[cfg(feature = "simulated")]
 async fn all_shards_save_at_once_when_the_quorum_has_left(rt: Runtime) {
     let config = || {
         crate::local_config()
@@ -504,7 +500,6 @@ async fn all_shards_save_at_once_when_the_quorum_has_left(rt: Runtime) {
 }
 
 /// The replica that leaves has run a request, and its replies are lost: first for a moment, then for good.
-#[cfg(feature = "simulated")]
 async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) {
     for (silence, expected) in [(ms(300), Ok(2)), (ms(1500), Err(MessageError::Disconnected))] {
         let (nodes, third) = group_with_faulty_node(rt).await;
@@ -536,7 +531,6 @@ async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) 
 }
 
 /// The first transmission of a request is lost, and its receiver then stops. The receiver waits for that request.
-#[cfg(feature = "simulated")]
 async fn leave_notice_keeps_request_from_a_replica_that_leaves(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
     let database = Database::new(rt, ms(0));

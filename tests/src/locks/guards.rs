@@ -215,7 +215,6 @@ async fn lease_can_be_shortened_and_extended(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn revoked_lease_is_stopping_until_it_ends(rt: Runtime) {
     use quorate::LeaseState;
     let nodes = group(rt).await;

@@ -79,7 +79,6 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn record_has_outcome_and_duration_of_each_attempt(rt: Runtime) {
     use quorate::locks::{RunOutcome, RunPlan};
 
@@ -123,7 +122,6 @@ async fn record_has_outcome_and_duration_of_each_attempt(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn waiting_run_is_replaced_when_later_run_waits(rt: Runtime) {
     let nodes = group(rt).await;
 

@@ -399,7 +399,6 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
 }
 
 /// Replicas that have settled, for the scenarios that measure time.
-#[cfg(feature = "simulated")]
 struct Fleet {
     rt: Runtime,
     count: usize,
@@ -408,7 +407,6 @@ struct Fleet {
     runs: Vec<async_channel::Sender<()>>,
 }
 
-#[cfg(feature = "simulated")]
 impl Fleet {
     const TTL: Duration = Duration::from_secs(3);
 
@@ -460,7 +458,6 @@ impl Fleet {
 }
 
 /// Three replicas with 30 shards are replaced one by one, with and without surge. Then one is added, and one leaves.
-#[cfg(feature = "simulated")]
 async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
     let mut fleet = Fleet::start(rt, 3, 30).await;
 
@@ -494,7 +491,6 @@ async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runti
 }
 
 /// A replica that keeps crashing gets no shard: not to even out, and not from a replica that dies meanwhile.
-#[cfg(feature = "simulated")]
 async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
     let mut fleet = Fleet::start(rt, 3, 24).await;
 
@@ -524,7 +520,6 @@ async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
 }
 
 /// A list of 300 shards is much larger than the renewals of their locks, so frequent lists show in the traffic.
-#[cfg(feature = "simulated")]
 async fn shards_are_seldom_listed_when_nothing_changes(rt: Runtime) {
     let fleet = Fleet::start(rt, 3, 300).await;
     let bytes_sent = async || {
@@ -543,7 +538,6 @@ async fn shards_are_seldom_listed_when_nothing_changes(rt: Runtime) {
 }
 
 /// The other replica stands for a version with another plan: it takes part, and requests none of its shards.
-#[cfg(feature = "simulated")]
 async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();
@@ -560,7 +554,6 @@ async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runt
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
     let nodes = group(rt).await;
     let starts = Arc::new(Mutex::new(Vec::new()));
@@ -590,7 +583,6 @@ async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-#[cfg(feature = "simulated")]
 async fn shard_has_time_to_finish_when_its_name_is_removed(rt: Runtime) {
     let nodes = group(rt).await;
     let shards = nodes[0].named_shards("s", ["old"]).finish_within(SHORT);
