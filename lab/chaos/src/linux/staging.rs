@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 pub(super) const HOST: usize = HOSTS;
 const SOCKET: &str = "/run/staging.sock";
 const POLL: Duration = Duration::from_millis(200);
+/// A generous bound on the time until all voters have heard of a write, which takes one heartbeat interval.
+const NEWS_DELAY: Duration = Duration::from_secs(2);
 
 /// Restores a dump of `witness`, and runs an agent on it for at least this time. `command` has the settings of that
 /// agent. Returns what the agent has done wrong.
@@ -23,11 +25,12 @@ pub(super) fn run(
     let mut server = witness.restore_on(HOST)?;
     let dumped = witness.record()?;
 
-    // A copy that is younger than one write equals the original.
+    // A copy cannot be told from the original until the voters know of a later write.
     let end = Instant::now() + PATIENCE;
     while witness.record()? == dumped && Instant::now() < end {
         sleep(POLL);
     }
+    sleep(NEWS_DELAY);
 
     let mut agent = command
         .args([program, "agent", "--socket", SOCKET])

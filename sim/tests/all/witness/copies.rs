@@ -138,6 +138,24 @@ fn takeover_is_not_delayed_when_other_service_has_address_in_record() {
     }
 }
 
+/// A voter's answer only exposes a copy once that voter has heard of a later write, at the next heartbeat.
+#[test]
+fn replica_with_copy_stays_out_once_voters_have_heard_of_next_write() {
+    for seed in SEEDS {
+        let (mut sim, old) = start_serving(seed, 5);
+        fail_witness(&mut sim, old.len(), WitnessFault::Copy, FOR_EVER);
+
+        let record = sim.record().map(str::to_owned);
+        assert!(sim.run_until(secs(4), |sim| sim.record() != record.as_deref()));
+        sim.run_for(ms(600));
+
+        let new = start(&mut sim, 1)[0];
+        sim.run_for(secs(15));
+        assert!(knows_nobody(&sim, new), "seed {seed}");
+        assert!(reports_own_copy(&sim, new), "seed {seed}");
+    }
+}
+
 /// The name of the database leads to a copy. The old replicas keep their connections to the original.
 #[test]
 fn lock_has_one_holder_when_new_replica_has_copy() {
