@@ -41,7 +41,7 @@ use truth::Shared;
 pub fn all() -> Vec<Box<dyn Observer>> {
     let truth = Shared::default();
     let tally = Tally::default();
-    let consensus = consensus::Consensus::new(truth.clone(), tally.clone());
+    let consensus = consensus::Consensus::new(tally.clone());
     let consensus: consensus::Shared = Rc::new(RefCell::new(consensus));
 
     vec![

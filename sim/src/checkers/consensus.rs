@@ -16,8 +16,6 @@ mod votes;
 
 use super::clocks::Clocks;
 use super::slot;
-use super::truth;
-use crate::checkers::Rule;
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
@@ -27,16 +25,13 @@ use quorate_core::locks::Service;
 use quorate_core::raft::{Position, Replica, Round, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
-    NodeId, RaftId, Role,
+    NodeId, Role,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::rc::Rc;
 use view::{ReplicaSummary, View};
-
-/// Time after a disturbance by which every process knows its leader and has retried its pending calls.
-const RECOVERY: Duration = Duration::from_secs(3);
 
 /// A quorum round that a leader has started.
 #[derive(Clone, Copy, Debug)]
@@ -51,13 +46,6 @@ struct LastCampaign {
     term: Term,
     /// The end of the candidate's log when it campaigned.
     last: Position,
-}
-
-/// A request that lost its place in a queue even though its owner could reach the leader.
-#[derive(Debug)]
-pub(super) struct DroppedRequest {
-    pub(super) waiter: NodeIndex,
-    pub(super) request: u64,
 }
 
 /// The last observed state of one process's replica.
@@ -105,7 +93,6 @@ impl ObservedReplica {
 /// Checks the replicas of all processes.
 #[derive(Debug)]
 pub(super) struct Consensus {
-    truth: truth::Shared,
     tally: Tally,
     observed: Vec<Option<ObservedReplica>>,
     groups: BTreeMap<GroupId, Ledger>,
@@ -120,8 +107,6 @@ pub(super) struct Consensus {
     longest_grace: Duration,
     /// Whether the witness record was ever deleted.
     was_deleted: bool,
-    /// Dropped requests that the lock checker has yet to examine.
-    pub(super) dropped: Vec<DroppedRequest>,
 }
 
 /// A handle to the consensus checker, through which other checkers read the groups.
@@ -200,9 +185,8 @@ impl Consensus {
         }
     }
 
-    pub(super) fn new(truth: truth::Shared, tally: Tally) -> Self {
+    pub(super) fn new(tally: Tally) -> Self {
         Self {
-            truth,
             tally,
             observed: Vec::new(),
             groups: BTreeMap::new(),
@@ -211,7 +195,6 @@ impl Consensus {
             mode: LockMode::Off,
             longest_grace: Duration::ZERO,
             was_deleted: false,
-            dropped: Vec::new(),
         }
     }
 
@@ -399,44 +382,6 @@ impl Consensus {
         self.follow_up(world, node, view.group, &diff)
     }
 
-    /// Returns the owner of a request that `leader` dropped in `term`, provided that nothing can have kept
-    /// the owner's calls from that leader for `waiter_ttl`. The entry may have been committed by a later
-    /// leader.
-    fn dropped_in_contact(
-        &self,
-        world: &World,
-        leader: NodeIndex,
-        term: Term,
-        owner: RaftId,
-    ) -> Option<NodeIndex> {
-        let process = world.process(leader);
-        let node = process.node()?;
-
-        // The rule holds trivially if the replica that made the request no longer exists.
-        let is_owner = |&index: &NodeIndex| {
-            let process = world.process(index);
-            process.is_live() && process.node().is_some_and(|node| node.replica().id() == owner)
-        };
-        let Some(index) = world.find(owner.node).filter(is_owner) else {
-            return Rule::WaiterKeepsItsPlace.apply(None);
-        };
-        let waiter = world.process(index);
-
-        // After a partition, no datagrams are lost until the two nodes dial each other again, so the absence
-        // of losses does not prove contact. The recovery rules bound that time.
-        let are_members = index == leader
-            || (node.member(waiter.id).is_some() && waiter.node()?.member(process.id).is_some());
-        let leads = node.replica().leadership().is_some() && node.replica().term() == term;
-        let since = world.now() - process.config.waiter_ttl - RECOVERY;
-        let is_calm = self.truth.borrow().disturbed_until(world) < since;
-
-        let is_excused = !are_members || !leads || !is_calm;
-        if Rule::WaiterKeepsItsPlace.is_excused(is_excused) {
-            return None;
-        }
-        Some(index)
-    }
-
     /// Handles the effects that a replica's change has outside its group.
     fn follow_up(
         &mut self,
@@ -454,16 +399,6 @@ impl Consensus {
                 !is_observer,
                 "a seat of the group {group} is given to {raft_id}, which is an observer"
             )?;
-        }
-
-        // The lock checker reports these, because only it knows whether the request is still waiting.
-        for dropped in &diff.dropped_waiters {
-            if let Some(waiter) = self.dropped_in_contact(world, node, dropped.term, dropped.owner) {
-                self.dropped.push(DroppedRequest {
-                    waiter,
-                    request: dropped.request,
-                });
-            }
         }
 
         for &rare in &diff.rare_events {

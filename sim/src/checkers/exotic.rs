@@ -79,7 +79,7 @@ mod tests {
             let mut sim = cluster();
             act(&mut sim);
             sim.run_for(secs(2));
-            assert_eq!(Rule::WaiterKeepsItsPlace.is_off(), is_exotic, "{name}");
+            assert_eq!(Rule::FreeLockReachesWaiter.is_off(), is_exotic, "{name}");
             assert!(!Rule::PromisesFitCapacity.is_off() && !Rule::LogsMatch.is_off());
         }
     }

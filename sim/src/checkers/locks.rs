@@ -435,8 +435,6 @@ impl LockChecker {
     }
 
     fn on_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
-        self.check_dropped()?;
-
         // Borrow through a second handle, so that the judge does not keep `self` borrowed.
         let shared = self.consensus.clone();
         let consensus = shared.borrow();

@@ -122,8 +122,7 @@ rules! {
     }
     ordinary {
         // locks
-        RequestEndsInTime, WaiterKeepsItsPlace, FreeLockReachesWaiter, ListIsComplete, ListIsLinearizable,
-        WatcherKnowsState,
+        RequestEndsInTime, FreeLockReachesWaiter, ListIsComplete, ListIsLinearizable, WatcherKnowsState,
         // membership
         MemberIsReal, LeaverStaysAway, LeavingEndsInTime,
         // messaging

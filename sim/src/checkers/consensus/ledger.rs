@@ -64,15 +64,6 @@ pub(super) enum RareEvent {
     WaiterDropped,
 }
 
-/// A request that a leader dropped from a queue because its owner seemed to be silent.
-#[derive(Debug)]
-pub(super) struct DroppedWaiter {
-    /// The term of the entry that dropped it.
-    pub(super) term: Term,
-    pub(super) owner: RaftId,
-    pub(super) request: u64,
-}
-
 /// The first and last token that a group has granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::checkers) struct TokenRange {
@@ -90,7 +81,6 @@ pub(super) struct ReplicaDiff {
     /// If the leader appended `Open`, the instant since which its clock must have been within the drift
     /// bound.
     pub(super) opened_since: Option<Instant>,
-    pub(super) dropped_waiters: Vec<DroppedWaiter>,
     pub(super) rare_events: Vec<RareEvent>,
 }
 

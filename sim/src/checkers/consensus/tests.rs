@@ -77,24 +77,6 @@ fn replica_change_is_reported_when_state_goes_back() {
     assert_eq!(check_raft_id(&summary(), &later), Ok(()));
 }
 
-#[test]
-fn dropped_waiter_is_reported_when_in_contact() {
-    let mut sim = cluster();
-    sim.run_for(secs(40));
-    let leads = |&node: &NodeIndex| sim.node_of(node).replica().leadership().is_some();
-    let leader = [A, B, C].into_iter().find(leads).expect("the group has a leader");
-    let other = if leader == A { B } else { A };
-    let owner = sim.node_of(other).replica().id();
-    let check = |sim: &Sim| {
-        let consensus = sim.observer::<Shared>().expect("the checker exists").borrow();
-        consensus.dropped_in_contact(sim.world(), leader, sim.node_of(leader).replica().term(), owner)
-    };
-    assert_eq!(check(&sim), Some(other));
-    sim.cut(leader, other);
-    sim.run_for(secs(1));
-    assert_eq!(check(&sim), None);
-}
-
 const fn at(secs: u64) -> Instant {
     Instant::from_millis(secs * 1_000)
 }

@@ -2,7 +2,6 @@
 //! unused locks are eventually removed.
 
 use super::{Client, LockChecker, NextWaiter, PendingRequest, SLACK, serving};
-use crate::checkers::consensus::DroppedRequest;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Service, Table};
 use quorate_core::{Duration, Instant, LockId};
@@ -46,22 +45,6 @@ impl LockChecker {
             local >= first && (late <= SLACK || self.is_disturbed(world, node)),
             "{node} ends {id:?} at {local:?} on its clock: its deadline is {first:?} to {last:?}"
         )
-    }
-
-    /// **Places in a queue** A leader drops a request only if its owner may have been silent for `waiter_ttl`
-    /// or is no longer waiting.
-    pub(super) fn check_dropped(&self) -> Result<(), String> {
-        let dropped = std::mem::take(&mut self.consensus.borrow_mut().dropped);
-        for DroppedRequest { waiter, request } in dropped {
-            let client = self.clients.get(&waiter);
-            let waits = client.is_some_and(|client| client.pending.keys().any(|id| id.number() == request));
-            check!(
-                WaiterKeepsItsPlace,
-                !waits,
-                "a request of {waiter} loses its place in a queue, although it was in contact with the leader"
-            )?;
-        }
-        Ok(())
     }
 
     /// **No endless wait** In the absence of disturbances, a lock does not stay free while a request waits.

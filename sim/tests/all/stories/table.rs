@@ -55,6 +55,31 @@ fn crash_leader(cluster: &mut Stage) -> StepResult {
     })
 }
 
+/// Two requests are queued 2 s apart. Their keepalives preserve that order for longer than `waiter_ttl`.
+#[test]
+fn waiter_keeps_its_place_while_it_stays_in_contact() {
+    run(QUORUM, |cluster| {
+        let leader = cluster.leader()?;
+        let [early, late] = cluster.followers()?;
+
+        // Waiters that were dropped and queued again would be in the wrong order after some of these times.
+        for wait in (1..=8).map(secs) {
+            let held = cluster.acquire(leader, request())?;
+            let first = cluster.queue(early, request())?;
+            cluster.run_for(secs(2));
+            let second = cluster.queue(late, request())?;
+            cluster.run_for(wait);
+
+            cluster.release(leader, held.id)?;
+            cluster.await_grant(early, first, SOON)?;
+            cluster.release(early, first)?;
+            cluster.await_grant(late, second, SOON)?;
+            cluster.release(late, second)?;
+        }
+        Ok(())
+    });
+}
+
 /// The holder of a lock has a long lease, and the waiter requests a short one. The waiter gets the lock with its own
 /// short lease. When it crashes, the lock is free after that lease.
 #[test]

@@ -1,6 +1,6 @@
 //! A record of the locks that a group has granted, and of how each lease ended.
 
-use super::{DroppedWaiter, Index, Ledger, Position, RareEvent, ReplicaDiff, State, Term, TokenRange};
+use super::{Index, Ledger, Position, RareEvent, ReplicaDiff, State, Term, TokenRange};
 use quorate_core::locks::{Change, Effect, Key, Offer, Table};
 use quorate_core::{Instant, RaftId};
 
@@ -168,12 +168,7 @@ impl Ledger {
                         diff.rare_events.push(RareEvent::LeaseExpired);
                     }
                 }
-                Effect::Ended { owner, request, .. } if matches!(change, Change::DropWaiter { .. }) => {
-                    diff.dropped_waiters.push(DroppedWaiter {
-                        term: position.term,
-                        owner,
-                        request: request.0,
-                    });
+                Effect::Ended { .. } if matches!(change, Change::DropWaiter { .. }) => {
                     diff.rare_events.push(RareEvent::WaiterDropped);
                 }
                 _ => {}

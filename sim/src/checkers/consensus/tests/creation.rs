@@ -14,7 +14,7 @@ struct BootstrapTest {
 impl BootstrapTest {
     fn new() -> Self {
         let sim = cluster();
-        let mut checker = Consensus::new(truth::Shared::default(), Tally::default());
+        let mut checker = Consensus::new(Tally::default());
         for (node, process) in sim.world().processes() {
             checker.on_started(sim.world(), node, &process.config);
         }
