@@ -181,7 +181,7 @@ impl ShardSet {
             // The list is dropped as soon as all its waiters have found their owners, which can be at any row.
             postpone_next_list();
 
-            // The keys of a set called `NAME/other` match the filter too, and its count is none of our business.
+            // The keys of a set called `NAME/other` match the filter too, but that set has its own count.
             if is_numbered && shard.contains('/') {
                 return;
             }

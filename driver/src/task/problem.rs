@@ -16,7 +16,7 @@ const REPEAT: Duration = Duration::from_secs(60);
 const ZONE_PATIENCE: Duration = Duration::from_secs(300);
 
 /// Checks the node's state once a second. It needs no timer of its own, because a node wakes at least that
-/// often while a lock request is in flight, or while it is alone and has seeds.
+/// often while a lock request is in flight, while it is alone and has seeds, or while it coordinates others.
 pub(super) struct ProblemLog {
     check_at: Instant,
     problem: Option<ConsensusProblem>,

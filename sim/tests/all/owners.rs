@@ -208,7 +208,7 @@ fn steady_requests_do_not_wait_for_a_list_that_takes_too_long() {
 }
 
 #[test]
-fn shared_list_ignores_a_topic_whose_name_continues_the_own() {
+fn shared_list_ignores_nested_topic_with_other_shard_count() {
     run(async {
         let replicas = Replicas::start(2, settings()).await;
         let archive = replicas[0].byte_topic("rooms/archive").entities().shards(4);
