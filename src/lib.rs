@@ -96,11 +96,11 @@
 #[cfg(feature = "testing")]
 pub use quorate_driver::PacketFilter;
 pub use quorate_driver::{
-    Bytes, Caller, Closed, Cluster, ClusterEvent, Config, ConfigError, Election, Entities, Events, Health,
-    Inbox, Job, JobError, KeyRing, Leader, Leadership, Lease, LeaseState, LockBuilder, LockError, LockGuard,
-    Locks, LostReason, Member, MessageError, NodeId, ReadyError, Reply, RequestError, Role, Schedule,
-    ScheduleError, SecretKey, Shards, StartError, SubscriberId, Subscribers, Subscription, Topic, WorkError,
-    config, locks, messages, status, witness,
+    Alarm, AlarmQuery, Bytes, Caller, Closed, Cluster, ClusterEvent, Codec, Config, ConfigError, Election,
+    Entities, Events, Health, Inbox, Job, JobError, KeyRing, Leader, Leadership, Lease, LeaseState,
+    LockBuilder, LockError, LockGuard, Locks, LostReason, Member, MessageError, NodeId, ReadyError, Reply,
+    RequestError, Role, Schedule, ScheduleError, SecretKey, Shards, StartError, SubscriberId, Subscribers,
+    Subscription, Topic, WorkError, config, locks, messages, status, witness,
 };
 #[cfg(all(feature = "tokio", feature = "testing"))]
 pub use quorate_tokio::start_filtered;

@@ -11,11 +11,11 @@ mod owner;
 mod shard;
 mod table;
 mod task;
-mod timetable;
 
 use crate::error::{MessageError, RequestError, WorkError};
 use crate::shards::Shards;
 use crate::topics::{HandlerError, Inbox, SAVE_WITHIN, Subscription, Topic};
+pub use alarms::{Alarm, AlarmQuery};
 pub use list::{EntityList, EntityRow};
 use owner::Owner;
 use quorate_core::{Config, Duration};
@@ -52,6 +52,7 @@ impl<Q, R> Topic<Q, R> {
             shards: shards_of(&self, SHARDS),
             ttl: default_ttl(self.cluster().config()),
             topic: self,
+            alarm_concurrency: 32,
             limits: Limits {
                 idle_after: Duration::from_secs(120),
                 save_within: SAVE_WITHIN,
@@ -116,6 +117,8 @@ impl<Q, R> Topic<Q, R> {
 ///   waiting requests fail with [`MessageError::StartFailed`]. Returning an error skips any save after the
 ///   loop, so send a refusal such as "no funds" as a reply instead.
 ///
+/// **State that is never saved does not survive a move**, and adding a replica is enough to move keys.
+///
 /// # Crashes and outages
 /// When a replica crashes, its keys move after about 4 s, and their callers wait in the meantime. A replica
 /// that is paused or partitioned for more than two thirds of the [ttl](Self::ttl) may lose its keys in the
@@ -140,6 +143,7 @@ pub struct Entities<Q, R> {
     topic: Topic<Q, R>,
     shards: Shards,
     ttl: Duration,
+    alarm_concurrency: usize,
     limits: Limits,
 }
 
@@ -170,7 +174,8 @@ impl<Q, R> Entities<Q, R> {
     /// Sets how long an instance may be idle before its inbox ends. The default is 2 minutes.
     ///
     /// An instance is idle while it is waiting for a request, and has neither an unsent
-    /// [`Reply`](crate::Reply) nor a [subscriber](crate::Subscribers).
+    /// [`Reply`](crate::Reply) nor a [subscriber](crate::Subscribers). An instance that has had nothing but an
+    /// [alarm](Self::alarms) does not wait for this time.
     pub const fn idle_after(mut self, time: Duration) -> Self {
         self.limits.idle_after = time;
         self
@@ -212,6 +217,24 @@ impl<Q, R> Entities<Q, R> {
     /// [`MessageError::Full`].
     pub fn max_instances(mut self, count: usize) -> Self {
         self.limits.max_instances = count.max(1);
+        self
+    }
+
+    /// Sets how many [alarms](Self::alarms) this replica may have in flight. The default is 32, and 0 is
+    /// treated as 1.
+    ///
+    /// Raise it if alarms wait for slow services. Lower it if they crowd ordinary requests out of your
+    /// connection pool.
+    ///
+    /// Three quarters of this number go to the oldest alarms. The rest is reserved for alarms that have become
+    /// due in the last 10 s, newest first. Those that are due in the same second get at most half of what is
+    /// left of the reserve, so a burst cannot fill it.
+    ///
+    /// A key has at most one alarm in flight. An alarm stops counting after the topic's
+    /// [timeout](Topic::timeout), so that instances that hang cannot block all alarms. If your alarms take
+    /// longer than that, raise the timeout too.
+    pub fn alarm_concurrency(mut self, count: usize) -> Self {
+        self.alarm_concurrency = count.max(1);
         self
     }
 

@@ -76,7 +76,7 @@ mod topics;
 pub use bytes::Bytes;
 pub use cluster::Cluster;
 pub use election::{Election, Leader, Leadership};
-pub use entities::Entities;
+pub use entities::{Alarm, AlarmQuery, Entities};
 pub use error::{Closed, JobError, LockError, MessageError, ReadyError, RequestError, StartError, WorkError};
 pub use events::Events;
 pub use health::Health;
@@ -89,7 +89,7 @@ pub use quorate_core::{
 pub use shards::Shards;
 #[cfg(feature = "testing")]
 pub use testing::PacketFilter;
-pub use topics::{Caller, Inbox, Reply, SubscriberId, Subscribers, Subscription, Topic};
+pub use topics::{Caller, Codec, Inbox, Reply, SubscriberId, Subscribers, Subscription, Topic};
 
 /// The parts of a [`Config`].
 pub mod config {

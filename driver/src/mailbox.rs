@@ -31,7 +31,7 @@ use queue::{Queue, ReaderId};
 use quorate_core::{
     Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats, SubscriberSetId,
 };
-use routes::Routes;
+use routes::{Description, Routes};
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -53,6 +53,7 @@ pub(crate) fn holder_key(lock: &str, name: &str) -> Bytes {
 pub(crate) struct Mailboxes {
     shared: Arc<Shared>,
     node: NodeId,
+    max_message_size: usize,
     routes: Mutex<Routes>,
 }
 
@@ -64,8 +65,12 @@ impl fmt::Debug for Mailboxes {
 
 impl Mailboxes {
     pub(crate) fn new(shared: Arc<Shared>, node: NodeId, config: &Config) -> Self {
-        let routes = Mutex::new(Routes::new(node, config, shared.now()));
-        Self { shared, node, routes }
+        Self {
+            routes: Mutex::new(Routes::new(node, config, shared.now())),
+            shared,
+            node,
+            max_message_size: config.max_message_size,
+        }
     }
 
     /// Runs `act` under the mutex. Wakes readers and logs failures only after releasing it.
@@ -168,6 +173,12 @@ impl Mailboxes {
     /// Refuses one of this node's own requests, if it is still waiting in the named mailbox with this key.
     pub(crate) fn withdraw(&self, key: &[u8], id: MessageId) {
         self.with_routes_and_wake(|routes| routes.withdraw(self.shared.now(), key, id));
+    }
+
+    /// Ends the reader of the named mailbox with this key, if it is idle and has taken nothing but this node's
+    /// request `id`. Returns whether there is still a reader with that history.
+    pub(crate) fn retire_reader(&self, key: &[u8], id: MessageId) -> bool {
+        self.with_routes(|routes| routes.retire_reader(key, id))
     }
 
     // Methods for the driver.
@@ -296,6 +307,35 @@ impl Mailbox {
         );
     }
 
+    /// Logs a reply or a value that cannot be sent. Otherwise only its receivers would learn of the problem.
+    fn report_unsendable(&self, value: Result<&Bytes, &DeliveryError>) {
+        let limit = self.all.max_message_size;
+        let error = match value {
+            Ok(value) if value.len() > limit => {
+                format!(
+                    "it has {} bytes; the limit is max_message_size = {limit}",
+                    value.len()
+                )
+            }
+            Err(DeliveryError::BadReply(error)) => error.clone(),
+            Ok(_) | Err(_) => return,
+        };
+
+        let Some(Description { topic, key }) = lock(&self.all.routes).describe(self.reader.queue) else {
+            return;
+        };
+        warn_limited!(
+            self.all.shared,
+            MESSAGES,
+            &topic,
+            "a reply or a value cannot be sent",
+            node = %self.all.node,
+            topic,
+            key,
+            error
+        );
+    }
+
     pub(crate) fn now(&self) -> Instant {
         self.all.shared.now()
     }
@@ -339,6 +379,7 @@ impl Mailbox {
 
     /// Sends a value to a subscriber set, or ends its streams with an error.
     pub(crate) fn send_shared(&self, set: SubscriberSetId, value: CallResult) {
+        self.report_unsendable(value.as_ref());
         self.all.with_routes_and_wake(|routes| {
             let limit = routes.total_bytes();
             routes.with_queue(self.reader.queue, |_, ledger| {
@@ -349,6 +390,7 @@ impl Mailbox {
 
     /// Sends a value to one of this mailbox's streams, or ends that stream with an error.
     pub(crate) fn send_private(&self, to: ReplyTo, value: CallResult) {
+        self.report_unsendable(value.as_ref());
         self.all.with_routes_and_wake(|routes| {
             let limit = routes.total_bytes();
             routes.with_queue(self.reader.queue, |_, ledger| {
@@ -430,6 +472,8 @@ impl Responder {
         first: Bytes,
     ) -> Option<Mailbox> {
         let mailbox = self.mailbox.take()?;
+        mailbox.report_unsendable(Ok(&first));
+
         let stream = NewStream {
             to: self.request,
             set,
@@ -443,6 +487,7 @@ impl Responder {
 
     fn finish(&mut self, result: CallResult) {
         if let Some(mailbox) = self.mailbox.take() {
+            mailbox.report_unsendable(result.as_ref());
             let now = mailbox.now();
             mailbox.with(|queue, ledger| queue.answer(ledger, now, self.request, result));
         }
@@ -473,6 +518,7 @@ impl NamedMailboxes {
                 Poll::Ready(MailboxEvent::Unread { name, reader })
             }
             Some(MailboxEvent::Stuck { name }) => Poll::Ready(MailboxEvent::Stuck { name }),
+            Some(MailboxEvent::Retire { name }) => Poll::Ready(MailboxEvent::Retire { name }),
             None => Poll::Pending,
         }
     }
@@ -505,6 +551,8 @@ pub(crate) enum MailboxEvent<R> {
     Unread { name: Arc<str>, reader: R },
     /// A request gave up waiting while the mailbox's reader made no progress.
     Stuck { name: Arc<str> },
+    /// The mailbox's reader is no longer needed, unless it has had a request since.
+    Retire { name: Arc<str> },
 }
 
 /// Lets the holder of a lock open mailboxes. Dropping it ends those mailboxes.

@@ -1,6 +1,7 @@
 //! Topics: named kinds of messages and requests, each with its own queue and handler.
 
 mod answers;
+mod codec;
 mod inbox;
 mod lookup;
 mod route;
@@ -17,10 +18,12 @@ use crate::shared::slot::{OpKey, Wake};
 use crate::shared::unread::Values;
 pub use answers::{Answer, Answers};
 use bytes::Bytes;
+pub use codec::Codec;
+use codec::{Format, Raw};
 pub use inbox::{Inbox, Reply};
 pub(crate) use inbox::{InstanceGuard, SAVE_WITHIN};
 pub(crate) use lookup::SharedLookup;
-use quorate_core::{DeliveryError, Duration, Instant, MessageKind, NewMessage, NodeId, SendRefusal, Target};
+use quorate_core::{Duration, Instant, MessageId, MessageKind, NewMessage, NodeId, SendRefusal, Target};
 pub(crate) use route::{Delivery, Route};
 pub use serve::{Caller, HandlerError};
 use std::fmt;
@@ -30,66 +33,13 @@ pub use subscription::Subscription;
 /// Default for [`Topic::concurrency`].
 const CONCURRENCY: usize = 256;
 
-/// Converts values to bytes and back. Errors are plain text.
-struct Format<T> {
-    write: fn(&T) -> Result<Bytes, String>,
-    read: fn(Bytes) -> Result<T, String>,
-}
-
-impl<T> Clone for Format<T> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<T> Copy for Format<T> {}
-
-impl<T> Format<T> {
-    fn read_request(self, request: Bytes) -> Result<T, DeliveryError> {
-        (self.read)(request).map_err(DeliveryError::BadRequest)
-    }
-
-    fn write_reply(self, reply: &T) -> Result<Bytes, DeliveryError> {
-        (self.write)(reply).map_err(DeliveryError::BadReply)
-    }
-
-    fn read_reply(self, reply: Bytes) -> Result<T, MessageError> {
-        (self.read)(reply).map_err(MessageError::BadReply)
-    }
-}
-
-impl Format<()> {
-    const NOTHING: Self = Self {
-        write: |()| Ok(Bytes::new()),
-        read: |_| Ok(()),
-    };
-}
-
-impl Format<Bytes> {
-    const BYTES: Self = Self {
-        write: |bytes| Ok(bytes.clone()),
-        read: Ok,
-    };
-}
-
-#[cfg(feature = "serde")]
-impl<T: serde::Serialize + serde::de::DeserializeOwned> Format<T> {
-    const JSON: Self = Self {
-        write: |value| {
-            serde_json::to_vec(value)
-                .map(Bytes::from)
-                .map_err(|error| error.to_string())
-        },
-        read: |bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-    };
-}
-
 impl Cluster {
     /// Returns the topic with this name, for requests of type `Q` and replies of type `R`.
     ///
     /// The name has 1 to 255 bytes. Values are sent as JSON. A receiver ignores unknown fields, and accepts a
     /// missing field if it is an `Option` or has `#[serde(default)]`, so you can add such fields in a rolling
-    /// update. JSON cannot represent infinite numbers, and its map keys must be strings or numbers.
+    /// update. JSON cannot represent infinite numbers, and its map keys must be strings or numbers. It also turns each
+    /// byte of a `Vec<u8>` into up to four, so use [`topic_with`](Self::topic_with) for binary data.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -109,7 +59,17 @@ impl Cluster {
         Q: serde::Serialize + serde::de::DeserializeOwned,
         R: serde::Serialize + serde::de::DeserializeOwned,
     {
-        Topic::new(self, name.into().into(), Format::JSON, Format::JSON)
+        self.topic_with::<codec::Json, Q, R>(name)
+    }
+
+    /// Returns the topic with this name, whose requests and replies are encoded by a [`Codec`] of your choice.
+    ///
+    /// The name has 1 to 255 bytes. All nodes have to use the same codec for a topic.
+    pub fn topic_with<C, Q, R>(&self, name: impl Into<String>) -> Topic<Q, R>
+    where
+        C: Codec<Q> + Codec<R>,
+    {
+        Topic::new(self, name.into().into(), Format::of::<C>(), Format::of::<C>())
     }
 
     /// Returns the topic with this name, for raw bytes in a format of your choice.
@@ -121,7 +81,7 @@ impl Cluster {
 
     /// Like [`byte_topic`](Self::byte_topic), but the name need not be UTF-8.
     pub(crate) fn raw_topic(&self, name: Bytes) -> Topic<Bytes, Bytes> {
-        Topic::new(self, name, Format::BYTES, Format::BYTES)
+        Topic::new(self, name, Format::of::<Raw>(), Format::of::<Raw>())
     }
 }
 
@@ -396,7 +356,7 @@ impl<Q, R> Topic<Q, R> {
     fn encode(&self, kind: MessageKind, key: Bytes, value: &Q) -> Result<NewMessage, MessageError> {
         self.check_name().map_err(MessageError::Invalid)?;
 
-        let payload = (self.requests.write)(value).map_err(MessageError::BadRequest)?;
+        let payload = self.requests.write_request(value)?;
         let message = NewMessage {
             key,
             ..NewMessage::new(kind, self.name.clone(), payload)
@@ -461,23 +421,38 @@ impl<Q, R> Topic<Q, R> {
 
     /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The
     /// timeout applies only until the request is taken.
-    pub(crate) async fn request_until_dropped(&self, mut request: NewMessage) -> Result<(), MessageError> {
+    ///
+    /// Also returns the request's id, if the node has accepted it.
+    pub(crate) async fn request_until_dropped(
+        &self,
+        mut request: NewMessage,
+    ) -> (Option<MessageId>, Result<(), MessageError>) {
         let cluster = &self.cluster;
         let key = request.key.clone();
         request.deadline = Some(Instant::FAR_FUTURE);
 
         let command = |slot| Command::Send(Target::Node(cluster.id()), request, slot);
-        let mut call = Call::begin(&cluster.handle, Wake::End, command).await?;
+        let Ok(mut call) = Call::begin(&cluster.handle, Wake::End, command).await else {
+            return (None, Err(MessageError::Closed));
+        };
 
         // The minimum keeps a zero timeout from turning this into a busy loop.
         let timeout = self.timeout.max(Duration::from_millis(1));
         loop {
-            if let Some(outcome) = cluster.within(timeout, call.next()).await {
-                return outcome.unwrap_or(Err(Closed))?.into_answer().map(drop);
+            let outcome = cluster.within(timeout, call.next()).await;
+            let id = match call.reader.operation() {
+                Some(OpKey::Message(id)) => Some(id),
+                _ => None,
+            };
+
+            match outcome {
+                Some(Some(Ok(outcome))) => return (id, outcome.into_answer().map(drop)),
+                Some(_) => return (id, Err(MessageError::Closed)),
+                None => {}
             }
 
             // If the request is still waiting, this fails it and ends the loop. Otherwise it has no effect.
-            if let Some(OpKey::Message(id)) = call.reader.operation() {
+            if let Some(id) = id {
                 cluster.mailboxes.withdraw(&key, id);
             }
         }

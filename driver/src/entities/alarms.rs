@@ -1,8 +1,11 @@
 //! Polls the application's table for rows that are due, and wakes this replica's entities on time.
 
+mod reader;
+mod slots;
+mod timetable;
+
 use super::counts::{AllEntities, Counts};
-use super::timetable::{Alarm, Next, Timetable};
-use super::{Entities, MAX_KEY, check_length, log};
+use super::{Entities, MAX_KEY, log};
 use crate::cluster::Cluster;
 use crate::error::{MessageError, WorkError};
 use crate::mailbox::holder_key;
@@ -10,28 +13,59 @@ use crate::shared::concurrent::{first_of, unless};
 use crate::shared::slot::lock;
 use crate::shared::work::end_of_loop;
 use crate::sync::{Event, Mutex, MutexGuard};
-use async_lock::{Semaphore, SemaphoreGuard};
 use futures_util::stream::{self, StreamExt as _};
-use quorate_core::{Duration, NewMessage};
+use quorate_core::{Backoff, Duration, MessageId, NewMessage};
+use reader::Reader;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
+use timetable::{Dispatch, Next, Timetable};
 
-/// How often the table is read.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum pause between two passes over the table.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-/// How far a pass looks ahead, so that one slow or failed pass delays no alarm.
-const HORIZON: Duration = Duration::from_secs(3);
-/// The timeout of the query for one page.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of alarms in flight. They compete with ordinary requests for the application's connections.
-const MAX_IN_FLIGHT: usize = 32;
+/// The longest wait for an alarm without a look at the wall clock, which may jump.
+const CLOCK_CHECK: Duration = Duration::from_secs(1);
+/// The pause between two checks of whether an instance that only an alarm has woken has ended.
+const END_CHECK: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
-/// The time and the key of an alarm, as the application's query sees them.
-type Row = (SystemTime, String);
+/// One row of the application's table of [alarms](Entities::alarms). Alarms are ordered by time, then by key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Alarm {
+    /// When to wake the entity.
+    pub at: SystemTime,
+    /// The entity's key, 1 to 255 bytes long.
+    pub key: String,
+}
+
+impl Alarm {
+    /// Returns the time until the alarm is due, or zero if it is already due.
+    fn due_in(&self, now: SystemTime) -> Duration {
+        self.at.duration_since(now).unwrap_or_default()
+    }
+
+    /// Returns how long the alarm has been due, or zero if it is not due yet.
+    fn delay(&self, now: SystemTime) -> Duration {
+        now.duration_since(self.at).unwrap_or_default()
+    }
+}
+
+/// Asks the application for one page of [alarms](Entities::alarms).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlarmQuery {
+    /// The page begins with the first row after this time and key, or with the very first row if it is `None`.
+    ///
+    /// Its key is always one that the query has returned before, so it is safe to parse as a UUID or a number.
+    /// A row with exactly this time and key need not exist.
+    pub after: Option<Alarm>,
+    /// The latest time to include.
+    pub until: SystemTime,
+}
+
+/// Rounds a time down to a whole second.
+fn whole_second(time: SystemTime) -> SystemTime {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    time - Duration::from_nanos(since_epoch.subsec_nanos().into())
+}
 
 impl<Q, R> Entities<Q, R> {
     /// Sends `request` to each of this replica's entities at the time that is stored in its database row.
@@ -42,19 +76,19 @@ impl<Q, R> Entities<Q, R> {
     /// Store an alarm's time in its entity's row, and write it in the same fenced save as the state. That way
     /// it survives a full shutdown.
     ///
-    /// `query(after, until)` has to return one page of `(time, key)` pairs, sorted by time and then by key.
-    /// The page contains the pairs that come after `after` and whose time is at most `until`. For the first
-    /// page of each pass over the table, `after` is `(UNIX_EPOCH, "")`.
+    /// `query` has to return one page of alarms, sorted by time and then by key. You choose the size of a page.
     ///
     /// ```sql
+    /// -- $1 and $2 are the time and key of `after`, or null. $3 is `until`.
     /// select ends_at, id from auctions
-    /// where open and (ends_at, id) > ($1, $2) and ends_at <= $3
+    /// where open and ($1 is null or (ends_at, id) > ($1, $2)) and ends_at <= $3
     /// order by ends_at, id limit 1000
     /// ```
     ///
-    /// Each replica makes a pass once a second, and whenever it acquires a shard. A pass looks 3 s ahead, and
-    /// reads pages until one is empty. An alarm that is set less than a second ahead can therefore be up to a
-    /// second late.
+    /// An alarm whose handler crashes the process will crash the key's next owner too. [The guide][poison] shows
+    /// how to count attempts and park such a row.
+    ///
+    /// [poison]: https://github.com/quorate/quorate/blob/main/docs/guide/alarms.md#alarms-that-crash-the-process
     ///
     /// # Promises
     /// - **Never early**, according to the owner's [clock](Cluster::system_time). If that clock is ahead, the
@@ -63,16 +97,25 @@ impl<Q, R> Entities<Q, R> {
     ///   alarm is retried after a pause that grows from 1 s to 30 s. The pause starts when the instance sends
     ///   or drops the alarm's [`Reply`](crate::Reply). An alarm can be stale, so the instance has to check
     ///   its own state.
-    /// - **Failing alarms cannot starve new ones.** First attempts, oldest first, take priority over retries.
-    ///   Every 32 keys that hang delay the later keys by one timeout.
+    /// - **A backlog cannot starve new alarms.** First attempts take priority over retries, and part of the
+    ///   [concurrency](Self::alarm_concurrency) is reserved for alarms that have just become due.
+    /// - **An instance that only an alarm has woken ends right away.** Its inbox ends as soon as it is
+    ///   [idle](Self::idle_after), unless it has had another request. Keep the `Reply` until the work is done.
     ///
     /// # Limits
-    /// A replica has at most 32 alarms in flight, and at most one per key. An alarm that has been in flight
-    /// for longer than the topic's [timeout](crate::Topic::timeout) no longer counts towards the 32.
+    /// Each replica reads the table once a second, and whenever it acquires a shard. It looks 3 s ahead, so
+    /// only an alarm that is set less than a second ahead can be up to a second late.
+    ///
+    /// A backlog is read less often, with a pause of 1 s for every 1,000 rows, up to 30 s. In between, only the
+    /// rows within 3 s of the present are read. So a new row can wait for that pause if its time is further in
+    /// the past, or if 1,000 other rows have exactly the same time.
     ///
     /// A query that fails or takes more than 10 s is logged and retried. A key whose length is out of range
     /// is logged and skipped. [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the
     /// oldest overdue row.
+    ///
+    /// If an alarm was more than 1 s overdue when this replica acquired its shard, as after a crash of the
+    /// previous owner, its key is logged before it is sent. That applies to the first 8 such alarms of a shard.
     ///
     /// # Errors
     /// [`WorkError::Invalid`] if the length of the topic's name or the number of shards is out of range, or
@@ -87,8 +130,8 @@ impl<Q, R> Entities<Q, R> {
         query: W,
     ) -> impl Future<Output = Result<(), WorkError>> + use<Q, R, W, F, E>
     where
-        W: Fn((SystemTime, String), SystemTime) -> F,
-        F: Future<Output = Result<Vec<(SystemTime, String)>, E>>,
+        W: Fn(AlarmQuery) -> F,
+        F: Future<Output = Result<Vec<Alarm>, E>>,
         E: Display,
     {
         let alarms = Alarms::new(self.clone(), request);
@@ -98,11 +141,8 @@ impl<Q, R> Entities<Q, R> {
             let shared = &alarms.cluster().handle.shared;
 
             // Keep going until the node has closed, because during a shutdown shards serve until their turn.
-            unless(
-                alarms.cluster().closed(),
-                first_of(alarms.send_all(), alarms.read_table(query)),
-            )
-            .await;
+            let work = first_of(alarms.send_all(), Reader::new(&alarms, query).run());
+            unless(alarms.cluster().closed(), work).await;
             end_of_loop(shared).await
         }
     }
@@ -115,10 +155,8 @@ struct Alarms<Q, R> {
     request: NewMessage,
     counts: Arc<Counts>,
     timetable: Mutex<Timetable>,
-    /// Notified when the timetable has new rows.
+    /// Notified when the timetable has new rows, a free slot or a free key.
     changed: Event,
-    /// One permit for each alarm in flight.
-    permits: Semaphore,
 }
 
 impl<Q, R> Alarms<Q, R> {
@@ -137,11 +175,10 @@ impl<Q, R> Alarms<Q, R> {
         Ok(Self {
             request: request.map_err(|error| WorkError::Invalid(error.to_string()))?,
             counts: all.counts_of(&name),
+            timetable: Mutex::new(Timetable::new(entities.alarm_concurrency)),
             entities,
             name,
-            timetable: Mutex::default(),
             changed: Event::new(),
-            permits: Semaphore::new(MAX_IN_FLIGHT),
         })
     }
 
@@ -158,184 +195,102 @@ impl<Q, R> Alarms<Q, R> {
         self.entities.shards.lock_of(self.entities.shards.shard_of(key))
     }
 
-    /// Makes one pass over the application's table after another.
-    async fn read_table<F, E>(&self, query: impl Fn(Row, SystemTime) -> F) -> Infallible
-    where
-        F: Future<Output = Result<Vec<Row>, E>>,
-        E: Display,
-    {
-        let cluster = self.cluster();
-
-        loop {
-            // Listen before the pass, which skips the rows of a shard that this replica does not own yet.
-            let new_shard = self.counts.next_shard();
-            let began = cluster.instant();
-
-            self.timetable().begin_pass(began);
-            let mut after = Alarm {
-                at: SystemTime::UNIX_EPOCH,
-                key: String::new(),
-            };
-            let result = self.read_pages(&query, &mut after).await;
-            let failed_at = if result.is_err() { Some(after.at) } else { None };
-            self.timetable().end_pass(failed_at);
-
-            if let Err(error) = result {
-                self.counts.on_query_failed();
-                log::query_failed(cluster, &self.name, &error);
-            }
-
-            // Give a slow database as much time for other work as this pass took.
-            let pause = (cluster.instant() - began).clamp(MIN_PAUSE, INTERVAL);
-            let _ = cluster.sleep(pause).await;
-
-            let rest_of_interval = (began + INTERVAL).saturating_since(cluster.instant());
-            cluster.within(rest_of_interval, new_shard).await;
-        }
-    }
-
-    /// Reads all pages after `after`, and advances `after` past each page that it has processed.
-    async fn read_pages<F, E>(
-        &self,
-        query: impl Fn(Row, SystemTime) -> F,
-        after: &mut Alarm,
-    ) -> Result<(), String>
-    where
-        F: Future<Output = Result<Vec<Row>, E>>,
-        E: Display,
-    {
-        let cluster = self.cluster();
-        let until = cluster.system_time() + HORIZON;
-        let mut oldest = None;
-
-        loop {
-            let rows = async {
-                query((after.at, after.key.clone()), until)
-                    .await
-                    .map_err(|error| error.to_string())
-            };
-            let Some(rows) = cluster.within(QUERY_TIMEOUT, rows).await else {
-                return Err(format!("no answer within {QUERY_TIMEOUT:?}"));
-            };
-            let page: Vec<_> = rows?.into_iter().map(|(at, key)| Alarm { at, key }).collect();
-
-            oldest = oldest.or(page.first().map(|alarm| alarm.at));
-            let delay = oldest.and_then(|at| cluster.system_time().duration_since(at).ok());
-            self.counts.set_alarm_delay(delay.unwrap_or_default());
-
-            let Some(last) = page.last().cloned() else {
-                return Ok(());
-            };
-
-            // The rows of a faulty page are still valid alarms, but paging on from it might never end.
-            let is_in_order = continues_after(&page, after);
-            self.add_page(page, until);
-            if !is_in_order {
-                return Err(
-                    "a page has to be sorted by time and key, and has to begin after the row `after`".into(),
-                );
-            }
-
-            if last.at > until {
-                return Ok(());
-            }
-            *after = last;
-
-            // Yield, because the query may always be ready at once, and the table may be large.
-            let _ = cluster.sleep(Duration::ZERO).await;
-        }
-    }
-
-    /// Adds the alarms up to `until` whose shards this replica owns.
-    fn add_page(&self, page: Vec<Alarm>, until: SystemTime) {
-        for alarm in page {
-            if alarm.at > until {
-                continue;
-            }
-
-            if let Err(error) = check_length("the key", alarm.key.len(), MAX_KEY) {
-                log::alarm_skipped(self.cluster(), &self.name, &alarm.key, &error);
-            } else if self
-                .cluster()
-                .mailboxes
-                .lease(&self.lock_of(&alarm.key))
-                .is_some()
-            {
-                self.timetable().add(alarm);
-            }
-        }
-
-        self.changed.notify(1);
-    }
-
-    /// Sends each alarm as soon as it is due and a permit is free.
+    /// Sends each alarm as soon as it is due and has a slot.
     async fn send_all(&self) -> Infallible {
         loop {
-            let due = stream::repeat(()).then(|()| async {
-                let permit = self.permits.acquire().await;
-                let alarm = self.next_due().await;
-                (permit, alarm)
-            });
-
-            due.for_each_concurrent(None, |(permit, alarm)| self.send(permit, alarm))
+            let due = stream::repeat(()).then(|()| self.next_due());
+            due.for_each_concurrent(None, |dispatch| self.dispatch(dispatch))
                 .await;
         }
     }
 
-    async fn next_due(&self) -> Alarm {
+    async fn next_due(&self) -> Dispatch {
         let cluster = self.cluster();
 
         loop {
-            // Listen first, so that rows which are added after the check are not missed.
+            // Listen first, so that a change right after the check is not missed.
             let changed = self.changed.listen();
             let now = cluster.system_time();
             let next = self.timetable().pop(now);
 
             match next {
-                Next::Due(alarm) => return alarm,
+                Next::Due(dispatch) => return dispatch,
                 Next::In(wait) => {
-                    // Cap the wait, because the wall clock may jump in the meantime.
-                    cluster.within(wait.min(INTERVAL), changed).await;
+                    cluster.within(wait.min(CLOCK_CHECK), changed).await;
                 }
                 Next::Empty => changed.await,
             }
         }
     }
 
-    /// Sends one alarm, and waits until its instance has sent or dropped the reply.
-    async fn send(&self, permit: SemaphoreGuard<'_>, alarm: Alarm) {
+    /// Sends one alarm, and then gives back its slot and its key.
+    async fn dispatch(&self, Dispatch { alarm, slot }: Dispatch) {
         let cluster = self.cluster();
-        let topic = &self.entities.topic;
-        let request = NewMessage {
-            key: holder_key(&self.lock_of(&alarm.key), &alarm.key),
-            ..self.request.clone()
-        };
+        let timeout = self.entities.topic.time_limit();
 
-        let mut reply = pin!(topic.request_until_dropped(request));
-        let result = match cluster.within(topic.time_limit(), &mut reply).await {
+        // Release the slot after the timeout at the latest, because the instance may hang.
+        let mut sending = pin!(self.send(&alarm));
+        let in_time = cluster.within(timeout, &mut sending).await;
+        self.timetable().release(slot);
+
+        let result = match in_time {
             Some(result) => result,
             None => {
-                // The instance may hang, so let another key have the permit.
-                drop(permit);
-                reply.await
+                self.changed.notify(1);
+                sending.await
             }
         };
 
-        match result {
+        if result == Err(MessageError::NoHolder) {
             // The shard has moved or is suspended. Its next owner makes a first attempt.
-            Err(MessageError::NoHolder) => self.timetable().remove(&alarm),
-            _ => {
-                self.counts.on_alarm_sent();
-                self.timetable().on_ended(cluster.instant(), &alarm);
+            self.timetable().remove(&alarm);
+        } else {
+            self.counts.on_alarm_sent();
+            self.timetable().on_ended(cluster.instant(), &alarm);
+        }
+        self.changed.notify(1);
+    }
+
+    /// Sends an alarm, and waits until its instance is done with it.
+    async fn send(&self, alarm: &Alarm) -> Result<(), MessageError> {
+        let lock = self.lock_of(&alarm.key);
+
+        // If this alarm has killed the previous owner, the line may be the last that this process writes.
+        if self.counts.count_inherited_alarm(&lock, alarm.at) {
+            let delay = alarm.delay(self.cluster().system_time());
+            log::alarm_inherited(self.cluster(), &self.name, &alarm.key, delay);
+        }
+
+        let key = holder_key(&lock, &alarm.key);
+        let request = NewMessage {
+            key: key.clone(),
+            ..self.request.clone()
+        };
+        let (id, result) = self.entities.topic.request_until_dropped(request).await;
+
+        if let Some(id) = id {
+            self.end_woken_instance(&key, id).await;
+        }
+        result
+    }
+
+    /// Ends the instance that has taken an alarm, unless it has had other requests.
+    ///
+    /// The alarm keeps its slot meanwhile, so that instances cannot start faster than they end. One that is
+    /// still busy after the topic's timeout is left to the usual idle time.
+    async fn end_woken_instance(&self, key: &[u8], alarm: MessageId) {
+        let cluster = self.cluster();
+        let deadline = cluster.instant() + self.entities.topic.time_limit();
+        let mut backoff = END_CHECK;
+
+        loop {
+            let is_running = cluster.mailboxes.retire_reader(key, alarm);
+            if !is_running || deadline <= cluster.instant() {
+                return;
+            }
+            if cluster.sleep(backoff.advance()).await.is_err() {
+                return;
             }
         }
     }
-}
-
-/// Returns whether a page is sorted, and starts after the last row of the previous page.
-fn continues_after(page: &[Alarm], after: &Alarm) -> bool {
-    // The database may collate keys differently from Rust, so only the times are checked for order.
-    let is_sorted = page.is_sorted_by_key(|alarm| alarm.at);
-    let starts_later = page.first().is_none_or(|first| after.at <= first.at);
-    is_sorted && starts_later && !page.contains(after)
 }

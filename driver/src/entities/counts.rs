@@ -9,12 +9,18 @@ use async_lock::{Semaphore, SemaphoreGuard};
 use quorate_core::{Duration, Stats, TopicStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 /// The number of shards whose instances may save at the same time. All saves share the application's
 /// connection pool.
 const TURNS: usize = 4;
 /// Maximum number of topics that get their own counters. Each is a time series in a monitoring system.
 const MAX_TOPICS: usize = 256;
+/// An alarm that was this overdue when its shard started was left behind by the previous owner. A planned move
+/// is faster than this, and a takeover after a crash is slower.
+const INHERITED_AFTER: Duration = Duration::from_secs(1);
+/// How many inherited alarms of one shard are logged.
+const MAX_INHERITED_LOGS: u32 = 8;
 
 #[derive(Debug)]
 pub(super) struct AllEntities {
@@ -70,6 +76,18 @@ pub(super) struct Counts {
     alarm_delay: AtomicU64,
     /// Notified when a shard starts or resumes on this node.
     new_shard: Event,
+    /// How often that has happened.
+    shards_started: AtomicU64,
+    /// The latest takeover of each shard, by the key of its lock.
+    takeovers: Mutex<BTreeMap<String, Takeover>>,
+}
+
+/// The start of a shard on this node.
+#[derive(Debug)]
+struct Takeover {
+    at: SystemTime,
+    /// The number of inherited alarms that have been logged since.
+    logged: u32,
 }
 
 impl Counts {
@@ -78,7 +96,32 @@ impl Counts {
     }
 
     pub(super) fn on_new_shard(&self) {
+        self.shards_started.fetch_add(1, Ordering::Relaxed);
         self.new_shard.notify(usize::MAX);
+    }
+
+    pub(super) fn shards_started(&self) -> u64 {
+        self.shards_started.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn on_takeover(&self, shard: &str, at: SystemTime) {
+        lock(&self.takeovers).insert(shard.into(), Takeover { at, logged: 0 });
+    }
+
+    /// Counts an alarm if the shard's previous owner left it overdue. Returns whether to log it.
+    pub(super) fn count_inherited_alarm(&self, shard: &str, due: SystemTime) -> bool {
+        let mut takeovers = lock(&self.takeovers);
+        let Some(takeover) = takeovers.get_mut(shard) else {
+            return false;
+        };
+
+        let delay = takeover.at.duration_since(due).unwrap_or_default();
+        if delay <= INHERITED_AFTER || takeover.logged == MAX_INHERITED_LOGS {
+            return false;
+        }
+
+        takeover.logged += 1;
+        true
     }
 
     pub(super) fn next_shard(&self) -> EventListener {

@@ -86,3 +86,15 @@ pub(super) fn alarm_skipped(cluster: &Cluster, topic: &str, key: &str, error: &s
     let node = cluster.id();
     warn_limited!(shared, ENTITIES, topic, "an alarm is skipped", %node, topic, key, error);
 }
+
+/// Not rate-limited, because the one line that matters must not be suppressed. The caller bounds these lines.
+pub(super) fn alarm_inherited(cluster: &Cluster, topic: &str, key: &str, delay: Duration) {
+    tracing::warn!(
+        target: ENTITIES,
+        node = %cluster.id(),
+        topic,
+        key,
+        overdue_ms = ms(delay),
+        "sending an alarm that the key's previous owner left overdue"
+    );
+}

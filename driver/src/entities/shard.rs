@@ -83,6 +83,7 @@ where
                         }
                     }
                     Poll::Ready(MailboxEvent::Stuck { name }) => shard.on_stuck(&name),
+                    Poll::Ready(MailboxEvent::Retire { name }) => shard.retire(name),
                     Poll::Pending => {
                         let Some(finished) = ready!(instances.poll_next_unpin(cx)) else {
                             return Poll::Ready(());
@@ -123,6 +124,10 @@ where
 
     /// Opens the shard's mailboxes, and adds it to the table.
     fn open(owner: &'a Owner<Q, R, W>, task: &'a Task, number: usize, lease: Lease) -> Self {
+        owner
+            .counts
+            .on_takeover(lease.key(), owner.cluster().system_time());
+
         let counts = owner.counts.mailboxes();
         let mailboxes = owner
             .cluster()
@@ -236,6 +241,14 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
                 }
             }
         }
+    }
+
+    /// Ends an idle instance without waiting for its idle time.
+    fn retire(&self, key: Arc<str>) {
+        let now = self.owner.cluster().instant();
+        self.owner
+            .table()
+            .stop_if_idle(now, InstanceId::new(self.id, key));
     }
 
     fn on_stuck(&self, key: &Arc<str>) {

@@ -285,6 +285,12 @@ impl Table {
         }
     }
 
+    pub(super) fn stop_if_idle(&mut self, now: Instant, id: InstanceId) {
+        if self.get_mut(&id).is_some() && self.idle_since(&id).is_some() {
+            self.stop(now, id, End::Idle);
+        }
+    }
+
     /// Returns whether any of a shard's instances is inside a step that started no later than `began_by`.
     pub(super) fn has_busy(&self, shard: ShardId, began_by: Instant) -> bool {
         self.shards[&shard]

@@ -27,7 +27,7 @@ pub(super) enum Address {
     /// All of a topic's messages and requests that have no key.
     Topic(Box<TopicQueue>),
     /// A topic's requests for the holder of a lock.
-    Inbox,
+    Inbox { topic: Bytes, lock: LockKey },
     /// A topic's requests for the holder of a lock that carry this name.
     Named {
         lock: LockKey,
@@ -439,7 +439,7 @@ impl Queue {
         self.taken.insert(to, taken);
 
         if let Some(reader) = &mut self.reader {
-            reader.on_taken();
+            reader.on_taken(to);
         }
         if let Address::Named { counts, .. } = &self.address {
             counts.on_taken(now - message.times.entered_at);
@@ -544,7 +544,7 @@ impl Queue {
         let error = match self.address {
             Address::Topic(_) => DeliveryError::NotServed,
             // This makes the caller retry with the next holder.
-            Address::Inbox | Address::Named { .. } => DeliveryError::NoHolder,
+            Address::Inbox { .. } | Address::Named { .. } => DeliveryError::NoHolder,
         };
         self.refuse_waiting(ledger, &error);
     }
@@ -614,6 +614,11 @@ impl Queue {
     /// Returns whether the current reader has ever taken a message.
     pub(super) fn has_taken(&self) -> bool {
         self.reader.as_ref().is_some_and(Reader::has_taken)
+    }
+
+    /// Returns the message that the current reader has taken, if it has taken exactly one.
+    pub(super) fn only_message(&self) -> Option<ReplyTo> {
+        self.reader.as_ref()?.only_message()
     }
 
     /// Returns whether the mailbox can be removed: it is empty, and is closed or has no reader.

@@ -52,6 +52,13 @@ struct HolderLoad {
     bytes: usize,
 }
 
+/// What the log says about a mailbox.
+#[derive(Debug)]
+pub(super) struct Description {
+    pub(super) topic: String,
+    pub(super) key: Option<String>,
+}
+
 /// All of a node's mailboxes, indexed by their addresses.
 #[derive(Debug)]
 pub(super) struct Routes {
@@ -181,7 +188,7 @@ impl Routes {
                 self.topics.remove(topic.name());
             }
             // The holder keeps the stale id, which tells a closed inbox from one that was never opened.
-            Address::Inbox => {}
+            Address::Inbox { .. } => {}
             Address::Named { lock, name, .. } => {
                 if let Some(named) = self.holders.get_mut(&**lock).and_then(Holder::named_mut) {
                     named.remove(id, name);
@@ -406,6 +413,44 @@ impl Routes {
         }
     }
 
+    /// Asks the holder to end a named mailbox's reader, if that is idle and has taken nothing but this node's
+    /// request `id`. Returns whether there is a reader with that history, idle or not.
+    pub(super) fn retire_reader(&mut self, key: &[u8], id: MessageId) -> bool {
+        let Some(queue) = self.named_queue(key) else {
+            return false;
+        };
+        let only_message = queue.only_message();
+        if !only_message.is_some_and(|to| to.sender() == self.node && to.id() == id) {
+            return false;
+        }
+
+        if !queue.is_stopped()
+            && queue.idle_since(&self.ledger).is_some()
+            && let Some((lock, name)) = split_key(key)
+            && let Some(named) = self.holders.get_mut(lock).and_then(Holder::named_mut)
+        {
+            named.retire(&mut self.ledger, name);
+        }
+        true
+    }
+
+    /// Returns the topic of a mailbox, and the key of its entity or lock.
+    pub(super) fn describe(&self, id: QueueId) -> Option<Description> {
+        let (topic, key) = match self.queues.get(&id)?.address() {
+            Address::Topic(topic) => (topic.name(), None),
+            Address::Inbox { topic, lock } => (topic, Some(lock.to_string())),
+            Address::Named { lock, name, .. } => {
+                let named = self.holders.get(&**lock)?.named()?;
+                (&named.topic, Some(name.to_string()))
+            }
+        };
+
+        Some(Description {
+            topic: String::from_utf8_lossy(topic).into_owned(),
+            key,
+        })
+    }
+
     fn named_queue(&self, key: &[u8]) -> Option<&Queue> {
         let (lock, name) = split_key(key)?;
         let id = self.holders.get(lock)?.named()?.by_name.get(name)?;
@@ -512,7 +557,10 @@ impl Routes {
             Opened::Named(_) => return None,
         }
 
-        let id = self.add_queue(Address::Inbox);
+        let id = self.add_queue(Address::Inbox {
+            topic: topic.clone(),
+            lock: lease.lock_key().clone(),
+        });
         let reader = self.with_queue(id, |queue, ledger| queue.begin_reading(ledger, now))?;
 
         let inboxes = self.holder(lease)?.inboxes_mut()?;
@@ -558,6 +606,9 @@ impl Routes {
         let named = self.holder(lease)?.named_mut()?;
         if let Some(name) = named.stuck.pop_first() {
             return Some(MailboxEvent::Stuck { name });
+        }
+        if let Some(name) = named.retiring.pop_first() {
+            return Some(MailboxEvent::Retire { name });
         }
 
         let Some(id) = named.unread.pop_first() else {

@@ -4,7 +4,7 @@ use crate::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
 use bytes::Bytes;
 use quorate_sim::quorate::locks::LockFilter;
-use quorate_sim::quorate::{Entities, WorkError};
+use quorate_sim::quorate::{Alarm, AlarmQuery, Entities, WorkError};
 use quorate_sim::{Cluster, Duration, Env};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +12,16 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::SystemTime;
 
-type Row = (SystemTime, String);
-
 /// A table of alarms. The first word of a key decides what its instance does with an alarm.
 #[derive(Default)]
-struct Table {
-    rows: RefCell<BTreeSet<Row>>,
+pub(crate) struct Table {
+    rows: RefCell<BTreeSet<Alarm>>,
+    /// The number of rows that all queries together have returned.
+    rows_read: Cell<usize>,
     /// For each key, the time of its row, and the delay of each of its alarms.
     woken: RefCell<BTreeMap<String, (SystemTime, Vec<Duration>)>>,
-    hangs: Cell<bool>,
+    /// What a query takes beyond 2 ms.
+    latency: Cell<Duration>,
     /// The number of instances that save, and its maximum.
     saving: Cell<usize>,
     most_saving: Cell<usize>,
@@ -34,39 +35,46 @@ fn clocks(node: &Cluster) -> Entities<Bytes, Bytes> {
 }
 
 impl Table {
-    fn set(&self, key: impl Into<String> + Clone, time: SystemTime) {
-        self.rows.borrow_mut().insert((time, key.clone().into()));
-        self.woken.borrow_mut().insert(key.into(), (time, Vec::new()));
+    pub(crate) fn set(&self, key: impl Into<String>, at: SystemTime) {
+        let key = key.into();
+        self.woken.borrow_mut().insert(key.clone(), (at, Vec::new()));
+        self.rows.borrow_mut().insert(Alarm { at, key });
     }
 
     fn delays(&self, key: &str) -> Vec<u64> {
         self.woken.borrow()[key].1.iter().map(Duration::as_secs).collect()
     }
 
-    async fn page(self: Rc<Self>, after: Row, until: SystemTime) -> Result<Vec<Row>, String> {
-        Env::current()
-            .sleep(if self.hangs.get() { secs(3600) } else { ms(2) })
-            .await;
+    async fn page(self: Rc<Self>, query: AlarmQuery) -> Result<Vec<Alarm>, String> {
+        // A column of UUIDs or numbers would reject any other key.
+        if let Some(after) = &query.after {
+            assert!(self.woken.borrow().contains_key(&after.key), "{after:?}");
+        }
+
+        Env::current().sleep(ms(2) + self.latency.get()).await;
+
         let rows = self.rows.borrow();
-        let later = rows.range((Bound::Excluded(after), Bound::Unbounded));
-        Ok(later
-            .take_while(|row| row.0 <= until)
+        let start = query.after.map_or(Bound::Unbounded, Bound::Excluded);
+        let page: Vec<Alarm> = rows
+            .range((start, Bound::Unbounded))
+            .take_while(|row| row.at <= query.until)
             .take(100)
             .cloned()
-            .collect())
+            .collect();
+
+        self.rows_read.update(|count| count + page.len());
+        Ok(page)
     }
 
     /// Runs the entities and their alarms on a replica.
-    fn serve(self: &Rc<Self>, node: &Cluster) {
+    fn serve(self: &Rc<Self>, node: &Cluster, clocks: Entities<Bytes, Bytes>) {
         let env = Env::current();
         let table = Rc::clone(self);
-        env.spawn(clocks(node).alarms(&"wake".into(), move |after, until| {
-            Rc::clone(&table).page(after, until)
-        }));
+        env.spawn(clocks.alarms(&"wake".into(), move |query| Rc::clone(&table).page(query)));
 
         let table = Rc::clone(self);
         let own = node.clone();
-        env.spawn(clocks(node).run(move |key, mut inbox| {
+        env.spawn(clocks.run(move |key, mut inbox| {
             let table = Rc::clone(&table);
             let node = own.clone();
             async move {
@@ -82,8 +90,17 @@ impl Table {
                     match key.split(' ').next() {
                         Some("ignores") => {}
                         Some("keeps") => kept.push(reply),
-                        _ => table.delete((time, key.clone())).await,
+                        Some("slow") => table.delete(time, &key, ms(4500)).await,
+                        Some("replies") => {
+                            reply.send(request);
+                            table.delete(time, &key, secs(2)).await;
+                        }
+                        _ => table.delete(time, &key, ms(5)).await,
                     }
+                }
+
+                if key.starts_with("saves") {
+                    Env::current().sleep(ms(200)).await;
                 }
                 Ok(())
             }
@@ -97,19 +114,34 @@ impl Table {
         *time
     }
 
-    async fn delete(&self, row: Row) {
+    async fn delete(&self, at: SystemTime, key: &str, duration: Duration) {
         self.saving.update(|count| count + 1);
         self.most_saving.update(|most| most.max(self.saving.get()));
-        Env::current().sleep(ms(5)).await;
+        Env::current().sleep(duration).await;
         self.saving.update(|count| count - 1);
-        self.rows.borrow_mut().remove(&row);
+        self.remove(at, key);
+    }
+
+    fn remove(&self, at: SystemTime, key: &str) {
+        let key = key.into();
+        self.rows.borrow_mut().remove(&Alarm { at, key });
     }
 }
 
-async fn start(count: usize) -> (Replicas, Rc<Table>) {
+pub(crate) async fn start(count: usize) -> (Replicas, Rc<Table>) {
+    start_with(count, clocks).await
+}
+
+async fn start_with(
+    count: usize,
+    entities: impl Fn(&Cluster) -> Entities<Bytes, Bytes>,
+) -> (Replicas, Rc<Table>) {
     let replicas = Replicas::start(count, settings()).await;
     let table = Rc::<Table>::default();
-    (0..count).for_each(|number| table.serve(&replicas[number]));
+    for number in 0..count {
+        table.serve(&replicas[number], entities(&replicas[number]));
+    }
+
     // The shards even out.
     replicas.env.sleep(secs(45)).await;
     (replicas, table)
@@ -174,7 +206,7 @@ fn alarm_is_repeated_until_its_row_changes_but_not_while_its_reply_is_open() {
         assert_eq!(table.delays("keeps"), [0]);
         assert!((119..=120).contains(&replicas.stats(0).await.topics["clocks"].alarm_delay));
 
-        table.rows.borrow_mut().remove(&(due, "ignores".into()));
+        table.remove(due, "ignores");
         clocks(&replicas[0])
             .request("keeps", &Bytes::new())
             .await
@@ -199,12 +231,12 @@ fn overdue_alarms_are_worked_off_beside_requests_and_keys_that_fail() {
         table.set("x".repeat(256), long_ago);
         (0..3000).for_each(|number| table.set(number.to_string(), long_ago + secs(1)));
         table.set("last", long_ago + secs(3));
-        for _ in 0..100 {
+        for _ in 0..130 {
             let request = clocks(&replicas[0]).request("other", &Bytes::new()).await;
             assert_eq!(request, Ok(Bytes::new()));
             replicas.env.sleep(ms(100)).await;
         }
-        assert_eq!((table.rows.borrow().len(), table.most_saving.get()), (352, 32));
+        assert_eq!((table.rows.borrow().len(), table.most_saving.get()), (352, 24));
     });
 }
 
@@ -216,9 +248,9 @@ fn alarms_go_on_when_a_query_hangs() {
         table.set("known", now + secs(3));
         table.set("unknown", now + secs(8));
         replicas.env.sleep(ms(1500)).await;
-        table.hangs.set(true);
+        table.latency.set(secs(3600));
         replicas.env.sleep(secs(5)).await;
-        table.hangs.set(false);
+        table.latency.set(Duration::ZERO);
         replicas.env.sleep(secs(8)).await;
         assert_eq!(
             (table.delays("known"), table.delays("unknown").len()),
@@ -232,15 +264,18 @@ fn alarms_go_on_when_a_query_hangs() {
 fn query_that_ignores_its_cursor_counts_as_failed() {
     run(async {
         let replicas = Replicas::start(1, settings()).await;
-        let row = (replicas[0].system_time(), String::from("k"));
-        let alarms = clocks(&replicas[0]).alarms(&Bytes::new(), move |_, _| {
+        let row = Alarm {
+            at: replicas[0].system_time(),
+            key: "k".into(),
+        };
+        let alarms = clocks(&replicas[0]).alarms(&Bytes::new(), move |_| {
             std::future::ready(Ok::<_, String>(vec![row.clone()]))
         });
         let alarms = replicas.env.spawn(alarms);
         replicas.env.sleep(ms(2500)).await;
         assert_eq!(replicas.stats(0).await.alarm_queries_failed, 3);
         let too_large =
-            clocks(&replicas[0]).alarms(&vec![0; 1 << 20].into(), async |_, _| Ok::<_, String>(Vec::new()));
+            clocks(&replicas[0]).alarms(&vec![0; 1 << 20].into(), async |_| Ok::<_, String>(Vec::new()));
         assert!(matches!(too_large.await, Err(WorkError::Invalid(_))));
         replicas[0].shutdown().await;
         assert_eq!(alarms.await, Ok(()));
@@ -256,9 +291,7 @@ fn instance_is_stuck_when_only_an_alarm_waits_for_it() {
         let clocks = clocks(&replicas[0]);
         replicas
             .env
-            .spawn(clocks.alarms(&Bytes::new(), move |after, until| {
-                Rc::clone(&table).page(after, until)
-            }));
+            .spawn(clocks.alarms(&Bytes::new(), move |query| Rc::clone(&table).page(query)));
         replicas.env.spawn(clocks.run(|_, _| std::future::pending()));
         replicas.env.sleep(secs(100)).await;
         let stats = replicas.stats(0).await;
@@ -279,5 +312,135 @@ fn alarms_fire_after_their_shards_have_resumed() {
         replicas.env.sleep(secs(10)).await;
         let stats = replicas.stats(1).await;
         assert_eq!((table.rows.borrow().len(), stats.locks_lost), (0, 0));
+    });
+}
+
+#[test]
+fn slow_backlog_does_not_delay_an_alarm_that_has_just_become_due() {
+    run(async {
+        let (replicas, table) = start_with(1, |node| clocks(node).alarm_concurrency(16)).await;
+        let burst = replicas[0].system_time() + secs(2);
+        for number in 0..3000 {
+            table.set(format!("slow {number}"), burst + Duration::from_micros(number));
+        }
+        table.set("planned", burst + secs(1));
+
+        // The sweeps have become rare by now, so only the reading of recent rows finds this one.
+        replicas.env.sleep(ms(20_500)).await;
+        for number in 0..5 {
+            table.set(format!("sudden {number}"), replicas[0].system_time());
+            replicas.env.sleep(secs(1)).await;
+        }
+        replicas.env.sleep(secs(1)).await;
+
+        assert_eq!(table.delays("planned"), [0]);
+        for number in 0..5 {
+            assert_eq!(table.delays(&format!("sudden {number}")), [0]);
+        }
+        assert!((13..=16).contains(&table.most_saving.get()));
+        assert!(replicas.stats(0).await.topics["clocks"].alarm_delay >= 23);
+    });
+}
+
+#[test]
+fn each_replica_reads_a_backlog_about_once() {
+    const COUNT: usize = 12_000;
+
+    run(async {
+        let (replicas, table) = start_with(2, |node| clocks(node).alarm_concurrency(4)).await;
+        let midnight = replicas[0].system_time() + secs(5);
+        for number in 0..COUNT {
+            table.set(number.to_string(), midnight);
+        }
+
+        // This row is in the middle of the crowd, and appears after that has been read.
+        replicas.env.sleep(secs(4)).await;
+        table.set("5 late", midnight);
+        replicas.env.sleep(secs(30)).await;
+
+        assert!(table.rows.borrow().is_empty());
+        assert!(table.rows_read.get() < 3 * COUNT, "{}", table.rows_read.get());
+        assert_eq!(replicas.stats(0).await.topics["clocks"].alarm_delay, 0);
+    });
+}
+
+#[test]
+fn backlog_of_a_crashed_owner_does_not_wait_for_the_next_regular_sweep() {
+    run(async {
+        let (replicas, table) = start(3).await;
+        let now = replicas[0].system_time();
+        for number in 0..30_000 {
+            table.set(format!("ignores {number}"), now + secs(2));
+        }
+        for number in 0..30 {
+            table.set(number.to_string(), now + secs(1));
+        }
+
+        replicas.env.crash(replicas[2].id());
+        replicas.env.sleep(secs(10)).await;
+        assert_eq!(table.rows.borrow().len(), 30_000);
+    });
+}
+
+#[test]
+fn sweep_through_a_slow_database_lets_recent_alarms_go_first() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        table.latency.set(ms(100));
+        let now = replicas[0].system_time();
+        for number in 0..10_000 {
+            table.set(number.to_string(), now - secs(3600) + ms(number));
+        }
+        table.set("recent", now + secs(4));
+
+        replicas.env.sleep(secs(5)).await;
+        assert_eq!(table.delays("recent"), [0]);
+        assert!(table.rows.borrow().len() > 5000);
+
+        replicas.env.sleep(secs(30)).await;
+        assert!(table.rows.borrow().is_empty());
+    });
+}
+
+#[test]
+fn instances_that_only_alarms_have_woken_do_not_pile_up() {
+    run(async {
+        let (replicas, table) = start_with(1, |node| clocks(node).idle_after(secs(120))).await;
+        let due = replicas[0].system_time() + secs(1);
+        for number in 0..500 {
+            table.set(format!("saves {number}"), due);
+        }
+
+        for _ in 0..100 {
+            replicas.env.sleep(ms(100)).await;
+            assert!(replicas.stats(0).await.entities_running <= 32);
+        }
+
+        let stats = replicas.stats(0).await;
+        assert!(table.rows.borrow().is_empty());
+        assert_eq!((stats.entities_idled, stats.entities_running), (500, 0));
+    });
+}
+
+#[test]
+fn alarm_ends_no_instance_that_is_busy_or_has_had_a_request() {
+    run(async {
+        let patient = |node: &Cluster| clocks(node).idle_after(secs(120)).save_within(ms(100));
+        let (replicas, table) = start_with(1, patient).await;
+        let clocks = clocks(&replicas[0]);
+        let due = replicas[0].system_time() + secs(1);
+        for key in ["before", "slow meanwhile", "replies first"] {
+            table.set(key, due);
+        }
+
+        clocks.request("before", &Bytes::new()).await.unwrap();
+        replicas.env.sleep(secs(3)).await;
+        clocks.request("slow meanwhile", &Bytes::new()).await.unwrap();
+        replicas.env.sleep(secs(10)).await;
+
+        let stats = replicas.stats(0).await;
+        assert!(table.rows.borrow().is_empty());
+        assert_eq!((stats.entities_started, stats.entities_running), (3, 2));
+        assert_eq!(stats.entities_dropped, 0);
     });
 }

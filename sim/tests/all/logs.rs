@@ -1,7 +1,10 @@
 //! The log of the nodes, as the subscriber of an application receives it.
 
 use crate::replicas::{Replicas, settings};
+use crate::secs;
+use bytes::Bytes;
 use quorate_core::Locks;
+use quorate_sim::quorate::Subscribers;
 use quorate_sim::{Duration, Host, Instant, Sim, config, simulate, virtual_time};
 use std::collections::BTreeMap;
 use std::env;
@@ -150,6 +153,95 @@ fn best_effort_node_warns_of_unreachable_seeds() {
             assert!(warning.fields["reason"].contains("127.0.0.1:9"));
         });
     });
+}
+
+#[test]
+fn next_owner_names_the_alarms_that_a_crash_has_left_overdue() {
+    in_own_process(
+        "logs::next_owner_names_the_alarms_that_a_crash_has_left_overdue",
+        || {
+            let log = Log::default();
+            let _subscriber = subscriber::set_default(log.clone());
+
+            crate::replicas::run(async {
+                let (replicas, table) = crate::alarms::start(3).await;
+                let logged_keys = || -> Vec<String> {
+                    let message = "sending an alarm that the key's previous owner left overdue";
+                    let lines =
+                        (0..3).flat_map(|number| log.find(&replicas[number].id().to_string(), message));
+                    lines.map(|line| line.fields["key"].clone()).collect()
+                };
+
+                // Overdue rows alone are no reason to log.
+                for number in 0..30 {
+                    table.set(format!("overdue {number}"), replicas[0].system_time() - secs(10));
+                }
+                replicas.env.sleep(secs(5)).await;
+                assert_eq!(logged_keys(), [""; 0]);
+
+                for number in 0..600 {
+                    table.set(format!("inherited {number}"), replicas[0].system_time());
+                }
+                replicas.env.crash(replicas[2].id());
+                replicas.env.sleep(secs(10)).await;
+
+                // The crashed replica had four shards.
+                let keys = logged_keys();
+                assert_eq!(keys.len(), 4 * 8);
+                assert!(keys.iter().all(|key| key.starts_with("inherited")));
+            });
+        },
+    );
+}
+
+#[test]
+fn owner_warns_of_each_kind_of_value_that_is_too_large() {
+    in_own_process(
+        "logs::owner_warns_of_each_kind_of_value_that_is_too_large",
+        || {
+            let log = Log::default();
+            let _subscriber = subscriber::set_default(log.clone());
+
+            crate::replicas::run(async {
+                let replicas = Replicas::start(1, settings().max_message_size(1000)).await;
+                let docs = replicas[0].byte_topic("docs").entities().shards(1);
+                replicas.env.spawn(docs.clone().run(async |key, mut inbox| {
+                    let largest = Bytes::from(vec![0; 1000]);
+                    let too_large = Bytes::from(vec![0; 1001]);
+                    let mut subscribers = Subscribers::new();
+
+                    while let Some((_, reply)) = inbox.next().await {
+                        match key.as_str() {
+                            "reply" => reply.send(too_large.clone()),
+                            "first" => _ = subscribers.add(reply, &too_large),
+                            "shared" => {
+                                subscribers.add(reply, &largest);
+                                subscribers.send(&too_large);
+                            }
+                            _ => {
+                                let id = subscribers.add(reply, &largest);
+                                subscribers.send_to(id, &too_large);
+                            }
+                        }
+                    }
+                    Ok(())
+                }));
+
+                let keys = ["reply", "first", "shared", "private"];
+                for key in keys {
+                    let _ = docs.subscribe(key, &Bytes::new()).await;
+                }
+
+                let lines = log.find(&replicas[0].id().to_string(), "a reply or a value cannot be sent");
+                assert_eq!(Vec::from_iter(lines.iter().map(|line| &line.fields["key"])), keys);
+                assert_eq!(lines[0].fields["topic"], "docs");
+                assert_eq!(
+                    lines[0].fields["error"],
+                    "it has 1001 bytes; the limit is max_message_size = 1000"
+                );
+            });
+        },
+    );
 }
 
 #[test]

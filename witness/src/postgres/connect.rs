@@ -157,16 +157,26 @@ impl Postgres {
             password,
             tls,
             progress: Arc::default(),
+            has_logged_in: AtomicBool::new(false),
         };
 
         let limit = self.url.connect_timeout;
-        tokio::select! {
-            session = attempt.run() => session,
-            () = attempt.silence() => Err(Error::new(format_args!("no answer for {MAX_SILENCE:?}"))),
+        let failure = tokio::select! {
+            session = attempt.run() => return session,
+            () = attempt.silence() => format!("no answer for {MAX_SILENCE:?}"),
             () = sleep(limit.unwrap_or_default()), if limit.is_some() => {
-                Err(Error::new("no connection within connect_timeout"))
+                "no connection within connect_timeout".to_owned()
             }
+        };
+
+        // A pooler accepts the login itself, and then queues the first query until it has a free connection.
+        if attempt.has_logged_in.load(Relaxed) {
+            return Err(Error::new(format_args!(
+                "{failure}, although the login succeeded. A connection pooler has probably run out of \
+                 connections: give the witness a direct connection, or its own role"
+            )));
         }
+        Err(Error::new(failure))
     }
 }
 
@@ -181,6 +191,7 @@ struct Attempt<'a> {
     tls: MakeRustlsConnect,
     /// Notified whenever the server sends something.
     progress: Arc<Notify>,
+    has_logged_in: AtomicBool,
 }
 
 impl Attempt<'_> {
@@ -219,6 +230,7 @@ impl Attempt<'_> {
             }
         };
 
+        self.has_logged_in.store(true, Relaxed);
         session.prepare(self.earlier).await?;
         Ok(session)
     }

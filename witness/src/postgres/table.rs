@@ -145,7 +145,7 @@ impl Row {
         if self.select(standbys).await?.is_some() {
             risks.push(String::from(
                 "the server replicates asynchronously. A failover can then undo writes, and give a lock two \
-                 holders: set synchronous_standby_names, or read \"Your promise\" in the guide on witnesses",
+                 holders: set synchronous_standby_names, or read \"Copies and failovers\" in the guide on witnesses",
             ));
         }
 

@@ -378,6 +378,20 @@ async fn sessions_do_not_pile_up_behind_pgbouncer_and_keep_their_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn full_session_pooler_is_named_as_the_likely_cause() {
+    let server = Server::start(&[]);
+    let url = server.start_pgbouncer_with("app", "pool_mode = session\ndefault_pool_size = 1");
+
+    // A client that has written keeps its connection.
+    let occupant = open(&url);
+    assert_eq!(occupant.swap(None, RELEASED).await, Ok(true));
+
+    let cause = "A connection pooler has probably run out of connections";
+    assert!(doctor(&url, &[]).contains(cause));
+    assert!(reported_error(&url).await.contains(cause));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn write_is_not_confirmed_when_its_wait_for_standby_is_cancelled() {
     let server = Server::start(&["client_min_messages=error"]);
     let (admin, witness) = (server.url("admin"), open(&server.url("app")));

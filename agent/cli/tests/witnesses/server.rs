@@ -151,11 +151,16 @@ impl Server {
 
     /// Starts PgBouncer in transaction mode, and returns the URL that leads through it.
     pub(crate) fn start_pgbouncer(&self, user: &str) -> String {
+        self.start_pgbouncer_with(user, "pool_mode = transaction")
+    }
+
+    /// Like [`start_pgbouncer`](Self::start_pgbouncer), but with these settings for its pool.
+    pub(crate) fn start_pgbouncer_with(&self, user: &str, pool: &str) -> String {
         fs::write(self.folder.path("users"), format!("\"{user}\" \"\"\n")).unwrap();
         let pgbouncer = |port| {
             let settings = format!(
                 "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-                 listen_port = {port}\nunix_socket_dir =\npool_mode = transaction\nauth_type = trust\nauth_file = users\n",
+                 listen_port = {port}\nunix_socket_dir =\n{pool}\nauth_type = trust\nauth_file = users\n",
                 self.port
             );
             fs::write(self.folder.path("pgbouncer.ini"), settings).unwrap();

@@ -1,6 +1,7 @@
 //! The state of a mailbox's current reader: a topic's handlers, an inbox, or an entity instance.
 
 use crate::mailbox::ledger::Ledger;
+use quorate_core::ReplyTo;
 use std::task::Waker;
 
 /// What a reader is waiting for.
@@ -25,12 +26,19 @@ enum Phase {
     Probed(Wait),
 }
 
+/// The messages that a reader has taken so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum History {
+    Nothing,
+    Only(ReplyTo),
+    Several,
+}
+
 /// A reader, from the moment it is attached to a mailbox until it is released.
 #[derive(Debug)]
 pub(super) struct Reader {
     phase: Phase,
-    /// Whether it has ever taken a message.
-    has_taken: bool,
+    history: History,
     /// Whether it may take no more messages. It can be stopped in any phase, and finds out when it next asks.
     is_stopped: bool,
     waker: Option<Waker>,
@@ -40,7 +48,7 @@ impl Reader {
     pub(super) const fn new() -> Self {
         Self {
             phase: Phase::Starting,
-            has_taken: false,
+            history: History::Nothing,
             is_stopped: false,
             waker: None,
         }
@@ -59,7 +67,15 @@ impl Reader {
     }
 
     pub(super) const fn has_taken(&self) -> bool {
-        self.has_taken
+        !matches!(self.history, History::Nothing)
+    }
+
+    /// Returns the message that the reader has taken, if it has taken exactly one.
+    pub(super) const fn only_message(&self) -> Option<ReplyTo> {
+        match self.history {
+            History::Only(message) => Some(message),
+            History::Nothing | History::Several => None,
+        }
     }
 
     pub(super) const fn is_stopped(&self) -> bool {
@@ -81,9 +97,12 @@ impl Reader {
         }
     }
 
-    pub(super) const fn on_taken(&mut self) {
+    pub(super) const fn on_taken(&mut self, message: ReplyTo) {
         self.phase = Phase::Busy;
-        self.has_taken = true;
+        self.history = match self.history {
+            History::Nothing => History::Only(message),
+            History::Only(_) | History::Several => History::Several,
+        };
     }
 
     pub(super) fn wait(&mut self, wait: Wait, waker: &Waker) {

@@ -100,6 +100,13 @@ fn named() -> Address {
     }
 }
 
+fn inbox() -> Address {
+    Address::Inbox {
+        topic: "topic".into(),
+        lock: LockKey::new("lock").unwrap(),
+    }
+}
+
 #[test]
 fn messages_are_confirmed_up_to_the_count_capacity() {
     let mut mailbox = Fixture::new(topic(2, 100));
@@ -179,7 +186,7 @@ fn failure_of_a_confirmed_message_is_logged_instead_of_answered() {
 
 #[test]
 fn request_is_shed_after_four_fifths_of_its_time() {
-    let mut mailbox = Fixture::new(Address::Inbox);
+    let mut mailbox = Fixture::new(inbox());
     let request = mailbox.push_request(0);
 
     mailbox.handle_timeout(15);
@@ -193,7 +200,7 @@ fn request_is_shed_after_four_fifths_of_its_time() {
 
 #[test]
 fn overloaded_mailbox_sheds_requests_early() {
-    let mut mailbox = Fixture::new(Address::Inbox);
+    let mut mailbox = Fixture::new(inbox());
     mailbox.push_and_take(0);
     let old = mailbox.push_request(0);
     let recent = mailbox.push_request(10);
@@ -204,7 +211,7 @@ fn overloaded_mailbox_sheds_requests_early() {
 
 #[test]
 fn slow_start_does_not_count_as_overload() {
-    let mut mailbox = Fixture::new(Address::Inbox);
+    let mut mailbox = Fixture::new(inbox());
     let old = mailbox.push_request(0);
     let recent = mailbox.push_request(10);
 
@@ -215,7 +222,7 @@ fn slow_start_does_not_count_as_overload() {
 
 #[test]
 fn late_reply_counts_as_overload() {
-    let mut mailbox = Fixture::new(Address::Inbox);
+    let mut mailbox = Fixture::new(inbox());
     let slow = mailbox.push_and_take(0);
     let recent = mailbox.push_request(15);
 
@@ -226,7 +233,7 @@ fn late_reply_counts_as_overload() {
 
 #[test]
 fn reader_skips_an_expired_request_even_if_the_timer_is_late() {
-    let mut mailbox = Fixture::new(Address::Inbox);
+    let mut mailbox = Fixture::new(inbox());
     let expired = mailbox.push_request(0);
     let fresh = mailbox.push_request(16);
 
@@ -236,7 +243,7 @@ fn reader_skips_an_expired_request_even_if_the_timer_is_late() {
 
 #[test]
 fn cancel_removes_a_request_only_until_it_is_taken() {
-    let mut mailbox = Fixture::new(Address::Inbox);
+    let mut mailbox = Fixture::new(inbox());
     let taken = mailbox.push_and_take(0);
     let waiting = mailbox.push_request(0);
 
@@ -347,7 +354,7 @@ fn next_reader_gets_the_waiting_requests_but_not_the_taken_ones() {
 fn close_refuses_waiting_requests_and_lets_taken_ones_finish() {
     for (address, error) in [
         (topic(1, 100), NotServed),
-        (Address::Inbox, NoHolder),
+        (inbox(), NoHolder),
         (named(), NoHolder),
     ] {
         let mut mailbox = Fixture::new(address);

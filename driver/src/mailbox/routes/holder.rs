@@ -103,7 +103,9 @@ pub(super) struct Named {
     pub(super) unread: BTreeSet<QueueId>,
     /// The mailboxes whose readers have been found stuck.
     pub(super) stuck: BTreeSet<Arc<str>>,
-    /// Wakes the holder when `unread` or `stuck` gets an entry.
+    /// The mailboxes whose readers are to end if they are still idle.
+    pub(super) retiring: BTreeSet<Arc<str>>,
+    /// Wakes the holder when one of these sets gets an entry.
     pub(super) waker: Option<Waker>,
 }
 
@@ -120,10 +122,16 @@ impl Named {
         ledger.wake(&mut self.waker);
     }
 
+    pub(super) fn retire(&mut self, ledger: &mut Ledger, name: &str) {
+        self.retiring.insert(name.into());
+        ledger.wake(&mut self.waker);
+    }
+
     /// Forgets a mailbox and its pending events.
     pub(super) fn remove(&mut self, id: QueueId, name: &str) {
         self.by_name.remove(name);
         self.unread.remove(&id);
         self.stuck.remove(name);
+        self.retiring.remove(name);
     }
 }

@@ -12,7 +12,8 @@ use bytes::{Buf as _, Bytes};
 use quorate_core::Duration;
 use quorate_driver::messages::HandlerError;
 use quorate_driver::{
-    Cluster, Entities, Inbox, MessageError, Reply, SubscriberId, Subscribers, Subscription, WorkError,
+    Alarm, AlarmQuery, Cluster, Entities, Inbox, MessageError, Reply, SubscriberId, Subscribers,
+    Subscription, WorkError,
 };
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,7 +108,7 @@ pub(super) struct Feeds {
     instances: RefCell<BTreeMap<u64, History>>,
     streams: RefCell<BTreeMap<StreamNumber, OpenStream>>,
     /// The table of alarms. Each alarm has a key of its own.
-    alarms: RefCell<BTreeSet<(SystemTime, String)>>,
+    alarms: RefCell<BTreeSet<Alarm>>,
 }
 
 impl Feeds {
@@ -375,10 +376,11 @@ impl Program {
 
     fn on_alarm(&self, key: &str, now: SystemTime) -> Result<(), String> {
         let mut alarms = self.feeds.alarms.borrow_mut();
-        let Some((time, _)) = alarms.iter().find(|(_, other)| other == key).cloned() else {
+        let Some(alarm) = alarms.iter().find(|alarm| alarm.key == key).cloned() else {
             return Ok(());
         };
-        alarms.remove(&(time, key.into()));
+        alarms.remove(&alarm);
+        let time = alarm.at;
 
         // The wall clock of a node has a resolution of 1 µs, and is read again in each pass.
         let latest = now + Duration::from_millis(1);
@@ -389,17 +391,13 @@ impl Program {
         )
     }
 
-    async fn read_alarms(
-        self: Rc<Self>,
-        env: Env,
-        after: (SystemTime, String),
-        until: SystemTime,
-    ) -> Result<Vec<(SystemTime, String)>, &'static str> {
+    async fn read_alarms(self: Rc<Self>, env: Env, query: AlarmQuery) -> Result<Vec<Alarm>, &'static str> {
+        let start = query.after.map_or(Bound::Unbounded, Bound::Excluded);
         let page = {
             let alarms = self.feeds.alarms.borrow();
             alarms
-                .range((Bound::Excluded(after), Bound::Unbounded))
-                .take_while(|&&(time, _)| time <= until)
+                .range((start, Bound::Unbounded))
+                .take_while(|alarm| alarm.at <= query.until)
                 .take(PAGE)
                 .cloned()
                 .collect::<Vec<_>>()
@@ -421,8 +419,8 @@ impl User {
 
         let program = Rc::clone(&self.program);
         let env = self.env.clone();
-        let alarms = feeds.alarms(&WAKE, move |after, until| {
-            Rc::clone(&program).read_alarms(env.clone(), after, until)
+        let alarms = feeds.alarms(&WAKE, move |query| {
+            Rc::clone(&program).read_alarms(env.clone(), query)
         });
 
         let program = Rc::clone(&self.program);
@@ -454,11 +452,11 @@ impl User {
             }
             _ => {
                 let feeds = &self.program.feeds;
-                let time = self.cluster.system_time() + self.random.scaled_millis(1, 5_000);
-                feeds
-                    .alarms
-                    .borrow_mut()
-                    .insert((time, format!("a{}", feeds.next_number())));
+                let alarm = Alarm {
+                    at: self.cluster.system_time() + self.random.scaled_millis(1, 5_000),
+                    key: format!("a{}", feeds.next_number()),
+                };
+                feeds.alarms.borrow_mut().insert(alarm);
             }
         }
     }
@@ -528,7 +526,7 @@ impl User {
                 .alarms
                 .borrow()
                 .first()
-                .filter(|&&(time, _)| time <= due)
+                .filter(|alarm| alarm.at <= due)
                 .cloned()
         };
         let has_fired = self
