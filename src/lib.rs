@@ -1,8 +1,8 @@
 //! Distributed locks and encrypted messages among the replicas of a service, without a server or a disk.
 //!
-//! Locks are leases with fencing tokens, granted by a Raft quorum. Leader election, run-once jobs, sharding and
-//! virtual actors ([`Entities`]) are built on them. The protocol is a sans-IO state machine that runs on tokio,
-//! on smol, in your own event loop, and in a deterministic simulator.
+//! Locks are leases with fencing tokens, granted by a Raft quorum. Leader election, run-once jobs, sharding
+//! and virtual actors ([`Entities`]) are built on them. The protocol is a sans-IO state machine that runs on
+//! tokio, on smol, in your own event loop, and in a deterministic simulator.
 //!
 //! ```
 //! use quorate::{Config, Locks};
@@ -13,8 +13,9 @@
 //!     let config = Config::default().locks(Locks::alone());
 //!     let cluster = quorate::start(config).await?;
 //!
+//!     // One replica at a time holds the lock. If it dies, the next in line takes over.
 //!     let guard = cluster.lock("orders/export").acquire().await?;
-//!     println!("holds {} under token {}", guard.key(), guard.token());
+//!     println!("exporting with fencing token {}", guard.token());
 //!     guard.release().await?;
 //!
 //!     cluster.shutdown().await;
@@ -22,47 +23,74 @@
 //! }
 //! ```
 //!
+//! [The tutorial](https://github.com/quorate/quorate/blob/main/docs/guide/tutorial.md) takes you from here to
+//! a rolling update under load.
+//!
 //! # Forming a cluster
 //!
-//! Replicas need one open UDP port between them (5000 by default) and a shared key, which [`Config::from_env`]
-//! reads from `QUORATE_KEY`. Then choose one of two ways:
+//! Replicas need one open UDP port between them (5000 by default) and a shared key, which
+//! [`Config::from_env`] reads from `QUORATE_KEY`. They also have to know what counts as a majority, and there
+//! are two ways to tell them:
 //!
 //! - **DNS and a fixed size** needs no database, and fits a fixed set of machines or a StatefulSet. Give
-//!   [`Config::seed`] a name that resolves to all replicas, and never run more than [`Locks::cluster_size`].
-//! - **A witness** fits when the number of replicas changes. [`Locks::witness`] names one small record in
-//!   Postgres, Kubernetes or a file, through which the replicas also find each other.
+//!   [`Config::seed`] a name that resolves to all replicas. Never run more replicas than you declare in
+//!   [`Locks::cluster_size`]: with one too many, a partition can give a lock two holders.
+//! - **A witness** fits when the number of replicas changes. It is one small record in Postgres, Kubernetes
+//!   or a file, which you name with [`Locks::witness`]. The replicas also find each other through it.
 //!
-//! # Four things to know
+//! Either way, **a new cluster grants its first lock after about 30 s**. Locks aren't stored anywhere, so it
+//! has to wait until any lease from an earlier run must have expired. The same happens when half of the
+//! replicas crash at once, but not during a rolling update. For development and tests, [`Locks::alone`] and
+//! [`start_test_nodes`] skip the wait.
 //!
-//! **Each lock is a lease.** It ends after 15 s unless its holder renews it, which the guard does in the background. So the lock of a
-//! crashed process becomes free by itself.
+//! # Locks are leases
 //!
-//! **A holder can lose its lock**, if it is paused or cut off for longer than its lease. [`LockBuilder::run`] then drops the work. A paused
-//! process can still send one late write, so give the rising [token](Lease::token) to your store, and let it refuse lower tokens.
+//! A lease expires after 15 s by default unless it is renewed, which the guard does in the background. If a
+//! process crashes, its locks therefore become free on their own.
 //!
-//! **An entity is a virtual actor, whose state lives in the memory of one replica.** A request from any replica finds the owner of its key, and needs no lock
-//! and no read. [`Entities`] move without a loss in a deployment, push to [subscribers](Entities::subscribe), and wake at [alarms](Entities::alarms).
+//! It also means that **a holder can lose its lock** if it is paused or partitioned for longer than its
+//! lease. [`LockBuilder::run`] drops your work when that happens, but a paused process can still send one
+//! late write. To be safe from that, pass the [fencing token](Lease::token) to your store, and have it reject
+//! any token below the highest it has seen. The [guide to locks](guide::locks) shows how.
 //!
-//! **The very first lock takes 30 s.** quorate stores no locks, so a new cluster first waits until each earlier lease must have ended. That
-//! also happens after a crash of half of the replicas at once, but not in a deployment. [`Locks::alone`] and [`start_test_nodes`] do not wait.
+//! # Entities
+//!
+//! An entity is a virtual actor whose state lives in one replica's memory. A request from any replica is
+//! routed to the owner of its key, so it doesn't have to take a lock or read the state first. [`Entities`]
+//! move to other replicas during a rolling update without losing anything. They can also push updates to
+//! [subscribers](Entities::subscribe), and wake up for [alarms](Entities::alarms).
 //!
 //! # Where to look
-//!
-//! Begin with [the tutorial](https://github.com/quorate/quorate/blob/main/docs/guide/tutorial.md).
 //!
 //! | you want to | start with |
 //! |---|---|
 //! | configure a node | [`Config`] |
-//! | run a nightly job on one of the replicas | [`Cluster::job`] |
-//! | let one replica at a time do something | [`Cluster::lock`], and the [guide to locks](guide::locks) |
-//! | have one leader with a public address | [`Cluster::elect`] |
-//! | keep the state of each key in the memory of one replica | [`Entities`] |
+//! | let one replica at a time do something | [`Cluster::lock`] |
+//! | elect a leader that others can find | [`Cluster::elect`] |
+//! | run a nightly job on one replica | [`Cluster::job`] |
+//! | keep each key's state in one replica's memory | [`Entities`] |
 //! | divide tenants or partitions among the replicas | [`Cluster::named_shards`], [`Cluster::shards`] |
 //! | send messages and requests to other replicas | [`Topic`] |
 //! | let work finish when the process stops | [`Cluster::shutdown_within`] |
-//! | see the members and the problems of the cluster | [`Cluster::events`], [`Cluster::health`] |
-//! | develop and test without a wait | [`Locks::alone`], [`start_test_nodes`] |
-//! | run nodes on another runtime | the module `smol`, or the crate `quorate-driver` |
+//! | monitor the cluster's members and health | [`Cluster::events`], [`Cluster::health`] |
+//! | develop and test without waiting | [`Locks::alone`], [`start_test_nodes`] |
+//! | use another runtime | the `smol` module, or the `quorate-driver` crate |
+//!
+//! # Features
+//!
+//! - `tokio` (default) provides [`start`], which runs a node on tokio.
+//! - `smol` provides the `smol` module with its own `start`, which works inside any executor, including
+//!   async-std.
+//! - `ring` (default) encrypts with ring, which needs a C compiler. Without it, quorate uses a slower
+//!   pure-Rust implementation.
+//! - `serde` (default) provides `Cluster::topic`, which sends serde types. It also lets you deserialize
+//!   [`Config`], and serialize [`Status`](status::Status), [`Stats`](status::Stats), [`Health`], [`Member`]
+//!   and [`ClusterEvent`]. Ids, tokens and durations are represented as strings.
+//! - `cron` lets you build a [`Schedule`] from a cron expression and a time zone.
+//! - `kubernetes` and `postgres` enable those [witnesses](config::WitnessUrl). With `kubernetes`, your
+//!   application also has to select one of `k8s-openapi`'s version features.
+//! - `testing` provides a filter for outgoing datagrams, so that you can test your application under packet
+//!   loss.
 //!
 //! # How it is built
 //!
@@ -77,20 +105,8 @@
 //! | `quorate-witness` | the Postgres, Kubernetes and file witnesses |
 //! | `quorate-sim` | the simulator, which tests your service under crashes and partitions in virtual time |
 //!
-//! quorate itself is tested with that simulator, with model checking, fuzzing and planted bugs, and by killing
-//! and partitioning real processes.
-//!
-//! # Features
-//!
-//! - `tokio` (default): [`start`], which runs a node on tokio.
-//! - `smol`: the module `smol` with its own `start`. It works inside any executor, also under async-std.
-//! - `ring` (default): encrypts with ring, which needs a C compiler. Without it, a slower implementation in Rust is used.
-//! - `cron`: a [`Schedule`] from a cron expression with a time zone.
-//! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl). With `kubernetes`, the application also
-//!   chooses a version feature of `k8s-openapi`.
-//! - `serde` (default): `Cluster::topic` sends serde types. [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
-//!   [`Member`] and [`ClusterEvent`] can be serialized. Ids, tokens and durations are text.
-//! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
+//! quorate itself is tested with that simulator, with model checking, fuzzing and planted bugs, and by
+//! killing and partitioning real processes.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "testing")]

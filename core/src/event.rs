@@ -78,12 +78,12 @@ pub enum Event {
         /// The reply to a request. For a plain message, an empty reply means that the receiver has queued it.
         result: Result<Bytes, DeliveryError>,
     },
-    /// The place in a feed at which a [subscription](MessageKind::Subscription)'s next private
+    /// Marks the position in a feed where a [subscription](MessageKind::Subscription)'s next private
     /// [`Value`](Self::Value) belongs.
     ///
-    /// A subscription starts to read the feed at its first mark. At each mark, it has to wait for the private
-    /// value before it reads on. If its [`Outcome`](Self::Outcome) comes instead, its stream ends at the mark.
-    /// Read like this, the values are in order, without duplicates or gaps.
+    /// A subscription starts reading the feed at its first mark. At each mark, it has to wait for the private
+    /// value before it continues. If its [`Outcome`](Self::Outcome) arrives instead, its stream ends at the
+    /// mark. Following these rules yields the values in order, without duplicates or gaps.
     Mark {
         /// The subscription's id.
         id: MessageId,
@@ -100,7 +100,8 @@ pub enum Event {
         /// The value.
         value: Bytes,
     },
-    /// The private value for a subscription's oldest [`Mark`](Self::Mark) that has none yet.
+    /// A private value, which belongs at the subscription's oldest [`Mark`](Self::Mark) that has no value
+    /// yet.
     Value {
         /// The subscription's id.
         id: MessageId,

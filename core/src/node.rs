@@ -127,9 +127,9 @@ impl Node {
     /// Creates a node that uses the portable implementation of ChaCha20-Poly1305.
     ///
     /// `seed` must be 32 fresh random bytes from the operating system at every start: the node's id and all
-    /// its keys are derived from it. `wall` is the wall clock at `now`. It is used only for lock tokens, for
-    /// planned runs ([`Node::read_run`]), and to detect clocks that are far apart. [`Node::set_wall`] keeps
-    /// it up to date.
+    /// its keys are derived from it. `wall` is the wall-clock time at `now`. It is used only for fencing
+    /// tokens, for job runs ([`Node::read_run`]), and to detect clock skew. [`Node::set_wall`] keeps it up to
+    /// date.
     ///
     /// Call [`Node::add_entropy`] regularly, so that a memory dump cannot be used to decrypt past traffic.
     ///
@@ -226,9 +226,9 @@ impl Node {
     /// `from` is its [`Path`], or just the sender's address if this machine has only one address. The
     /// datagram is decrypted in place, so the buffer holds nothing useful afterwards.
     ///
-    /// **SAFETY (renewal)** `now` must be read after the datagram was received. A leader measures leases from
-    /// `now`, and the process can be paused between any two steps. Given an earlier time, the leader could
-    /// grant a lock again while the holder's local lease is still valid.
+    /// **SAFETY (renewal)** `now` must be read after the datagram was received. The coordinator measures
+    /// leases from `now`, and the process can be paused between any two steps. Given an earlier time, the
+    /// coordinator could grant a lock again while the holder's local lease is still valid.
     ///
     /// This call cannot fail: invalid input is dropped and counted in [`Stats`]. It does not fire timers.
     pub fn handle_datagram(&mut self, now: Instant, from: impl Into<Path>, datagram: &mut [u8]) {
@@ -468,8 +468,9 @@ impl Node {
 
     /// Replaces the key ring.
     ///
-    /// The first key seals datagrams, and all keys are accepted. Open sessions switch to the first key within
-    /// 30 s, and sessions that use a removed key end within 10 s. This has no effect on an insecure cluster.
+    /// The first key encrypts new datagrams, and all keys are accepted. Open sessions switch to the first key
+    /// within 30 s, and sessions that use a removed key end within 10 s. This has no effect on an insecure
+    /// cluster.
     pub fn set_keys(&mut self, now: Instant, keys: KeyRing) {
         self.sessions.set_keys(context!(self, now), &keys);
         self.settle(now);
@@ -478,10 +479,11 @@ impl Node {
     /// Starts leaving the cluster. [`Event::LeaveDone`] reports completion, after which the node is inert.
     ///
     /// Pending messages and requests fail with [`DeliveryError::Leaving`](crate::DeliveryError::Leaving). The
-    /// holder of each lock receives [`LockEvent::Stop`](crate::LockEvent::Stop) and should release it. The
-    /// node waits until all its locks have been released or have expired. A leader then hands over
-    /// leadership, and the node waits up to `leave_wait` if the group still needs its seat or its run
-    /// records. Finally it says goodbye to the other members, which takes at most `leave_timeout`.
+    /// holder of each lock receives [`LockEvent::Stop`](crate::LockEvent::Stop) and should release it.
+    ///
+    /// The node waits until all its locks have been released or have expired. If it is the coordinator, it
+    /// then hands over that role. It waits up to `leave_wait` if the group still needs its vote or its job
+    /// records. Finally it tells the other members that it is leaving, which takes at most `leave_timeout`.
     pub fn leave(&mut self, now: Instant) {
         if self.state == State::Running {
             self.state = State::Leaving;

@@ -82,7 +82,6 @@ impl Cluster {
     ///
     /// The IP address may be unspecified (`[::]`). The port is the actual one, even if `bind` has port 0. For
     /// the address at which other members reach this node, see [`Status::addr`].
-    /// 0. For the address at which other members reach this node, see [`Status::addr`].
     pub fn local_addr(&self) -> SocketAddr {
         self.start_info.local_addr
     }
@@ -97,8 +96,8 @@ impl Cluster {
     /// Returns the other members, ordered by id.
     ///
     /// A join or departure appears here before [`Cluster::events`] reports it. `state` and `incarnation` are
-    /// refreshed on demand, at most twice a second, so the first call in a while may return stale values. The
-    /// list no longer changes once the node has left.
+    /// refreshed on demand, at most twice a second, so they may be stale if you haven't called this for a
+    /// while. The list no longer changes once the node has left.
     pub fn members(&self) -> Vec<Member> {
         self.handle.shared.members().members.values().cloned().collect()
     }
@@ -144,8 +143,8 @@ impl Cluster {
 
     /// Returns the node's wall-clock time.
     ///
-    /// Unlike [`SystemTime::now`], this is the simulated time in the simulator. If the system clock jumps,
-    /// the result follows the next time the node runs, usually within a second.
+    /// In the simulator, this returns the simulated time, which [`SystemTime::now`] does not. If the system
+    /// clock jumps, the result catches up the next time the node runs, usually within a second.
     pub fn system_time(&self) -> SystemTime {
         system_time(self.handle.shared.wall()).unwrap_or(SystemTime::UNIX_EPOCH)
     }
@@ -174,8 +173,9 @@ impl Cluster {
         self.call(Command::Stats).await
     }
 
-    /// Shortens the 10 s after which the watchdog treats a task as blocked, so that a test need not wait that
-    /// long. `timeout` is clamped to between 100 ms and 10 s. Requires the `testing` feature.
+    /// Sets how long a task may be unresponsive before the watchdog treats it as blocked, so that a test need
+    /// not wait for the default of 10 s. `timeout` is clamped to between 100 ms and 10 s. Requires the
+    /// `testing` feature.
     #[cfg(feature = "testing")]
     pub fn set_watchdog_timeout(&self, timeout: Duration) {
         self.handle.shared.watchdog.set_timeout(timeout);
@@ -183,8 +183,8 @@ impl Cluster {
 
     /// Waits until `time` has passed on the node's clock.
     ///
-    /// This timer works on every runtime, and follows virtual time in the simulator, which `smol::Timer` does
-    /// not.
+    /// This timer works on every runtime. Unlike `smol::Timer`, it also follows virtual time in the
+    /// simulator.
     ///
     /// # Errors
     /// [`Closed`] as soon as the node has left the cluster. Exit your loop on this error, because later calls
@@ -217,23 +217,23 @@ impl Cluster {
 
     // Waiting for a state of the node.
 
-    /// Waits until this node takes part in the cluster.
+    /// Waits until this node has joined the cluster.
     ///
-    /// The node is ready once discovery has tried every seed and has asked those that answered for their
-    /// members. With `cluster_size` or `voters`, an eligible node must also be a voter, or be able to replace
+    /// The node is ready once it has tried every seed, and has asked those that answered for their member
+    /// lists. With `cluster_size` or `voters`, an eligible node must also be a voter, or be able to replace
     /// one.
     ///
     /// Start all voters of a new cluster at the same time. Do not wait for one to be ready before you start
     /// the next, because no voter is ready until a quorum of them is running.
     ///
     /// A ready node may still have to wait for locks. The cluster usually starts granting them a moment
-    /// later. It takes `max_ttl` when all voters start afresh with `cluster_size` or `voters`, and on the
-    /// very first start with a witness. Until then, `acquire` waits, and `try_acquire` returns
-    /// [`LockError::NotOpen`](crate::LockError::NotOpen) or times out.
+    /// later, but it has to wait for `max_ttl` in two cases: when all voters start afresh with `cluster_size`
+    /// or `voters`, and on the very first start with a witness. Until then, `acquire` waits, and
+    /// `try_acquire` returns [`LockError::NotOpen`](crate::LockError::NotOpen) or times out.
     /// [`Health::can_lock`](crate::Health::can_lock) shows when locks are available.
     ///
     /// # Errors
-    /// - [`ReadyError::Misconfigured`] if no member was found and only a different setting can help.
+    /// - [`ReadyError::Misconfigured`] if no member was found, and none can be until a setting changes.
     /// - [`ReadyError::Closed`] if the node has left the cluster.
     ///
     /// While this call is waiting, [`Health::not_ready`](crate::Health::not_ready) gives the reason, and
@@ -359,9 +359,9 @@ impl Cluster {
 
     /// Leaves the cluster and stops the node.
     ///
-    /// The node waits until its locks are released, and hands over the coordinator role if it has it. If its
-    /// group cannot continue without it, it waits for a replacement. It then sends its leave message and
-    /// waits for acknowledgements.
+    /// The node waits until its locks are released and, if it is the coordinator, hands over that role. If
+    /// the other voters cannot continue without it, it waits for a replacement. It then tells the other
+    /// members that it is leaving, and waits for their acknowledgements.
     ///
     /// You can call this more than once, even concurrently. All calls wait for the same shutdown.
     ///
@@ -371,8 +371,8 @@ impl Cluster {
     /// only gets the lock when the guard is dropped. If a guard is never dropped, this call waits for its
     /// lease to expire, which takes at most its `ttl`.
     ///
-    /// Work under [`run`](crate::LockBuilder::run) is dropped before its next step, even if that work is
-    /// itself waiting for this call. Use [`Cluster::shutdown_within`] to let it finish.
+    /// Work under [`run`](crate::LockBuilder::run) is dropped without being polled again, even if that work
+    /// is itself awaiting this call. Use [`Cluster::shutdown_within`] to let it finish.
     ///
     /// # Other calls
     /// Pending calls fail immediately with `Closed`, as do new messages and lock requests. Topics keep
@@ -388,8 +388,8 @@ impl Cluster {
         self.shutdown_within(Duration::ZERO).await;
     }
 
-    /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`]
-    /// does.
+    /// Shuts down gracefully: gives running work up to `limit` to finish, and then leaves the cluster as
+    /// [`Cluster::shutdown`] does.
     ///
     /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](crate::Job::once),
     /// [`lead`](crate::Election::lead), shards, entities and schedules. It learns of the shutdown from
@@ -401,10 +401,11 @@ impl Cluster {
     /// leader or entity on this node, and up to `message_timeout` for its own [casts](crate::Topic::cast) to
     /// arrive.
     ///
-    /// **Loops start no new work, but individual calls keep working until the node leaves.** Work that is
-    /// finishing can therefore still send messages and call `run` or `once`, from any task. The
-    /// [loops](crate::WorkError#loops) return `Ok`. Work that itself waits for this call cannot finish, so it
-    /// makes the node wait for the whole `limit`.
+    /// **During the wait, [loops](crate::WorkError#loops) start no new work, but individual calls remain
+    /// available until the node leaves.** So work that is finishing can still send messages and call `run` or
+    /// `once`, from any task. The loops return `Ok`.
+    ///
+    /// Work that itself awaits this call can never finish, so it makes the node wait for the whole `limit`.
     ///
     /// If this is called more than once, the earliest limit applies. In particular, `shutdown` ends the wait
     /// immediately.

@@ -26,7 +26,7 @@ pub struct Closed;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The settings are invalid. The error lists all faults.
+    /// The settings are invalid. The error lists every problem.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The address in `bind` cannot be bound: it is in use, does not belong to this machine, or is not
@@ -35,7 +35,7 @@ pub enum StartError {
     Bind {
         /// The address.
         addr: SocketAddr,
-        /// The error of the operating system.
+        /// The operating system's error.
         error: io::Error,
     },
     /// The operating system refused another resource that the node needs.
@@ -43,7 +43,7 @@ pub enum StartError {
     System {
         /// Name of the resource.
         what: &'static str,
-        /// The error of the operating system.
+        /// The operating system's error.
         error: io::Error,
     },
     /// The future was polled outside the runtime that it needs.
@@ -51,18 +51,22 @@ pub enum StartError {
     NoRuntime(&'static str),
 }
 
-/// The cluster is not ready, and waiting longer does not help.
+/// The error returned by [`Cluster::ready`](crate::Cluster::ready) when waiting longer would not help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadyError {
     /// The node left before the cluster was ready.
     #[error("{}", Closed)]
     Closed,
-    /// No member was found, and none can be found with the settings of this node and its seeds.
+    /// This node found no members, and can't find any until its own settings or those of its seeds change.
     ///
-    /// The keys differ ([`NotReady::UnknownKey`]), all seeds have IPv6 addresses and `bind` is IPv4 only
-    /// ([`NotReady::AddressFamily`]), or the cluster has `max_members` members ([`NotReady::Rejected`]). The
-    /// node continues to try. In the first case, `set_keys` with the right key ring solves the problem.
+    /// There are three causes:
+    ///
+    /// - The keys differ ([`NotReady::UnknownKey`]). Calling `set_keys` with the right key ring fixes that.
+    /// - All seeds have IPv6 addresses, but `bind` is IPv4 only ([`NotReady::AddressFamily`]).
+    /// - The cluster already has `max_members` members ([`NotReady::Rejected`]).
+    ///
+    /// The node keeps trying in the background.
     #[error("no member found: {0}")]
     Misconfigured(NotReady),
 }
@@ -86,11 +90,11 @@ pub enum LockError {
     /// The lock is held or has waiters, and the request was not allowed to wait.
     #[error("held by {owner}, length of the queue: {waiting}")]
     Held {
-        /// Token of the first holder; 0 if the lock has only waiters.
+        /// The first holder's token, or 0 if the lock has only waiters.
         token: u64,
-        /// Node of the first holder, or of the first waiter if there is no holder.
+        /// The first holder's node, or the first waiter's if there is no holder.
         owner: NodeId,
-        /// Remaining time of the holder's lease on the coordinator's clock, unless the lease is renewed.
+        /// Time left on the holder's lease unless it is renewed, by the coordinator's clock.
         left: Duration,
         /// Number of waiters.
         waiting: u32,
@@ -101,9 +105,9 @@ pub enum LockError {
     /// Too few voters are present to grant a lock.
     #[error("{}", Refusal::NoQuorum { answering: *answering, needed: *needed })]
     NoQuorum {
-        /// Number of voters that answer, this node included.
+        /// Number of voters that are responding, including this node.
         answering: usize,
-        /// Number of voters that are needed.
+        /// Number of voters needed for a quorum.
         needed: usize,
     },
     /// The request timed out because the voters refuse to form a cluster, for example because there are too
@@ -250,11 +254,11 @@ pub enum WorkError {
     /// started.
     #[error("{0}")]
     Invalid(String),
-    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped
-    /// before it was complete, or finished too late.
+    /// The lock was lost, or its lease was about to expire without a renewal. The work was either dropped
+    /// before it completed, or finished too late.
     #[error("the work was stopped: the lock was lost: {0}")]
     Lost(LostReason),
-    /// The node stopped without a shutdown. The text is that of its [`DriverError`].
+    /// The node stopped without a shutdown. Contains the message of its [`DriverError`].
     #[error("{0}")]
     Aborted(String),
 }
@@ -277,7 +281,8 @@ impl WorkError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JobError<E = Infallible> {
-    /// The run failed as any work under a lock can: the job's lock was not acquired, or was lost.
+    /// The run failed for a reason common to all work under a lock: the job's lock was not acquired, or was
+    /// lost.
     #[error(transparent)]
     Work(#[from] WorkError),
     /// The run is planned for more than 5 s after the cluster's current time. The work has not started.
@@ -293,9 +298,9 @@ pub enum JobError<E = Infallible> {
     TooLate {
         /// When the run is planned.
         due: SystemTime,
-        /// The time of the cluster.
+        /// The cluster's time.
         now: SystemTime,
-        /// The limit.
+        /// The job's `max_delay`.
         max_delay: Duration,
     },
     /// The job's record names a run in the future. Either the voters' clocks are behind now, or they were
@@ -305,27 +310,27 @@ pub enum JobError<E = Infallible> {
     InFuture {
         /// When the recorded run was planned.
         finished: SystemTime,
-        /// The time of the cluster.
+        /// The cluster's time.
         now: SystemTime,
     },
-    /// The run may have finished already, but records of its age were evicted for lack of space. The work has
+    /// The run may have finished already, but records that old were evicted for lack of space. The work has
     /// not started.
     #[error("{}", Refusal::RunForgotten { due: (*due).into(), forgotten: (*forgotten).into() })]
     Forgotten {
         /// When the run is planned.
         due: SystemTime,
-        /// When the newest of the dropped runs was planned.
+        /// When the newest evicted run was planned.
         forgotten: SystemTime,
     },
-    /// An earlier attempt at the run failed, and its caller declared that it must not be retried. The command
-    /// and the Python client do that by default. The work has not started.
+    /// An earlier attempt at the run failed, and its caller declared that it must not be retried. The
+    /// `quorate` command and the Python client do that by default. The work has not started.
     #[error("the run for {} has failed in an earlier attempt, and is not repeated", WallTime::from(*due))]
     FailedBefore {
         /// When the failed run was planned. It is this run, or a later one.
         due: SystemTime,
     },
-    /// The run had been waiting for at least 1 s when a later run of the job, due and waiting on this node,
-    /// took its place. The work has not started.
+    /// A later run of the same job was due and waiting on this node, and replaced this run after it had
+    /// waited for at least 1 s. The work has not started.
     #[error("the run still waited when a later run of the job was due, which now waits in its place")]
     Replaced,
     /// The job's work exceeded its [`timeout`](crate::Job::timeout) and was dropped. Another replica can
@@ -384,31 +389,33 @@ impl<E> JobError<E> {
     }
 }
 
-/// A message was not delivered, or a request got no reply. Texts from another node have at most 1,024 bytes.
+/// A message was not delivered, or a request got no reply.
+///
+/// Error messages from another node are truncated to 1,024 bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageError {
-    /// The topic name is out of range, or the message exceeds the `max_message_size` of this node or the
+    /// The topic name is empty or too long, or the message exceeds `max_message_size` on this node or the
     /// receiver.
     #[error("{0}")]
     Invalid(String),
     /// No member has this id.
     #[error("node {0} is not a member")]
     UnknownMember(NodeId),
-    /// A message for all nodes found no quorum within its timeout. Nothing was sent, not even to this node.
+    /// A broadcast timed out waiting for a quorum. Nothing was sent, not even to this node.
     #[error("no quorum was present within the timeout")]
     NoQuorum,
     /// The message [waited too long](crate::Topic#overload) in a queue because its receiver is too slow, or
     /// the receiver has no room in its inbox or for another entity instance.
     #[error("there was no room for the message: a receiver handles its messages too slowly")]
     Full,
-    /// The receiver does not answer this node, or has departed. The message was not sent.
+    /// The receiver is not responding to this node, or is no longer a member. The message was not sent.
     #[error("the receiver does not answer this node, so the message was not sent")]
     Unreachable,
     /// The receiver does not serve the topic, has no inbox for it, or is shutting down.
     #[error("the receiver does not serve the topic")]
     NotServed,
-    /// The election had no leader, or the shard had no owner, until the timeout.
+    /// The request timed out while the election had no leader, or the shard had no owner.
     #[error("no replica holds the election or shard")]
     NoHolder,
     /// The election's leader or the shard's owner could not be looked up.
@@ -417,7 +424,7 @@ pub enum MessageError {
     /// The sender cannot encode the request, or the receiver cannot decode it.
     #[error("the request cannot be written or read: {0}")]
     BadRequest(String),
-    /// The entity's instance ended with this text before it took any request.
+    /// The entity's instance ended before it took any request. The text says why.
     #[error("the entity has failed to start: {0}")]
     StartFailed(String),
     /// The message was sent, but no answer arrived within the timeout.
@@ -440,12 +447,13 @@ pub enum MessageError {
     /// A [subscription](crate::Entities::subscribe) has ended because its shard is moving to another replica,
     /// as in a rolling update. This is routine: subscribe again to reach the new owner.
     ///
-    /// It says that the instance was asked to save, not that the save succeeded. An instance that holds up the
-    /// move for too long is dropped before that, and its streams end with [`Dropped`](Self::Dropped).
+    /// This error means that the instance was asked to save its state, not that the save succeeded. If an
+    /// instance delays the move for too long, it is dropped before it is asked, and its streams end with
+    /// [`Dropped`](Self::Dropped) instead.
     #[error("the stream has ended because its shard is moving to another replica")]
     Moved,
-    /// The values of a [subscription](crate::Entities::subscribe) have piled up, because the subscriber or
-    /// the network is too slow.
+    /// A [subscription](crate::Entities::subscribe) fell too far behind, because the subscriber or the
+    /// network is too slow.
     #[error("the subscriber or the network is too slow for the values")]
     TooSlow,
     /// The handler finished, but its reply cannot be encoded or decoded, is too large, or was lost.
@@ -457,8 +465,7 @@ pub enum MessageError {
 }
 
 impl MessageError {
-    /// Returns whether a handler may have started to work on the message. If not, the message can safely be
-    /// sent again.
+    /// Returns whether a handler may have started working on the message. If not, it is safe to retry.
     pub const fn may_have_run(&self) -> bool {
         matches!(
             self,
@@ -474,10 +481,10 @@ impl MessageError {
         )
     }
 
-    /// Returns whether a later attempt can succeed. If not, the key, the request, a value or a setting is at
-    /// fault, or this node has left the cluster.
+    /// Returns whether a later attempt can succeed. If not, there is a problem with the key, the request, a
+    /// value or a setting, or this node has left the cluster.
     ///
-    /// This does not say that a retry is safe: check [`may_have_run`](Self::may_have_run) for that.
+    /// A transient error is not necessarily safe to retry, so check [`may_have_run`](Self::may_have_run) too.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Invalid(_) | Self::BadRequest(_) | Self::BadReply(_) | Self::Closed => false,
@@ -543,7 +550,8 @@ pub struct RequestError {
 }
 
 impl RequestError {
-    /// Returns whether work may have taken the request. If not, the request can safely be sent again.
+    /// Returns whether the shard's work or the entity may have taken the request. If not, it is safe to
+    /// retry.
     pub const fn may_have_run(&self) -> bool {
         self.cause.may_have_run()
     }

@@ -13,8 +13,9 @@ use std::task::{Context, Poll};
 /// A stream of the events that have occurred since [`Cluster::events`](crate::Cluster::events) was called.
 ///
 /// It starts with a [`ClusterEvent::MemberJoined`] for each existing member, so no join is missed or reported
-/// twice. If a member is only known through gossip, its join is delayed by up to 1 s until its name arrives.
-/// The member can appear in [`Cluster::members`](crate::Cluster::members) and in other events before that.
+/// twice. If this node only knows a member through gossip, it holds back the join event for up to 1 s, until
+/// the member's name arrives. The member can appear in [`Cluster::members`](crate::Cluster::members) and in
+/// other events before that.
 ///
 /// The stream ends when the node has left the cluster. It is a [handle](crate::Cluster) that keeps the node
 /// running.

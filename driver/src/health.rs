@@ -6,26 +6,27 @@ use crate::shared::View;
 use quorate_core::{ConsensusProblem, Duration, LockMode, NodeId, NotReady, Status};
 use std::net::SocketAddr;
 
-/// The state of a node at one instant, from its own point of view. Returned by [`Cluster::health`].
+/// A summary of a node's state, from its own point of view. Returned by [`Cluster::health`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Health {
-    /// Whether [`Cluster::ready`] would return `Ok` at once.
+    /// Whether [`Cluster::ready`] would return `Ok` immediately.
     pub ready: bool,
     /// Why the node is not ready, in one sentence for a log. `None` if it is ready, or if the reason is not
     /// known yet.
     pub not_ready: Option<NotReady>,
-    /// Why this node has found no member even though its seeds name other addresses. Such a node can still be
-    /// ready, because it may be the first to start. If this persists, the replicas may be running as separate
-    /// clusters.
+    /// Why this node has found no members, even though its seeds point to addresses other than its own.
+    ///
+    /// Such a node can still be ready, because it may be the first to start. If this persists, the replicas
+    /// may be running as separate clusters.
     pub unreachable_seeds: Option<NotReady>,
     /// Whether the node is leaving the cluster.
     pub leaving: bool,
     /// Whether the application's runtime or an entity task has made no progress for 10 s. The node does not
     /// renew the affected locks while that lasts. If an entity is to blame, the log names it.
     pub blocked: bool,
-    /// See [`Cluster::has_quorum`].
+    /// Whether a quorum is present; see [`Cluster::has_quorum`].
     pub has_quorum: bool,
     /// The voter that makes all lock decisions, if known. It is unrelated to the leader of an
     /// [election](Cluster::elect). `None` on a node that has no copy of the log, such as an observer.
@@ -37,9 +38,9 @@ pub struct Health {
     /// If either one crashes, the other then carries on and keeps its locks. Three or more voters need no
     /// standby.
     pub has_standby: bool,
-    /// The group's most urgent problem, or `None` if no problem is known.
+    /// The cluster's most urgent problem with locks, or `None` if no problem is known.
     pub problem: Option<ConsensusProblem>,
-    /// Time until the group grants locks, while it waits for the leases of an earlier group to end.
+    /// Time until the cluster starts granting locks, while it waits for earlier leases to expire.
     #[cfg_attr(
         feature = "serde",
         serde(serialize_with = "quorate_core::serialize::duration")
@@ -66,7 +67,7 @@ impl Health {
             && !self.blocked
     }
 
-    /// Returns whether the group can probably grant locks to this node now.
+    /// Returns whether this node can probably acquire locks right now.
     ///
     /// This is only a hint: if you need a lock, request it regardless. The node takes a while to detect a
     /// lost quorum, 3 s with the default timing. It takes longer if the node still receives messages while

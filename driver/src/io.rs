@@ -24,8 +24,8 @@ pub trait SteadyClock: fmt::Debug + Send + Sync {
 
 /// A socket, a clock, a timer and a resolver: everything that differs between runtimes and simulators.
 ///
-/// The driver calls the `poll_` methods from one task only, always with the context of that task. They must
-/// not block.
+/// The driver calls the `poll_` methods from a single task, always with that task's context. They must not
+/// block.
 pub trait Io: Send + 'static {
     /// Returns the time on a monotonic clock that keeps running while the machine is suspended.
     ///
@@ -41,8 +41,8 @@ pub trait Io: Send + 'static {
     /// Returns the address that the socket is bound to.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Receives the available datagrams, up to about one batch of the operating system, and passes each to
-    /// `sink`. One call must not pass more than about 1,000.
+    /// Receives the available datagrams, up to about one system call's worth, and passes each to `sink`. One
+    /// call must not pass more than about 1,000.
     ///
     /// `sink` decrypts a datagram in place, and reads [`Io::clock`] for its arrival time. If this machine may
     /// have several addresses, the path must include the one that the datagram arrived at. Pass empty
@@ -74,8 +74,8 @@ pub trait Io: Send + 'static {
     ///
     /// These reports let the voters replace a crashed coordinator sooner. The default returns `None`.
     ///
-    /// The driver calls this in each pass until it returns `None`. [`Io::poll_recv`] should wake the task for
-    /// a report.
+    /// The driver calls this in each pass until it returns `None`. [`Io::poll_recv`] should wake the task
+    /// when a report arrives.
     fn take_undelivered(&mut self) -> Option<SocketAddr> {
         None
     }

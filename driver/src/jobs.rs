@@ -76,11 +76,11 @@ pub enum RunPlan {
     /// The run planned for this time. It is skipped if a run for this time or a later one has finished.
     At(SystemTime),
     /// A run planned for the moment it starts, in cluster time. It is skipped if a finished run was planned
-    /// for at most this long before the request, or for any later time.
+    /// within this duration before the request, or for any later time.
     UnlessWithin(Duration),
-    /// The run for this time, whose work has already ended under an earlier lock but was not recorded. It is
-    /// skipped in the same cases as [`At`](Self::At). No later run replaces it, and its record has no
-    /// duration.
+    /// The run planned for this time, whose work has already ended under an earlier lock without being
+    /// recorded. It is skipped in the same cases as [`At`](Self::At). A later run never replaces it, and its
+    /// record has no duration.
     Ended(SystemTime),
 }
 
@@ -192,7 +192,7 @@ impl<S> Job<S> {
         self
     }
 
-    /// Returns the job's last attempt at a run, or `None` if the cluster knows of none.
+    /// Returns the job's most recent attempt, or `None` if the cluster knows of none.
     ///
     /// # Errors
     /// The same as for [`Cluster::list_jobs`].
@@ -361,32 +361,37 @@ impl Job {
     /// |---|---|
     /// | it returns `Ok` | succeeded |
     /// | it returns an error, or exceeds the [`timeout`](Job::timeout) | failed |
-    /// | the same while the node shuts down; the lock is lost; the future is dropped | interrupted |
+    /// | it returns an error or times out while the node is shutting down | interrupted |
+    /// | the lock is lost, or the future is dropped | interrupted |
     ///
-    /// Work that stops early, for example after [`Lease::should_finish`], must return an error.
+    /// Work that stops early, for example after [`Lease::should_finish`], must return an error, because `Ok`
+    /// records the run as finished.
     ///
-    /// A finished run is not repeated as long as a process that knows about it is alive and reachable. **So a
-    /// run can happen twice**: if its process dies or is partitioned before the run is recorded, or if all
-    /// processes that have the record have exited or are partitioned. A witness preserves the records of
-    /// about 50 jobs across a shutdown of all replicas, except for the last few seconds before a crash. If
-    /// that matters for your job, also store `due` in your database, in the same transaction as the result.
+    /// **A run can happen twice**, because the cluster only skips a finished run as long as some live,
+    /// reachable process knows about it. The run is repeated if its process dies or is partitioned before the
+    /// run is recorded, or if every process that has the record has exited or is partitioned. A witness
+    /// preserves the records of about 50 jobs across a shutdown of all replicas, except for the last few
+    /// seconds before a crash.
+    ///
+    /// If a second run would do harm, also store `due` in your database, in the same transaction as the
+    /// result.
     ///
     /// # Errors
-    /// Any [`JobError`]. After every error except [`NotRecorded`](JobError::NotRecorded), the run is not
-    /// done.
+    /// Any [`JobError`]. [`NotRecorded`](JobError::NotRecorded) means that the work completed. After any
+    /// other error, the run is not done.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may
     /// still be recorded.
     ///
     /// # Limits
-    /// At the first start, and after most voters have restarted, runs wait until every member has either sent
-    /// its records or failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach
-    /// the coordinator.
+    /// When the cluster first starts, and after most voters have restarted, runs wait until every member has
+    /// either sent its job records or failed. A member that cannot reach the coordinator delays them by 30 s
+    /// (ten times `heartbeat_timeout`).
     ///
-    /// The cluster keeps the last run of each key, using at most a quarter of `max_lock_bytes`. By default,
-    /// that is about 11,000 keys. Beyond that, it drops the record with the oldest `due`. So use one key per
-    /// job, not one per run.
+    /// Use one key per job, not one per run. The cluster keeps the last run of each key, in at most a quarter
+    /// of `max_lock_bytes`, which is about 11,000 keys by default. Beyond that, it evicts the record with the
+    /// oldest `due`.
     ///
     /// # Examples
     ///
@@ -428,7 +433,7 @@ impl Job {
         self.work(guard, work, describe).await.map(Some)
     }
 
-    /// Starts a run whose work is not a future in this process.
+    /// Starts a run whose work you manage yourself, for example because it runs in another process.
     ///
     /// Returns the guard of the job's lock and the run's planned time, or `None` if the run is skipped
     /// because it has already succeeded.

@@ -1,4 +1,4 @@
-//! The async API of quorate: a [`Cluster`] handle, and the one task that drives the protocol.
+//! quorate's async API: the [`Cluster`] handle, and the task that drives the protocol.
 //!
 //! Applications use the `quorate` crate, which re-exports this API (except for [`runtime`]) and adds `start`
 //! for tokio and smol.
@@ -9,19 +9,19 @@
 //! [`Io`](runtime::Io)). Handles send it commands over bounded queues. This makes [`Cluster`] the same type
 //! under every runtime, and lets you use it from any thread, even from several executors at once.
 //!
-//! An application cannot delay the driver's heartbeats, because any data that it has not read waits in a
-//! bounded queue of its own:
+//! An application cannot delay the driver's heartbeats by reading slowly, because unread data waits in
+//! separate, bounded queues:
 //!
 //! | queue | bound | when it is full |
 //! |---|---|---|
 //! | commands to the driver | 256 | the calling future waits |
 //! | unanswered messages and requests of one topic for one receiver | 256 messages, and eight times `window_bytes` | the calling future waits |
-//! | messages for all nodes that one receiver has no room for | 10,000 for each topic, and eight times `window_bytes` | the calling future waits |
-//! | requests in one inbox, and in all inboxes | eight times `window_bytes`, and 64 times | the request fails |
+//! | broadcasts waiting for room at one receiver | 10,000 per topic, and eight times `window_bytes` | the calling future waits |
+//! | requests in inboxes | eight times `window_bytes` per inbox, and 64 times in total | the request fails |
 //! | received messages of one topic | `message_queue_size`, and eight times `window_bytes` | senders wait |
-//! | events of one subscriber | 1,024 | the oldest are lost, and counted in [`ClusterEvent::Lagged`] |
-//! | answers of one [`Answers`](messages::Answers) stream | one for each recipient | never |
-//! | cancelled operations and released locks | number of operations started | never |
+//! | one subscriber's events | 1,024 | the oldest are dropped, and counted in [`ClusterEvent::Lagged`] |
+//! | answers in one [`Answers`](messages::Answers) stream | one per recipient | it never fills up |
+//! | cancelled operations and released locks | number of operations started | it never fills up |
 //!
 //! # Cancellation
 //!

@@ -78,8 +78,8 @@ impl Cluster {
         self.builder(LockRequest::read(key))
     }
 
-    /// Prepares a request for one of `capacity` units of a lock. Use [`LockBuilder::units`] for more than
-    /// one. All requests for the key must have the same capacity.
+    /// Prepares a request for one unit of a semaphore that has `capacity` units. Use [`LockBuilder::units`]
+    /// to request more than one. All requests for the key must specify the same capacity.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -164,7 +164,7 @@ impl LockBuilder {
     /// Sets the maximum time to wait in the lock's queue. By default, `acquire` waits indefinitely. With
     /// zero, the lock is only taken if it is free, as with [`LockBuilder::try_acquire`].
     ///
-    /// The voters always get `message_timeout` for their first answer, even if this limit is shorter.
+    /// Even with a shorter limit, the request waits up to `message_timeout` for the voters' first answer.
     pub fn wait(mut self, at_most: Duration) -> Self {
         self.request = self.request.wait(at_most);
         self
@@ -177,21 +177,21 @@ impl LockBuilder {
         self
     }
 
-    /// Adds a name and a value that all members can read with [`Cluster::lock_info`]. A name can occur more
-    /// than once.
+    /// Attaches a name-value pair to the lock, which any member can read with [`Cluster::lock_info`]. A name
+    /// can occur more than once.
     ///
     /// # Limits
-    /// At most 16 pairs, with 1 to 255 bytes per name. All names and values together have at most 511 bytes,
-    /// including 3 extra bytes per pair.
+    /// A lock can have up to 16 pairs, and each name must be 1 to 255 bytes long. The names and values may
+    /// total 511 bytes, counting 3 extra bytes per pair.
     pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.request = self.request.metadata(name, value);
         self
     }
 
-    /// Sets the number of units of a [semaphore](Cluster::semaphore), from 1 to its capacity. Default 1. All
-    /// units are granted at once.
+    /// Sets how many units of a [semaphore](Cluster::semaphore) to request, from 1 (the default) to its
+    /// capacity. All units are granted at once.
     ///
-    /// Other locks have no units to choose, and fail with [`LockError::Invalid`].
+    /// If you set this on any other kind of lock, the request fails with [`LockError::Invalid`].
     pub fn units(mut self, units: u32) -> Self {
         self.request.units = units;
         self.has_units = true;
@@ -242,12 +242,12 @@ impl LockBuilder {
     ///
     /// - [`LockError::Held`] if the lock is held, or if others are already waiting for it. The error contains
     ///   the holder's token.
-    /// - [`LockError::NotOpen`] if the group does not grant locks yet.
+    /// - [`LockError::NotOpen`] if the cluster does not grant locks yet.
     /// - [`LockError::NoQuorum`] if too few voters are present. This is immediate if the node already knows,
     ///   and otherwise takes at most `message_timeout`.
     /// - [`LockError::CannotStart`] if the voters still refuse to form a cluster after `message_timeout`.
-    /// - [`LockError::Timeout`] if the voters form no group and elect no coordinator within
-    ///   `message_timeout`. [`Cluster::health`] returns the reason at once.
+    /// - [`LockError::Timeout`] if the voters have not formed a cluster or elected a coordinator within
+    ///   `message_timeout`. [`Cluster::health`] tells you why, without waiting.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request. If the lock was already granted, it is released.
@@ -276,14 +276,14 @@ impl LockBuilder {
     /// Waits for the lock, runs `work` while holding it, and then releases it.
     ///
     /// The work is dropped if the lock is revoked, the node [leaves](Cluster::shutdown_within), or the lease
-    /// is about to expire without a renewal. If the process was paused, this is checked before the work's
-    /// next step. The lock is only released after the work has finished, been dropped or panicked.
+    /// is about to expire without a renewal. After a process pause, this is checked before the work is polled
+    /// again. The lock is only released after the work has finished, been dropped or panicked.
     ///
     /// Once the work has finished, the call waits for the release to be confirmed, like
     /// [`LockGuard::release`]. It returns the work's output even if no confirmation arrives.
     ///
-    /// A future can only be dropped between two polls. Work that blocks its thread can outlast the lease, so
-    /// its writes still need the token.
+    /// A future can only be dropped between polls, so work that blocks its thread can outlast the lease. Its
+    /// writes therefore still need the fencing token.
     ///
     /// # Errors
     /// - [`WorkError::NotAcquired`] if the lock was not acquired. The work was not started.
@@ -294,8 +294,9 @@ impl LockBuilder {
     /// dropped.
     ///
     /// # Limits
-    /// Only [`LockBuilder::wait`] limits the wait for the lock. If no renewal arrives, the work is dropped a
-    /// tenth of the lease before it expires, or 1 s before if that is less.
+    /// There is no timeout for acquiring the lock, unless you set one with [`LockBuilder::wait`]. If no
+    /// renewal arrives, the work is dropped shortly before the lease expires. The margin is a tenth of the
+    /// lease, and at most 1 s.
     ///
     /// # Examples
     ///

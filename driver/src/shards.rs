@@ -100,19 +100,20 @@ impl Cluster {
     }
 }
 
-/// Pieces of work that the replicas divide among themselves. `S` is the type of a shard's number or name.
+/// A set of shards: pieces of work that the replicas divide among themselves. `S` is the type of a shard's
+/// number or name.
 ///
 /// This value can be cloned, and is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// Each shard runs on at most one replica at a time, under a lock, and stays there as long as it can:
 ///
 /// - A shard without an owner goes straight to the replica with the fewest shards. After a replica has died,
-///   replicas that have taken part for 30 s are preferred.
-/// - A healthy replica gives up shards only to even out the counts, a few at a time, and only to a replica
-///   that has taken part for 30 s. If all replicas are newer than that, they even out immediately.
+///   replicas that joined the set at least 30 s ago are preferred.
+/// - A healthy replica gives up shards only to rebalance, a few at a time, and only to a replica that joined
+///   the set at least 30 s ago. If all replicas are newer than that, they rebalance immediately.
 ///
-/// So soon after those 30 s the counts differ by at most one, and a rollout moves each shard about once.
-/// Future versions may divide the shards differently.
+/// As a result, the replicas' shard counts differ by at most one soon after those 30 s, and a rolling update
+/// moves each shard about once. Future versions may divide the shards differently.
 #[derive(Clone, Debug)]
 #[must_use = "this node runs no shard until `run` is awaited"]
 pub struct Shards<S = usize> {
@@ -271,12 +272,12 @@ pub(crate) fn shard_of(key: &[u8], count: usize) -> usize {
 }
 
 impl Shards<String> {
-    /// Replaces the names, for this value and its clones. A removed shard's work stops as if the shard had
-    /// moved.
+    /// Replaces the shard names, for this handle and its clones. A removed shard's work stops as if the shard
+    /// had moved.
     ///
-    /// Each replica sets its own names, and they may differ for a while. A shard runs as long as any replica
-    /// has its name, but only replicas with the same names plan together. So the first replica to add a name
-    /// runs that shard, and the counts even out once the others have the name too.
+    /// Each replica sets its own names, so the lists may differ for a while. A shard runs as long as any
+    /// replica lists it, but shards are only balanced among replicas with identical lists. So the first
+    /// replica to add a name runs that shard, and the counts even out once the others have added it too.
     ///
     /// # Errors
     /// [`LockError::Invalid`] if there are more than 10,000 names, a name is empty, or `NAME/SHARD` is longer
@@ -310,8 +311,8 @@ impl<S> Shards<S> {
         self
     }
 
-    /// Takes part in dividing the shards, and calls `work` for each shard that this replica gets. Returns
-    /// `Ok` once the node shuts down and all work has ended, like all [loops](WorkError#loops).
+    /// Joins this set of shards, and calls `work` for each shard that this replica gets. Returns `Ok` once
+    /// the node shuts down and all work has ended, like all [loops](WorkError#loops).
     ///
     /// As in [`LockBuilder::run`], a shard's work is dropped if its lock is lost, and the next replica starts
     /// only after the work has returned or was dropped. If the work returns while the shard stays here, it
@@ -322,10 +323,11 @@ impl<S> Shards<S> {
     /// the lease itself.
     ///
     /// # Errors
-    /// [`WorkError::NotAcquired`] with
-    /// - [`LockError::OtherShardCount`] if older replicas use a different number of shards. To change the
-    ///   number, stop all of their processes first;
-    /// - any other error that a retry cannot fix, such as an invalid ttl, name or number of shards.
+    /// [`WorkError::NotAcquired`], containing one of these:
+    ///
+    /// - [`LockError::OtherShardCount`] if replicas that started earlier use a different number of shards. To
+    ///   change the number, stop all of their processes first.
+    /// - Any other error that a retry cannot fix, such as an invalid ttl, name or number of shards.
     ///
     /// # Panics
     /// If `work` panics. The other replicas then take over all of this replica's shards.
@@ -364,8 +366,8 @@ impl<S> Shards<S> {
 
     /// Returns the replica that holds a shard's lock, or `None` if the shard currently has no owner.
     ///
-    /// Each call asks the coordinator. This node does not have to take part itself, or have the shard among
-    /// its names.
+    /// Each call asks the coordinator. It works even if this node doesn't run these shards, or doesn't list
+    /// this shard's name.
     ///
     /// # Errors
     /// [`LockError::Invalid`] if the number or name is out of range, [`LockError::OtherShardCount`], and the

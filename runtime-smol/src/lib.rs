@@ -21,14 +21,14 @@ use std::time::Duration;
 
 /// Starts a node, and returns a handle to it.
 ///
-/// This returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the
+/// This returns as soon as the socket is bound. Use [`Cluster::ready`] to wait until the node has joined the
 /// cluster.
 ///
 /// The node runs on its own thread, or on smol's global executor if [`Config::own_thread`] is false.
 ///
-/// The watchdog takes the global executor as the sign that the service is alive. Once that executor has been
-/// unresponsive for 10 s, the node renews no locks until it responds again. If the service has its own
-/// executor, use [`start_on`].
+/// A watchdog uses the global executor to tell whether your service is alive. If that executor is blocked for
+/// 10 s, the node stops renewing locks until it responds again. If your service has its own executor, use
+/// [`start_on`].
 ///
 /// # Errors
 /// A [`StartError`] that names all invalid settings, or the resource that the system refused.
@@ -58,8 +58,9 @@ pub async fn start_on(executor: &Executor<'_>, config: Config) -> Result<Cluster
 /// Starts a node with your own witness implementation. For the witnesses that a URL can name, use [`start`]
 /// and [`Locks::witness`](quorate_driver::Locks::witness).
 ///
-/// If a rollout could mix different witnesses, set such a URL here too, because nodes compare that text. Any
-/// other value of `locks` is ignored.
+/// If a rolling update could mix nodes that use different witnesses, also put a URL that identifies yours in
+/// `Locks::witness`. It only serves as a name, which nodes compare to detect the mismatch. Any other value of
+/// `locks` is ignored.
 ///
 /// # Errors
 /// The same as for [`start`].

@@ -23,21 +23,21 @@ use tokio::time::Sleep;
 
 /// Starts a node, and returns a handle to it.
 ///
-/// This returns as soon as the socket is bound. [`Cluster::ready`] waits until the node takes part in the
+/// This returns as soon as the socket is bound. Use [`Cluster::ready`] to wait until the node has joined the
 /// cluster.
 ///
 /// The node runs on its own thread, unless [`Config::own_thread`] is false. It stops when the current runtime
 /// shuts down.
 ///
-/// The current runtime must keep running, because the watchdog takes it as the sign that the service is
-/// alive. Once it has been unresponsive for 10 s, the node renews no locks until it responds again.
+/// The current runtime must stay responsive, because a watchdog uses it to tell whether your service is
+/// alive. If the runtime is blocked for 10 s, the node stops renewing locks until it responds again.
 ///
 /// # Errors
 /// A [`StartError`] that names all invalid settings, or the resource that the system refused. Outside a tokio
 /// runtime, it is [`StartError::NoRuntime`].
 ///
 /// # Panics
-/// If the node does not have its own thread, and the runtime was built without I/O or without time.
+/// If the node does not have its own thread, and the runtime was built without its I/O or time driver.
 /// `enable_all` enables both.
 ///
 /// # Cancel safety
@@ -50,8 +50,9 @@ pub async fn start(config: Config) -> Result<Cluster, StartError> {
 /// Starts a node with your own witness implementation. For the witnesses that a URL can name, use [`start`]
 /// and [`Locks::witness`](quorate_driver::Locks::witness).
 ///
-/// If a rollout could mix different witnesses, set such a URL here too, because nodes compare that text. Any
-/// other value of `locks` is ignored.
+/// If a rolling update could mix nodes that use different witnesses, also put a URL that identifies yours in
+/// `Locks::witness`. It only serves as a name, which nodes compare to detect the mismatch. Any other value of
+/// `locks` is ignored.
 ///
 /// The node polls the witness's calls on its own thread, in a tokio runtime that ends with the node.
 ///
@@ -160,7 +161,7 @@ impl Drop for OwnRuntime {
 /// The same as for [`start`].
 ///
 /// # Panics
-/// If the current runtime was built without I/O or without time.
+/// If the current runtime was built without its I/O or time driver.
 pub fn node(
     setup: Setup,
     udp: Udp,

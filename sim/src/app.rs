@@ -221,7 +221,7 @@ impl Cx<'_> {
         *self.timer = Some(self.now + after);
     }
 
-    /// Draws 64 bits from this process's random stream.
+    /// Returns 64 random bits from this process's seeded generator.
     pub fn random(&mut self) -> u64 {
         self.rng.next_u64()
     }

@@ -168,7 +168,7 @@ pub enum WitnessFault {
     /// Each call and each answer takes up to 2 s.
     Slow,
     /// Each request takes up to a sixth of its caller's `max_ttl`, which is 5 s by default. Half of the
-    /// requests take the full time. No lock is lost because of this.
+    /// requests take the full time. This is not enough to lose a lock.
     Delayed,
     /// Reads work, but writes and permission checks fail immediately.
     ReadOnly,
@@ -189,14 +189,14 @@ pub enum WitnessFault {
 /// The setting in which a [stranger](FaultKind::Stranger) differs from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
-    /// Another `cluster_size`, or another setting for locks.
+    /// A different `cluster_size`, or a different `locks` setting.
     ClusterSize,
     /// A `max_ttl` of 61 s. Without fixed voters, nodes need not agree on `max_ttl`, so the stranger gets a
     /// `cluster_size` instead.
     MaxTtl,
-    /// Another `cluster_name`.
+    /// A different `cluster_name`.
     Name,
-    /// Another key.
+    /// A different key.
     Key,
     /// No secret key, see [`Config::insecure`](quorate_core::Config::insecure).
     Insecure,
@@ -385,7 +385,7 @@ pub enum FaultKind {
     },
     /// Kills all processes in a zone at once. New ones start when the fault ends.
     ZoneOutage {
-        /// Number of the zone, counted from 0. The fault strikes the hosts whose `zone` setting is
+        /// Number of the zone, counted from 0. The fault affects the hosts whose `zone` setting is
         /// [`zone_name`] of this number.
         zone: u8,
     },

@@ -16,12 +16,12 @@ pub struct FrameType(&'static str);
 
 impl FrameType {
     /// The names of all types. An `append` is also a `round` if it has no entries, and `entries` otherwise.
-    /// It is a `seat` if it changes a seat, and a `new-term` if it has the first entry of an elected leader.
-    /// A relayed call or reply is only a `relay` or `relayed`.
+    /// It is a `seat` if it changes the voters, and a `new-term` if it has the first entry of an elected
+    /// leader. A relayed call or reply is only a `relay` or `relayed`.
     ///
     /// The last three names stand for writes to the witness rather than frames. Only
     /// [aimed](crate::Fault::on) faults use them. The recipient of such a write is the other of the two
-    /// seats.
+    /// voters.
     #[rustfmt::skip]
     pub const NAMES: &'static [&'static str] = &[
         // Sessions, membership and messaging.

@@ -6,10 +6,17 @@
 //! ```
 //! use quorate_sim::{Duration, Recording, Sim, html};
 //!
-//! let mut sim = Sim::builder().seed(42).hosts(3).observer(Recording::new(20_000)).build();
+//! let recording = Recording::new(20_000);
+//! let mut sim = Sim::builder().seed(42).hosts(3).observer(recording).build();
 //! sim.run_for(Duration::from_secs(5));
-//! let recording = sim.observer::<Recording>().expect("it was given to the builder");
-//! let about = html::About { title: "three members", seed: 42, trace_hash: sim.trace_hash(), ..html::About::default() };
+//!
+//! let recording = sim.observer::<Recording>().expect("added above");
+//! let about = html::About {
+//!     title: "three members",
+//!     seed: 42,
+//!     trace_hash: sim.trace_hash(),
+//!     ..html::About::default()
+//! };
 //! let page = html::page(recording, &about);
 //! assert!(page.starts_with("<!doctype html>"));
 //! ```
@@ -53,7 +60,7 @@ pub struct About<'a> {
     pub trace_hash: u64,
     /// The schedule as text, to be displayed and copied. Empty if there is none.
     pub schedule: &'a str,
-    /// The violations of the run. They are the verdict at the top of the page.
+    /// The run's violations, which are shown as the verdict at the top of the page.
     pub violations: &'a [Violation],
 }
 

@@ -1,14 +1,22 @@
-//! A deterministic simulator for quorate: many unmodified nodes on a virtual network in virtual time.
+//! A deterministic simulator for testing services that use quorate.
 //!
-//! A run depends only on its [`Schedule`], which can be drawn from a seed. The same schedule gives the same
-//! datagrams, the same events and the same [`Sim::trace_hash`].
+//! It runs many unmodified nodes on one thread, on a virtual network and in virtual time, and injects faults
+//! such as crashes, pauses and partitions. A run depends only on its [`Schedule`], which can be generated
+//! from a seed, so you can replay any failure: the same schedule produces the same datagrams, the same events
+//! and the same [`Sim::trace_hash`].
 //!
-//! - [`simulate`] tests your service: tokio code that uses a [`Cluster`], with your config, for many seeds.
-//! - [`Sim`] lets a test control every step, and [`check`] runs such a test for many seeds.
-//! - With the `checkers` feature, `run` tests quorate itself: it runs a whole schedule with the built-in
-//!   `Users` and all checkers.
+//! - To test your service, start with [`simulate`]. It runs tokio code that uses a [`Cluster`], with your
+//!   config and under random faults, for many seeds.
+//! - To script a scenario step by step, use a [`Sim`]. [`check`] runs such a test for many seeds.
+//! - To test quorate itself, enable the `checkers` feature. Its `run` function runs a whole schedule with the
+//!   built-in `Users` and all checkers.
 //!
-//! See `docs/guide/simulator.md`.
+//! [The guide](https://github.com/quorate/quorate/blob/main/docs/guide/simulator.md) walks you through a
+//! first test.
+//!
+//! # Example
+//!
+//! This `Sim` starts two nodes, and checks that they find each other:
 //!
 //! ```
 //! use quorate_sim::{Duration, Sim, config};
@@ -22,9 +30,8 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-/// Runs the examples in the guides as doctests.
+/// Runs the examples in `schedules.md` as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/guide/simulator.md")]
 #[doc = include_str!("../schedules.md")]
 struct Page;
 
@@ -105,7 +112,7 @@ pub use world::{NodeIndex, Process, World};
 
 use quorate_core::SecretKey;
 
-/// Returns the default config with a fixed key.
+/// Returns a config for tests: the defaults, plus a fixed key and best-effort locks.
 pub fn config() -> Config {
     Config::default()
         .key(SecretKey::from_bytes([7; 32]))

@@ -25,19 +25,19 @@ pub fn recovery_bound(config: &Config) -> Duration {
     refresh + 4 * config.tuning.heal_interval + 4 * config.tuning.heartbeat_timeout
 }
 
-/// Returns the maximum time from the end of the last fault until there is an open group.
+/// Returns the maximum time from the end of the last fault until the cluster grants locks again.
 ///
 /// It is the sum of these times:
 ///
 /// - All members find each other ([`recovery_bound`]).
-/// - Members abandon a group that has lost its quorum for good after `max_ttl` without contact, and after two
+/// - Members give up on a quorum that is lost for good. That takes `max_ttl` without contact, plus two
 ///   heartbeat timeouts in which enough other voters are ready.
-/// - The last contact with a leader counts for two election timeouts.
+/// - The last contact with a coordinator counts for two election timeouts.
 /// - Up to eight bootstraps or elections fail because two candidates compete. Each takes up to twice the
 ///   election timeout for each candidate.
-/// - A bootstrap candidate waits for `bootstrap_delay` and `bootstrap_wait`, and a new group for its grace.
-///   With a witness, the same time passes before a takeover.
-/// - With a witness, a replica keeps up for up to a minute before it gets the second of two seats.
+/// - A bootstrap candidate waits for `bootstrap_delay` and `bootstrap_wait`, and the new cluster then waits
+///   out its grace period. With a witness, the same time passes before a takeover.
+/// - With a witness, a replica has to keep up for as long as a minute before it becomes the second voter.
 /// - A node that is still leaving needs up to `max_ttl`, `leave_wait` and `leave_timeout`.
 pub fn group_bound(config: &Config) -> Duration {
     let grace = config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000;

@@ -20,7 +20,7 @@ pub use shrink::{Shrunk, shrink};
 pub use text::ParseError;
 pub use validate::{Invalid, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, MAX_ZONES};
 
-/// Cryptography of the nodes.
+/// The cryptography that simulated nodes use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Crypto {
     /// A keyed checksum that accepts and rejects the same datagrams. Opening a session is thousands of times
@@ -61,8 +61,8 @@ pub struct Schedule {
     /// Number of zones, 0 to 64. Hosts are assigned to them in turn, including the hosts that faults add.
     /// With 0, no host has a zone.
     pub zones: u8,
-    /// The fixed number of voters, 0 to 15. With 0, the members have a witness or best-effort locks. A size
-    /// below the number of voters breaks the assumption under which groups bootstrap.
+    /// The fixed number of voters, 0 to 15. With 0, the members have a witness or best-effort locks. Running
+    /// more voters than this breaks the assumption that makes it safe to form a cluster.
     pub cluster_size: u8,
     /// Whether the members use the `voters` setting, with `cluster_size` names. Observers then take locks
     /// too.
@@ -70,7 +70,7 @@ pub struct Schedule {
     /// Whether the members have a witness. It needs a `cluster_size` of 0. Together with `by_name`, each
     /// process starts at a new address, as a pod does.
     pub witness: bool,
-    /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new group waits about as long before it
+    /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new cluster waits about as long before it
     /// grants locks.
     pub max_ttl: Duration,
     /// Whether all members use the shorter timings of [`Config::local`](quorate_core::Config::local).
@@ -78,7 +78,7 @@ pub struct Schedule {
     /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches
     /// them.
     pub small: bool,
-    /// Cryptography of the nodes.
+    /// The cryptography that the nodes use.
     pub crypto: Crypto,
     /// Whether members with a witness also have seeds. Otherwise they find each other through its record.
     pub seeds: bool,
@@ -135,7 +135,7 @@ impl Default for Schedule {
 }
 
 impl Schedule {
-    /// Returns a schedule without faults and without load.
+    /// Returns a schedule with no faults and no load.
     pub fn calm(seed: u64, hosts: usize) -> Self {
         Self {
             seed,

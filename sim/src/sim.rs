@@ -230,7 +230,7 @@ impl<A: App> Sim<A> {
         self.trace.value()
     }
 
-    /// Returns the violations so far. Always empty unless violations are collected.
+    /// Returns the violations so far. Always empty unless [`Builder::collect_violations`] is set.
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }
@@ -268,7 +268,7 @@ impl<A: App> Sim<A> {
     /// Reports a violation found outside the simulator, for example by a test. `source` names who found it.
     ///
     /// # Panics
-    /// Unless violations are collected.
+    /// Panics unless [`Builder::collect_violations`] is set.
     pub fn violate(&mut self, source: &'static str, message: String) {
         self.report_violation(source, message);
     }

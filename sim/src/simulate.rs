@@ -21,10 +21,10 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 
 /// Sets up a test that runs a service's replicas under faults, in virtual time, for many seeds.
 ///
-/// Most runs begin with a fault-free warm-up, in which the cluster starts to grant locks. During the *chaos*,
-/// faults strike, and a platform scales and replaces the replicas. Then all faults end, the cluster recovers,
-/// and a *calm* follows. The simulator injects only faults under which quorate keeps its guarantees.
-/// `docs/guide/simulator.md` lists them.
+/// Most runs begin with a fault-free warm-up, which lasts until the cluster grants locks. Then comes the
+/// *chaos*, in which the simulator injects faults, and scales and replaces the replicas. Once the faults end,
+/// the cluster recovers and runs undisturbed (the *calm*) until the final check. The simulator injects only
+/// [faults under which quorate keeps its guarantees][faults].
 ///
 /// All replicas use `config`, except that the simulator sets their `seeds`, `name` and `zone`, and
 /// removes `advertise`. If `config` has no key, the simulator supplies one. A witness URL is never opened: a
@@ -34,7 +34,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// use quorate_sim::{Config, Duration, quorate::Locks, simulate};
 /// use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 ///
-/// /// The highest token that has written.
+/// /// The token of the latest write.
 /// #[derive(Default)]
 /// struct Store(AtomicU64);
 ///
@@ -54,6 +54,8 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 ///     })
 ///     .finally(|env| assert!(env.shared::<Store>().0.load(Relaxed) > 0));
 /// ```
+///
+/// [faults]: https://github.com/quorate/quorate/blob/main/docs/guide/simulator.md#faults-and-processes
 pub fn simulate(config: Config) -> Simulation {
     let seats = config.locks.fixed_voters();
     Simulation {
@@ -87,8 +89,8 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// Sets the range in which the platform scales the replicas, within 0 to 64. Each run begins and ends
-    /// with the same number, at least 1.
+    /// Sets the range in which the number of replicas is scaled, within 0 to 64. Each run begins and ends
+    /// with the same number of replicas, and with at least one.
     ///
     /// With `cluster_size` or `voters`, the maximum must be at least a majority of the voters. With
     /// `cluster_size`, it must not exceed that size. Defaults to the number of voters with either of these
@@ -98,8 +100,8 @@ impl Simulation {
         self
     }
 
-    /// Assigns the replicas to this many zones in turn, at most 64. The faults then include whole zones that
-    /// crash or are cut off. Defaults to 0, which gives no replica a zone.
+    /// Spreads the replicas round-robin over this many zones, at most 64. Faults can then crash or partition
+    /// a whole zone. Defaults to 0, which means no zones.
     pub const fn zones(mut self, zones: u8) -> Self {
         self.zones = zones;
         self
@@ -112,21 +114,25 @@ impl Simulation {
         self
     }
 
-    /// Sets how long faults strike after the warm-up, at most 24 h. Defaults to twice `max_ttl` plus 30 s.
+    /// Sets how long faults are injected after the warm-up, at most 24 h.
+    ///
+    /// Defaults to twice `max_ttl` plus 30 s.
     pub const fn chaos(mut self, chaos: Duration) -> Self {
         self.chaos = chaos;
         self
     }
 
-    /// Sets the time from the cluster's recovery until the final check, at most 24 h. Defaults to 30 s more
-    /// than a dead holder takes to lose its lock, which is about `max_ttl` plus 11 s.
+    /// Sets the time from the cluster's recovery until the final check, at most 24 h.
+    ///
+    /// Defaults to about `max_ttl` plus 41 s, which leaves your service 30 s after a dead holder's lock has
+    /// been freed. Increase it if your service backs off for longer before it retries.
     pub const fn calm(mut self, calm: Duration) -> Self {
         self.calm = Some(calm);
         self
     }
 
-    /// Sets the time from the [stop signal](Env::stop_requested) until the process is killed, at most 24 h.
-    /// Defaults to 30 s.
+    /// Sets the time from [SIGTERM](Env::stop_requested) until the process is killed, at most 24 h. Defaults
+    /// to 30 s.
     pub const fn stop_timeout(mut self, timeout: Duration) -> Self {
         self.stop_timeout = timeout;
         self
@@ -135,15 +141,15 @@ impl Simulation {
     /// Runs the `hosts`, `zones`, `chaos` and `faults` of this schedule with each seed, instead of random
     /// faults. Its other fields have no effect. Its faults may go beyond quorate's guarantees.
     ///
-    /// The `SIM_SCHEDULE` environment variable names a file with a schedule that replaces this one and the
-    /// seeds. That schedule runs with its own seed, and is not shrunk.
+    /// If the `SIM_SCHEDULE` environment variable names a schedule file, that schedule overrides both this
+    /// one and the seeds. It runs with its own seed, and is not shrunk.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.schedule = Some(schedule);
         self
     }
 
-    /// Sets whether the test fails if two runs of one seed differ. Otherwise it prints a warning. Each seed
-    /// that is a multiple of 16 runs twice.
+    /// Sets whether the test fails if two runs of one seed differ. If not, it only prints a warning. To find
+    /// such differences, every seed that is a multiple of 16 runs twice.
     ///
     /// Defaults to `true` only in a build with `--cfg tokio_unstable`, because tokio cannot be seeded without
     /// that flag.
@@ -274,7 +280,7 @@ fn read_schedule(path: &str) -> Result<Schedule, String> {
     text.parse::<Schedule>().map_err(|cause| error(&cause))
 }
 
-/// A test with its program. See [`Simulation::run`].
+/// A test that is ready to run, created by [`Simulation::run`]. Start it with [`Test::finally`].
 #[must_use = "nothing runs before `finally` is called"]
 pub struct Test {
     settings: Simulation,
@@ -282,12 +288,14 @@ pub struct Test {
 }
 
 impl Test {
-    /// Runs all seeds. At the end of each run, calls `check` while the replicas still run. `check` reads what
-    /// they have recorded with [`Env::shared`]. It fails by panicking or by returning an error. Prints the
-    /// [`Summary`].
+    /// Runs the test for every seed, and prints a [`Summary`].
+    ///
+    /// `check` is called at the end of each run, while the replicas are still running. It can read what they
+    /// have recorded through [`Env::shared`], and fails the test by panicking or returning an error.
     ///
     /// # Panics
-    /// With the message of the first [`Failure`], and as [`Test::try_finally`] does.
+    /// Panics with the [`Failure`] of the first run that fails, and in the same cases as
+    /// [`Test::try_finally`].
     #[track_caller]
     pub fn finally<R: Outcome>(self, check: impl Fn(Env) -> R) -> Summary {
         match self.try_finally(check) {
@@ -338,7 +346,7 @@ impl Test {
 pub struct Summary {
     /// Number of seeds.
     pub runs: u64,
-    /// Virtual time of all runs together.
+    /// Total virtual time of all runs.
     pub simulated: Duration,
     /// The part of `simulated` from each run's first scheduled fault to the end of its chaos.
     pub chaos: Duration,

@@ -16,8 +16,8 @@ type Job = Box<dyn FnOnce(&Path) + Send>;
 /// The directory must exist, and its file system must support `flock`. Two more files appear next to the
 /// record, with the suffixes `.lock` and `.new`.
 ///
-/// A process that is paused in the middle of a write keeps the lock, so the witness is unavailable to all
-/// replicas until that process resumes or exits.
+/// A process that is paused in the middle of a write keeps the file lock, so the witness is unavailable to
+/// all replicas until that process resumes or exits.
 #[derive(Debug)]
 pub struct File {
     jobs: async_channel::Sender<Job>,

@@ -57,7 +57,8 @@ pub trait Witness: Send + Sync + 'static {
     /// Returns the record, or `None` if there is no record.
     fn read(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send;
 
-    /// Stores `new` only if the record is `old`, and returns whether it did. `None` means no record.
+    /// Atomically stores `new` if the current record is `old` (compare-and-swap), and returns whether it did.
+    /// `None` means that there must be no record.
     ///
     /// Return `Ok(true)` only once the write is durable, and return an error if the outcome is unknown. Never
     /// resend the write, because the record may have been deleted in the meantime.
@@ -65,8 +66,8 @@ pub trait Witness: Send + Sync + 'static {
 
     /// Checks that this client has permission to write, without changing anything.
     ///
-    /// A new replica is not ready until this call has succeeded. The default implementation swaps from a
-    /// record that never exists.
+    /// A new replica is not ready until this call has succeeded. The default implementation attempts a swap
+    /// whose `old` value never matches.
     fn check(&self) -> impl Future<Output = Result<(), Error>> + Send {
         async {
             self.swap(Some(NO_RECORD), NO_RECORD).await?;
@@ -76,9 +77,9 @@ pub trait Witness: Send + Sync + 'static {
 
     /// Returns the IP address of the other system, if it is known. It must not block.
     ///
-    /// A node that is bound to all of its machine's addresses writes some of them into the record, starting
-    /// with the one from which it reaches the other system. With the default of `None`, the address of its
-    /// default route comes first.
+    /// A node that is bound to all of its machine's addresses writes some of them into the record, so that
+    /// other replicas can find it. It puts the address from which it reaches this system first. If this
+    /// returns `None`, which is the default, the address of its default route comes first.
     fn server(&self) -> Option<IpAddr> {
         None
     }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// An in-memory witness, for nodes in one process. Clones share the record.
 ///
-/// The default is empty, so its first group waits for `max_ttl`.
+/// The default has no record, so a new cluster waits for `max_ttl` before it grants locks.
 #[derive(Clone, Debug, Default)]
 pub struct Memory(Arc<Mutex<Option<String>>>);
 
 impl Memory {
-    /// Creates a witness with the record [`RELEASED`], so that its first group grants locks at once.
+    /// Creates a witness that holds the [`RELEASED`] record, so that a new cluster grants locks immediately.
     pub fn released() -> Self {
         Self(Arc::new(Mutex::new(Some(RELEASED.into()))))
     }

@@ -10,9 +10,9 @@ use subtle::ConstantTimeEq as _;
 /// Determines which requests a service accepts. There is no default, because a lock protects nothing if every
 /// program can take it.
 ///
-/// Every request with an `Origin` header is refused, because a web page must not take locks. Over TCP, the
-/// `Host` must be an IP address, `localhost` or [one of this server's names](Access::host), so that a page
-/// cannot reach the service through a DNS name of its own (DNS rebinding).
+/// To keep web pages from taking locks, every request with an `Origin` header is refused. Over TCP, the
+/// `Host` must also be an IP address, `localhost` or [one of this server's names](Access::host), so that a
+/// page cannot reach the service through a DNS name of its own (DNS rebinding).
 ///
 /// These rules also apply to the probes and metrics. Only the page at `/` needs no token, because it contains
 /// no data.
@@ -33,20 +33,22 @@ enum Scope {
 impl Access {
     /// Grants full access to every process that can open the Unix socket, so the file's permissions decide.
     ///
-    /// When a lock's connection closes, its lease is no longer renewed. A client may ask for a release
-    /// instead, because a closed Unix socket proves that no process has the connection open any longer.
+    /// When the connection that holds a lock closes, the lease is no longer renewed. A client may ask for the
+    /// lock to be released at that point instead, because a closed Unix socket proves that no process still
+    /// has the connection open.
     ///
-    /// **The server must keep a response until its client has closed both directions**, as `quorate agent`
-    /// does. By default, hyper and axum drop the response when the client closes its sending side, which
-    /// releases that client's lock.
+    /// **The server must keep a response open until its client has closed both directions**, as
+    /// `quorate agent` does. By default, hyper and axum drop the response when the client closes its sending
+    /// side, which releases that client's lock.
     pub fn unix_socket() -> Self {
         Self::new(Scope::Socket)
     }
 
     /// Grants full access over TCP to requests that carry this token in an `Authorization: Bearer` header.
-    /// Without the token, `/livez` and `/readyz` answer with only their status.
+    /// Without the token, `/livez` and `/readyz` return only a status.
     ///
-    /// The traffic is not encrypted. When a lock's connection breaks, its lease is no longer renewed.
+    /// The traffic is not encrypted. When the connection that holds a lock breaks, the lease is no longer
+    /// renewed.
     pub fn token(token: impl Into<String>) -> Self {
         Self::new(Scope::Token(token.into()))
     }

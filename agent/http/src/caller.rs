@@ -23,8 +23,9 @@ impl Caller {
 
     /// Adds the abstract name of the peer's Unix socket, without the leading zero byte.
     ///
-    /// If a client names this socket in its request, there is no forwarder between it and the server. Without
-    /// the name, the locks of a crashed `quorate lock` or Python client stay held until their leases expire.
+    /// If the client's request names this same socket, the server knows that there is no forwarder in
+    /// between. Without the name, the locks of a crashed `quorate lock` or Python client stay held until
+    /// their leases expire.
     #[must_use]
     pub fn with_socket_name(mut self, name: &[u8]) -> Self {
         self.socket_name = Some(name.into());

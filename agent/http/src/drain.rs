@@ -15,7 +15,7 @@ impl Api {
     /// Starts a drain, which lets holders finish their work before a shutdown. It applies to all clones and
     /// cannot be undone.
     ///
-    /// From now on, `/readyz` answers with 503. Waiting and new lock requests fail with the kind `leaving`,
+    /// From then on, `/readyz` returns 503. Waiting and new lock requests fail with the error kind `leaving`,
     /// unless their `holding` parameter contains the token of a lock that this service holds. Held locks are
     /// renewed as before.
     ///

@@ -13,21 +13,24 @@
 //! # }
 //! ```
 //!
-//! | request | answer |
+//! | request | what it does |
 //! |---|---|
-//! | `POST /v1/locks/{key}` | takes a lock, and renews it as long as the connection is open |
-//! | `GET /v1/leases/{token}`, `PUT /v1/leases/{token}?secret=` | the state of such a lock; the same, and it confirms the grant |
-//! | `DELETE /v1/leases/{token}?secret=`, `POST /v1/leases/{token}?secret=` | its release; another connection that holds it |
-//! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
-//! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
+//! | `POST /v1/locks/{key}` | acquires a lock, and renews it for as long as the connection is open |
+//! | `GET /v1/leases/{token}` | returns the state of such a lock |
+//! | `PUT /v1/leases/{token}?secret=` | confirms the grant, and returns the lock's state |
+//! | `POST /v1/leases/{token}?secret=` | holds the lock through an additional connection |
+//! | `DELETE /v1/leases/{token}?secret=` | releases the lock |
+//! | `GET /v1/locks`, `GET /v1/locks/{key}` | lists holders and waiters |
+//! | `GET /v1/locks/{key}?watch` | streams a lock's holders and waiters, now and after each change |
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
-//! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; the release records its `outcome` |
-//! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last run of each job; the removal of such a record |
-//! | `GET /v1/shards` | which replica runs how many shards |
-//! | `GET /v1/entities` | the stuck and the busiest instances of entities |
-//! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
-//! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the Prometheus text format |
-//! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
+//! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | acquires the lock for a job run, whose `outcome` the release records |
+//! | `GET /v1/jobs` | lists each job's last run |
+//! | `DELETE /v1/jobs/{key}` | removes a job's record |
+//! | `GET /v1/shards` | shows how many shards each replica runs |
+//! | `GET /v1/entities` | lists stuck entity instances, and the busiest ones |
+//! | `GET /v1/status`, `/v1/members`, `/v1/events` | returns the node's state, the members, or a stream of events |
+//! | `GET /livez`, `/readyz`, `/metrics` | serves probes, and metrics in the Prometheus text format |
+//! | `GET /` | serves a status page; append `#token=..` to the URL if the server needs a token |
 //!
 //! `docs/guide/http.md` in the repository describes all fields, with a `curl` line for each request.
 #![forbid(unsafe_code)]
@@ -68,17 +71,17 @@ use tower_service::Service;
 /// The maximum length of a request body, in bytes.
 const MAX_BODY: usize = 16 << 10;
 
-/// Returns a service with the `/livez` and `/readyz` probes and `/metrics`. It answers every client, changes
-/// nothing and reveals no lock names. Unlike those of [`api`], its metrics omit the gauge for each job's last
-/// success.
+/// Returns a service with the `/livez` and `/readyz` probes and `/metrics`. It is read-only, answers every
+/// client, and reveals no lock names. For that reason its metrics omit the gauge of each job's last success,
+/// which [`api`] includes.
 pub fn health(cluster: &Cluster) -> Api {
     api(cluster, Access::probes())
 }
 
 /// Returns a service with the whole interface.
 ///
-/// Its `/readyz` answers with 200 only while locks work on this node. An application that is still useful
-/// without locks should serve [`health`] for its probes.
+/// Its `/readyz` returns 200 only while locks work on this node. An application that is still useful without
+/// locks should serve [`health`] for its probes.
 ///
 /// On a node with [`Locks::alone`](quorate_driver::Locks::alone), lock requests fail with status 503: clients
 /// can outlive the node, and the next node would immediately grant their locks again.

@@ -120,15 +120,16 @@ macro_rules! config {
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
         #[non_exhaustive]
         pub struct Config {
-            /// Where this node looks for members: up to 64 host names (`host` or `host:port`) and IP
-            /// addresses. Empty by default.
+            /// The seeds, through which this node finds other members: up to 64 host names (`host` or
+            /// `host:port`) and IP addresses. Empty by default.
             ///
             /// Names are resolved at startup, on `refresh_seeds()` and every `refresh_interval`. Seeds only
             /// provide addresses to dial, so a DNS answer never adds or removes a member.
             ///
             /// A seed without a port uses this node's own port; see [`seed_port`](Self::seed_port).
             pub seeds: Vec<String>,
-            /// How locks are granted. By default, a node has members and messages, but no locks.
+            /// How the cluster keeps locks exclusive. By default, locks are disabled, and only membership and
+            /// messaging work.
             pub locks: Locks,
             /// How datagrams are encrypted. Required, except with [`Locks::alone`].
             #[cfg_attr(feature = "serde", serde(skip))]
@@ -197,9 +198,9 @@ config! {
     /// The failure domain that this node runs in, such as an availability zone or a machine. At most 64
     /// bytes. Empty by default, which means no zone.
     ///
-    /// The coordinator spreads the voters so that no zone holds a majority, if the replicas allow that.
-    /// Replicas without a zone count as one zone. With `voters` or `cluster_size` the coordinator has no
-    /// choice, and only reports a poor spread in the `zone_risk` metric.
+    /// The coordinator spreads the voters so that no zone holds a majority, if the replicas' zones make that
+    /// possible. Replicas without a zone count as one zone. With `voters` or `cluster_size` the set of voters
+    /// is fixed, so the coordinator only reports a poor spread in the `zone_risk` metric.
     zone: String = String::new(),
     /// Application data that every member receives, at most 512 bytes. Empty by default.
     metadata: Vec<u8> = Vec::new(),
@@ -220,8 +221,8 @@ config! {
     max_voters: u8 = 5,
     /// Maximum lease duration, 1 s to 5 min. Default 30 s.
     ///
-    /// A new group may have to wait this long before it grants locks, because an earlier group's leases may
-    /// still be valid. With `voters` or `cluster_size`, all nodes need the same value. Otherwise the
+    /// A new cluster may have to wait this long before it grants locks, because leases from an earlier run
+    /// may still be valid. With `voters` or `cluster_size`, all nodes need the same value. Otherwise the
     /// coordinator caps leases at its own value.
     max_ttl: Duration = secs(30),
     /// Maximum drift of this node's clock, in thousandths (10 is 1 %). 1 to 100, default 10. Locks are
@@ -231,9 +232,10 @@ config! {
     /// Lease duration for lock requests that do not set one, 1 s to `max_ttl`. Default `None`, which means
     /// 15 s, or `max_ttl` if that is shorter.
     lock_ttl: Option<Duration> = None,
-    /// How long a waiter may stay silent before it loses its place in the queue. This also caps a lease
-    /// granted from the queue, until its holder renews it. 2 s to 1 min, default 3 s. The coordinator's value
-    /// applies.
+    /// How long a node that is waiting for a lock may stay silent before it loses its place in the queue. 2 s
+    /// to 1 min, default 3 s. The coordinator's value applies.
+    ///
+    /// A lease that is granted from the queue also lasts at most this long, until its holder first renews it.
     waiter_ttl: Duration = secs(3),
     /// Maximum number of waiters per lock, 1 to 65,536. Default 4,096, so that every member can wait. The
     /// coordinator's value applies.
@@ -243,8 +245,8 @@ config! {
     max_locks: u32 = 20_000,
     /// Maximum size of the lock table, 4 KiB to 8 MiB. Default 4 MiB. The coordinator's value applies.
     ///
-    /// Each holder or waiter counts as its key and metadata plus 64 bytes. Each job with planned runs counts
-    /// as its key plus 64 bytes, and jobs may use at most a quarter of the table.
+    /// Each holder or waiter takes up the size of its key and metadata, plus 64 bytes. Each job's record
+    /// takes up the size of its key plus 64 bytes, and these records may fill at most a quarter of the table.
     max_lock_bytes: u32 = 4 << 20,
 
     /// Timeout for messages and requests that set no deadline, 10 ms to 10 min. It also applies to lock
@@ -313,8 +315,8 @@ impl Config {
         self
     }
 
-    /// Returns the port for seeds that have none. This is the first nonzero port of `advertise` and `bind`,
-    /// or else 5000.
+    /// Returns the port used for seeds that don't specify one: the port of `advertise` or else of `bind`, or
+    /// 5000 if neither has a nonzero port.
     pub fn seed_port(&self) -> u16 {
         match (self.advertise, self.bind_addr()) {
             (Some(advertised), _) if advertised.port() != 0 => advertised.port(),
@@ -323,7 +325,7 @@ impl Config {
         }
     }
 
-    /// Returns the address that `bind` describes.
+    /// Parses `bind` into a socket address.
     ///
     /// # Errors
     /// [`ConfigError`] if `bind` is neither `ip:port` nor a port.
@@ -339,7 +341,7 @@ impl Config {
         Err(ConfigError::one("bind", &self.bind, allowed))
     }
 
-    /// Sets intervals and timeouts for a single machine or for tests, at about a quarter of the defaults.
+    /// Shortens intervals and timeouts to about a quarter of the defaults, for a single machine or for tests.
     #[must_use]
     pub fn local(self) -> Self {
         self.tune(|tuning| {
@@ -356,7 +358,7 @@ impl Config {
         })
     }
 
-    /// Sets intervals and timeouts for members that are far apart, about three times as long as the defaults.
+    /// Lengthens intervals and timeouts to about three times the defaults, for members that are far apart.
     #[must_use]
     pub fn wan(self) -> Self {
         self.tune(|tuning| {
@@ -374,8 +376,8 @@ impl Config {
         .message_timeout(secs(10))
     }
 
-    /// Returns the longest that leaving can take once the node has released all its locks: `leave_wait`, plus
-    /// half a second for the final acknowledgements.
+    /// Returns the maximum time that a shutdown takes once the node has released all its locks: `leave_wait`,
+    /// plus half a second for the final acknowledgements.
     pub fn max_leave_duration(&self) -> Duration {
         self.tuning.leave_wait + self.tuning.leave_timeout
     }

@@ -40,8 +40,8 @@ pub enum SendRefusal {
 
 /// Why a message was not queued at its receiver, or why a request got no reply.
 ///
-/// The receiver can [answer](crate::Node::answer) with any error from `Full` to `TooSlow`. Error strings are
-/// truncated to 1,024 bytes. The remaining errors arise only at the sender.
+/// A receiver can [answer](crate::Node::answer) with any of the variants from `Full` to `TooSlow`, and their
+/// strings are truncated to 1,024 bytes. The other variants arise only at the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DeliveryError {
     /// The message waited too long in a queue, or the queue is full. It did not run.
@@ -64,7 +64,7 @@ pub enum DeliveryError {
     Dropped,
     /// A stream ended because its handler is moving to another node, as planned.
     Moved,
-    /// A stream's values piled up, because the network or the subscriber is too slow.
+    /// A stream fell too far behind, because the network or the subscriber is too slow.
     TooSlow,
     /// The receiver is silent or has departed. The message was not sent in full, so it did not run.
     Unreachable,

@@ -26,8 +26,8 @@ impl NodeId {
 
     /// Returns the index of the node's name in the sorted `voters` setting.
     ///
-    /// This is only meaningful for the voters of a cluster with that setting. Their ids end in the index, so
-    /// that other nodes can tell their names.
+    /// This is only meaningful for voters in a cluster that uses that setting. A voter's id ends in its
+    /// index, so that other nodes can work out its name.
     pub const fn voter_index(self) -> u8 {
         self.0 as u8
     }

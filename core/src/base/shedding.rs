@@ -29,8 +29,9 @@ impl Shedding {
     /// Returns when to check a waiting request again, or `None` if it has to be refused now.
     ///
     /// A request's budget is the time that it had left when it `entered` the queue. It may wait for four
-    /// fifths of that, or for a quarter while the queue is overloaded. An overload only affects requests with
-    /// at most twice the budget of a failed one, so that an impatient caller cannot harm the others.
+    /// fifths of its budget, or for a quarter while the queue is overloaded. So that an impatient caller
+    /// cannot harm the others, an overload only affects requests whose budget is at most twice that of a
+    /// request that failed.
     pub fn next_check(&self, now: Instant, entered: Instant, deadline: Instant) -> Option<Instant> {
         let budget = deadline - entered;
         // The cast is lossless, because an `Instant` has 64 bits.

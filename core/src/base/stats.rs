@@ -12,7 +12,8 @@ use core::fmt;
 
 macro_rules! drop_reasons {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// Why something was dropped.
+        /// Why a node dropped a datagram, a message or some of its state. [`Stats::dropped`] returns the
+        /// count for each reason.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
         #[non_exhaustive]
@@ -49,17 +50,17 @@ macro_rules! drop_reasons {
 drop_reasons! {
     /// A datagram that is too short, too long, or of an unknown kind.
     Malformed,
-    /// A datagram of an insecure cluster at a node with secret keys, or the reverse.
+    /// A datagram from an insecure node to one with secret keys, or the reverse.
     OtherFlavor,
-    /// A handshake message under a key that this node does not have.
+    /// A handshake message encrypted with a key that this node does not have.
     UnknownKey,
     /// A handshake message that failed authentication.
     BadHandshake,
-    /// A handshake message with a challenge that is not from this node, or has expired.
+    /// A handshake message whose challenge has expired, or was not issued by this node.
     BadChallenge,
-    /// A replayed handshake opening beyond `challenges_per_second`.
+    /// A replayed handshake opening that exceeded `challenges_per_second`.
     ChallengeRate,
-    /// A handshake of a peer beyond `max_half_open`.
+    /// An incoming handshake that exceeded `max_half_open`.
     HalfOpenFull,
     /// An encrypted datagram for a session that does not exist.
     UnknownSession,
@@ -67,28 +68,27 @@ drop_reasons! {
     BadSeal,
     /// An encrypted datagram whose counter was received before, or is too old.
     Replayed,
-    /// An encrypted datagram of a session beyond its maximum age or number of datagrams.
+    /// An encrypted datagram for a session that has reached its age or datagram limit.
     SessionExpired,
-    /// An answer that does not belong to a handshake of this node.
+    /// A handshake response that matches none of this node's handshakes.
     Unexpected,
-    /// A handshake message that this node itself has sent.
+    /// A handshake message that this node sent itself.
     Reflected,
     /// A handshake with a process whose `cluster_name` is different.
     OtherCluster,
-    /// A frame of an unknown type. The other frames of its datagram are processed.
+    /// A frame of an unknown type. The other frames in its datagram are still processed.
     UnknownFrame,
-    /// A frame whose body does not fit its type, or that is cut off by the end of its datagram.
+    /// A frame that is truncated, or whose body is invalid for its type.
     MalformedFrame,
-    /// A message with a number that no correct member can have reached, such as a term, a token or an
-    /// incarnation.
+    /// A message with a term, token, incarnation or other number that no correct member can have reached.
     ImplausibleNumber,
-    /// A frame from a quarantined process, or a process beyond the 64 that can be in quarantine.
+    /// A frame from a quarantined process, or a process that did not fit in the quarantine, which holds 64.
     Quarantined,
     /// A frame that refers to state that no longer exists.
     StaleFrame,
-    /// A part of a message beyond the receive window of this node, or of a message above `max_message_size`.
+    /// A message fragment outside this node's receive window, or from a message over `max_message_size`.
     BeyondWindow,
-    /// A part of a message that was received before.
+    /// A message fragment that had already been received.
     DuplicateMessage,
     /// A received message or request whose deadline passed before the application took it.
     ExpiredRequest,
@@ -96,19 +96,19 @@ drop_reasons! {
     SenderDeparted,
     /// A message from a process that is not a member.
     NotAMember,
-    /// An outgoing frame beyond `outbox_bytes`.
+    /// An outgoing frame that exceeded `outbox_bytes`.
     OutboxFull,
-    /// An outgoing datagram of a handshake or of session maintenance, because too many were waiting.
+    /// An outgoing handshake or session maintenance datagram, because too many were queued.
     TransmitFull,
-    /// The outgoing frames for a peer that cannot be reached, counted once.
+    /// All frames queued for an unreachable peer, counted as one drop.
     NoRoute,
-    /// A process beyond `max_members`.
+    /// A process that would have exceeded `max_members`.
     MembersFull,
-    /// An address to dial beyond `max_candidates`.
+    /// An address to dial that would have exceeded `max_candidates`.
     CandidatesFull,
     /// A session that was closed to make room for a new one.
     SessionEvicted,
-    /// The record of a departed member that was removed to make room for another one.
+    /// A departed member's record that was evicted to make room for another.
     TombstoneEvicted,
     /// An outgoing datagram that the operating system refused to send.
     SendRefusal,
@@ -147,9 +147,9 @@ macro_rules! stats {
 
         /// A node's counters since it started, and some gauges.
         ///
-        /// The async API's `Cluster::stats` fills in the gauges, the counters for runs, shards and entities,
-        /// `lock_waits` and `lock_holds`. They stay empty if you drive a [`Node`](crate::Node) yourself. In
-        /// that case, get the current values from [`Status`](crate::Status).
+        /// Only the async API's `Cluster::stats` fills in the gauges, `lock_waits`, `lock_holds`, and the
+        /// counters for runs, shards and entities. If you drive a [`Node`](crate::Node) yourself, these stay
+        /// empty, so get the current values from [`Status`](crate::Status) instead.
         ///
         /// `Display` prints all values in the Prometheus text format, ready to serve at `GET /metrics`.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -216,103 +216,103 @@ macro_rules! stats {
 stats! {
     /// Datagrams that the node received.
     datagrams_received: Counter in datagrams,
-    /// Bytes in the received datagrams.
+    /// Bytes received in datagrams.
     bytes_received: Counter in bytes,
-    /// Encrypted datagrams that were authentic and new. Altered or repeated datagrams do not count.
+    /// Encrypted datagrams that were accepted. Tampered and replayed datagrams do not count.
     datagrams_opened: Counter in datagrams,
-    /// Datagrams that the node returned to be sent.
+    /// Datagrams that the node produced for sending.
     datagrams_sent: Counter in datagrams,
-    /// Bytes in the sent datagrams.
+    /// Bytes sent in datagrams.
     bytes_sent: Counter in bytes,
     /// Completed handshakes, started by either side.
     handshakes: Counter in handshakes,
-    /// Completed key renewals of sessions.
+    /// Completed session key renewals.
     rekeys: Counter in rekeys,
-    /// Messages, requests and replies that were sent to a peer for the first time.
+    /// Messages, requests and replies sent to a peer, not counting retransmissions.
     messages_sent: Counter in messages,
-    /// Messages, requests and replies that were received completely.
+    /// Messages, requests and replies received in full.
     messages_received: Counter in messages,
-    /// Messages, requests and replies that this node has not sent, and casts that have failed. A broadcast
-    /// counts once for each receiver that misses it, or once if it has not departed.
+    /// Messages, requests and replies that this node did not send, plus failed casts. A broadcast counts once
+    /// for each receiver that misses it, or just once if it never went out.
     messages_refused: Counter in messages,
-    /// Parts of messages that were sent again.
+    /// Message fragments that were retransmitted.
     retransmits: Counter in parts,
-    /// Times that a message of a peer had to wait, because the application reads too slowly.
+    /// Times that a peer's message had to wait because the application reads too slowly.
     busy: Counter in messages,
-    /// Times that this node itself found a member silent and suspected it.
+    /// Times that this node itself suspected a member of having failed.
     suspicions: Counter in members,
     /// Times that this node refuted a report that it was suspected or had failed.
     refutations: Counter in reports,
-    /// Timeouts that were handled more than 100 ms late.
+    /// Timers that fired more than 100 ms late.
     late_timeouts: Counter in timeouts,
-    /// Groups that this node created.
+    /// Consensus groups that this node created.
     groups_bootstrapped: Counter in groups,
-    /// Groups that this node abandoned.
+    /// Consensus groups that this node abandoned.
     groups_abandoned: Counter in groups,
-    /// Times that this node was the standby and replaced the coordinator. Each is also an event, `Promoted`.
+    /// Times that this node took over from the coordinator as its standby. Each also emits a `Promoted`
+    /// event.
     promotions: Counter in groups,
-    /// Other groups that this node met. Each is also an event, `ConflictDetected`.
+    /// Conflicting consensus groups that this node met. Each also emits a `ConflictDetected` event.
     conflicts: Counter in groups,
-    /// Reads of the witness that this node has begun.
+    /// Witness reads that this node started.
     witness_reads: Counter in calls,
-    /// Writes to the witness that this node has begun.
+    /// Witness writes that this node started.
     witness_writes: Counter in calls,
-    /// Calls to the witness that failed or got no answer in time.
+    /// Witness calls that failed or timed out.
     witness_failures: Counter in calls,
-    /// Locks that were granted to this node.
+    /// Locks granted to this node.
     locks_granted: Counter in locks,
-    /// Renewals of leases of this node.
+    /// Renewals of this node's leases.
     locks_renewed: Counter in leases,
     /// Locks that this node released.
     locks_released: Counter in locks,
-    /// Locks that this node lost, because the lease ended, the lock was revoked or the group ended. Also
-    /// counts the locks whose work was stopped shortly before the end of the lease.
+    /// Locks that this node lost because the lease expired, the lock was revoked or the consensus group
+    /// ended. Includes locks whose work was stopped just before the lease expired.
     locks_lost: Counter in locks,
-    /// Times that a lease was not renewed for two thirds of its length.
+    /// Times that two thirds of a lease passed without a renewal.
     locks_at_risk: Counter in locks,
-    /// Times that the lease of a shard of entities, or of their replica, ran out and was suspended.
+    /// Times that the lease of an entity shard, or of the replica that runs it, expired and was suspended.
     locks_suspended: Counter in locks,
-    /// Lock requests that were refused, timed out or were cancelled. Also counts lists and revocations of
-    /// locks that timed out or were cancelled.
+    /// Lock requests that were refused, timed out or were cancelled. Includes lock listings and revocations
+    /// that timed out or were cancelled.
     lock_requests_failed: Counter in requests,
-    /// Runs of jobs that have succeeded on this node.
+    /// Job runs that succeeded on this node.
     runs_finished: Counter in runs,
-    /// Attempts of this node at runs of jobs that failed.
+    /// Attempts at job runs that failed on this node.
     runs_failed: Counter in attempts,
-    /// Attempts of this node at runs of jobs that were interrupted.
+    /// Attempts at job runs that were interrupted on this node.
     runs_interrupted: Counter in attempts,
-    /// Runs that still worked or waited on this node when a later run was due.
+    /// Job runs that were still running or waiting on this node when a later run became due.
     runs_overdue: Counter in runs,
-    /// Runs of scheduled jobs that no replica has finished in time. Several nodes can count the same run.
+    /// Scheduled job runs that no replica finished in time. Several nodes can count the same run.
     runs_missed: Counter in runs,
-    /// Shards that have moved from another replica to this node.
+    /// Shards that moved to this node from another replica.
     shards_moved: Counter in shards,
-    /// Shards whose work has ended on this node, for any reason.
+    /// Shards whose work ended on this node, for any reason.
     shards_stopped: Counter in shards,
-    /// Messages and requests that this node has refused: because they had waited too long, for lack of room,
-    /// because they could not be read, or because their instance failed to start.
+    /// Messages and requests that this node refused because they waited too long, there was no room, they
+    /// could not be decoded, or their entity instance failed to start.
     requests_refused: Counter in requests,
-    /// Streams that this node has ended, because their values had piled up here, unacknowledged or unread.
+    /// Streams that this node ended because too many of their values were unacknowledged or unread.
     subscribers_too_slow: Counter in streams,
-    /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent
-    /// again do not count.
+    /// Time from sending a message fragment to its acknowledgement. Retransmitted fragments do not count.
     round_trips: Histogram in seconds,
-    /// Times from a lock request to its grant.
+    /// Time from requesting a lock to getting it.
     lock_waits: Histogram in seconds,
-    /// Times from the grant of a lock to its release or loss.
+    /// Time from getting a lock to releasing or losing it.
     lock_holds: Histogram in seconds,
     /// Number of other members.
     members: Gauge in members,
-    /// Number of living members that have not acknowledged the messages of this node for 5 s.
+    /// Number of live members that have not acknowledged this node's messages for 5 s.
     members_unreachable: Gauge in members,
     /// Number of members that may become voters, including this node if it is eligible.
     eligible_present: Gauge in members,
-    /// 1 if a quorum of voters is present, or with a witness if a coordinator can grant locks. Otherwise 0.
+    /// 1 if a quorum of voters is present or, with a witness, if a coordinator can grant locks. Otherwise 0.
     has_quorum: Gauge in boolean,
-    /// 1 if this node can probably get locks now, as `Health::can_lock` reports it. Otherwise 0.
+    /// 1 if this node can probably acquire locks now, as reported by `Health::can_lock`. Otherwise 0.
     can_lock: Gauge in boolean,
-    /// 1 if the cluster has two voters and the witness names a standby, so that either voter may crash.
-    /// Otherwise 0.
+    /// 1 if the cluster has two voters and the witness names a standby, so that it survives a crash of either
+    /// voter. Otherwise 0.
     has_standby: Gauge in boolean,
     /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks.
     /// Otherwise 0.
@@ -320,67 +320,66 @@ stats! {
     /// 1 if losing one of three or more zones would cost the quorum, or if only some replicas have a zone.
     /// Otherwise 0.
     zone_risk: Gauge in boolean,
-    /// Number of live voters above the number that the settings allow, once there have been too many for a
-    /// minute.
+    /// Number of live voters beyond what the settings allow, once the surplus has lasted a minute.
     surplus_voters: Gauge in members,
-    /// 1 if the witness fails for this node or for the coordinator, otherwise 0.
+    /// 1 if the witness is failing for this node or for the coordinator. Otherwise 0.
     witness_fails: Gauge in boolean,
-    /// 1 if the records of some jobs do not fit into the witness, otherwise 0.
+    /// 1 if some job records do not fit in the witness. Otherwise 0.
     witness_full: Gauge in boolean,
-    /// 1 if another process uses a copy of the record of the witness, otherwise 0.
+    /// 1 if another process is using a copy of the witness record. Otherwise 0.
     witness_copied: Gauge in boolean,
-    /// Whole seconds until all locks are lost, while the witness fails for the coordinator. Otherwise 0.
+    /// Whole seconds until all locks are lost, while the witness is failing for the coordinator. Otherwise 0.
     locks_lost_in: Gauge in seconds,
     /// Number of locks that this node holds.
     locks_held: Gauge in locks,
-    /// Number of open lock requests of this node.
+    /// Number of lock requests that this node has in flight.
     lock_requests_open: Gauge in requests,
-    /// Number of runs on this node that are overdue, or that wait instead of an overdue run.
+    /// Number of job runs on this node that are overdue, or are waiting to replace an overdue run.
     runs_late: Gauge in runs,
     /// Number of shards that this node runs.
     shards_running: Gauge in shards,
-    /// Number of shards without a living owner, in the sets of shards in which this node takes part.
+    /// Number of shards without a live owner, across the shard sets that this node takes part in.
     shards_unowned: Gauge in shards,
-    /// Number of streams that the instances on this node send.
+    /// Number of subscription streams that this node's entity instances are sending.
     subscribers: Gauge in streams,
-    /// 1 if the application has not run for 10 s, so that this node withholds renewals. Otherwise 0.
+    /// 1 if the application has been blocked for 10 s, so that this node withholds lock renewals.
+    /// Otherwise 0.
     application_blocked: Gauge in boolean,
     ;
-    /// Instances of entities that have begun on this node.
+    /// Entity instances started on this node.
     entities_started: Counter in instances,
-    /// Instances that have ended because they were idle.
+    /// Entity instances that ended because they were idle.
     entities_idled: Counter in instances,
-    /// Instances that have ended to make room for other keys.
+    /// Entity instances evicted to make room for other keys.
     entities_evicted: Counter in instances,
-    /// Instances that have ended because their shard has moved, or this node has stopped.
+    /// Entity instances that ended because their shard moved or this node stopped.
     entities_moved: Counter in instances,
-    /// Instances that have returned before their inbox ended.
+    /// Entity instances that returned before their inbox ended.
     entities_returned: Counter in instances,
-    /// Instances that have returned an error, or have panicked.
+    /// Entity instances that returned an error or panicked.
     entities_failed: Counter in instances,
-    /// Instances that were dropped without a save: they were stuck, or their lease or their time to save had
-    /// ended.
+    /// Entity instances dropped without saving, because they were stuck, their lease ended, or they ran out
+    /// of time to save.
     entities_dropped: Counter in instances,
-    /// Instances that were found stuck: a request has waited in vain, and they have taken none meanwhile.
+    /// Entity instances found stuck: a request gave up waiting, and the instance took no other in that time.
     entities_found_stuck: Counter in instances,
-    /// Requests for entities that this node has refused. They also count in `requests_refused`.
+    /// Entity requests that this node refused. These also count towards `requests_refused`.
     entity_requests_refused: Counter in requests,
-    /// Alarms that this node has sent to its instances, including repeats.
+    /// Alarms that this node sent to its entity instances, including retries.
     alarms_sent: Counter in alarms,
-    /// Queries for alarms that have failed, or have not answered in time.
+    /// Alarm queries that failed or timed out.
     alarm_queries_failed: Counter in queries,
-    /// Times that requests have waited in the inbox of an instance before it took them.
+    /// Time that requests waited in an entity instance's inbox before it took them.
     entity_request_waits: Histogram in seconds,
-    /// Number of instances of entities on this node.
+    /// Number of entity instances on this node.
     entities_running: Gauge in instances,
-    /// Number of instances that are stuck.
+    /// Number of entity instances that are stuck.
     entities_stuck: Gauge in instances,
-    /// Number of requests in the inboxes of instances.
+    /// Number of requests waiting in entity inboxes.
     entity_requests_waiting: Gauge in requests,
-    /// Whole seconds by which the oldest row in the last query for alarms was overdue, whichever replica owns
-    /// it.
+    /// How overdue the oldest row of the last alarm query was, in whole seconds, whichever replica owns it.
     alarm_delay: Gauge in seconds,
-    /// Number of shards of entities whose leases are suspended, so that their instances sleep.
+    /// Number of entity shards whose leases are suspended, which pauses their instances.
     shards_suspended: Gauge in shards,
 }
 

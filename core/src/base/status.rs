@@ -51,8 +51,8 @@ pub struct Member {
     pub version: u8,
     /// The quorate release that the member runs, such as `0.1.0`.
     ///
-    /// Empty until the member has sent it to this node. In a cluster of more than 24 members, only those that
-    /// connect to this node do so.
+    /// Empty until the member has sent it to this node. In a cluster of more than 24 members, only members
+    /// that connect to this node send it.
     pub release: String,
     /// Whether the member is responding.
     pub state: MemberState,
@@ -65,7 +65,7 @@ pub struct Member {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Settings {
-    /// The setting for locks.
+    /// How locks are configured.
     pub locks: LockMode,
     /// The fixed number of voters: `cluster_size`, or the length of `voters`. 0 if neither is set.
     pub cluster_size: u8,
@@ -100,14 +100,14 @@ impl Settings {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum QuarantineReason {
-    /// The two processes use different settings for locks.
+    /// The two processes have different `locks` settings.
     LockMode {
         /// This node's setting.
         ours: LockMode,
         /// The other process's setting.
         theirs: LockMode,
     },
-    /// The names in `voters` differ, or the name of the `witness` does. Only their hashes are compared.
+    /// The names in `voters` differ, or the witness URLs do. Nodes compare only their hashes.
     Names {
         /// Name of the setting.
         setting: &'static str,
@@ -258,7 +258,7 @@ pub enum NotReady {
     /// coordinator.
     #[error("this node waits for an answer of the witness, or of the coordinator that its record names")]
     AwaitsWitness,
-    /// The seeds were reached, but the group cannot make decisions yet.
+    /// The seeds were reached, but the cluster cannot make lock decisions yet.
     #[error(transparent)]
     Undecided(#[from] ConsensusProblem),
 }
@@ -301,7 +301,7 @@ pub struct Status {
     pub ready: bool,
     /// Why this node is not ready. `None` if it is ready, or if no reason is known yet.
     pub not_ready: Option<NotReady>,
-    /// Why this node has found no members even though its seeds name other addresses.
+    /// Why this node has found no members, even though its seeds point to addresses other than its own.
     ///
     /// Such a node can still be ready, because it may be the first to start. If this persists, the replicas
     /// may be running as separate clusters.
@@ -316,17 +316,17 @@ pub struct Status {
     pub eligible_present: usize,
     /// Number of voters in a quorum, or 0 if neither `cluster_size` nor `voters` is set.
     pub quorum_size: usize,
-    /// See [`Node::has_quorum`](crate::Node::has_quorum).
+    /// Whether a quorum is present; see [`Node::has_quorum`](crate::Node::has_quorum).
     pub has_quorum: bool,
     /// Number of peers with an open session.
     pub sessions: usize,
     /// Processes that cannot take part, because their settings or protocol versions do not match.
     pub quarantined: Vec<Quarantined>,
-    /// Number of peers for each key.
+    /// How many peers use each key.
     pub key_usage: Vec<KeyUsage>,
     /// Addresses that used an unknown key in the last minute, with the id of that key.
     pub unknown_keys: Vec<(SocketAddr, KeyId)>,
-    /// Seed addresses that lead to varying nodes; see
+    /// Seed addresses that lead to a different node from one time to the next; see
     /// [`ClusterEvent::VirtualSeed`](crate::ClusterEvent::VirtualSeed).
     pub virtual_seeds: Vec<SocketAddr>,
     /// Addresses of voters whose path drops full-size datagrams; see
@@ -449,8 +449,8 @@ pub struct ConsensusStatus {
     pub group_lost: bool,
     /// Lock counts, based on the entries applied on this node.
     pub locks: LockCounts,
-    /// Number of live voters beyond what the settings allow, once the surplus has lasted a minute. Otherwise
-    /// 0.
+    /// Number of live voters beyond what the settings allow, once the surplus has lasted a minute.
+    /// Otherwise 0.
     pub surplus_voters: usize,
     /// The group's most urgent problem, or `None` if this node knows of none.
     pub problem: Option<ConsensusProblem>,
@@ -499,13 +499,13 @@ pub struct LockCounts {
     pub own_unanswered: usize,
 }
 
-/// A problem with the group. [`blocks_locks`](Self::blocks_locks) tells whether it stops the group from
-/// granting locks.
+/// A problem with the voters or the witness. [`blocks_locks`](Self::blocks_locks) tells whether it stops the
+/// cluster from granting locks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ConsensusProblem {
-    /// Too few eligible nodes are ready to bootstrap a group.
+    /// Too few eligible nodes are ready to form a cluster.
     #[error(
         "too few eligible nodes are ready to form a group ({ready} of {needed}): \
          start more, or check that they reach each other"
@@ -513,13 +513,13 @@ pub enum ConsensusProblem {
     TooFewVoters {
         /// Number of voters that are ready, including this node.
         ready: usize,
-        /// Number of voters that a bootstrap needs.
+        /// Number of voters needed to form a cluster.
         needed: usize,
     },
-    /// This node must not bootstrap a group.
+    /// This node refuses to form a cluster, for the given reason.
     #[error("no group may be formed: {0}")]
     Refused(BootstrapRefusal),
-    /// A bootstrap or an election is in progress.
+    /// The voters are forming a cluster or electing a coordinator.
     #[error("an election is under way")]
     InProgress,
     /// Too few voters are responding. A node's health also reports this if too few eligible nodes are
@@ -534,7 +534,7 @@ pub enum ConsensusProblem {
         /// Number of voters in a quorum.
         needed: usize,
     },
-    /// The group is waiting for all of another group's leases to expire.
+    /// The cluster is waiting for all earlier leases to expire.
     #[error(
         "earlier leases may still be valid: locks are granted when all of them have ended. \
          A restart can start this wait again"
@@ -550,7 +550,8 @@ pub enum ConsensusProblem {
         #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
         locks_lost_in: Option<Duration>,
     },
-    /// A coordinator keeps rewriting the witness record, but this node has not heard of it otherwise.
+    /// A coordinator keeps rewriting the witness record, but this node has not heard from it over the
+    /// network.
     #[error(
         "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the \
          same key, let UDP pass in both directions, and behind NAT set advertise or seeds. \
@@ -569,7 +570,7 @@ pub enum ConsensusProblem {
         /// The `cluster_name` in the record.
         cluster_name: String,
     },
-    /// Another process's witness record is a copy of this node's. The group still grants locks.
+    /// Another process's witness record is a copy of this node's. The cluster still grants locks.
     #[error(
         "the record of the process at {addr} is a copy of the one that this service writes. \
          For another service, use another key. After a move of the database, stop the old replicas"
@@ -588,7 +589,7 @@ pub enum ConsensusProblem {
         coordinator: String,
     },
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`,
-    /// or two with the same name in `voters`. The group still grants locks.
+    /// or two with the same name in `voters`. The cluster still grants locks.
     #[error(
         "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: \
          a network failure can give one lock to two holders. Stop the surplus nodes"
@@ -602,7 +603,7 @@ pub enum ConsensusProblem {
 }
 
 impl ConsensusProblem {
-    /// Returns whether this problem stops the group from granting locks.
+    /// Returns whether this problem stops the cluster from granting locks.
     pub const fn blocks_locks(&self) -> bool {
         match self {
             Self::SurplusVoters { .. } | Self::WitnessCopied { .. } => false,
@@ -623,13 +624,13 @@ fn effect_on_locks(lost_in: Option<Duration>) -> String {
     }
 }
 
-/// Why a node must not bootstrap a group.
+/// Why a node refuses to form a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum BootstrapRefusal {
-    /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two groups could be created
-    /// side by side.
+    /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two clusters could form side
+    /// by side.
     #[error(
         "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: \
          stop the surplus ones"
@@ -649,7 +650,7 @@ pub enum BootstrapRefusal {
         /// The voter's id.
         id: NodeId,
     },
-    /// The wall clock, or a token from an earlier group, is so far in the future that tokens could run out.
+    /// The wall clock, or an earlier fencing token, is so far in the future that tokens could run out.
     #[error("the wall clock, or a token of an earlier group, is too far in the future: correct the clock")]
     TokensExhausted,
 }

@@ -83,7 +83,7 @@ impl fmt::Debug for Instant {
 
 /// A wall-clock time, in microseconds since 1970-01-01 UTC.
 ///
-/// It is used for tokens, planned runs and display. Safety never depends on it.
+/// It is used for fencing tokens, job runs and display. Safety never depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WallTime(u64);
 

@@ -14,8 +14,8 @@ use {crate::base::WallTime, std::time::SystemTime};
 
 /// An event in the cluster, or a warning about this node.
 ///
-/// `LockAtRisk`, `LockLost`, `Lagged` and the run events occur only in streams from `Cluster::events`. A
-/// sans-IO node reports on its locks with `Event::Lock`, and never drops an event.
+/// `LockAtRisk`, `LockLost`, `Lagged` and the events about job runs occur only in streams from
+/// `Cluster::events`. A sans-IO node reports on its locks with `Event::Lock`, and never drops an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -55,8 +55,9 @@ pub enum ClusterEvent {
         /// The host name, without the port.
         host: String,
     },
-    /// A seed address leads to varying nodes, like the ClusterIP of a Kubernetes Service. Each node reaches
-    /// only one other node through it, so the replicas may form several clusters. Reported once per address.
+    /// A seed address leads to a different node from one time to the next, as the ClusterIP of a Kubernetes
+    /// Service does. Each node reaches only one other node through it, so the replicas may form several
+    /// clusters. Reported once per address.
     VirtualSeed {
         /// The seed's address.
         addr: SocketAddr,
@@ -94,7 +95,7 @@ pub enum ClusterEvent {
         /// Why it refused.
         reason: RejectReason,
     },
-    /// The group's coordinator changed, or is no longer known.
+    /// The coordinator changed, or is no longer known.
     CoordinatorChanged {
         /// The coordinator, which can be this node. `None` if no coordinator is known.
         coordinator: Option<NodeId>,
@@ -103,10 +104,10 @@ pub enum ClusterEvent {
         /// Why no coordinator is known. `None` if there is a coordinator.
         reason: Option<CoordinatorLostReason>,
     },
-    /// This node was the standby in a group of two, and has replaced its coordinator through the witness. All
-    /// locks are kept.
+    /// This node was the standby in a cluster with two voters, and has taken over from the coordinator
+    /// through the witness. All locks are kept.
     Promoted {
-        /// The term in which this node coordinates the group.
+        /// The term in which this node is the coordinator.
         term: u64,
         /// Why it replaced the coordinator.
         reason: CoordinatorLostReason,
@@ -120,7 +121,8 @@ pub enum ClusterEvent {
         /// Whether it is a voter now.
         is_voter: bool,
     },
-    /// This node left its group and deleted that group's state. It will join another group or bootstrap one.
+    /// This node abandoned its consensus group (the voters and the lock table that they share), and deleted
+    /// its copy of that state. It will join another group or form a new one.
     ///
     /// All lock holders on this node have to stop.
     GroupAbandoned {
@@ -130,10 +132,11 @@ pub enum ClusterEvent {
         /// Why the node abandoned it.
         reason: AbandonReason,
     },
-    /// Two groups of this cluster met, and both have a quorum. One of them yields.
+    /// The cluster had split into two consensus groups, each with a quorum, and they have now met. One of
+    /// them yields.
     ///
-    /// At some point, more voters were alive than `cluster_size` or `voters` allows. With
-    /// `best_effort_locks`, it means that the network was partitioned.
+    /// This means that, at some point, more voters were alive than `cluster_size` or `voters` allows. With
+    /// best-effort locks, it means that the network was partitioned.
     ConflictDetected {
         /// This node's group.
         #[doc(hidden)]
@@ -142,13 +145,13 @@ pub enum ClusterEvent {
         #[doc(hidden)]
         theirs: GroupId,
     },
-    /// This node is ready to bootstrap a group, but must not. Reported once per reason, until that reason no
-    /// longer applies.
+    /// This node is ready to form a cluster, but refuses to. Each reason is reported once for as long as it
+    /// applies.
     BootstrapRefused {
-        /// Why the node must not bootstrap a group.
+        /// Why the node refuses.
         reason: BootstrapRefusal,
     },
-    /// More voters have been alive for a minute than `cluster_size` or `voters` allows, so a network failure
+    /// For a minute, more voters have been alive than `cluster_size` or `voters` allows, so a network failure
     /// could give a lock two holders. Reported again only if the surplus goes away and comes back.
     SurplusVoters {
         /// Number of live voters.
@@ -186,8 +189,8 @@ pub enum ClusterEvent {
     },
     /// A peer's wall clock differs from this node's by more than an hour.
     ///
-    /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and
-    /// the first to restart is the one whose clock is behind.
+    /// Only fencing tokens and job runs depend on wall clocks. Tokens can decrease if all voters stop and the
+    /// first to restart is the one whose clock is behind.
     ClockSkewed {
         /// The peer.
         id: NodeId,
@@ -229,8 +232,8 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         took: Duration,
     },
-    /// This node's attempt at a run failed, because the work returned an error or timed out. A schedule also
-    /// reports this when the job's record forbids the run.
+    /// This node's attempt at a run failed, because the work returned an error or timed out. A scheduled job
+    /// also reports this when its record prevents the run from starting.
     #[cfg(feature = "std")]
     RunFailed {
         /// The job's key.
@@ -253,7 +256,7 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
     },
-    /// A run is still working or waiting on this node, even though a later run of the same job is due.
+    /// A run is still in progress or waiting on this node, even though a later run of the same job is due.
     #[cfg(feature = "std")]
     RunOverdue {
         /// The job's key.
@@ -465,7 +468,8 @@ pub enum LeaveReason {
     Left,
     /// It stopped answering.
     Failed,
-    /// Another process answers at its address, or at an earlier address under which a member still listed it.
+    /// Another process now answers at its address, or at an earlier address that some member still had for
+    /// it.
     Replaced,
     /// It was admitted on other members' reports, but its settings or protocol versions turned out not to
     /// match. [`ClusterEvent::Quarantined`] has the details. It can become a member again once they match.
@@ -490,7 +494,7 @@ impl LeaveReason {
     }
 }
 
-/// Why a node no longer knows its group's coordinator.
+/// Why a node no longer has a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -503,7 +507,7 @@ pub enum CoordinatorLostReason {
     NoQuorum,
     /// Another voter started an election.
     Election,
-    /// This node abandoned the group; see [`ClusterEvent::GroupAbandoned`].
+    /// This node abandoned its consensus group; see [`ClusterEvent::GroupAbandoned`].
     Abandoned,
     /// The coordinator responds but cannot renew locks, because it does not hear from its standby or cannot
     /// write to the witness.
@@ -523,19 +527,20 @@ impl fmt::Display for CoordinatorLostReason {
     }
 }
 
-/// Why a node abandoned its group.
+/// Why a node abandoned its consensus group; see [`ClusterEvent::GroupAbandoned`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum AbandonReason {
-    /// The group's bootstrap did not complete in time.
+    /// The group did not finish forming in time.
     NotBootstrapped,
     /// The group has lost its quorum or its witness for good, and a new group replaces it.
     QuorumLost,
     /// Another group has taken over from this group.
     Superseded,
-    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, this
-    /// node has heard of a newer group that its record does not name; see [`ClusterEvent::WitnessFailed`].
+    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, it means
+    /// that this node has heard of a newer group that the witness record does not name; see
+    /// [`ClusterEvent::WitnessFailed`].
     Conflict,
 }
 

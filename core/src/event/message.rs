@@ -107,13 +107,13 @@ impl ReplyTo {
     }
 }
 
-/// Names a set of subscribers that get the same [shared values](crate::Node::send_shared).
+/// Identifies a set of subscribers that get the same [shared values](crate::Node::send_shared).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubscriberSetId(u64);
 
 impl SubscriberSetId {
-    /// Names a set after a request, usually that of its first subscriber. Different requests to this node give
-    /// different ids.
+    /// Derives a set's id from a request, usually that of its first subscriber. Different requests to this
+    /// node give different ids.
     pub const fn new(request: ReplyTo) -> Self {
         Self(request.delivery)
     }

@@ -3,7 +3,7 @@
 use super::limits::{MAX_OPEN_REQUESTS, MAX_REQUESTS_PER_KEY};
 use crate::base::{BootstrapRefusal, Duration, NodeId, WallTime};
 
-/// Why a request for a lock, a list, a revocation or a watch failed.
+/// Why a request to acquire, list, revoke or watch a lock failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
@@ -18,16 +18,16 @@ pub enum LockError {
     Ttl {
         /// Requested ttl, in milliseconds.
         ttl_ms: u128,
-        /// `max_ttl` of the cluster, in milliseconds.
+        /// The cluster's `max_ttl`, in milliseconds.
         max_ms: u32,
     },
-    /// The metadata is too large, or the length of a name is invalid.
+    /// The metadata is too large, or a name is empty or too long.
     #[error(
         "metadata has {len} bytes (number of pairs: {pairs}); \
          at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
     )]
     Metadata {
-        /// Bytes of all names and values, plus three for each pair. The maximum is 511.
+        /// Total size of all names and values in bytes, plus three per pair. The maximum is 511.
         len: usize,
         /// Number of pairs. The maximum is 16.
         pairs: usize,
@@ -37,38 +37,37 @@ pub enum LockError {
     Units {
         /// Requested units.
         units: u32,
-        /// Total units of the lock.
+        /// The lock's capacity.
         capacity: u32,
     },
-    /// A pattern of a [filter](crate::LockFilter) is too short or too long.
+    /// A [filter](crate::LockFilter) pattern is too short or too long.
     #[error("{field} of the filter has {len} bytes; it must have {least} to 255")]
     Pattern {
-        /// Part of the filter that has the pattern.
+        /// The filter field that contains the pattern.
         field: &'static str,
         /// Length of the pattern, in bytes.
         len: usize,
         /// Minimum length, in bytes. The maximum is 255.
         least: usize,
     },
-    /// The lock is held or waited for, and the request does not wait.
+    /// The lock is held or has waiters, and the request was not allowed to wait.
     #[error("held by {owner}, length of the queue: {waiting}")]
     Held {
-        /// Token of the first holder; 0 if the lock has only waiters.
+        /// The first holder's token, or 0 if the lock has only waiters.
         token: u64,
-        /// Process of the first holder, or of the first waiter if there is no holder.
+        /// The first holder's node, or the first waiter's if there is no holder.
         owner: NodeId,
-        /// Remaining time of the holder's lease, unless it is renewed. This is measured on the coordinator's
-        /// clock. The lease ends slightly earlier at the holder, because the coordinator allows for clock
-        /// drift.
+        /// Time left on the holder's lease unless it is renewed, by the coordinator's clock. The holder sees
+        /// its lease expire slightly earlier, because the coordinator allows for clock drift.
         left: Duration,
         /// Number of waiters.
         waiting: u32,
     },
-    /// The lock exists with this capacity. All users of a key must specify the same capacity.
+    /// The lock already exists with this capacity. All users of a key must specify the same capacity.
     #[error("this lock has a capacity of {}{}", .0, describe_capacity(*.0))]
     OtherCapacity(u32),
-    /// The lock already has this many waiters, which is the maximum: `max_waiters` in the cluster, or 512 on
-    /// this node.
+    /// The lock already has the maximum number of waiters, given here: `max_waiters` across the cluster, or
+    /// 512 on this node.
     #[error(
         "{0} requests wait for this lock, which is the limit (max_waiters, and {MAX_REQUESTS_PER_KEY} for \
          each node): check whether its holder hangs"
@@ -77,8 +76,8 @@ pub enum LockError {
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
     #[error("the table of locks is full (max_locks, max_lock_bytes)")]
     TableFull,
-    /// This node has too many open requests. The limit is 1,024 each for locks, for watches, and for lists
-    /// and revocations together.
+    /// This node has too many requests in flight. The limits are 1,024 lock requests, 1,024 watches, and
+    /// 1,024 lists and revocations combined.
     #[error("too many open lock requests (limit {MAX_OPEN_REQUESTS})")]
     TooManyRequests,
     /// This run, or a later one with the same key, has finished.
@@ -109,8 +108,8 @@ pub enum LockError {
         max_delay: Duration,
     },
     /// The job's record names a run in the future. Either the voters' clocks are behind now, or they were
-    /// ahead when that run began. In the second case, no run of the job begins until then, unless the record
-    /// is removed.
+    /// ahead when that run started. In the second case, no run starts before that time, unless the record is
+    /// removed.
     #[error(
         "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by \
          the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
@@ -121,7 +120,7 @@ pub enum LockError {
         /// The cluster time: the median of the voters' wall clocks.
         now: WallTime,
     },
-    /// The run may have finished, but records that old were dropped for lack of space.
+    /// The run may have finished already, but records that old were evicted for lack of space.
     #[error(
         "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped \
          for lack of room. Use one key for each job, or raise max_lock_bytes"
@@ -129,7 +128,7 @@ pub enum LockError {
     RunForgotten {
         /// When the run is planned.
         due: WallTime,
-        /// When the newest of the dropped runs was planned.
+        /// When the newest evicted run was planned.
         forgotten: WallTime,
     },
     /// The group does not grant locks yet, because leases of an earlier group may still be valid.
@@ -138,16 +137,16 @@ pub enum LockError {
     /// Too few voters are present to grant a lock.
     #[error("no quorum: too few voters answer ({answering}, and {needed} are needed)")]
     NoQuorum {
-        /// Number of voters that answer, this node included.
+        /// Number of voters that are responding, including this node.
         answering: usize,
-        /// Number of voters that are needed to grant locks.
+        /// Number of voters needed to grant locks.
         needed: usize,
     },
     /// The request timed out because the voters refuse to form a cluster, for example because there are too
     /// many.
     #[error("the cluster cannot start granting locks: {0}")]
     CannotStart(BootstrapRefusal),
-    /// The node has no setting for locks.
+    /// Locks are not configured on this node.
     #[error("this node has no setting for locks")]
     NotConfigured,
     /// The request was not granted or answered before its deadline.
@@ -176,8 +175,8 @@ impl LockError {
         }
     }
 
-    /// Returns the minimum time after which a retry makes sense; `None` if the same request would fail again.
-    /// If many processes retry, add random jitter of up to the same length.
+    /// Returns the minimum time to wait before a retry, or `None` if the same request would fail again. If
+    /// many processes retry, add random jitter of up to the same length.
     ///
     /// A lock stays held as long as its holder renews it. Use [`LockRequest::wait`] to wait for it in the
     /// queue.

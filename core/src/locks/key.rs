@@ -10,7 +10,7 @@ pub const MAX_KEY_BYTES: usize = 255;
 /// Maximum size of a holder's metadata, in bytes on the wire.
 pub const MAX_METADATA_BYTES: usize = 512;
 
-/// Name of a lock: 1 to 255 bytes of UTF-8.
+/// A lock's key: 1 to 255 bytes of UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Arc<str>);
 

@@ -10,7 +10,8 @@ use bytes::Bytes;
 /// Selects holders and waiters for [`Node::list_locks`](crate::Node::list_locks). A row must meet all
 /// conditions.
 ///
-/// A pattern of an invalid length makes the filter invalid, even if a valid pattern replaces it later.
+/// A pattern that is too short or too long makes the filter invalid, even if a valid pattern replaces it
+/// later.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct LockFilter {
     pub(crate) key: Option<Key>,
@@ -61,7 +62,7 @@ impl LockFilter {
         self
     }
 
-    /// Selects holders whose leases end within `time` unless they are renewed.
+    /// Selects holders whose leases expire within `time` unless they are renewed.
     #[must_use]
     pub fn expires_within(mut self, time: Duration) -> Self {
         self.expires_within = Some(u32::try_from(time.as_millis()).unwrap_or(u32::MAX));
@@ -71,7 +72,7 @@ impl LockFilter {
     /// Selects holders and waiters with this metadata. In `value`, `*` matches any characters and `?` matches
     /// one.
     ///
-    /// The name has 1 to 255 bytes, the value at most 255. Otherwise the list fails with
+    /// The name must be 1 to 255 bytes long, and the value at most 255. Otherwise listing fails with
     /// [`LockError::Pattern`].
     #[must_use]
     pub fn metadata(mut self, name: &str, value: &str) -> Self {
@@ -109,7 +110,7 @@ impl LockFilter {
     }
 }
 
-/// End of a page. The next page begins after it, even if locks have changed since.
+/// The position at which a page ends. The next page starts after it, even if locks have changed since.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockCursor {
     pub(crate) key: Key,
@@ -119,25 +120,25 @@ pub struct LockCursor {
     pub(crate) place: (u64, u64),
 }
 
-/// Holder of a lock, or waiter for it.
+/// A holder or a waiter of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct LockRow {
-    /// Name of the lock.
+    /// The lock's key.
     pub key: Key,
-    /// Total units of the lock.
+    /// The lock's total units.
     pub capacity: u32,
     /// Number of waiters for the lock.
     pub waiting: u32,
-    /// Replica that holds the lock or waits for it.
+    /// The replica that holds the lock or waits for it.
     pub owner: RaftId,
-    /// Token of a holder; `None` for a waiter.
+    /// The holder's fencing token, or `None` for a waiter.
     pub token: Option<u64>,
     /// Held or requested units.
     pub units: u32,
     /// Length of the lease, in milliseconds.
     pub ttl_ms: u32,
-    /// Maximum remaining time of the current lease, in milliseconds; `None` for a waiter.
+    /// Maximum time left on the current lease in milliseconds, or `None` for a waiter.
     pub left_ms: Option<u32>,
     /// How long the lock has been held, or the request has been waiting, in milliseconds. The age carries
     /// over when the coordinator changes. It is too low if the new coordinator joined the group, or was
@@ -150,7 +151,7 @@ pub struct LockRow {
 }
 
 impl LockRow {
-    /// Returns the metadata of the holder or waiter, as pairs of name and value.
+    /// Returns the holder's or waiter's metadata as name-value pairs.
     pub fn metadata(&self) -> impl Iterator<Item = (&str, &str)> {
         pairs(&self.metadata)
     }
@@ -169,7 +170,7 @@ fn pairs(metadata: &[u8]) -> impl Iterator<Item = (&str, &str)> {
 
 /// Returns whether a text matches a pattern. `*` matches any characters, `?` matches one.
 ///
-/// The run time is at most proportional to the product of both lengths.
+/// In the worst case, the running time is proportional to the product of the two lengths.
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let pattern: Vec<char> = pattern.chars().collect();
     let text: Vec<char> = text.chars().collect();

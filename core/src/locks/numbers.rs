@@ -42,8 +42,8 @@ number! {
     SentAt
 }
 
-/// Identifies a lock request and, once it is granted, the lock. Lists, revocations and watches get such an id
-/// too. Ids are unique within this process.
+/// Identifies a lock request and, once it is granted, the lock. Lists, revocations and watches also get a
+/// `LockId`. Ids are unique within this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockId(pub(crate) u64);
 

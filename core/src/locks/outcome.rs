@@ -14,13 +14,13 @@ use core::fmt;
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The lease ended before it was renewed.
+    /// The lease expired before it was renewed.
     Expired,
-    /// The lock was revoked, see [`Node::revoke_lock`](crate::Node::revoke_lock).
+    /// The lock was revoked; see [`Node::revoke_lock`](crate::Node::revoke_lock).
     Revoked,
-    /// The node abandoned its group, which another group has replaced.
+    /// This node abandoned the consensus group that granted the lock, because another group has replaced it.
     Abandoned,
-    /// Two groups met, and the group that had granted the lock yielded.
+    /// The cluster had split into two consensus groups. When they met, the one that granted the lock yielded.
     Conflict,
     /// This node is leaving the cluster, or has stopped.
     Leaving,
@@ -46,47 +46,48 @@ impl fmt::Display for LostReason {
 pub enum LockEvent {
     /// The lock was granted.
     Granted {
-        /// Id of the request, and now of the lock.
+        /// The request's id, which now identifies the lock.
         id: LockId,
-        /// Name of the lock.
+        /// The lock's key.
         key: Key,
-        /// Fencing token of the lock.
+        /// The fencing token.
         token: u64,
-        /// End of the lease, unless it is renewed.
+        /// When the lease expires, unless it is renewed.
         until: Instant,
-        /// Length of each renewed lease. The first one is shorter if the request has waited in the queue.
+        /// Length of the lease after each renewal. The first lease is shorter if the request waited in the
+        /// queue.
         ttl: Duration,
     },
     /// The lease was renewed. `until` is later than before, unless the ttl was shortened before this event
     /// was read.
     Renewed {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
-        /// New end of the lease, unless it is renewed again.
+        /// When the lease now expires, unless it is renewed again.
         until: Instant,
     },
     /// The request failed.
     Failed {
-        /// Id of the request.
+        /// The request's id.
         id: LockId,
-        /// Reason.
+        /// Why it failed.
         error: LockError,
     },
     /// Two thirds of the lease have passed without a renewal.
     AtRisk {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
-        /// End of the lease, unless it is renewed.
+        /// When the lease expires, unless it is renewed.
         until: Instant,
     },
     /// A [resumable](crate::LockRequest::resumable) lease has run out. The lock is not held, but the node
     /// keeps trying to renew it.
     ///
     /// [`Renewed`](Self::Renewed) follows if no other holder has had the lock in the meantime, and
-    /// [`Lost`](Self::Lost) otherwise. The node gives up the lock once it has known of a working leader for
-    /// twice the ttl.
+    /// [`Lost`](Self::Lost) otherwise. The node gives up on the lock once it has known a working coordinator
+    /// for twice the ttl.
     Suspended {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
     },
     /// The holder must stop and release the lock, because the lock was revoked, its group was abandoned, or
@@ -94,58 +95,58 @@ pub enum LockEvent {
     ///
     /// The lease is not renewed. The next holder gets the lock when it is released, or else after `until`.
     Stop {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
-        /// Reason.
+        /// Why the holder must stop.
         reason: LostReason,
-        /// End of the lease.
+        /// When the lease expires.
         until: Instant,
     },
     /// The lock was lost before its holder released it.
     Lost {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
-        /// Token of the lock.
+        /// The lock's fencing token.
         token: u64,
-        /// Reason.
+        /// Why it was lost.
         reason: LostReason,
     },
     /// The lock was released at this node. The group may not know yet.
     Released {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
     },
     /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has committed the
-    /// end of the lock.
+    /// end of the lock, so it is no longer held.
     ReleaseConfirmed {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
-        /// Token of the lock.
+        /// The lock's fencing token.
         token: u64,
     },
     /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has not answered in
     /// time, or has ended. The lock may stay held until its lease ends.
     ReleaseUnconfirmed {
-        /// Id of the lock.
+        /// The lock's id.
         id: LockId,
     },
     /// Result of [`Node::read_run`](crate::Node::read_run).
     RunRead {
-        /// Id of the request, not of its lock.
+        /// The id of the request, not of its lock.
         id: LockId,
         /// The job's record and the cluster time.
         state: RunState,
     },
     /// Result of [`Node::list_runs`](crate::Node::list_runs).
     RunsListed {
-        /// Id of the request.
+        /// The request's id.
         id: LockId,
-        /// Keys of jobs in ascending order, each with its record. Empty after the last page.
+        /// Job keys in ascending order, each with its record. Empty after the last page.
         runs: Vec<(Key, RunRecord)>,
     },
     /// Result of [`Node::list_locks`](crate::Node::list_locks).
     Listed {
-        /// Id of the request.
+        /// The request's id.
         id: LockId,
         /// Holders and waiters.
         page: LockPage,
@@ -155,7 +156,7 @@ pub enum LockEvent {
     /// Several quick changes may cause only one event. [`Node::list_locks`](crate::Node::list_locks) returns
     /// the current state.
     Changed {
-        /// Id of the watch, from [`Node::watch_lock`](crate::Node::watch_lock).
+        /// The watch's id, from [`Node::watch_lock`](crate::Node::watch_lock).
         id: LockId,
     },
     /// Result of [`Node::revoke_lock`](crate::Node::revoke_lock).
@@ -163,7 +164,7 @@ pub enum LockEvent {
     /// The holder may use the lock until it has stopped or its lease ends. No other process gets the lock
     /// before then.
     Revoked {
-        /// Id of the request.
+        /// The request's id.
         id: LockId,
         /// Whether the lock was revoked; `false` if no holder had the token.
         revoked: bool,

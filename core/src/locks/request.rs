@@ -20,22 +20,22 @@ pub struct Deadline {
     pub queue: Instant,
 }
 
-/// A request for a lock, see [`Node::lock`](crate::Node::lock).
+/// A lock request for [`Node::lock`](crate::Node::lock).
 ///
 /// All users of a key must specify the same capacity: `u32::MAX` with [`new`](Self::new) and
 /// [`read`](Self::read), any number with [`units`](Self::units).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct LockRequest {
-    /// Name of the lock, 1 to 255 bytes.
+    /// The lock's key, 1 to 255 bytes.
     pub key: String,
     /// Requested units, 1 to `capacity`.
     pub units: u32,
-    /// Total units of the lock.
+    /// The lock's total units.
     pub capacity: u32,
     /// See [`priority`](Self::priority()).
     pub priority: u8,
-    /// See [`ttl`](Self::ttl()). `None` stands for `lock_ttl`.
+    /// See [`ttl`](Self::ttl()). `None` uses the `lock_ttl` setting.
     pub ttl: Option<Duration>,
     /// See [`wait`](Self::wait()). With `None` the request does not wait.
     pub wait: Option<Duration>,
@@ -46,7 +46,8 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// Requests an exclusive lock: all of its `u32::MAX` units. The key has 1 to 255 bytes.
+    /// Requests an exclusive lock, which takes all of its `u32::MAX` units. The key must be 1 to 255 bytes
+    /// long.
     pub fn new(key: impl Into<String>) -> Self {
         Self::units(key, u32::MAX, u32::MAX)
     }
@@ -70,11 +71,11 @@ impl LockRequest {
         }
     }
 
-    /// Waits in the queue for the lock, for at most this time. By default, and with zero, the request does
-    /// not wait: it fails if the lock is not free.
+    /// Sets the maximum time to wait in the lock's queue. By default, and with zero, the request fails if the
+    /// lock is not free.
     ///
-    /// The request always allows `message_timeout` for the leader's first answer, even if the wait is
-    /// shorter.
+    /// Even with a shorter limit, the request waits up to `message_timeout` for the coordinator's first
+    /// answer.
     #[must_use]
     pub const fn wait(mut self, at_most: Duration) -> Self {
         self.wait = Some(at_most);
@@ -97,10 +98,10 @@ impl LockRequest {
         self
     }
 
-    /// Adds a name and a value that other nodes can see.
+    /// Attaches a name-value pair that other nodes can read.
     ///
-    /// At most 16 pairs, with at most 511 bytes in total. Each pair counts three bytes more than its name and
-    /// value. A name has 1 to 255 bytes.
+    /// A lock can have up to 16 pairs, and each name must be 1 to 255 bytes long. The names and values may
+    /// total 511 bytes, counting 3 extra bytes per pair.
     #[must_use]
     pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.metadata.push((name.into(), value.into()));
@@ -161,12 +162,12 @@ impl LockRequest {
     }
 }
 
-/// The result of working on a job, see [`Node::finish_run`](crate::Node::finish_run).
+/// The result of a job run, for [`Node::finish_run`](crate::Node::finish_run).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FinishedRun {
-    /// Name of the lock, which is the name of the job.
+    /// The job's key, which is also its lock's key.
     pub key: Key,
-    /// Token of the lock.
+    /// The lock's fencing token.
     pub token: u64,
     /// How the run ended. `None` removes the job's record.
     pub attempt: Option<Attempt>,

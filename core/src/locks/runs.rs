@@ -63,9 +63,9 @@ pub struct RunState {
     /// When the last successful run was planned. It is earlier than `finished` if the last finished run
     /// failed.
     pub succeeded: Option<WallTime>,
-    /// Runs that were planned for this time or earlier may have lost their records for lack of space.
+    /// Records of runs planned for this time or earlier may have been evicted for lack of space.
     pub forgotten: Option<WallTime>,
-    /// The cluster time: the median wall clock of the voters that the leader hears from.
+    /// The cluster time: the median wall clock of the voters that the coordinator hears from.
     pub now: WallTime,
 }
 
@@ -73,8 +73,8 @@ impl RunState {
     /// Checks whether the run that is planned for `due` may begin, at most `max_delay` late.
     ///
     /// # Errors
-    /// The first that applies of [`LockError::RunInFuture`], [`LockError::RunFinished`],
-    /// [`LockError::RunTooEarly`], [`LockError::RunTooLate`] and [`LockError::RunForgotten`].
+    /// The first of these that applies: [`LockError::RunInFuture`], [`LockError::RunFinished`],
+    /// [`LockError::RunTooEarly`], [`LockError::RunTooLate`] or [`LockError::RunForgotten`].
     pub fn check(&self, due: WallTime, max_delay: Duration) -> Result<(), LockError> {
         let now = self.now;
         let is_in_future = |time: WallTime| time.saturating_since(now) > MAX_EARLY_START;

@@ -41,9 +41,9 @@ impl Node {
 
     /// Releases a lock, or cancels a pending request.
     ///
-    /// - A lock: the local lease ends at once, and [`LockEvent::Released`] follows. If
-    ///   the lease had already expired, [`LockEvent::Lost`] follows instead. The release is
-    ///   retransmitted until the leader acknowledges it.
+    /// - A lock: the local lease ends immediately, and [`LockEvent::Released`] follows. If the lease had
+    ///   already expired, [`LockEvent::Lost`] follows instead. The release is retransmitted until the
+    ///   coordinator acknowledges it.
     /// - A request for a lock, a list or a revocation: [`LockEvent::Failed`] follows with
     ///   [`LockError::Cancelled`]. A cancelled lock request leaves neither a waiter nor a holder behind. A
     ///   cancelled revocation may still take effect.
@@ -61,8 +61,8 @@ impl Node {
     ///
     /// [`LockEvent::ReleaseConfirmed`] follows the event that `unlock` would produce.
     /// [`LockEvent::ReleaseUnconfirmed`] follows instead if there is no answer within `message_timeout`, or
-    /// if the group has ended. A leaving node waits for the confirmation while the group has a leader, but no
-    /// longer than `leave_wait`. No event follows after it has left.
+    /// if the group has ended. A leaving node waits for the confirmation while the group has a coordinator,
+    /// but no longer than `leave_wait`. No event follows after it has left.
     ///
     /// # Errors
     /// [`LockError::UnknownId`] if this node does not hold the lock. No event follows.
@@ -73,9 +73,9 @@ impl Node {
         })
     }
 
-    /// Reads what the cluster knows about the planned job whose exclusive lock this node holds.
+    /// Reads a job's record from the cluster. This node must hold the job's exclusive lock.
     ///
-    /// A planned run has four steps: [`lock`](Self::lock), this call, the work if
+    /// A job run has four steps: [`lock`](Self::lock), this call, the work if
     /// [`RunState::check`](crate::RunState::check) allows it, and [`finish_run`](Self::finish_run).
     ///
     /// [`LockEvent::RunRead`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is
@@ -143,8 +143,8 @@ impl Node {
 
     /// Returns whether a held lock is [at risk](LockEvent::AtRisk).
     ///
-    /// A lock stays at risk after a renewal that barely extends its lease. That is true of every renewal
-    /// shortly before a witness outage ends all leases.
+    /// A renewal that barely extends the lease leaves the lock at risk. This happens to every renewal when a
+    /// witness outage is about to end all leases.
     pub fn is_lock_at_risk(&self, id: LockId) -> bool {
         self.participant.is_lock_at_risk(id)
     }
@@ -208,8 +208,8 @@ impl Node {
 
     /// Watches a lock until [`unlock`](Self::unlock) is called with the returned id.
     ///
-    /// The first [`LockEvent::Changed`] follows once the leader has answered, and another within a round trip
-    /// of each change, or within 2 s if a message was lost. While there is no leader, events are delayed
+    /// The first [`LockEvent::Changed`] follows once the coordinator has answered, and another within a round
+    /// trip of each change, or within 2 s if a message was lost. Without a coordinator, events are delayed
     /// until there is one again.
     ///
     /// # Errors

@@ -15,13 +15,14 @@ impl Node {
     /// [`Event::Finished`](crate::Event::Finished).
     ///
     /// # Limits
-    /// Each topic has one window per receiver, which holds 256 unanswered messages and eight times
-    /// `window_bytes`. A request counts only towards the byte limit, and a keyed request only until it has
-    /// arrived. Across all topics, at most 65,536 messages and requests to one receiver can be unanswered.
+    /// Each topic has one send window per receiver, which holds up to 256 unanswered messages and eight times
+    /// `window_bytes`. Requests count only towards the byte limit, and a keyed request counts only until it
+    /// has arrived. Across all topics, at most 65,536 messages and requests to one receiver can be
+    /// unanswered.
     ///
-    /// Up to 2^20 more can queue for a window: a request for as long as [`Shedding`](crate::Shedding) allows,
-    /// and a message until its deadline. A broadcast waits while such a queue holds 10,000 messages or a
-    /// window's worth of bytes.
+    /// When a window is full, up to 2^20 more can queue for it. A request waits there for as long as
+    /// [`Shedding`](crate::Shedding) allows, and a message until its deadline. A broadcast is held back while
+    /// such a queue contains 10,000 messages or a window's worth of bytes.
     ///
     /// # Errors
     /// Returns a [`SendRefusal`] without queueing anything.
@@ -63,7 +64,8 @@ impl Node {
         self.messaging.poll_message(context!(self, now))
     }
 
-    /// Answers a request with its reply, a queued message with an empty payload, or either with an error.
+    /// Answers a received message or request. Pass the reply for a request, an empty payload for a message
+    /// that you have queued, or an error for either.
     ///
     /// Does nothing if the message has already been answered, its deadline has passed, or its sender has
     /// departed.
@@ -78,19 +80,19 @@ impl Node {
         self.release_broadcasts(now);
     }
 
-    /// Sends the first value to the sender of a [subscription](crate::MessageKind::Subscription), and adds it
-    /// to a set of subscribers. For any other request, the value is the reply.
+    /// Accepts a [subscription](crate::MessageKind::Subscription): sends it the first value, and adds it to a
+    /// set of subscribers. For any other request, the value is sent as the reply.
     ///
-    /// Further values follow with [`send_shared`](Self::send_shared) and [`send_private`](Self::send_private).
-    /// An [`answer`](Self::answer) ends the stream after them. If it ends for any other reason,
-    /// [`Event::Cancelled`](crate::Event::Cancelled) reports that.
+    /// Send further values with [`send_shared`](Self::send_shared) and [`send_private`](Self::send_private),
+    /// and call [`answer`](Self::answer) to end the stream after them. If the stream ends for any other
+    /// reason, the node emits [`Event::Cancelled`](crate::Event::Cancelled).
     ///
     /// Returns `false` if no stream was opened. The request then needs no answer.
     ///
     /// # Limits
-    /// A set has one *feed* for each node with subscribers, which carries its shared values. A private value,
-    /// such as the first one, travels in its subscriber's own stream. On a full link, feeds get half of the
-    /// bytes.
+    /// A set has one *feed* for each node with subscribers, which carries the set's shared values. A private
+    /// value, such as the first one, travels in its subscriber's own stream. On a saturated link, feeds get
+    /// half of the bandwidth.
     ///
     /// A stream or a feed ends with [`DeliveryError::TooSlow`] if a value is not acknowledged after 3 to 4 s, or
     /// if its unacknowledged values reach eight times `window_bytes`. If all values together reach 64 times
@@ -98,7 +100,7 @@ impl Node {
     /// than half. A value above `max_message_size` ends the streams that it was meant for with
     /// [`DeliveryError::BadReply`].
     ///
-    /// While a node sends 65,536 streams to a peer, it refuses further subscriptions from that peer with
+    /// A node sends at most 65,536 streams to one peer, and refuses further subscriptions from that peer with
     /// [`DeliveryError::Full`].
     #[must_use = "the request may not be a subscription, or may have been cancelled"]
     pub fn open_stream(&mut self, now: Instant, to: ReplyTo, set: SubscriberSetId, first: Bytes) -> bool {
@@ -116,15 +118,15 @@ impl Node {
         self.messaging.send_private(context!(self, now), to, value);
     }
 
-    /// Prepares a [`leave`](Self::leave) that fails no keyed request and loses no cast.
+    /// Prepares for a graceful [`leave`](Self::leave), in which no keyed request fails and no cast is lost.
     ///
     /// Returns the time until which the node should stay. Call this again after each input, until the result
     /// is no later than `now`.
     ///
-    /// A goodbye says nothing about a request in flight, whose answer may have been lost. The node therefore
-    /// first sends each member a *leave notice*. The member stops sending it keyed requests, and confirms the
-    /// notice once all earlier ones have been answered. The node waits up to 1 s for that, and up to
-    /// `message_timeout` for casts sent before the first call.
+    /// When a node simply leaves, a member can't tell whether a request in flight has run, because the answer
+    /// may have been lost. The node therefore first sends each member a *leave notice*. The member stops
+    /// sending it keyed requests, and confirms the notice once all earlier ones have been answered. The node
+    /// waits up to 1 s for that, and up to `message_timeout` for casts sent before the first call.
     pub fn prepare_leave(&mut self, now: Instant) -> Instant {
         let members = self.member_ids();
         self.messaging.prepare_leave(context!(self, now), &members)

@@ -8,7 +8,7 @@ use alloc::string::ToString as _;
 use core::fmt;
 
 impl Node {
-    /// Returns the id of this process.
+    /// Returns this node's id.
     pub const fn id(&self) -> NodeId {
         self.id
     }
@@ -29,7 +29,7 @@ impl Node {
         self.membership.get(id).cloned()
     }
 
-    /// Returns how many voters make a quorum, or 0 without `cluster_size` and `voters`.
+    /// Returns how many voters make a quorum, or 0 if neither `cluster_size` nor `voters` is set.
     pub fn quorum_size(&self) -> usize {
         self.config.locks.quorum_size()
     }
@@ -37,7 +37,7 @@ impl Node {
     /// Returns whether at least [`quorum_size`](Self::quorum_size) voters are present, including this node if
     /// it is a voter. Broadcasts wait for that.
     ///
-    /// With a witness, broadcasts never wait. In that case, this returns whether this node knows a leader
+    /// With a witness, broadcasts never wait, and this instead returns whether the node knows a coordinator
     /// that can grant locks.
     pub const fn has_quorum(&self) -> bool {
         self.has_quorum
@@ -63,8 +63,8 @@ impl Node {
         usage
     }
 
-    /// Returns whether this voter has fully joined its cluster. Always true for observers, and without safe
-    /// locks.
+    /// Returns whether this voter has fully joined its cluster. Always true for observers, and unless locks
+    /// use `cluster_size`, `voters` or a witness.
     ///
     /// - With `cluster_size` or `voters`: it has a seat, or is ready to take one while live members occupy
     ///   all seats.
@@ -77,8 +77,8 @@ impl Node {
 
     /// Returns why this node is not ready, or `None` if it is ready or nothing is known yet.
     ///
-    /// A node that has found no member only because of a different key, a different address family or
-    /// `max_members` is not ready, even though it could continue alone.
+    /// If a node has found no members only because of a different key, a different address family or
+    /// `max_members`, it is not ready, even though it could continue alone.
     pub fn not_ready(&self, now: Instant) -> Option<NotReady> {
         let is_alone = self.membership.member_count() == 0;
 

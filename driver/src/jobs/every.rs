@@ -22,7 +22,8 @@ const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(3600);
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 impl Job<Schedule> {
-    /// Sets how long this replica waits after a failed attempt at a run. Other replicas do not wait for it.
+    /// Sets how long this replica waits before it retries a failed run. The delay doesn't apply to other
+    /// replicas.
     ///
     /// The wait starts at `first` (at least 1 ms; 1 s by default), and doubles up to `longest` (at least
     /// `first`; 5 min by default).
@@ -34,20 +35,21 @@ impl Job<Schedule> {
         self
     }
 
-    /// Performs the job's runs together with the other replicas, until the node shuts down. It then returns
-    /// `Ok`, like all [loops](WorkError#loops).
+    /// Runs the job on its schedule, with one replica performing each run. Returns `Ok` once the node shuts
+    /// down, like all [loops](WorkError#loops).
     ///
     /// `work` gets the run's planned time, and the lease of the job's lock. Each run has the guarantees of
     /// [`Job::once`]: runs never overlap, and a finished run is not repeated, **except in the cases listed
     /// there**.
     ///
     /// - Only the latest due run can start, and at most [`max_delay`](Job::max_delay) late. Earlier runs are
-    ///   not made up for.
+    ///   skipped.
     /// - If the work returns an error, exceeds its [`timeout`](Job::timeout) or loses its lock, another
     ///   replica retries immediately, and this replica after its [`backoff`](Job::backoff). Retries stop once
     ///   the run is too late, or the next run is due.
     /// - A run that has not finished by then is *missed*, which a replica reports when it next gets the lock.
-    ///   Runs from before this call count only if the cluster remembers an earlier run of the job.
+    ///   Runs that were due before this call only count as missed if the cluster remembers an earlier run of
+    ///   the job.
     /// - After [`Cluster::shutdown_within`], running work may finish, but no new attempt starts. Work that
     ///   stops early must return an error, because `Ok` records the run as finished.
     ///

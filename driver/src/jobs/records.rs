@@ -8,7 +8,7 @@ use quorate_core::{Duration, LockKey, RunOutcome, RunRecord};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-/// A job's last attempt at a run, from [`Cluster::list_jobs`].
+/// A job's most recent attempt, from [`Cluster::list_jobs`].
 ///
 /// After a full shutdown, a witness restores the last finished run, but not its host or duration.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ mod cron;
 use quorate_core::{Duration, WallTime};
 use std::time::SystemTime;
 
-/// The times for which the runs of a [`Job`](crate::Job) are planned.
+/// When a [`Job`](crate::Job) runs.
 ///
 /// A [`Duration`] converts into a schedule whose runs are planned for the multiples of that period since
 /// 1970-01-01 UTC, so all replicas agree on them. One hour means on the hour, and one day means midnight UTC.
@@ -23,7 +23,7 @@ enum Kind {
     Cron(Box<cron::Cron>),
 }
 
-/// The reason why a schedule is invalid.
+/// Why a schedule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {

@@ -11,8 +11,7 @@ use std::pin::Pin;
 use std::task::Poll;
 
 impl Cluster {
-    /// Prepares a request for the exclusive locks of all `keys`. A key that occurs several times is locked
-    /// once.
+    /// Prepares a request to lock all of `keys` exclusively. Duplicate keys are locked once.
     ///
     /// The locks are acquired one at a time, in the byte order of their keys. Two such requests therefore
     /// cannot deadlock, unless a caller already holds other locks while it waits.
@@ -72,26 +71,26 @@ impl LockAllBuilder {
         self
     }
 
-    /// Waits for all locks, and returns their guards in the order of the keys. Without keys, it returns no
-    /// guards.
+    /// Waits for all locks, and returns their guards in the order of the keys. If there are no keys, the
+    /// result is empty.
     ///
-    /// All locks are held when the call returns. If one is lost while the call is waiting for a later one, it
-    /// releases the rest and starts over. From then on, each guard has its own token and lease, and can be
-    /// lost independently.
+    /// All locks are held when the call returns. If one is lost while the call is waiting for a later one,
+    /// the call releases the rest and starts over. After it returns, each guard has its own token and lease,
+    /// and can lose its lock independently.
     ///
     /// # Errors
     /// After an error, the locks are released as if their guards were dropped.
     ///
-    /// - [`LockError::Invalid`] if a key does not have 1 to 255 bytes. No lock was requested.
+    /// - [`LockError::Invalid`] if a key is empty or longer than 255 bytes. No lock was requested.
     /// - [`LockError::Timeout`] if the time set with [`wait`](Self::wait) has passed, or [`LockError::Held`]
-    ///   if no time was left for a lock that is held.
+    ///   if the call reached a held lock with no time left to wait for it.
     /// - The other errors of [`LockBuilder::acquire`](crate::LockBuilder::acquire).
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request, and releases the locks that were granted.
     ///
     /// # Limits
-    /// Each key costs one request to the group, which gets `message_timeout` for its first answer even if
+    /// Each key takes one lock request, which may wait up to `message_timeout` for its first answer even if
     /// `wait` has passed. Earlier locks stay held while the call waits for a later one.
     pub async fn acquire(self) -> Result<Vec<LockGuard>, LockError> {
         for key in &self.keys {

@@ -16,16 +16,16 @@ use std::sync::Arc;
 /// The guard dereferences to [`Lease`], which has [`token`](Lease::token), [`check`](Lease::check),
 /// [`remaining`](Lease::remaining) and more.
 ///
-/// **A guard can lose its lock**, for example if the process is paused or partitioned from the group for
+/// **A guard can lose its lock**, for example if the process is paused or partitioned from the voters for
 /// longer than the lease, if the lock is revoked, or if the node leaves. [`LockGuard::lost`] waits for that
 /// to happen, and [`LostReason`] lists all causes. The guide to locks explains how to handle a loss.
 ///
 /// **Drop the guard when its lock is lost.** After a revocation or while the node is leaving, the next holder
 /// has to wait until the guard is dropped or the lease expires ([`Lease::remaining`]).
 ///
-/// Dropping the guard releases the lock without waiting for the group. To wait, use [`LockGuard::release`].
-/// Dropping works on any thread, without a runtime, and during a panic. If a guard is leaked (`mem::forget`),
-/// its lock is renewed for as long as the node runs.
+/// Dropping the guard releases the lock without waiting for confirmation. To wait, use
+/// [`LockGuard::release`]. You can drop a guard on any thread, without a runtime, and during a panic. If a
+/// guard is leaked (`mem::forget`), its lock is renewed for as long as the node runs.
 ///
 /// It is a [handle](crate::Cluster) that keeps the node running.
 ///
@@ -94,8 +94,8 @@ impl LockGuard {
 
     /// Changes the length of the lease, from 1 s to `max_ttl`, and renews the lock.
     ///
-    /// A shorter lease takes effect immediately, and overrides what [`Lease::remaining`] has promised. A
-    /// longer one takes effect when the group answers the next renewal.
+    /// A shorter lease takes effect immediately, even if [`Lease::remaining`] has already returned a longer
+    /// time. A longer lease takes effect when the cluster confirms the next renewal.
     ///
     /// # Errors
     /// After an error, the lease is unchanged.
@@ -188,8 +188,8 @@ impl LockGuard {
     ///
     /// # Errors
     /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
-    /// - [`WorkError::Lost`] if another holder may have had the lock already.
-    /// - [`JobError::NotRecorded`] if the group has not committed the record before the lease ended.
+    /// - [`WorkError::Lost`] if another holder may already have had the lock.
+    /// - [`JobError::NotRecorded`] if the cluster did not commit the record before the lease expired.
     ///
     /// After the last two errors, this node keeps sending the record. Another replica may repeat the run
     /// before the record arrives.
@@ -229,7 +229,7 @@ impl LockGuard {
         matches!(answer, Some(Ok(true)))
     }
 
-    /// Releases the lock, and waits until the group has confirmed the release.
+    /// Releases the lock, and waits for the cluster to confirm the release.
     ///
     /// After `Ok`, this guard no longer blocks any request on any node, so you can tell another replica to
     /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee, just drop
@@ -238,8 +238,9 @@ impl LockGuard {
     /// # Errors
     /// - [`LockError::Lost`], immediately, if another holder may already have had the lock. Log this error,
     ///   because the two holders' work may have overlapped.
-    /// - [`LockError::Unconfirmed`] if the group has not answered in time or has ended, or if this node has
-    ///   left. **The work under the lock is valid**, but the lock may stay taken until its lease ends.
+    /// - [`LockError::Unconfirmed`] if the cluster did not answer in time, the consensus group that granted
+    ///   the lock has ended, or this node has left. **The work under the lock is valid**, but the lock may
+    ///   stay taken until its lease expires.
     ///
     /// # Cancel safety
     /// The lock is released even if the future is dropped.

@@ -19,7 +19,8 @@ use std::task::{Context, Poll, ready};
 /// time that the lease had left at the grant or the last renewal.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// A view of a lock that is or was held, for checking it before and during the work that it protects.
+/// A read-only view of a lock. Use it to check that the lock is still held, before and during the work that
+/// it protects.
 ///
 /// You can clone a lease and pass it to other tasks. It neither holds nor releases the lock, which is the job
 /// of the [`LockGuard`](crate::LockGuard), and it does not keep the node running.
@@ -29,9 +30,9 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// only valid at the moment of the check.** If two holders must never write to the same resource, the
 /// resource has to compare their [tokens](Lease::token).
 ///
-/// If the lock is revoked, its group ends or the node shuts down, the lock immediately counts as lost, so
-/// that the work under it stops. Even then, no other holder gets the lock until the guard is dropped or
-/// [`Lease::remaining`] has passed.
+/// If the lock is revoked, the consensus group that granted it ends, or the node shuts down, the lock
+/// immediately counts as lost, so that the work under it stops. Even then, no other holder gets the lock
+/// until the guard is dropped or [`Lease::remaining`] has passed.
 #[derive(Clone)]
 pub struct Lease {
     inner: Arc<Inner>,
@@ -110,19 +111,19 @@ impl State {
 pub enum LeaseState {
     /// The lock is held.
     Held {
-        /// End of the lease, unless it is renewed.
+        /// When the lease expires, unless it is renewed.
         until: Duration,
     },
     /// The lock is held, but no renewal has been answered for two thirds of the lease.
     AtRisk {
-        /// End of the lease, unless it is renewed.
+        /// When the lease expires, unless it is renewed.
         until: Duration,
     },
     /// The holder has to stop and release the lock, which is no longer being renewed.
     Stopping {
         /// Why it has to stop.
         reason: LostReason,
-        /// End of the lease. No other holder gets the lock before this time, unless the lock is released.
+        /// When the lease expires. No other holder gets the lock before this time, unless it is released.
         until: Duration,
     },
     /// The lock was released.
@@ -199,9 +200,9 @@ impl Lease {
     /// when the lock is revoked or the node shuts down, and the work under the lock then has this much time
     /// to finish.
     ///
-    /// After a wait in the queue, the first lease lasts at most 3 s (`waiter_ttl`), because the group does
-    /// not yet know whether the new holder is alive. The node renews it immediately, so it reaches its full
-    /// length one round trip later.
+    /// If the request had to wait in the queue, its first lease lasts at most 3 s (`waiter_ttl`), because the
+    /// coordinator does not yet know whether the new holder is alive. The node renews the lease immediately,
+    /// so it reaches its full length one round trip later.
     pub fn remaining(&self) -> Duration {
         // If the lease has ended, this check makes the end permanent.
         let _ = self.check();

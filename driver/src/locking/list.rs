@@ -42,7 +42,7 @@ impl Cluster {
     ///
     /// # Errors
     /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
-    /// - [`LockError::Timeout`] if the group does not answer in time.
+    /// - [`LockError::Timeout`] if the cluster does not answer in time.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 lists and revocations in flight.
     /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
     ///
@@ -71,13 +71,14 @@ impl Cluster {
         Ok(info)
     }
 
-    /// Revokes the lock that is held with this token. Use this on a holder that hangs, or on a leaked guard.
+    /// Revokes the lock that is held with this token. Use this to free a lock whose holder hangs, or whose
+    /// guard was leaked.
     ///
     /// The holder's guard reports the lock as lost ([`LostReason::Revoked`](crate::LostReason::Revoked)). The
     /// next holder only gets the lock once that guard is dropped or its lease has expired, so the two never
     /// hold it at the same time.
     ///
-    /// Returns `true` if this call or an earlier one has revoked the token. The group remembers the last 64
+    /// Returns `true` if this call or an earlier one has revoked the token. The cluster remembers the last 64
     /// revocations. Returns `false` if no holder has this token.
     ///
     /// # Errors
@@ -100,7 +101,7 @@ impl Cluster {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockRow {
-    /// Key of the lock.
+    /// The lock's key.
     pub key: String,
     /// The lock's total units: the capacity of a [semaphore](Cluster::semaphore), or else `u32::MAX`.
     pub capacity: u32,
@@ -108,13 +109,13 @@ pub struct LockRow {
     pub waiting: u32,
     /// The node that holds the lock or waits for it.
     pub owner: NodeId,
-    /// Token of a holder; `None` for a waiter.
+    /// The holder's fencing token, or `None` for a waiter.
     pub token: Option<u64>,
     /// Held or requested units: 1 for a reader, and all units for an exclusive lock.
     pub units: u32,
     /// Length of the lease.
     pub ttl: Duration,
-    /// Maximum remaining time of the current lease; `None` for a waiter.
+    /// Maximum time left on the current lease, or `None` for a waiter.
     pub left: Option<Duration>,
     /// How long the lock has been held, or the request has been waiting. The age carries over to a new
     /// coordinator, but is too low if that coordinator has joined the cluster or been partitioned in the
@@ -158,8 +159,8 @@ impl LockRow {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct LockInfo {
-    /// The lock's total units: the capacity given to [`Cluster::semaphore`], or else `u32::MAX`. 0 if the
-    /// lock is free, because its next holder decides.
+    /// The lock's total units: the capacity given to [`Cluster::semaphore`], or else `u32::MAX`. A free lock
+    /// reports 0, because its next holder sets the capacity.
     pub capacity: u32,
     /// All holders, ordered by token. After a change of coordinator, a lock can have waiters but no holder,
     /// until the new coordinator has heard from one of them.
@@ -207,8 +208,8 @@ impl LockPages {
     /// Lists only holders and waiters on members whose `name` setting matches the pattern. `*` matches any
     /// characters, and `?` matches one.
     ///
-    /// Departed members have no name and are left out. This node applies the pattern to each page, so its
-    /// length is not limited.
+    /// Departed members have no name and are left out. The pattern can have any length, because this node
+    /// applies it locally to each page.
     pub fn owner_name(mut self, pattern: impl Into<String>) -> Self {
         self.owner = Some(pattern.into());
         self

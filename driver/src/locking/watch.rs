@@ -83,7 +83,7 @@ pub struct LockWatch {
 
 impl LockWatch {
     /// Waits until the lock has changed since the last item, and returns its state as [`Cluster::lock_info`]
-    /// does. The first call returns as soon as the group answers. Returns `None` at the end.
+    /// does. The first call returns as soon as the cluster answers. Returns `None` once the stream has ended.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no change.

@@ -5,8 +5,8 @@ use std::task::{Context, Poll, ready};
 
 /// The longest time that a runtime's timer is set for: one second.
 ///
-/// Such a timer stops while the machine is suspended, but the [`Clock`](super::Clock) does not. After a
-/// resume, an overdue deadline is noticed within this time.
+/// A runtime's timer stops while the machine is suspended, but the [`Clock`](super::Clock) does not. This
+/// limit ensures that an overdue deadline is noticed soon after the machine resumes.
 pub const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 /// A runtime's timer, for use in a [`LazyTimer`].

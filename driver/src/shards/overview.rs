@@ -26,8 +26,8 @@ pub struct ShardsInfo {
 }
 
 impl Cluster {
-    /// Returns each set of [shards](Cluster::shards) that has at least one replica, by name. This node need
-    /// not take part.
+    /// Returns the state of every set of [shards](Cluster::shards) that has at least one replica, by name.
+    /// This includes sets that this node doesn't run.
     ///
     /// # Errors
     /// The same as for [`Cluster::lock_info`].

@@ -52,8 +52,8 @@ impl Setup {
     /// generator.
     ///
     /// The driver calls it before the first handshake and then every second, so it must not block. If it
-    /// fails, the node logs a warning and keeps running. Without it, a memory dump opens all traffic recorded
-    /// since the start.
+    /// fails, the node logs a warning and keeps running. Without an entropy source, a memory dump can be used
+    /// to decrypt all traffic recorded since the start.
     #[must_use]
     pub fn entropy(mut self, source: fn(&mut [u8]) -> std::io::Result<()>) -> Self {
         self.entropy = Some(source);

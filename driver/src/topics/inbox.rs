@@ -148,9 +148,11 @@ impl<Q, R> Inbox<Q, R> {
     /// Waits for the next request. Returns `None` when the work has to end.
     ///
     /// For an entity, `None` means "save now", so it is never returned while the lease is lost or suspended.
-    /// The call stays pending until the lease resumes or the instance is dropped. An inbox that belongs to a
-    /// shard or a leader, or that has outlived its instance in another task, also ends when the lock is lost.
-    /// Only fencing protects a save after that.
+    /// The call stays pending until the lease resumes or the instance is dropped.
+    ///
+    /// Other inboxes also end when the lock is lost, and **only fencing protects a save after that**. This
+    /// applies to the inbox of a shard or a leader, and to an entity's inbox that has outlived its instance
+    /// in another task.
     ///
     /// A request that cannot be decoded fails with [`MessageError::BadRequest`], and is logged and skipped.
     ///

@@ -11,7 +11,7 @@ pub struct Link {
     pub max_delay: Duration,
     /// Lost datagrams per thousand.
     pub loss_permille: u16,
-    /// Datagrams per thousand that arrive twice.
+    /// Duplicated datagrams per thousand.
     pub duplicate_permille: u16,
     /// Rate at which each host can send to each other host, in kbit/s of UDP payload. 0 means unlimited.
     pub kbit_per_second: u32,

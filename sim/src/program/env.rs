@@ -100,8 +100,9 @@ impl StartRequest {
 /// The environment of a simulated program. Clones are cheap, and all tasks of a process share one
 /// environment.
 ///
-/// It gives a test shared state, the true time, random numbers and the stop signal. Its timers and tasks work
-/// without tokio. Real clocks, real random numbers and threads are not simulated.
+/// Through it, a test can share state between replicas, read the true time, draw random numbers and wait for
+/// SIGTERM. Its timers and tasks work without tokio. Real clocks, real random numbers and threads are not
+/// simulated.
 #[derive(Clone)]
 pub struct Env {
     inner: Arc<Inner>,
@@ -188,16 +189,16 @@ impl Env {
         current.ok().flatten()
     }
 
-    /// Returns the value of this type that all processes of the run share, such as a database or a log for
-    /// the final check. The first call in each run creates the value with `default`. Crashes have no effect
-    /// on it.
+    /// Returns the value of this type that all processes of the run share, such as a fake database or a log
+    /// for the final check. The first call in each run creates it with `T::default()`, and it survives
+    /// crashes.
     pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         let values = self.inner.hub.shared.upgrade();
         values.unwrap_or_default().get()
     }
 
-    /// Returns a future that waits for the stop signal, the simulator's SIGTERM. A process gets the signal
-    /// from the `leave` and `rolling-update` faults, and at the end of a `crowd`.
+    /// Returns a future that waits for the simulated SIGTERM. A process gets the signal from the `leave` and
+    /// `rolling-update` faults, and at the end of a `crowd`.
     ///
     /// This call installs the signal handler, even if the future is never polled. After the signal, the
     /// process ends when its program returns, or is killed after the
@@ -207,7 +208,7 @@ impl Env {
     /// [`Sim`](crate::Sim), it acts like [`Cluster::shutdown`].
     ///
     /// # Cancel safety
-    /// Cancel safe: each future completes, even if it is created after the signal.
+    /// This method is cancel safe. The future completes even if it is created after the signal.
     pub fn stop_requested(&self) -> impl Future<Output = ()> + Send + use<> {
         self.inner.handles_stop.store(true, Ordering::Relaxed);
         let env = self.clone();
@@ -270,12 +271,12 @@ impl Env {
         self.inner.clock.true_time()
     }
 
-    /// Draws 64 bits from this process's random stream.
+    /// Returns 64 random bits from this process's seeded generator.
     pub fn random(&self) -> u64 {
         lock(&self.inner.rng).next_u64()
     }
 
-    /// Reports a violation that the program itself has found. The task continues until its next `.await`.
+    /// Fails the test by reporting a violation with this message. The task continues until its next `.await`.
     pub fn fail(&self, message: impl Into<String>) {
         let message = format!("{self}: {}", message.into());
         self.inner.hub.report(|reports| {
@@ -417,7 +418,8 @@ impl Env {
         (turn, Wakeup::queued(turn, &self.inner.hub))
     }
 
-    /// Starts a node. `bind` selects its host: `127.0.0.1:0` and all unspecified addresses mean a new host.
+    /// Starts a node. The config's `bind` address selects its host: `127.0.0.1:0` and all unspecified
+    /// addresses mean a new host.
     ///
     /// The address of an earlier node ([`Cluster::local_addr`]) selects that node's host. The start fails
     /// with [`StartError::Bind`] unless the earlier process has ended.
@@ -430,8 +432,8 @@ impl Env {
         self.start_with(config, Some(filter))
     }
 
-    /// Returns the name that resolves only to this address, such as `host-0.sim` for the first host. Returns
-    /// `None` if the address belongs to no host.
+    /// Returns the DNS name that resolves only to this address, such as `host-0.sim` for the first host.
+    /// Returns `None` if the address belongs to no host.
     pub fn name_of(&self, addr: SocketAddr) -> Option<String> {
         host_of(addr).map(name_of)
     }

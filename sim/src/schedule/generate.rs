@@ -24,13 +24,13 @@ const SINGLE_FAULTS: u8 = 6;
 /// With this number of allowed kinds or fewer, each kind occurs more often, and in each run.
 const FEW_KINDS: usize = 4;
 
-/// Options for drawn schedules.
+/// Options for generating a random schedule with [`Schedule::draw`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Draw {
     /// Number of hosts, a range within 1 to 64. Default 2 to 7.
     pub hosts: RangeInclusive<usize>,
-    /// Duration of the faults and the load, at most 24 h. Default 2 minutes. The chaos of a schedule is
-    /// longer by its `max_ttl`, because the first start waits that long for locks.
+    /// Duration of the faults and the load, at most 24 h. Default 2 minutes. The schedule's `max_ttl` is
+    /// added to this, because a new cluster waits that long before it grants locks.
     pub chaos: Duration,
     /// Kinds of faults that may occur. Default all. With 4 kinds or fewer, each occurs more often, and
     /// [exotic](FaultKind::is_exotic) faults can occur in each run.
@@ -38,8 +38,9 @@ pub struct Draw {
     /// Datagram loss in permille on all links throughout the chaos, in addition to all faults. At most 1,000.
     /// Default `None`.
     pub loss: Option<u16>,
-    /// Whether each run has more voters than seats. This breaks the assumption under which groups bootstrap:
-    /// two groups may work at the same time, and nothing is guaranteed between them. Default `false`.
+    /// Whether each run has more voters than its `cluster_size` allows. This breaks the assumption that makes
+    /// it safe to form a cluster: two clusters may grant locks at the same time, and nothing is guaranteed
+    /// between them. Default `false`.
     pub beyond: bool,
 }
 
@@ -84,8 +85,8 @@ impl Draw {
 }
 
 impl Schedule {
-    /// Draws the schedule for a seed. The same seed and options give the same schedule. Options that
-    /// [`Draw::validate`] rejects are clamped to the nearest allowed values.
+    /// Generates a random schedule from a seed. The same seed and options give the same schedule. Options
+    /// that [`Draw::validate`] rejects are clamped to the nearest allowed values.
     ///
     /// In two minutes a run has about 50 faults. A fifth of them affect only one type of frame, and a quarter
     /// are [aimed](Fault::on). Of the others, a run leaves out each kind with probability 1/2. One run in 16
@@ -95,9 +96,10 @@ impl Schedule {
     /// Seven runs in eight are *ordinary*. Two thirds of these have a witness, and a platform that scales and
     /// replaces their members. Of the runs with a witness, half have no seeds, and half begin with two
     /// voters. One run in eight is *exotic*: it can have [exotic faults](FaultKind::is_exotic), best-effort
-    /// locks, or more voters than seats.
+    /// locks, or more voters than its `cluster_size` allows.
     ///
-    /// Five runs in eight have two to four [zones](Self::zones), which can crash or be cut off as a whole.
+    /// Five runs in eight have two to four [zones](Self::zones), which can crash or be partitioned as a
+    /// whole.
     ///
     /// About one run in 16 has only rolling updates, see [`deployments`](Self::deployments).
     ///

@@ -21,7 +21,7 @@ pub struct Shrunk {
 /// is assumed to fail. The result depends only on the arguments.
 ///
 /// Faults are dropped first: all, halves, quarters, down to single ones, as in the delta debugging of Zeller
-/// and Hildebrandt. Then the duration, the cluster, the load and the remaining faults become smaller. With
+/// and Hildebrandt. Then the duration, the cluster size, the load and the remaining faults are reduced. With
 /// enough budget, [`Schedule::simpler`] proposes no other failing schedule for the result.
 ///
 /// # Panics
@@ -82,7 +82,7 @@ enum Step {
 
 impl Schedule {
     /// Returns schedules that are slightly smaller or simpler than this one, the most promising ones first.
-    /// All are valid. Every chain of such schedules ends.
+    /// All are valid. Repeated simplification always terminates.
     ///
     /// # Panics
     /// If this schedule is not valid.

@@ -6,11 +6,11 @@ use crate::fault::{Fault, FaultKind, HostSet};
 use quorate_core::Duration;
 use std::fmt;
 
-/// Maximum number of hosts of a schedule. A [`HostSet`] cannot name more.
+/// Maximum number of hosts in a schedule. A [`HostSet`] cannot name more.
 pub const MAX_HOSTS: usize = 64;
-/// Maximum number of zones of a schedule, which allows one for each host.
+/// Maximum number of zones in a schedule, which allows one for each host.
 pub const MAX_ZONES: u8 = 64;
-/// Maximum number of faults of a schedule.
+/// Maximum number of faults in a schedule.
 pub const MAX_FAULTS: usize = 20_000;
 /// Minimum value of `max_ttl`.
 const MIN_TTL: Duration = Duration::from_secs(1);

@@ -81,7 +81,8 @@ impl Builder {
         self
     }
 
-    /// Assigns the hosts to this many zones in turn, at most 64. [`FaultKind::ZoneOutage`] kills a zone.
+    /// Spreads the hosts round-robin over this many zones, at most 64. [`FaultKind::ZoneOutage`] kills a
+    /// zone.
     pub const fn zones(mut self, zones: u8) -> Self {
         self.schedule.zones = zones;
         self

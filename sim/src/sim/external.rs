@@ -23,10 +23,10 @@ const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
 ///
 /// let members = block_on(7, async {
 ///     let env = Env::current();
-///     let first = env.start(config()).await.expect("the settings are right");
+///     let first = env.start(config()).await.expect("the config is valid");
 ///     let seed = first.local_addr().to_string();
-///     let second = env.start(config().seed(seed)).await.expect("these too");
-///     second.ready().await.expect("it runs");
+///     let second = env.start(config().seed(seed)).await.expect("the config is valid");
+///     second.ready().await.expect("the node is running");
 ///     second.members().len()
 /// });
 /// assert_eq!(members, 1);

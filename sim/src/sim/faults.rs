@@ -192,7 +192,7 @@ fn key_ring(rotation: u32) -> KeyRing {
 }
 
 impl<A: App> Sim<A> {
-    /// Begins a fault now, with this duration.
+    /// Injects a fault that begins now and lasts for `duration`.
     pub fn inject(&mut self, kind: FaultKind, duration: Duration) {
         let at = self.world.elapsed();
         self.begin(Fault::new(at, duration, kind));
@@ -253,7 +253,7 @@ impl<A: App> Sim<A> {
     }
 
     /// Ends all faults, restores all cut links, and cancels the faults that have not begun. Processes that
-    /// faults have ended are restarted.
+    /// were stopped by a fault are restarted.
     ///
     /// The effects of [`Sim::pause`] and [`Sim::set_link`] remain.
     pub fn heal(&mut self) {

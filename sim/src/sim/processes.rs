@@ -274,7 +274,7 @@ impl<A: App> Sim<A> {
         self.notify(&SimEvent::Stopped { node: index });
     }
 
-    /// Pauses a process, as SIGSTOP does. Datagrams that arrive wait for it.
+    /// Pauses a process, as SIGSTOP does. Incoming datagrams are buffered until it resumes.
     pub fn pause(&mut self, index: NodeIndex) {
         self.slots[index.0].paused_by_test = true;
         self.refresh_host(self.world.process(index).host);

@@ -47,9 +47,10 @@ impl<A: App> Sim<A> {
     /// driver. Sockets, clocks, timers and names are simulated. Code that uses tokio needs
     /// [`Builder::tokio`](crate::Builder::tokio).
     ///
-    /// The process ends when its node has left or crashed. It does not end when the program returns, because
-    /// other tasks may still be running, although a node leaves when its last handle is dropped. If the node
-    /// leaves first, the program continues until it returns, or until another process starts on its host.
+    /// The process ends when its node has left or crashed. Returning from the program does not end it,
+    /// because other tasks may still be running, but the node does leave once its last handle is dropped. If
+    /// the node leaves first, the program continues until it returns, or until another process starts on its
+    /// host.
     ///
     /// ```
     /// use quorate_sim::{Duration, Sim, quorate::Locks};

@@ -14,8 +14,8 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// A value for the `witness` setting. A simulation has one witness, which all nodes with any such setting
-/// use.
+/// A witness URL for simulated nodes. A simulation has a single witness, which nodes use regardless of their
+/// URL.
 pub const WITNESS: &str = "sim:";
 /// Works like [`WITNESS`], but the record begins as [released](quorate_driver::witness::RELEASED), so the
 /// first locks need no wait.

@@ -21,19 +21,19 @@ pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// The violation in the run of `schedule`. The source is `program`, `finally`, `determinism` or `panic`.
+    /// What went wrong when `schedule` ran. The source is `program`, `finally`, `determinism` or `panic`.
     pub violation: Violation,
     /// The shortest schedule found that fails in the same way. It has the run's seed.
     pub schedule: Schedule,
-    /// The faults as they struck in that run. Unlike in `schedule`, [aimed](Fault::on) faults have their real
-    /// times and hosts, and the pauses of [`Env::may_pause_before`](crate::Env::may_pause_before) are
-    /// included.
+    /// The faults as they actually happened in that run. Unlike in `schedule`, [aimed](Fault::on) faults have
+    /// their real times and hosts, and the pauses of [`Env::may_pause_before`](crate::Env::may_pause_before)
+    /// are included.
     pub faults: Vec<Fault>,
     /// The path of an HTML page in `target/quorate-sim` that visualises the run. The schedule is next to it,
     /// with the extension `txt`. This is an error if the run did not fail again, or if the files could not be
     /// written.
     pub page: io::Result<PathBuf>,
-    /// Whether a second run of the seed was the same as the first run.
+    /// Whether a second run of the seed was identical to the first.
     pub repeats: bool,
     /// The command that runs the test, without environment variables.
     command: String,

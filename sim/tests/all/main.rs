@@ -10,6 +10,7 @@ mod every;
 mod failover;
 mod fences;
 mod growth;
+mod guide;
 mod handover;
 mod hostile;
 mod limits;

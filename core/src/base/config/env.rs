@@ -46,14 +46,14 @@ impl Config {
     ///
     /// | setting | form |
     /// |---|---|
-    /// | `seeds`, `voters` | separated by commas: `a.example:5000,b.example` |
+    /// | `seeds`, `voters` | a comma-separated list: `a.example:5000,b.example` |
     /// | `role` | `eligible` or `observer` |
     /// | durations | a whole number of `ms`, `s`, `m` or `h`: `500ms`, `15s` |
     /// | optional values | `none` for `None` |
     ///
     /// [`Locks`] lists the variables for `locks`. At most one of them may be set.
     ///
-    /// Likewise, at most one of these may be set:
+    /// The key comes from one of the following variables. Again, at most one may be set:
     ///
     /// - `QUORATE_KEY_FILE` names a key file; see [`KeyRing::parse`].
     /// - `QUORATE_KEY` holds the key itself, or several keys separated by commas, of which the first

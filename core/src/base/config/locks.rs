@@ -8,15 +8,15 @@ use core::fmt;
 
 /// How a cluster ensures that a lock has only one holder. All replicas of a service must use the same value.
 ///
-/// | setting | for | your promise | variable |
+/// | setting | use it for | what you must ensure | environment variable |
 /// |---|---|---|---|
 /// | [`witness`](Self::witness) | any number of replicas | all replicas use the same witness | `QUORATE_WITNESS` |
-/// | [`voters`](Self::voters) | replicas with fixed names | at most one live process has each name | `QUORATE_VOTERS` |
-/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | no more eligible nodes are alive | `QUORATE_CLUSTER_SIZE` |
-/// | [`best_effort`](Self::best_effort) | caches | none, and a lock can have two holders | `QUORATE_BEST_EFFORT_LOCKS=true` |
+/// | [`voters`](Self::voters) | replicas with fixed names | no two live processes have the same voter name | `QUORATE_VOTERS` |
+/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | at most that many eligible nodes are alive | `QUORATE_CLUSTER_SIZE` |
+/// | [`best_effort`](Self::best_effort) | caches | nothing, but a lock can have two holders | `QUORATE_BEST_EFFORT_LOCKS=true` |
 /// | [`alone`](Self::alone) | development and tests | no other process needs the locks | `QUORATE_ALONE=true` |
 ///
-/// By default, a node has members and messages, but its lock requests fail.
+/// By default, locks are disabled: membership and messaging work, but lock requests fail.
 ///
 /// In a settings file, write `{ witness = "URL" }`, `{ voters = ["a", "b", "c"] }`, `{ cluster_size = 3 }`,
 /// `"best_effort"` or `"alone"`.
@@ -45,7 +45,7 @@ enum Choice {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum LockMode {
-    /// No setting: the node has members and messages, but no locks.
+    /// Locks are disabled. Only membership and messaging work.
     Off,
     /// [`Locks::cluster_size`].
     ClusterSize,
@@ -85,22 +85,23 @@ impl Locks {
         Self(Choice::Witness(url.into()))
     }
 
-    /// Lets the processes with these names vote: 1 to 15 distinct values of the `name` setting. All other
-    /// processes are observers.
+    /// Makes the processes with these names the voters. Pass 1 to 15 distinct names, which are matched
+    /// against each node's `name` setting. All other processes are observers.
     ///
-    /// Broadcasts and locks need a majority of the named processes. After that majority starts, locks wait
-    /// for `max_ttl`.
+    /// Broadcasts and locks need a majority of the named processes. A new cluster grants its first lock
+    /// `max_ttl` after that majority has started.
     ///
-    /// Never run two processes with the same one of these names at once, even if one is paused. Two groups
-    /// could then grant the same lock.
+    /// Never run two processes with the same voter name at once, even if one of them is paused. The cluster
+    /// could split in two, and both parts could grant the same lock.
     pub fn voters(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self(Choice::Voters(names.into_iter().map(Into::into).collect()))
     }
 
-    /// Works like [`voters`](Self::voters) without names: the cluster has `size` voters, 1 to 15.
+    /// Declares that the cluster has `size` voters, 1 to 15. This works like [`voters`](Self::voters), but
+    /// without names.
     ///
-    /// Never run more voters than that at once, counting paused ones. Two groups could then grant the same
-    /// lock.
+    /// Never run more voters than that at once, counting paused ones. The cluster could split in two, and
+    /// both parts could grant the same lock.
     pub const fn cluster_size(size: u8) -> Self {
         Self(Choice::ClusterSize(size))
     }
@@ -157,7 +158,8 @@ impl Locks {
         }
     }
 
-    /// Returns the majority of the [fixed voters](Self::fixed_voters), or 0 if their number is not fixed.
+    /// Returns how many of the [fixed voters](Self::fixed_voters) make a majority, or 0 if their number is
+    /// not fixed.
     pub fn quorum_size(&self) -> usize {
         match self.fixed_voters() {
             0 => 0,

@@ -49,8 +49,10 @@ macro_rules! tuning {
 
 tuning! {
     public {
-        /// Heartbeat interval between direct partners, which are the 24 voters with the lowest ids. SWIM
-        /// probes the other members at the same interval. 50 ms to 10 s. Default 500 ms.
+        /// Interval between heartbeats, 50 ms to 10 s. Default 500 ms.
+        ///
+        /// The 24 voters with the lowest ids are *direct partners*, and exchange heartbeats with each other.
+        /// SWIM probes the other members at the same interval.
         heartbeat_interval: Duration = ms(500),
         /// How long a direct partner may stay silent before it is suspected. At least twice
         /// `heartbeat_interval`, and less than `heartbeat_timeout`. Default 1.5 s.
@@ -64,19 +66,19 @@ tuning! {
         /// Interval between heartbeats from a coordinator to its followers, and from a bootstrap candidate to
         /// its voters. 5 ms to 10 s. Default 75 ms.
         ///
-        /// While every follower answers every heartbeat, the interval stretches to up to three times this
-        /// value. That still leaves at least half of `election_timeout`, and at least 250 ms, to resend a
-        /// lost heartbeat.
+        /// As long as all followers answer every heartbeat, the interval grows to at most three times this
+        /// value. It always leaves enough time to resend a lost heartbeat: half of `election_timeout`, and no
+        /// less than 250 ms.
         consensus_heartbeat: Duration = ms(75),
         /// How long the coordinator may stay silent before a voter starts an election. The actual timeout is
         /// randomized between one and two times this value. At least four times `consensus_heartbeat`, at
         /// most 1 min. Default 500 ms.
         election_timeout: Duration = ms(500),
-        /// The longest that a leaving node lingers once it has released all its locks, 0 to 10 min. Default
-        /// 10 s.
+        /// Maximum time that a node delays its shutdown after it has released all its locks, 0 to 10 min.
+        /// Default 10 s.
         ///
-        /// A node lingers while its group needs its vote or its records of planned runs, while another node
-        /// takes over from it as coordinator, or while it releases the witness as the last coordinator.
+        /// A node stays while the cluster still needs its vote or its job records, while it hands over the
+        /// coordinator role, or while it releases the witness as the last coordinator.
         leave_wait: Duration = secs(10),
         /// Maximum number of received messages queued for one topic's handler, 1 to 65,536. When the queue is
         /// full, senders wait. Requests do not count. Default 256.

@@ -37,8 +37,8 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Creates an error with a single fault. Use it for checks that only an adapter can make, such as whether
-    /// an address can be bound.
+    /// Creates an error with a single fault. Use it for checks that only a runtime adapter can make, such as
+    /// whether an address can be bound.
     pub fn one(field: &'static str, value: impl Display, allowed: impl Display) -> Self {
         let fault = ConfigFault {
             field,

@@ -52,8 +52,8 @@ impl WitnessUrl {
 
     /// Returns the URL without its user, its password and any parameters other than `schema` and `row`.
     ///
-    /// Nodes with different names quarantine each other, so a rolling update can change the password but not
-    /// the host.
+    /// Nodes quarantine each other if this name differs between them, so a rolling update can change the
+    /// password but not the host.
     pub fn name(&self) -> String {
         let Some(kind) = self.kind() else {
             return String::from(if self.url.is_empty() { "" } else { "(hidden)" });

@@ -26,17 +26,17 @@ const MAX_SEATS: usize = MAX_WRITER_ADDRS + MAX_CLUSTER_SIZE as usize - 1;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct WitnessRecord {
-    /// The only group that may give leases; `None` in the first record.
+    /// The only group that may grant leases, or `None` in the first record.
     pub group: Option<GroupId>,
-    /// The term of the leader that wrote the record.
+    /// The term of the coordinator that wrote the record.
     pub term: Term,
     /// A random number, so that no record is written twice.
     pub nonce: u128,
-    /// A sequence number, higher than that of every write by the group that the writer knew of. 0 if the
+    /// A sequence number, higher than that of any of the group's writes that the writer knew of. 0 if the
     /// record has none.
     pub number: u64,
-    /// While this record is current, every lease ends at most this long after it was stored. A whole number
-    /// of milliseconds.
+    /// As long as this record is current, every lease expires at most this long after the record was stored.
+    /// Always a whole number of milliseconds.
     pub hold: Duration,
     /// An upper bound on the tokens of this group and all earlier ones.
     pub ceiling: u64,
@@ -47,7 +47,7 @@ pub struct WitnessRecord {
     /// The processes that have a seat, with their addresses. The writer comes first, with up to four
     /// addresses.
     pub seats: Vec<(NodeId, SocketAddr)>,
-    /// The replica that may promote itself to the leader of a later term, if the group has two seats.
+    /// The replica that may promote itself to coordinator in a later term, if the group has two seats.
     pub standby: Option<RaftId>,
     /// The job records, encoded as text.
     pub(crate) runs: String,

@@ -11,10 +11,10 @@ pub enum RunOutcome {
     Succeeded,
     /// The work returned an error or exceeded its time limit.
     Failed {
-        /// Whether the next replica repeats the run. Otherwise the run has finished.
+        /// Whether the next replica retries the run. If not, the run counts as finished.
         retry: bool,
     },
-    /// The lock was lost, or the replica had to stop. The next replica repeats the run.
+    /// The lock was lost, or the replica had to stop. The next replica retries the run.
     Interrupted,
 }
 
@@ -45,7 +45,7 @@ pub struct Attempt {
     pub ended: Option<WallTime>,
     /// How it ended.
     pub outcome: RunOutcome,
-    /// The `name` of its node.
+    /// The `name` of the node that made the attempt.
     pub host: Option<Key>,
     /// Its duration in milliseconds.
     pub took_ms: Option<u32>,
@@ -64,15 +64,15 @@ impl Attempt {
     }
 }
 
-/// The record of a job, or the removal of that record.
+/// A job's record, or a marker that the record was removed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct RunRecord {
     /// When the last finished run was planned. `None` if no run has finished since the last removal.
     pub due: Option<WallTime>,
-    /// Token of the lock under which that run finished or the record was removed. If tokens have fallen, this
-    /// is the previous record's token.
+    /// The token of the lock under which that run finished or the record was removed. If tokens have
+    /// decreased, this is the previous record's token.
     pub token: u64,
-    /// The last removal before this record: the highest token that it cancels. 0 if there was no removal.
+    /// The highest token cancelled by the last removal before this record, or 0 if there was no removal.
     pub removal: u64,
     /// The last successful attempt.
     pub success: Option<Attempt>,

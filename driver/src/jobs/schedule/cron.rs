@@ -26,8 +26,8 @@ impl Schedule {
     /// # Daylight saving time
     /// | time of day | in a skipped hour | in a repeated hour |
     /// |---|---|---|
-    /// | without `*` or a step, as in `30 2 * * *` | one run, at the end of the gap | one run, in the first pass |
-    /// | with `*` or a step, as in `30 * * * *` | no run | a run in each pass |
+    /// | without `*` or a step, as in `30 2 * * *` | one run, at the end of the gap | one run, the first time the hour occurs |
+    /// | with `*` or a step, as in `30 * * * *` | no run | a run both times |
     ///
     /// # Errors
     /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or has a weekday that Quartz

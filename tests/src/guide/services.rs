@@ -1,0 +1,82 @@
+//! The code of `docs/guide/services.md`.
+
+use quorate::{Cluster, Lease, RequestError, WorkError};
+use std::error::Error;
+use std::time::Duration;
+
+async fn next_batch(_tenant: &str, _token: u64) {}
+
+async fn load(_tenant: &str, _token: u64) -> u64 {
+    0
+}
+
+async fn save(_tenant: &str, _token: u64, _total: u64) {}
+
+async fn sigterm() {}
+
+async fn topics(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
+    // Every replica serves the topic. Requests are strings, and replies are numbers.
+    let lengths = cluster.topic::<String, usize>("lengths");
+    tokio::spawn(lengths.serve(|text, _caller| async move { Ok(text.len()) }));
+
+    // Any replica can then ask all of them.
+    let answers = lengths.request_all(&"hello".to_owned()).await?;
+    for answer in answers {
+        println!("{}: {:?}", answer.from, answer.result);
+    }
+
+    Ok(())
+}
+
+async fn import(tenant: String, lease: Lease) {
+    while !lease.should_finish() {
+        next_batch(&tenant, lease.token()).await;
+    }
+}
+
+async fn import_all(cluster: &Cluster) -> Result<(), WorkError> {
+    let shards = cluster.named_shards("tenants", ["acme", "globex"]);
+    shards.finish_within(Duration::from_secs(5)).run(import).await
+}
+
+async fn keep_totals(cluster: &Cluster) -> Result<(), WorkError> {
+    let shards = cluster.named_shards("tenants", ["acme", "globex"]);
+    let add = &cluster.topic::<u64, u64>("add");
+
+    let work = |tenant: String, lease: Lease| async move {
+        let mut total = load(&tenant, lease.token()).await;
+
+        let mut inbox = add.inbox(&lease);
+        while let Some((amount, reply)) = inbox.next().await {
+            total += amount;
+            reply.send(total);
+        }
+
+        save(&tenant, lease.token(), total).await;
+    };
+    shards.run(work).await?;
+
+    Ok(())
+}
+
+async fn add_one(cluster: &Cluster) -> Result<(), RequestError> {
+    let shards = cluster.named_shards("tenants", ["acme", "globex"]);
+    let add = cluster.topic::<u64, u64>("add");
+
+    let total = shards.request("acme", &add, &1).await?;
+    println!("acme's total is {total}");
+
+    Ok(())
+}
+
+async fn run_until_sigterm(cluster: &Cluster) -> Result<(), WorkError> {
+    let stop = async {
+        sigterm().await;
+        cluster.shutdown_within(Duration::from_secs(15)).await;
+        Ok(())
+    };
+
+    tokio::try_join!(import_all(cluster), stop)?;
+
+    Ok(())
+}
