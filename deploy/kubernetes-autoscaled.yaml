@@ -20,6 +20,34 @@ spec:
       port: 80
       targetPort: http
 ---
+# Anyone may reach the HTTP port, but only the replicas may reach each other's nodes, and only the namespace
+# `monitoring` the metrics. The kubelet's probes are always allowed. The network plugin has to enforce this.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: rooms
+spec:
+  podSelector:
+    matchLabels:
+      app: rooms
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - port: 8080
+    - from:
+        - podSelector:
+            matchLabels:
+              app: rooms
+      ports:
+        - protocol: UDP
+          port: 5000
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports:
+        - port: 9090
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -106,6 +134,8 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         fsGroup: 10001
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: rooms
           image: registry.example.com/rooms:0.1.0
@@ -113,6 +143,12 @@ spec:
           env:
             - name: HTTP_BIND
               value: "[::]:8080"
+            - name: ADMIN_BIND
+              value: "[::]:9090"
+            # Kubernetes has no setting for open files, so the service sets this limit itself. It bounds the
+            # connections, and with them the memory. Raise both together.
+            - name: OPEN_FILES
+              value: "4096"
             - name: DATABASE_URL
               valueFrom:
                 secretKeyRef:
@@ -132,21 +168,27 @@ spec:
           resources:
             requests:
               cpu: 100m
+              memory: 256Mi
+            # There is no CPU limit, because throttling delays the renewal of leases.
+            limits:
+              memory: 1Gi
           ports:
             - name: http
               containerPort: 8080
+            - name: admin
+              containerPort: 9090
             - name: quorate
               containerPort: 5000
               protocol: UDP
           readinessProbe:
             httpGet:
               path: /ready
-              port: http
+              port: admin
             periodSeconds: 2
           livenessProbe:
             httpGet:
               path: /live
-              port: http
+              port: admin
             failureThreshold: 6
           lifecycle:
             # Until all load balancers know that this replica stops, it still gets new requests.
@@ -155,6 +197,8 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
             readOnlyRootFilesystem: true
           volumeMounts:
             - name: key

@@ -116,6 +116,8 @@ spec:
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
             readOnlyRootFilesystem: true
           volumeMounts:
             - name: socket
@@ -129,6 +131,8 @@ spec:
           securityContext:
             runAsUser: 10001
             allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
           volumeMounts:
             - name: socket
               mountPath: /run/quorate

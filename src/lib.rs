@@ -123,7 +123,7 @@ pub use quorate_tokio::start_filtered;
 #[cfg(feature = "tokio")]
 pub use quorate_tokio::{start, start_test_nodes, start_with_witness};
 
-/// Starts nodes with smol. That also works inside any other executor, such as async-std.
+/// Starts nodes on smol. These functions also work under any other executor, such as async-std.
 #[cfg(feature = "smol")]
 pub mod smol {
     #[cfg(feature = "testing")]
@@ -133,35 +133,13 @@ pub mod smol {
 
 /// Guides with examples.
 pub mod guide {
+    // The page's Rust blocks are fragments, which are compiled in `tests/src/guide`.
+    #[cfg(not(doctest))]
     #[doc = include_str!("locks.md")]
     pub mod locks {}
 }
 
-/// Compiles the examples of the documents.
-#[cfg(all(doctest, feature = "tokio", feature = "smol"))]
-mod documents {
-    #[cfg(feature = "serde")]
-    #[doc = include_str!("../README.md")]
-    struct Readme;
-    #[doc = include_str!("../docs/guide/developing.md")]
-    struct Developing;
-    #[cfg(feature = "serde")]
-    #[doc = include_str!("../docs/guide/entities.md")]
-    struct Entities;
-    #[cfg(feature = "serde")]
-    #[doc = include_str!("../docs/guide/live.md")]
-    struct Live;
-    #[doc = include_str!("../docs/guide/jobs.md")]
-    struct Jobs;
-    #[doc = include_str!("../docs/guide/operations.md")]
-    struct Operations;
-    #[doc = include_str!("../docs/guide/runtimes.md")]
-    struct Runtimes;
-    #[doc = include_str!("../docs/guide/without-witness.md")]
-    struct WithoutWitness;
-    #[cfg(feature = "serde")]
-    #[doc = include_str!("../docs/guide/services.md")]
-    struct Services;
-    #[doc = include_str!("../docs/guide/witnesses.md")]
-    struct Witnesses;
-}
+/// Runs the examples of the README.
+#[cfg(all(doctest, feature = "tokio", feature = "serde"))]
+#[doc = include_str!("../README.md")]
+struct Readme;

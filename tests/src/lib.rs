@@ -10,6 +10,7 @@
 #[macro_use]
 mod suite;
 
+mod guide;
 mod links;
 mod locks;
 mod membership;

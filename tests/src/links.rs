@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 /// Documents that are also shown outside the repository link to its files with this prefix.
 const REPOSITORY: &str = "https://github.com/quorate/quorate/blob/main/";
 
-fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
 /// Returns all files below `dir`, except hidden files and the results of builds.
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let name = entry.file_name();

@@ -81,7 +81,7 @@ impl<Q, R> Entities<Q, R> {
     /// ```sql
     /// -- $1 and $2 are the time and key of `after`, or null. $3 is `until`.
     /// select ends_at, id from auctions
-    /// where open and ($1 is null or (ends_at, id) > ($1, $2)) and ends_at <= $3
+    /// where open and (ends_at, id) > (coalesce($1, timestamptz '-infinity'), $2) and ends_at <= $3
     /// order by ends_at, id limit 1000
     /// ```
     ///

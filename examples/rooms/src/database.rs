@@ -5,20 +5,11 @@
 //! earlier instance therefore changes nothing.
 
 use quorate::messages::HandlerError;
+use quorate::{Alarm, AlarmQuery};
 use serde::{Deserialize, Serialize};
+use sqlx::FromRow;
 use sqlx::postgres::{PgPool, PgPoolOptions};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// The tables. The advisory lock keeps replicas that start at the same time from creating them twice.
-const SCHEMA: &str = "
-    select pg_advisory_xact_lock(1);
-    create table if not exists rooms (
-        name text primary key, token bigint not null, version bigint not null,
-        messages bigint not null, visits bigint not null);
-    create table if not exists messages (
-        room text, id text, text text not null, due bigint not null, number bigint,
-        primary key (room, id), unique (room, number));
-    create index if not exists alarms on messages (due, room) where number is null";
 
 /// A room's in-memory state.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +28,7 @@ impl Room {
     }
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, FromRow)]
 pub struct Message {
     /// An id that the client chooses, and reuses when it retries its request.
     pub id: String,
@@ -52,15 +43,12 @@ pub fn to_millis(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
 }
 
-/// Converts rows of `id, text, due, number`.
-fn to_messages(rows: Vec<(String, String, i64, Option<i64>)>) -> Vec<Message> {
-    let to_message = |(id, text, due, number)| Message {
-        id,
-        text,
-        due,
-        number,
-    };
-    rows.into_iter().map(to_message).collect()
+/// A scheduled message for which an attempt has just been recorded.
+#[derive(FromRow)]
+struct Attempt {
+    #[sqlx(flatten)]
+    message: Message,
+    parked: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +59,14 @@ pub struct Database {
 impl Database {
     pub async fn connect(url: &str) -> sqlx::Result<Self> {
         let pool = PgPoolOptions::new().max_connections(10).connect(url).await?;
-        sqlx::raw_sql(SCHEMA).execute(&pool).await?;
+
+        // A migration runs only once. Even `create index if not exists` would lock its table at every start,
+        // and hold up all writes while it waits for a long transaction.
+        let mut migrator = sqlx::migrate!();
+        // An old replica has to be able to restart after a new one has migrated.
+        migrator.set_ignore_missing(true);
+        migrator.run(&pool).await?;
+
         Ok(Self { pool })
     }
 
@@ -112,7 +107,7 @@ impl Database {
             saved as (
                 insert into messages (room, id, text, due, number)
                 select $1, new.* from room, unnest($6, $7, $8, $9) as new
-                on conflict (room, id) do update set number = excluded.number)
+                on conflict (room, id) do update set due = excluded.due, number = excluded.number)
             select version from room";
 
         // `unnest` takes one array for each column.
@@ -138,53 +133,89 @@ impl Database {
         Ok(())
     }
 
-    /// Returns a room's messages with these ids, along with its earliest scheduled messages that are due by
-    /// `now`.
-    pub async fn find(&self, room: &Room, ids: &[&str], now: i64) -> sqlx::Result<Vec<Message>> {
-        let find = "select id, text, due, number from messages where room = $1 and id = any($2)
-            union (select id, text, due, number from messages
-                where room = $1 and number is null and due <= $3 order by due limit 1000)
-            order by due, id";
-        let rows = sqlx::query_as(find)
+    /// Returns a room's messages with these ids.
+    pub async fn find(&self, room: &Room, ids: &[&str]) -> sqlx::Result<Vec<Message>> {
+        sqlx::query_as("select id, text, due, number from messages where room = $1 and id = any($2)")
             .bind(&room.name)
             .bind(ids)
+            .fetch_all(&self.pool)
+            .await
+    }
+
+    /// Records an attempt to publish a room's scheduled messages that are due by `now`, and returns them.
+    ///
+    /// If the attempt fails, or even kills the process, each message becomes due again 20 to 40 s later. The
+    /// random part separates a bad message from those that happened to be in flight with it. A message that has
+    /// had three attempts is parked instead of being returned.
+    ///
+    /// This needs no fence, because a stale instance can do no more than use up one attempt.
+    pub async fn begin_attempt(&self, room: &Room, now: i64) -> sqlx::Result<Vec<Message>> {
+        let begin = "with waiting as (
+                select id, due from messages
+                where room = $1 and number is null and not parked and due <= $2
+                order by due limit 1000 for update),
+            begun as (
+                update messages set attempts = least(attempts + 1, 3), parked = attempts >= 3,
+                    due = $2 + 20000 + (20000 * random())::bigint
+                from waiting where room = $1 and messages.id = waiting.id
+                returning messages.id, text, waiting.due, number, parked)
+            select * from begun order by due, id";
+        let attempts: Vec<Attempt> = sqlx::query_as(begin)
+            .bind(&room.name)
             .bind(now)
             .fetch_all(&self.pool)
             .await?;
-        Ok(to_messages(rows))
+
+        let mut messages = Vec::new();
+        for Attempt { message, parked } in attempts {
+            if parked {
+                tracing::error!(
+                    id = message.id,
+                    "a message is parked after three attempts; reset `parked` and `attempts` to retry it"
+                );
+            } else {
+                messages.push(message);
+            }
+        }
+        Ok(messages)
     }
 
-    /// Returns a room's messages with numbers above `after`, up to and including `last`.
-    pub async fn history(&self, room: &str, after: i64, last: i64) -> sqlx::Result<Vec<Message>> {
+    /// Returns the first `limit` of a room's messages with numbers above `after`, up to and including `last`.
+    pub async fn history(&self, room: &str, after: i64, last: i64, limit: i64) -> sqlx::Result<Vec<Message>> {
         let history = "select id, text, due, number from messages
-            where room = $1 and number > $2 and number <= $3 order by number";
-        let rows = sqlx::query_as(history)
+            where room = $1 and number > $2 and number <= $3 order by number limit $4";
+        sqlx::query_as(history)
             .bind(room)
             .bind(after)
             .bind(last)
+            .bind(limit)
             .fetch_all(&self.pool)
-            .await?;
-        Ok(to_messages(rows))
+            .await
     }
 
     /// Returns one page of alarms: the due times of scheduled messages, each with its room.
-    pub async fn alarms(
-        &self,
-        after: (SystemTime, String),
-        until: SystemTime,
-    ) -> sqlx::Result<Vec<(SystemTime, String)>> {
+    pub async fn alarms(&self, query: AlarmQuery) -> sqlx::Result<Vec<Alarm>> {
         let page = "select distinct due, room from messages
-            where number is null and (due, room) > ($1, $2) and due <= $3 order by due, room limit 1000";
-        let (after_time, after_room) = after;
-        let rows = sqlx::query_as(page)
-            .bind(to_millis(after_time))
+            where number is null and not parked and (due, room) > ($1, $2) and due <= $3
+            order by due, room limit 1000";
+
+        // The first page starts at a position that sorts before all rows.
+        let (after_time, after_room) = match query.after {
+            Some(after) => (to_millis(after.at), after.key),
+            None => (i64::MIN, String::new()),
+        };
+        let rows: Vec<(i64, String)> = sqlx::query_as(page)
+            .bind(after_time)
             .bind(after_room)
-            .bind(to_millis(until))
+            .bind(to_millis(query.until))
             .fetch_all(&self.pool)
             .await?;
 
-        let to_alarm = |(due, room): (i64, String)| (UNIX_EPOCH + Duration::from_millis(due as u64), room);
-        Ok(rows.into_iter().map(to_alarm).collect())
+        let alarms = rows.into_iter().map(|(due, room)| Alarm {
+            at: UNIX_EPOCH + Duration::from_millis(due as u64),
+            key: room,
+        });
+        Ok(alarms.collect())
     }
 
     /// Deletes the messages that appeared before `time`.

@@ -1,14 +1,11 @@
-//! The HTTP interface. Any replica can answer for any room.
+//! The public HTTP interface. Any replica can answer for any room.
 //!
 //! | path | answer |
 //! |---|---|
 //! | `GET /` | a page to chat |
-//! | `PUT /rooms/{name}/messages/{id}` | the number of the message in the body. A repeated `id` adds no message. With `?at=` and milliseconds since 1970, the message appears at that time |
-//! | `GET /rooms/{name}/messages` | server-sent events: the recent messages, or those after `Last-Event-ID`, and then each new message |
-//! | `POST /rooms/{name}/visits` | the number of this visit |
-//! | `GET /live` | 200 while the node runs. Restart the process if it is not |
-//! | `GET /ready` | 200 if this replica should get requests |
-//! | `GET /metrics` | counters for Prometheus |
+//! | `PUT /rooms/{name}/messages/{id}` | the number of the message in the body. The first message creates the room. A repeated `id` adds no message. With `?at=` and milliseconds since 1970, the message appears at that time |
+//! | `GET /rooms/{name}/messages` | server-sent events: the recent messages, or those after `Last-Event-ID`, and then each new message. The events `people`, `joined` and `left` name those who watch with `?user=` |
+//! | `POST /rooms/{name}/visits` | the number of this visit, or 0 if the room does not exist |
 
 use crate::database::{Database, Message};
 use crate::room::{Request, Response};
@@ -19,31 +16,37 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse};
 use axum::routing::{get, post, put};
 use futures_util::future::{BoxFuture, Shared, ready};
-use futures_util::stream::{self, BoxStream, StreamExt};
-use quorate::config::LockMode;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use quorate::Entities;
 use quorate::messages::HandlerError;
-use quorate::{Cluster, Entities};
 use serde::Deserialize;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tower_http::timeout::TimeoutLayer;
 
 /// The maximum size of a message, in bytes.
 const MAX_TEXT: usize = 4096;
-/// The maximum size of a room name or a message id, in bytes.
+/// The maximum size of a room name, a user name or a message id, in bytes.
 const MAX_NAME: usize = 64;
 /// The number of old messages that a new watcher gets.
 const RECENT: i64 = 50;
-/// The maximum number of old messages in one response, for a watcher that is catching up.
-const PAGE: i64 = 1000;
-/// How long a browser waits before it reconnects.
+/// How many old messages a watcher has in memory at a time.
+const PAGE: i64 = 16;
+/// How long a client may take to send its body, plus the time until its response begins.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a browser waits before it reconnects after the end of a stream.
 const RETRY: Duration = Duration::from_millis(250);
+/// How long it waits if it could not subscribe.
+const RETRY_AFTER_ERROR: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct Service {
-    pub cluster: Cluster,
     pub rooms: Entities<Request, Response>,
     pub db: Database,
+    /// One permit for each client that may watch a room through this replica.
+    pub watchers: Arc<Semaphore>,
     /// Completes when the process is told to stop.
     pub stop: Shared<BoxFuture<'static, ()>>,
 }
@@ -51,22 +54,18 @@ pub struct Service {
 /// An error response.
 type Refusal = (StatusCode, String);
 
-/// Serves until the process is told to stop, and then finishes the requests in flight.
-pub async fn serve(listener: TcpListener, service: Service) {
-    let stop = service.stop.clone();
-    let router = Router::new()
+pub fn router(service: Service) -> Router {
+    Router::new()
         .route("/", get(Html(include_str!("page.html"))))
         .route("/rooms/{name}/messages", get(watch))
         .route("/rooms/{name}/messages/{id}", put(message))
         .route("/rooms/{name}/visits", post(visit))
-        .route("/live", get(live))
-        .route("/ready", get(ready_to_serve))
-        .route("/metrics", get(metrics))
         .layer(DefaultBodyLimit::max(MAX_TEXT))
-        .with_state(service);
-
-    // axum handles all errors itself, and never returns one.
-    let _ = axum::serve(listener, router).with_graceful_shutdown(stop).await;
+        .layer(TimeoutLayer::with_status_code(
+            StatusCode::GATEWAY_TIMEOUT,
+            REQUEST_TIMEOUT,
+        ))
+        .with_state(service)
 }
 
 /// Validates user input up front. Postgres rejects U+0000, and that error would fail every request in the
@@ -114,113 +113,131 @@ async fn ask(service: &Service, name: &str, request: Request) -> Result<String, 
     check("name", name, MAX_NAME)?;
 
     match service.rooms.request(name, &request).await {
-        Ok(Response::Count(count)) => Ok(format!("{count}\n")),
+        Ok(Response::Visits(count)) => Ok(format!("{count}\n")),
         Ok(Response::Message(message)) => match message.number {
             Some(number) => Ok(format!("{number}\n")),
             None => Ok("scheduled\n".into()),
         },
-        Err(error) if error.may_have_run() => Err((StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))),
-        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"))),
+        Ok(_) => Err((StatusCode::INTERNAL_SERVER_ERROR, "unexpected reply\n".into())),
+        // quorate's errors name replicas and can quote the database, so they are not for anonymous clients.
+        Err(error) => {
+            tracing::debug!(%error, "a request has failed");
+            if error.may_have_run() {
+                Err((
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "the room has not answered\n".into(),
+                ))
+            } else {
+                Err((
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the room is unavailable\n".into(),
+                ))
+            }
+        }
     }
 }
 
-/// Streams a room's messages as server-sent events.
+#[derive(Deserialize)]
+struct Who {
+    user: Option<String>,
+}
+
+/// Streams a room's messages and people as server-sent events.
 ///
 /// The response ends when the room moves or this replica stops. The browser then reconnects, and sends the id
 /// of the last event that it saw.
 async fn watch(
     State(service): State<Service>,
     Path(name): Path<String>,
+    Query(Who { user }): Query<Who>,
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, Refusal> {
     check("name", &name, MAX_NAME)?;
+    if let Some(user) = &user {
+        check("user", user, MAX_NAME)?;
+    }
     let last_seen = headers
         .get("last-event-id")
         .and_then(|id| id.to_str().ok()?.parse().ok());
 
-    // A browser stops reconnecting after any status but 200, so an error is sent as a comment.
-    let messages = match subscribe(&service, &name, last_seen).await {
-        Ok(messages) => messages,
-        Err(error) => stream::once(ready(comment(&error))).boxed(),
+    // A browser stops reconnecting after any status but 200, so a failure only tells it when to try again.
+    let events = match subscribe(&service, name, user, last_seen).await {
+        Ok(events) => events,
+        Err(error) => {
+            tracing::debug!(%error, "cannot watch a room");
+            stream::once(ready(Event::default().retry(RETRY_AFTER_ERROR))).boxed()
+        }
     };
 
-    let events = stream::once(ready(Event::default().retry(RETRY)))
-        .chain(messages)
-        .take_until(service.stop)
-        .map(Ok::<_, Infallible>);
+    let events = events.take_until(service.stop).map(Ok::<_, Infallible>);
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 
-/// Returns the old messages that a watcher has not seen, followed by the new ones.
+/// Returns who is in the room, then the old messages that a watcher has not seen, and then all that is new.
 async fn subscribe(
     service: &Service,
-    name: &str,
+    name: String,
+    user: Option<String>,
     last_seen: Option<i64>,
 ) -> Result<BoxStream<'static, Event>, HandlerError> {
-    let mut values = service.rooms.subscribe(name, &Request::Watch).await?;
-    let Some(Response::Count(count)) = values.next().await.transpose()? else {
-        return Err("the first value is not a count".into());
-    };
+    let permit = Arc::clone(&service.watchers).try_acquire_owned()?;
 
-    // Old messages come straight from the database, so that the room does not have to wait for them.
-    let after = last_seen.unwrap_or(count - RECENT).clamp(0, count);
-    let last = count.min(after + PAGE);
-    let old = if after < last {
-        service.db.history(name, after, last).await?
-    } else {
-        Vec::new()
+    let mut values = service.rooms.subscribe(&name, &Request::Watch { user }).await?;
+    let Some(Response::Welcome { messages, people }) = values.next().await.transpose()? else {
+        return Err("the first value is not a welcome".into());
     };
+    let welcome = Event::default().retry(RETRY).event("people").json_data(people)?;
 
-    // The final id also moves a watcher past deleted messages.
-    let old = stream::iter(old)
-        .map(to_event)
-        .chain(stream::once(ready(Event::default().id(last.to_string()))));
-    let new = values.map(|value| match value {
-        Ok(Response::Message(message)) => to_event(message),
-        Ok(Response::Count(_)) => Event::default(),
-        Err(error) => comment(&error),
+    // Old messages come straight from the database, so that the room does not have to wait for them. The id
+    // after them also moves a watcher past deleted messages.
+    let after = last_seen.unwrap_or(messages - RECENT).clamp(0, messages);
+    let old = history(service.db.clone(), name, after, messages).map_ok(message_event);
+    let caught_up = Event::default().id(messages.to_string());
+
+    let new = values.map(|value| match value? {
+        Response::Message(message) => Ok(message_event(message)),
+        Response::Joined(user) => Ok(Event::default().event("joined").data(user)),
+        Response::Left(user) => Ok(Event::default().event("left").data(user)),
+        Response::Visits(_) | Response::Welcome { .. } => Err("unexpected value".into()),
     });
 
-    // A watcher that is more than a page behind reconnects for the next page.
-    if last < count {
-        return Ok(old.boxed());
-    }
-    Ok(old.chain(new).boxed())
+    // End the response at the first error, so that the browser resumes without a gap.
+    let events = stream::once(ready(Ok(welcome)))
+        .chain(old)
+        .chain(stream::once(ready(Ok(caught_up))))
+        .chain(new)
+        .inspect_err(|error| tracing::debug!(%error, "a watcher's stream has ended"))
+        .scan(permit, |_permit, event| ready(event.ok()));
+    Ok(events.boxed())
 }
 
-fn to_event(message: Message) -> Event {
+/// Streams the messages after `after`, up to `last`. It reads a page only when the client has taken the one
+/// before, so a client that stalls costs one page.
+fn history(
+    db: Database,
+    room: String,
+    after: i64,
+    last: i64,
+) -> impl Stream<Item = Result<Message, HandlerError>> {
+    let pages = stream::try_unfold(after, move |after| {
+        let db = db.clone();
+        let room = room.clone();
+
+        async move {
+            if after == last {
+                return Ok::<_, HandlerError>(None);
+            }
+
+            let page = db.history(&room, after, last, PAGE).await?;
+            let end = page.last().and_then(|message| message.number).unwrap_or(last);
+            Ok(Some((stream::iter(page).map(Ok), end)))
+        }
+    });
+    pages.try_flatten()
+}
+
+fn message_event(message: Message) -> Event {
     Event::default()
         .id(message.number.unwrap_or(0).to_string())
         .data(message.text)
-}
-
-fn comment(error: &impl ToString) -> Event {
-    Event::default().comment(error.to_string().replace(['\r', '\n'], " "))
-}
-
-/// The liveness probe. It ignores a lost quorum, because a restart would cost the cluster another voter.
-async fn live(State(service): State<Service>) -> StatusCode {
-    status(service.cluster.health().await.is_ok())
-}
-
-/// The readiness probe. It does not depend on locks, because all replicas lose their locks together. But a
-/// new replica that cannot use the witness has to halt its rollout.
-async fn ready_to_serve(State(service): State<Service>) -> StatusCode {
-    let health = service.cluster.health().await;
-    status(health.is_ok_and(|health| health.ready || health.lock_mode != LockMode::Witness))
-}
-
-async fn metrics(State(service): State<Service>) -> Result<String, StatusCode> {
-    match service.cluster.stats().await {
-        Ok(stats) => Ok(stats.to_string()),
-        Err(_) => Err(StatusCode::SERVICE_UNAVAILABLE),
-    }
-}
-
-fn status(is_healthy: bool) -> StatusCode {
-    if is_healthy {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    }
 }

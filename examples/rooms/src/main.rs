@@ -11,11 +11,24 @@
 //! Then open <http://localhost:8081> and <http://localhost:8082>, and chat. The very first start waits for
 //! `QUORATE_MAX_TTL`.
 //!
-//! [`Config::from_env`] lists the other settings, and `http.rs` lists the routes.
+//! | variable | default | meaning |
+//! |---|---|---|
+//! | `DATABASE_URL` | | the Postgres database |
+//! | `HTTP_BIND` | `[::]:8080` | the public address, with the routes of `http.rs` |
+//! | `ADMIN_BIND` | a free port on `127.0.0.1` | the private address, with the routes of `admin.rs` |
+//! | `OPEN_FILES` | 4096 | bounds the connections, half of which may watch rooms. Each needs up to 250 KiB |
+//!
+//! [`Config::from_env`] lists the other settings.
+//!
+//! The service has no accounts and no limit per client, so anyone can post under any name, and use up all
+//! connections. Put authentication and rate limits in front of it.
 
+mod admin;
 mod database;
 mod http;
 mod room;
+mod server;
+mod watchers;
 
 use database::Database;
 use futures_util::FutureExt;
@@ -23,9 +36,12 @@ use quorate::Config;
 use quorate::messages::HandlerError;
 use room::Request;
 use std::env;
+use std::fmt::Display;
 use std::process::ExitCode;
+use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 
 /// How long a shutdown waits for the HTTP requests in flight.
 const LAST_REQUESTS: Duration = Duration::from_secs(10);
@@ -33,22 +49,40 @@ const LAST_REQUESTS: Duration = Duration::from_secs(10);
 const LAST_SAVES: Duration = Duration::from_secs(20);
 const HOUR: Duration = Duration::from_secs(3600);
 
+/// The open files that clients cannot take away from the database, the witness and the probes.
+const RESERVED_FILES: u64 = 128;
+const MAX_ADMIN_CONNECTIONS: usize = 64;
+/// Bounds the memory of the rooms, because even a request for an unknown name starts an instance.
+const MAX_ROOMS: usize = 20_000;
+
 async fn run() -> Result<(), HandlerError> {
     // Start the node after everything else that can fail, or the other replicas would have to wait for it.
     let stop = signal()?.boxed().shared();
-    let listener = TcpListener::bind(env::var("HTTP_BIND").unwrap_or("[::]:8080".into())).await?;
-    let address = listener.local_addr()?;
+    let max_connections = max_connections()?;
+    let public = server::listen(setting("HTTP_BIND", "[::]:8080")?)?;
+    let private = server::listen(setting("ADMIN_BIND", "127.0.0.1:0")?)?;
     let database_url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL")?;
     let db = &Database::connect(&database_url).await?;
+
     let cluster = &quorate::start(Config::from_env()?).await?;
-    println!("serves {address}, node at {}", cluster.local_addr());
+    println!(
+        "serves {}, node at {}",
+        public.local_addr()?,
+        cluster.local_addr()
+    );
+    println!("probes and metrics at {}", private.local_addr()?);
+
+    // The probes keep answering during the shutdown.
+    let admin = admin::router(cluster.clone());
+    let never = std::future::pending::<()>();
+    tokio::spawn(server::serve(private, admin, MAX_ADMIN_CONNECTIONS, never));
 
     // Run this replica's share of the rooms, and wake a room when one of its scheduled messages is due.
-    let rooms = cluster.topic("rooms").entities();
+    let rooms = cluster.topic("rooms").entities().max_instances(MAX_ROOMS);
     let owner = rooms
         .clone()
         .run(|name, inbox| room::run(cluster, db, name, inbox));
-    let alarms = rooms.alarms(&Request::Wake, |after, until| db.alarms(after, until));
+    let alarms = rooms.alarms(&Request::Wake, |query| db.alarms(query));
 
     let job = cluster
         .job("delete old messages")
@@ -58,15 +92,15 @@ async fn run() -> Result<(), HandlerError> {
     // Shut down in order: first the HTTP requests, which need the node, then the rooms, which need the
     // database.
     let serve_and_stop = async {
-        let service = http::Service {
-            cluster: cluster.clone(),
+        let router = http::router(http::Service {
             rooms,
             db: db.clone(),
+            watchers: Arc::new(Semaphore::new(max_connections / 2)),
             stop: stop.clone(),
-        };
+        });
         tokio::select! {
-            () = http::serve(listener, service) => {}
-            () = stop.then(|()| tokio::time::sleep(LAST_REQUESTS)) => {}
+            () = server::serve(public, router, max_connections, stop.clone()) => {}
+            () = stop.clone().then(|()| tokio::time::sleep(LAST_REQUESTS)) => {}
         }
 
         cluster.shutdown_within(LAST_SAVES).await;
@@ -76,6 +110,32 @@ async fn run() -> Result<(), HandlerError> {
     // The loops return after the shutdown. They fail only if a setting is invalid, or the node has died.
     tokio::try_join!(owner, alarms, job, serve_and_stop)?;
     Ok(())
+}
+
+/// Parses an environment variable.
+fn setting<T: FromStr<Err: Display>>(name: &str, default: &str) -> Result<T, String> {
+    let text = env::var(name).unwrap_or(default.into());
+    text.parse()
+        .map_err(|error| format!("{name} is {text:?}: {error}"))
+}
+
+/// Raises the limit on open files, which Kubernetes cannot do for a pod. Returns how many clients fit into it.
+fn max_connections() -> Result<usize, HandlerError> {
+    let wanted: u64 = setting("OPEN_FILES", "4096")?;
+    let limit = rlimit::increase_nofile_limit(wanted)?.min(wanted);
+
+    let minimum = 2 * RESERVED_FILES;
+    if limit < minimum {
+        return Err(format!("OPEN_FILES and the system allow {limit} open files; needed: {minimum}").into());
+    }
+    if limit < wanted {
+        tracing::warn!(
+            limit,
+            wanted,
+            "the system allows fewer open files than OPEN_FILES"
+        );
+    }
+    Ok(usize::try_from(limit - RESERVED_FILES)?)
 }
 
 /// Returns a future that waits for Ctrl-C, or for SIGTERM.

@@ -33,3 +33,53 @@ mod several_replicas {
         Ok(())
     }
 }
+
+mod settling {
+    use quorate::messages::HandlerError;
+    use quorate::{Cluster, Config, LockError};
+    use std::time::Duration;
+
+    /// Waits until a topic's shards are spread evenly over this many replicas.
+    async fn settled(node: &Cluster, topic: &str, replicas: usize) -> Result<(), LockError> {
+        loop {
+            let sets = node.list_shards().await?;
+            if let Some(set) = sets.get(&format!("entities:{topic}")) {
+                let share = set.count / replicas;
+                let is_even = |count: &usize| (share..=share + 1).contains(count);
+
+                if set.unowned == 0 && set.running.len() == replicas && set.running.values().all(is_even) {
+                    return Ok(());
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn instances_stay_once_the_shards_have_settled() -> Result<(), HandlerError> {
+        let nodes = quorate::start_test_nodes(Config::default(), 3).await?;
+        let topic = |node: &Cluster| node.topic::<(), u32>("counters").entities().shards(16);
+
+        // The first replica takes all shards before the others start.
+        for (number, node) in nodes.iter().enumerate() {
+            tokio::spawn(topic(node).run(async |_, mut inbox| {
+                let mut count = 0;
+                while let Some(((), reply)) = inbox.next().await {
+                    count += 1;
+                    reply.send(count);
+                }
+                Ok(())
+            }));
+            settled(&nodes[0], "counters", number + 1).await?;
+        }
+
+        let counters = topic(&nodes[0]);
+        for round in 1..=5 {
+            for key in 0..50 {
+                assert_eq!(counters.request(&key.to_string(), &()).await?, round);
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
+    }
+}

@@ -80,3 +80,42 @@ async fn run_until_sigterm(cluster: &Cluster) -> Result<(), WorkError> {
 
     Ok(())
 }
+
+mod codec {
+    use quorate::messages::HandlerError;
+    use quorate::{Bytes, Codec, Config, Locks, MessageError};
+    use serde::{Serialize, de::DeserializeOwned};
+
+    struct Postcard;
+
+    impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
+        fn encode(value: &T) -> Result<Bytes, HandlerError> {
+            Ok(postcard::to_allocvec(value)?.into())
+        }
+
+        fn decode(bytes: Bytes) -> Result<T, HandlerError> {
+            Ok(postcard::from_bytes(&bytes)?)
+        }
+    }
+
+    #[tokio::test]
+    async fn binary_value_is_sent_as_it_is() -> Result<(), HandlerError> {
+        let cluster = quorate::start(Config::default().locks(Locks::alone())).await?;
+
+        let images = cluster.topic_with::<Postcard, Vec<u8>, usize>("images");
+        let images = images.entities().shards(1);
+        tokio::spawn(images.clone().run(async |_, mut inbox| {
+            while let Some((image, reply)) = inbox.next().await {
+                reply.send(image.len());
+            }
+            Ok(())
+        }));
+        assert_eq!(images.request("cat", &vec![200; 300_000]).await?, 300_000);
+
+        // The codec's error reaches a caller that uses another format.
+        let raw = cluster.byte_topic("images").entities().shards(1);
+        let error = raw.request("cat", &Bytes::from_static(&[9])).await.unwrap_err();
+        assert!(matches!(error.cause, MessageError::BadRequest(text) if text.contains("end of buffer")));
+        Ok(())
+    }
+}

@@ -1,10 +1,6 @@
 //! Tests the fence against a real Postgres.
 
-#[allow(dead_code, reason = "only the fence is tested here")]
-#[path = "../../src/database.rs"]
-mod database;
-
-use database::Database;
+use crate::database::Database;
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use std::time::Duration;
 

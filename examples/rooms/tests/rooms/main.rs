@@ -2,6 +2,11 @@
 //! need Postgres: `.ci/witnesses cargo test -p rooms`.
 #![cfg(unix)]
 
+mod alarms;
+mod clients;
+#[allow(dead_code, reason = "the tests call only some queries directly")]
+#[path = "../../src/database.rs"]
+mod database;
 mod fence;
 #[path = "../../../tests/programs.rs"]
 mod programs;
@@ -66,6 +71,23 @@ fn kubernetes() -> Deployment {
     assert!(env.contains_key("DATABASE_URL"));
     assert_eq!(set["podManagementPolicy"].as_str(), Some("Parallel"));
 
+    // The probes use the private port, and the network policy opens only the public one to everybody.
+    let port_of = |name: &Yaml<'_>| {
+        let mut ports = container["ports"].as_vec().unwrap().iter();
+        let port = ports.find(|port| port["name"].as_str() == name.as_str()).unwrap();
+        format!("[::]:{}", port["containerPort"].as_integer().unwrap())
+    };
+    for probe in ["livenessProbe", "readinessProbe"] {
+        assert_eq!(env["ADMIN_BIND"], port_of(&container[probe]["httpGet"]["port"]));
+    }
+    let rules = find("NetworkPolicy", "rooms")["spec"]["ingress"]
+        .as_vec()
+        .unwrap();
+    for rule in rules.iter().filter(|rule| !rule.contains_mapping_key("from")) {
+        let port = rule["ports"][0]["port"].as_integer().unwrap();
+        assert_eq!(env["HTTP_BIND"], format!("[::]:{port}"));
+    }
+
     Deployment {
         command: text(&container["command"][0]),
         env,
@@ -94,6 +116,7 @@ fn systemd() -> Deployment {
     let env = settings.iter().filter(|setting| setting.0 == "Environment");
     let env = env.map(|(_, variable)| variable.split_once('=').unwrap());
     assert!(value("LoadCredential").starts_with("key:"));
+    assert!(SYSTEMD.contains(&format!("OPEN_FILES={}\n", value("LimitNOFILE"))));
     Deployment {
         command: value("ExecStart").into(),
         env: env.map(|(name, value)| (name.into(), value.into())).collect(),
@@ -111,6 +134,7 @@ fn systemd() -> Deployment {
 struct Replica {
     child: Child,
     http: String,
+    admin: String,
     node: String,
 }
 
@@ -142,7 +166,7 @@ impl Replica {
             .trim_start_matches('/');
         command.env("QUORATE_KEY_FILE", secrets.join(key));
 
-        for variable in ["HTTP_BIND", "QUORATE_BIND"] {
+        for variable in ["HTTP_BIND", "ADMIN_BIND", "QUORATE_BIND"] {
             assert!(deployment.env.contains_key(variable));
             command.env(variable, "127.0.0.1:0");
         }
@@ -152,18 +176,32 @@ impl Replica {
         };
 
         let log = fs::File::create(secrets.join(format!("{index}.log"))).unwrap();
-        let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+        Self::spawn(command.stderr(log))
+    }
 
-        let mut output = BufReader::new(child.stdout.take().unwrap());
-        let mut line = String::new();
-        output.read_line(&mut line).unwrap();
-        let addrs = line
-            .trim_end()
-            .strip_prefix("serves ")
-            .and_then(|line| line.split_once(", node at "));
-        let (http, node) = addrs.unwrap_or_else(|| panic!("it printed {line:?}"));
+    /// Starts a cluster of one, which grants locks at once.
+    fn alone(database: &str, open_files: usize) -> Self {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rooms"));
+        command.env("DATABASE_URL", database);
+        command.env("QUORATE_ALONE", "true");
+        command.env("HTTP_BIND", "127.0.0.1:0");
+        command.env("OPEN_FILES", open_files.to_string());
+        Self::spawn(command.stderr(Stdio::null()))
+    }
+
+    fn spawn(command: &mut Command) -> Self {
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut line_after = |prefix| {
+            let line = lines.next().expect("the replica starts").unwrap();
+            line.strip_prefix(prefix).expect(&line).to_owned()
+        };
+
+        let addresses = line_after("serves ");
+        let (http, node) = addresses.split_once(", node at ").unwrap();
         Self {
             http: http.into(),
+            admin: line_after("probes and metrics at "),
             node: node.into(),
             child,
         }
@@ -224,7 +262,11 @@ struct Watcher {
 
 impl Watcher {
     fn new(http: &str, room: &str) -> Self {
-        let request = format!("GET /rooms/{room}/messages");
+        Self::with_query(http, room, "")
+    }
+
+    fn with_query(http: &str, room: &str, query: &str) -> Self {
+        let request = format!("GET /rooms/{room}/messages{query}");
         let lines = BufReader::new(send(http, &request)).lines();
         Self {
             http: http.into(),
@@ -269,13 +311,13 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
 
     let mut first = start(0, None);
     // One of three replicas has no quorum, but it is ready.
-    until_ok(&first.http, &format!("GET {}", deployment.ready));
+    until_ok(&first.admin, &format!("GET {}", deployment.ready));
 
     let seed = first.node.clone();
     let mut others = [1, 2].map(|index| start(index, Some(&seed)));
     for replica in others.iter().chain([&first]) {
-        until_ok(&replica.http, &format!("GET {}", deployment.live));
-        until_ok(&replica.http, &format!("GET {}", deployment.ready));
+        until_ok(&replica.admin, &format!("GET {}", deployment.live));
+        until_ok(&replica.admin, &format!("GET {}", deployment.ready));
     }
     // A new cluster has to wait before it grants locks.
     until_ok(&first.http, "PUT /rooms/news/messages/old");
@@ -290,8 +332,14 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
     assert_eq!([watcher.next(), watcher.next()], [Some(2), Some(3)]);
     assert!(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() >= soon);
 
+    // Neither of these creates a row.
     let mut unused = Watcher::new(&first.http, "unused");
     assert!(unused.lines.any(|line| line.unwrap() == "id: 0"));
+    assert_eq!(visit(&first.http, ROOMS), 0);
+
+    for room in 0..ROOMS {
+        until_ok(&first.http, &format!("PUT /rooms/{room}/messages/first"));
+    }
 
     let mut rounds = 0;
     let mut visit_all = || {
@@ -301,15 +349,15 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
         }
     };
 
-    // The replica owns the rooms `news` and `unused` at most, so a further instance has unsaved visits.
+    // The replica owns three other rooms at most, so a further instance has unsaved visits.
     let is_owner = |metrics: String| {
         let count = metrics
             .lines()
             .find_map(|line| line.strip_prefix("quorate_entities_running{topic=\"rooms\"} "));
-        count.unwrap().parse::<usize>().unwrap() > 2
+        count.unwrap().parse::<usize>().unwrap() > 3
     };
     let began = Instant::now();
-    while !is_owner(until_ok(&first.http, "GET /metrics")) {
+    while !is_owner(until_ok(&first.admin, "GET /metrics")) {
         assert!(began.elapsed() < LIMIT, "the first replica gets no rooms");
         visit_all();
     }
@@ -338,7 +386,7 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
     );
     assert_eq!(
         saved.fetch_one(&mut connection).await.unwrap(),
-        ((rounds * ROOMS) as i64, 3, ROOMS as i64 + 1)
+        ((rounds * ROOMS) as i64, ROOMS as i64 + 3, ROOMS as i64 + 1)
     );
 }
 
