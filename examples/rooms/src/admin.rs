@@ -2,7 +2,7 @@
 //!
 //! | path | answer |
 //! |---|---|
-//! | `GET /live` | 200 while the node runs. Restart the process otherwise |
+//! | `GET /live` | 200 while the node runs and nothing blocks the service. Restart the process otherwise |
 //! | `GET /ready` | 200 if this replica should get requests |
 //! | `GET /metrics` | counters for Prometheus |
 
@@ -23,14 +23,18 @@ pub fn router(cluster: Cluster) -> Router {
 
 /// The liveness probe. It ignores a lost quorum, because a restart would cost the cluster another voter.
 async fn live(State(cluster): State<Cluster>) -> StatusCode {
-    status(cluster.health().await.is_ok())
+    let health = cluster.health().await;
+    status(health.is_ok_and(|health| !health.blocked))
 }
 
 /// The readiness probe. It does not depend on locks, because all replicas lose their locks together. But a
 /// new replica that cannot use the witness has to halt its rollout.
 async fn ready_to_serve(State(cluster): State<Cluster>) -> StatusCode {
     let health = cluster.health().await;
-    status(health.is_ok_and(|health| health.ready || health.lock_mode != LockMode::Witness))
+    status(health.is_ok_and(|health| match health.lock_mode {
+        LockMode::Witness => health.is_serving(),
+        _ => !health.blocked,
+    }))
 }
 
 async fn metrics(State(cluster): State<Cluster>) -> Result<String, StatusCode> {

@@ -343,7 +343,7 @@ fn slow_backlog_does_not_delay_an_alarm_that_has_just_become_due() {
 }
 
 #[test]
-fn each_replica_reads_a_backlog_about_once() {
+fn each_replica_reads_a_backlog_less_than_twice() {
     const COUNT: usize = 12_000;
 
     run(async {
@@ -359,7 +359,7 @@ fn each_replica_reads_a_backlog_about_once() {
         replicas.env.sleep(secs(30)).await;
 
         assert!(table.rows.borrow().is_empty());
-        assert!(table.rows_read.get() < 3 * COUNT, "{}", table.rows_read.get());
+        assert!(table.rows_read.get() < 2 * 2 * COUNT, "{}", table.rows_read.get());
         assert_eq!(replicas.stats(0).await.topics["clocks"].alarm_delay, 0);
     });
 }

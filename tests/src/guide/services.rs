@@ -82,8 +82,10 @@ async fn run_until_sigterm(cluster: &Cluster) -> Result<(), WorkError> {
 }
 
 mod codec {
+    use quorate::{Config, Locks, MessageError};
+
     use quorate::messages::HandlerError;
-    use quorate::{Bytes, Codec, Config, Locks, MessageError};
+    use quorate::{Bytes, Codec};
     use serde::{Serialize, de::DeserializeOwned};
 
     struct Postcard;
