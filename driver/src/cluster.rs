@@ -17,7 +17,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::SystemTime;
 
 /// A handle to a node of a cluster.
@@ -198,13 +198,25 @@ impl Cluster {
 
     /// Returns the output of `future`, or `None` once `time` has passed. No timer is started if the future is
     /// ready immediately.
+    ///
+    /// Once the node has closed, no time has to pass. The call still yields, so that a loop around it cannot
+    /// keep its task from noticing the close.
     pub(crate) async fn within<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
         let mut future = pin!(future);
         let mut timer = pin!(self.sleep(time));
+        let mut is_closed = false;
 
-        poll_fn(|cx| match future.as_mut().poll(cx) {
-            Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending => timer.as_mut().poll(cx).map(|_| None),
+        poll_fn(|cx| {
+            if let Poll::Ready(output) = future.as_mut().poll(cx) {
+                return Poll::Ready(Some(output));
+            }
+            if is_closed || ready!(timer.as_mut().poll(cx)).is_ok() {
+                return Poll::Ready(None);
+            }
+
+            is_closed = true;
+            cx.waker().wake_by_ref();
+            Poll::Pending
         })
         .await
     }

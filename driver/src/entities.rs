@@ -227,12 +227,11 @@ impl<Q, R> Entities<Q, R> {
     /// connection pool.
     ///
     /// Three quarters of this number go to the oldest alarms. The rest is reserved for alarms that have become
-    /// due in the last 10 s, newest first. Those that are due in the same second get at most half of what is
-    /// left of the reserve, so a burst cannot fill it.
+    /// due within the [ttl](Self::ttl) plus 7 s, newest first. Those that are due in the same second get at most
+    /// half of what is left of the reserve. So one burst cannot fill it, but a steady stream of slow alarms can.
     ///
     /// A key has at most one alarm in flight. An alarm stops counting after the topic's
-    /// [timeout](Topic::timeout), so that instances that hang cannot block all alarms. If your alarms take
-    /// longer than that, raise the timeout too.
+    /// [timeout](Topic::timeout), so that instances that hang cannot block all alarms.
     pub fn alarm_concurrency(mut self, count: usize) -> Self {
         self.alarm_concurrency = count.max(1);
         self

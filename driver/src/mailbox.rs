@@ -427,6 +427,11 @@ impl Mailbox {
         self.with(|queue, _| queue.has_taken()).unwrap_or(false)
     }
 
+    pub(crate) fn has_taken_only_one(&self) -> bool {
+        self.with(|queue, _| queue.only_message().is_some())
+            .unwrap_or(false)
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.with(|queue, _| queue.is_stopped()).unwrap_or(true)
     }

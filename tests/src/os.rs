@@ -1,5 +1,6 @@
 //! Scenarios that need an operating system: processes, threads, sockets, files, and checks for leaks.
 
+mod alarms;
 mod blocking;
 mod busy;
 mod children;

@@ -68,6 +68,12 @@ fn whole_second(time: SystemTime) -> SystemTime {
 }
 
 impl<Q, R> Entities<Q, R> {
+    /// Returns for how long an alarm counts as having just become due. This outlasts a takeover after a crash.
+    fn just_due(&self) -> Duration {
+        // `run` refuses a longer lease.
+        self.ttl.min(self.topic.cluster().config().max_ttl) + Duration::from_secs(7)
+    }
+
     /// Sends `request` to each of this replica's entities at the time that is stored in its database row.
     ///
     /// Await it on every replica that [runs](Self::run) the entities. Returns `Ok` once the node has shut
@@ -76,7 +82,8 @@ impl<Q, R> Entities<Q, R> {
     /// Store an alarm's time in its entity's row, and write it in the same fenced save as the state. That way
     /// it survives a full shutdown.
     ///
-    /// `query` has to return one page of alarms, sorted by time and then by key. You choose the size of a page.
+    /// `query` has to return one page of alarms, sorted by time and then by key. You choose the size of a page,
+    /// and an empty page ends the table.
     ///
     /// ```sql
     /// -- $1 and $2 are the time and key of `after`, or null. $3 is `until`.
@@ -106,9 +113,10 @@ impl<Q, R> Entities<Q, R> {
     /// Each replica reads the table once a second, and whenever it acquires a shard. It looks 3 s ahead, so
     /// only an alarm that is set less than a second ahead can be up to a second late.
     ///
-    /// A backlog is read less often, with a pause of 1 s for every 1,000 rows, up to 30 s. In between, only the
-    /// rows within 3 s of the present are read. So a new row can wait for that pause if its time is further in
-    /// the past, or if 1,000 other rows have exactly the same time.
+    /// A backlog of 2,000 rows or more is only read again once this replica has attempted its share, and after a
+    /// pause of 1 s per 1,000 rows, up to 30 s. In between, only the rows within 3 s of the present are read. So
+    /// retries wait for the backlog, and so does a new row whose time is further in the past or is shared by
+    /// 1,000 other rows.
     ///
     /// A query that fails or takes more than 10 s is logged and retried. A key whose length is out of range
     /// is logged and skipped. [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the
@@ -175,7 +183,7 @@ impl<Q, R> Alarms<Q, R> {
         Ok(Self {
             request: request.map_err(|error| WorkError::Invalid(error.to_string()))?,
             counts: all.counts_of(&name),
-            timetable: Mutex::new(Timetable::new(entities.alarm_concurrency)),
+            timetable: Mutex::new(Timetable::new(entities.alarm_concurrency, entities.just_due())),
             entities,
             name,
             changed: Event::new(),

@@ -246,9 +246,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
     /// Ends an idle instance without waiting for its idle time.
     fn retire(&self, key: Arc<str>) {
         let now = self.owner.cluster().instant();
-        self.owner
-            .table()
-            .stop_if_idle(now, InstanceId::new(self.id, key));
+        self.owner.table().retire(now, InstanceId::new(self.id, key));
     }
 
     fn on_stuck(&self, key: &Arc<str>) {

@@ -285,8 +285,13 @@ impl Table {
         }
     }
 
-    pub(super) fn stop_if_idle(&mut self, now: Instant, id: InstanceId) {
-        if self.get_mut(&id).is_some() && self.idle_since(&id).is_some() {
+    /// Stops an instance if it is idle and has still had only one request.
+    pub(super) fn retire(&mut self, now: Instant, id: InstanceId) {
+        let Some(instance) = self.get_mut(&id) else {
+            return;
+        };
+
+        if instance.mailbox.has_taken_only_one() && self.idle_since(&id).is_some() {
             self.stop(now, id, End::Idle);
         }
     }

@@ -7,24 +7,31 @@ use quorate_core::DeliveryError;
 
 /// Converts values of type `T` to bytes and back, for [`Cluster::topic_with`](crate::Cluster::topic_with).
 ///
-/// Implement it once for all types that your format supports. This codec uses
-/// [postcard](https://docs.rs/postcard), which sends a `Vec<u8>` as it is:
+/// This codec sends strings as plain UTF-8:
 ///
-/// ```ignore
-/// struct Postcard;
+/// ```
+/// use quorate_driver::{Bytes, Cluster, Codec, Topic, messages::HandlerError};
 ///
-/// impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
-///     fn encode(value: &T) -> Result<Bytes, HandlerError> {
-///         Ok(postcard::to_allocvec(value)?.into())
+/// struct Utf8;
+///
+/// impl Codec<String> for Utf8 {
+///     fn encode(text: &String) -> Result<Bytes, HandlerError> {
+///         Ok(text.clone().into())
 ///     }
 ///
-///     fn decode(bytes: Bytes) -> Result<T, HandlerError> {
-///         Ok(postcard::from_bytes(&bytes)?)
+///     fn decode(bytes: Bytes) -> Result<String, HandlerError> {
+///         Ok(String::from_utf8(bytes.into())?)
 ///     }
 /// }
 ///
-/// let images = cluster.topic_with::<Postcard, Vec<u8>, ()>("images");
+/// fn greetings(cluster: &Cluster) -> Topic<String, String> {
+///     cluster.topic_with::<Utf8, _, _>("greetings")
+/// }
 /// ```
+///
+/// For a serde format, implement it once for all serde types. [The guide][postcard] does that for postcard.
+///
+/// [postcard]: https://github.com/quorate/quorate/blob/main/docs/guide/services.md#binary-values-and-other-formats
 ///
 /// Old and new replicas exchange values during a rolling update, so check which changes of a type your format
 /// tolerates. Unlike JSON, postcard cannot read a struct that has gained a field.

@@ -23,3 +23,4 @@ create table messages (
 );
 
 create index alarms on messages (due, room) where number is null and not parked;
+create index scheduled on messages (room, due) where number is null and not parked;

@@ -11,6 +11,9 @@ use sqlx::FromRow;
 use sqlx::postgres::{PgPool, PgPoolOptions};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// The maximum number of scheduled messages in one attempt.
+pub const MAX_DUE: usize = 1000;
+
 /// A room's in-memory state.
 #[derive(Clone, Debug, Default)]
 pub struct Room {
@@ -48,6 +51,7 @@ pub fn to_millis(time: SystemTime) -> i64 {
 struct Attempt {
     #[sqlx(flatten)]
     message: Message,
+    attempts: i32,
     parked: bool,
 }
 
@@ -153,29 +157,39 @@ impl Database {
         let begin = "with waiting as (
                 select id, due from messages
                 where room = $1 and number is null and not parked and due <= $2
-                order by due limit 1000 for update),
+                order by due limit $3 for update),
             begun as (
                 update messages set attempts = least(attempts + 1, 3), parked = attempts >= 3,
                     due = $2 + 20000 + (20000 * random())::bigint
                 from waiting where room = $1 and messages.id = waiting.id
-                returning messages.id, text, waiting.due, number, parked)
+                returning messages.id, text, waiting.due, number, attempts, parked)
             select * from begun order by due, id";
-        let attempts: Vec<Attempt> = sqlx::query_as(begin)
+        let rows: Vec<Attempt> = sqlx::query_as(begin)
             .bind(&room.name)
             .bind(now)
+            .bind(MAX_DUE as i64)
             .fetch_all(&self.pool)
             .await?;
 
         let mut messages = Vec::new();
-        for Attempt { message, parked } in attempts {
+        for Attempt {
+            message,
+            attempts,
+            parked,
+        } in rows
+        {
             if parked {
                 tracing::error!(
                     id = message.id,
                     "a message is parked after three attempts; reset `parked` and `attempts` to retry it"
                 );
-            } else {
-                messages.push(message);
+                continue;
             }
+
+            if attempts > 1 {
+                tracing::warn!(id = message.id, attempts, "retrying a scheduled message");
+            }
+            messages.push(message);
         }
         Ok(messages)
     }

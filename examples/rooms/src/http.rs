@@ -9,13 +9,14 @@
 
 use crate::database::{Database, Message};
 use crate::room::{Request, Response};
+use crate::server::Stop;
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse};
 use axum::routing::{get, post, put};
-use futures_util::future::{BoxFuture, Shared, ready};
+use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use quorate::Entities;
 use quorate::messages::HandlerError;
@@ -47,8 +48,7 @@ pub struct Service {
     pub db: Database,
     /// One permit for each client that may watch a room through this replica.
     pub watchers: Arc<Semaphore>,
-    /// Completes when the process is told to stop.
-    pub stop: Shared<BoxFuture<'static, ()>>,
+    pub stop: Stop,
 }
 
 /// An error response.

@@ -51,7 +51,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// The open files that clients cannot take away from the database, the witness and the probes.
 const RESERVED_FILES: u64 = 128;
-const MAX_ADMIN_CONNECTIONS: usize = 64;
+const MAX_ADMIN_CONNECTIONS: u32 = 64;
 /// Bounds the memory of the rooms, because even a request for an unknown name starts an instance.
 const MAX_ROOMS: usize = 20_000;
 
@@ -74,7 +74,7 @@ async fn run() -> Result<(), HandlerError> {
 
     // The probes keep answering during the shutdown.
     let admin = admin::router(cluster.clone());
-    let never = std::future::pending::<()>();
+    let never = std::future::pending().boxed().shared();
     tokio::spawn(server::serve(private, admin, MAX_ADMIN_CONNECTIONS, never));
 
     // Run this replica's share of the rooms, and wake a room when one of its scheduled messages is due.
@@ -95,7 +95,7 @@ async fn run() -> Result<(), HandlerError> {
         let router = http::router(http::Service {
             rooms,
             db: db.clone(),
-            watchers: Arc::new(Semaphore::new(max_connections / 2)),
+            watchers: Arc::new(Semaphore::new(max_connections as usize / 2)),
             stop: stop.clone(),
         });
         tokio::select! {
@@ -120,7 +120,7 @@ fn setting<T: FromStr<Err: Display>>(name: &str, default: &str) -> Result<T, Str
 }
 
 /// Raises the limit on open files, which Kubernetes cannot do for a pod. Returns how many clients fit into it.
-fn max_connections() -> Result<usize, HandlerError> {
+fn max_connections() -> Result<u32, HandlerError> {
     let wanted: u64 = setting("OPEN_FILES", "4096")?;
     let limit = rlimit::increase_nofile_limit(wanted)?.min(wanted);
 
@@ -135,7 +135,7 @@ fn max_connections() -> Result<usize, HandlerError> {
             "the system allows fewer open files than OPEN_FILES"
         );
     }
-    Ok(usize::try_from(limit - RESERVED_FILES)?)
+    Ok(u32::try_from(limit - RESERVED_FILES)?)
 }
 
 /// Returns a future that waits for Ctrl-C, or for SIGTERM.

@@ -1,6 +1,6 @@
 //! The life of one room on its owner, from the load to the last save.
 
-use crate::database::{Database, Message, Room, to_millis};
+use crate::database::{Database, MAX_DUE, Message, Room, to_millis};
 use crate::watchers::Watchers;
 use futures_util::StreamExt;
 use quorate::messages::HandlerError;
@@ -81,9 +81,7 @@ pub async fn run(
 
         let now = to_millis(cluster.system_time());
         if !alarms.is_empty() {
-            // The attempt is on record before the work starts, in case the work kills this process.
-            let mut due = db.begin_attempt(&room, now).await?;
-            publish(db, &mut room, &watchers, &mut due, now).await?;
+            wake(db, &mut room, &watchers, now).await?;
         }
 
         if !posts.is_empty() {
@@ -106,6 +104,19 @@ pub async fn run(
         db.save(&mut room, &[]).await?;
     }
     Ok(())
+}
+
+/// Publishes the scheduled messages that are due.
+async fn wake(db: &Database, room: &mut Room, watchers: &Watchers, now: i64) -> Result<(), HandlerError> {
+    loop {
+        // The attempt is on record before the work starts, in case the work kills this process.
+        let mut due = db.begin_attempt(room, now).await?;
+        publish(db, room, watchers, &mut due, now).await?;
+
+        if due.len() < MAX_DUE {
+            return Ok(());
+        }
+    }
 }
 
 /// Saves the posts whose ids are new. Returns all posts as they are saved.

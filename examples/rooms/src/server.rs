@@ -4,9 +4,9 @@
 //! memory and its file descriptor forever.
 
 use axum::Router;
+use futures_util::future::{BoxFuture, Shared};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use std::io;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 use tokio_io_timeout::TimeoutStream;
 
 /// How long a write may wait for a client that does not read.
@@ -26,6 +27,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const BUFFER: usize = 16 * 1024;
 /// The size of its buffers in the kernel, which count towards a container's memory too.
 const KERNEL_BUFFER: u32 = 32 * 1024;
+
+/// Completes when the process is told to stop.
+pub type Stop = Shared<BoxFuture<'static, ()>>;
 
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
@@ -42,37 +46,57 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves until `stop` completes, and then finishes the requests in flight.
-pub async fn serve(listener: TcpListener, router: Router, max_connections: usize, stop: impl Future) {
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new());
-    http.header_read_timeout(IDLE_TIMEOUT);
-    http.max_buf_size(BUFFER);
-
-    let permits = Arc::new(Semaphore::new(max_connections));
-    let connections = GracefulShutdown::new();
-    let mut stop = pin!(stop);
+pub async fn serve(listener: TcpListener, router: Router, max_connections: u32, stop: Stop) {
+    let permits = Arc::new(Semaphore::new(max_connections as usize));
 
     loop {
         let (stream, permit) = tokio::select! {
             accepted = accept(&listener, &permits) => accepted,
-            _ = &mut stop => break,
+            () = stop.clone() => break,
         };
 
-        let mut stream = TimeoutStream::new(stream);
-        stream.set_write_timeout(Some(WRITE_TIMEOUT));
-        let io = TokioIo::new(Box::pin(stream));
-        let service = TowerToHyperService::new(router.clone());
-        let connection = connections.watch(http.serve_connection(io, service));
-
+        let connection = serve_connection(stream, router.clone(), stop.clone());
         tokio::spawn(async move {
-            // An error means that the client has gone or was too slow.
-            let _ = connection.await;
+            connection.await;
             drop(permit);
         });
     }
 
     drop(listener);
-    connections.shutdown().await;
+    let _all_closed = permits.acquire_many(max_connections).await;
+}
+
+async fn serve_connection(mut stream: TcpStream, router: Router, stop: Stop) {
+    let result = {
+        let mut io = pin!(TimeoutStream::new(&mut stream));
+        io.as_mut().set_write_timeout_pinned(Some(WRITE_TIMEOUT));
+
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(BUFFER)
+            .serve_connection(TokioIo::new(io), TowerToHyperService::new(router));
+        let mut connection = pin!(connection);
+
+        tokio::select! {
+            result = &mut connection => result,
+            () = stop.clone() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    };
+
+    // After an ordinary close, the kernel would keep the unread data for minutes, outside of all our limits.
+    // So give the client time to read it and to hang up, and then discard whatever is left.
+    if result.is_ok() {
+        let mut ignored = tokio::io::sink();
+        tokio::select! {
+            _ = timeout(WRITE_TIMEOUT, tokio::io::copy(&mut stream, &mut ignored)) => {}
+            () = stop => return,
+        }
+    }
+    let _ = stream.set_zero_linger();
 }
 
 /// Waits until there is room for another connection, and accepts it. Cancel safe.

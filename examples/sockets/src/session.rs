@@ -12,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 /// The pause before a request or a subscription is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// How long an edit is retried. This outlasts the takeover after a crash.
+/// How long an edit is retried. This has to outlast the takeover after a crash.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a write may wait for a client that does not read.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(20);
-/// How long a client may be silent. Clients answer pings, so this only ends dead connections.
+/// How long a client may be silent. It has to exceed the ping interval, because clients answer pings.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Sink = SplitSink<WebSocket, Message>;
@@ -32,10 +32,10 @@ pub struct Session {
 
 impl Session {
     pub async fn run(self, socket: WebSocket) {
-        let (mut sink, stream) = socket.split();
+        let (mut sink, mut stream) = socket.split();
 
         let result = tokio::select! {
-            result = self.forward_edits(stream) => result,
+            result = self.forward_edits(&mut stream) => result,
             result = self.forward_events(&mut sink) => result,
         };
 
@@ -49,6 +49,9 @@ impl Session {
         };
         let reason = Default::default();
         let _ = send(&mut sink, Message::Close(Some(CloseFrame { code, reason }))).await;
+
+        // Closing a socket with unread input resets it, and the client might never see the code.
+        let _ = timeout(Duration::from_secs(1), stream.count()).await;
     }
 
     /// Passes the board's events to the client. The socket stays open while the board moves.
@@ -84,7 +87,7 @@ impl Session {
     }
 
     /// Passes the client's edits to the board, until the client leaves or this replica stops.
-    async fn forward_edits(&self, mut stream: SplitStream<WebSocket>) -> Result<(), HandlerError> {
+    async fn forward_edits(&self, stream: &mut SplitStream<WebSocket>) -> Result<(), HandlerError> {
         loop {
             // Stop only between two edits, so that the one in flight can finish.
             let message = tokio::select! {

@@ -22,6 +22,10 @@ pub(crate) struct Table {
     woken: RefCell<BTreeMap<String, (SystemTime, Vec<Duration>)>>,
     /// What a query takes beyond 2 ms.
     latency: Cell<Duration>,
+    /// The default is 100.
+    page_size: Cell<Option<usize>>,
+    /// Whether the column stores whole seconds, so that the query rounds its cursor down.
+    has_whole_seconds: Cell<bool>,
     /// The number of instances that save, and its maximum.
     saving: Cell<usize>,
     most_saving: Cell<usize>,
@@ -32,6 +36,11 @@ fn clocks(node: &Cluster) -> Entities<Bytes, Bytes> {
         .entities()
         .shards(12)
         .idle_after(secs(1))
+}
+
+fn whole_second(time: SystemTime) -> SystemTime {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    SystemTime::UNIX_EPOCH + secs(since_epoch.as_secs())
 }
 
 impl Table {
@@ -45,10 +54,13 @@ impl Table {
         self.woken.borrow()[key].1.iter().map(Duration::as_secs).collect()
     }
 
-    async fn page(self: Rc<Self>, query: AlarmQuery) -> Result<Vec<Alarm>, String> {
+    async fn page(self: Rc<Self>, mut query: AlarmQuery) -> Result<Vec<Alarm>, String> {
         // A column of UUIDs or numbers would reject any other key.
-        if let Some(after) = &query.after {
+        if let Some(after) = &mut query.after {
             assert!(self.woken.borrow().contains_key(&after.key), "{after:?}");
+            if self.has_whole_seconds.get() {
+                after.at = whole_second(after.at);
+            }
         }
 
         Env::current().sleep(ms(2) + self.latency.get()).await;
@@ -58,7 +70,7 @@ impl Table {
         let page: Vec<Alarm> = rows
             .range((start, Bound::Unbounded))
             .take_while(|row| row.at <= query.until)
-            .take(100)
+            .take(self.page_size.get().unwrap_or(100))
             .cloned()
             .collect();
 
@@ -442,5 +454,58 @@ fn alarm_ends_no_instance_that_is_busy_or_has_had_a_request() {
         assert!(table.rows.borrow().is_empty());
         assert_eq!((stats.entities_started, stats.entities_running), (3, 2));
         assert_eq!(stats.entities_dropped, 0);
+    });
+}
+
+#[test]
+fn burst_that_is_larger_than_the_timetable_hides_no_later_alarm() {
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Times {
+        Equal,
+        EqualWholeSeconds,
+        Spread,
+    }
+
+    for times in [Times::Equal, Times::EqualWholeSeconds, Times::Spread] {
+        run(async {
+            let (replicas, table) = start(1).await;
+            table.page_size.set(Some(1000));
+            table.has_whole_seconds.set(times == Times::EqualWholeSeconds);
+
+            let burst = whole_second(replicas[0].system_time()) + secs(5);
+            for number in 0..210_000 {
+                let offset = if times == Times::Spread { number } else { 0 };
+                table.set(format!("slow {number}"), burst + Duration::from_micros(offset));
+            }
+            let gap = if times == Times::Equal { ms(500) } else { secs(1) };
+            table.set("later", burst + gap);
+
+            replicas.env.sleep(secs(8)).await;
+            assert_eq!(table.delays("later"), [0], "{times:?}");
+            assert_eq!(replicas.stats(0).await.alarm_queries_failed, 0);
+        });
+    }
+}
+
+#[test]
+fn alarms_that_become_due_during_a_takeover_do_not_wait_for_the_backlog() {
+    run(async {
+        let (replicas, table) = start_with(3, |node| clocks(node).ttl(secs(12))).await;
+        table.page_size.set(Some(1000));
+        let long_ago = replicas[0].system_time() - secs(3600);
+        for number in 0..330_000 {
+            table.set(format!("slow {number}"), long_ago);
+        }
+        replicas.env.sleep(secs(10)).await;
+
+        for number in 0..30 {
+            table.set(number.to_string(), replicas[0].system_time() + ms(100));
+        }
+        replicas.env.crash(replicas[2].id());
+        replicas.env.sleep(secs(16)).await;
+
+        for number in 0..30 {
+            assert_eq!(table.delays(&number.to_string()).len(), 1);
+        }
     });
 }

@@ -44,7 +44,7 @@ struct Row {
 
 enum Attempt {
     NotDue,
-    Begun,
+    Number(u32),
     Parked,
 }
 
@@ -111,7 +111,11 @@ async fn wake(cluster: &Cluster, db: &Database, id: &str, mut lot: Lot) -> Resul
     match db.begin_attempt(&lot, cluster.system_time()).await? {
         Attempt::NotDue => {}
         Attempt::Parked => eprintln!("auction {id} is parked after three attempts"),
-        Attempt::Begun => {
+        Attempt::Number(number) => {
+            if number > 1 {
+                eprintln!("auction {id} needs attempt {number}");
+            }
+
             // The attempt is on record now, even if this call kills the process.
             send_invoice(&lot).await?;
 

@@ -62,6 +62,8 @@ pub(super) struct Postgres {
     url: Arc<Url>,
     primary: Mutex<Primary>,
     unanswered: Unanswered,
+    /// Whether a full pooler has been logged since the last successful connection.
+    has_warned_of_pooler: AtomicBool,
 }
 
 /// Where the primary was last found, which is where the next attempt starts.
@@ -101,6 +103,7 @@ impl Connector for Postgres {
                 match self.connect_within_limits(host, addr, earlier.as_deref()).await {
                     Ok(session) => {
                         *lock(&self.primary) = Primary { position, addr };
+                        self.has_warned_of_pooler.store(false, Relaxed);
                         let url = Arc::clone(&self.url);
                         return Ok(Row { session, url });
                     }
@@ -129,6 +132,7 @@ impl Postgres {
             url: Arc::new(url),
             primary: Mutex::default(),
             unanswered: Unanswered::default(),
+            has_warned_of_pooler: AtomicBool::new(false),
         }
     }
 
@@ -170,13 +174,20 @@ impl Postgres {
         };
 
         // A pooler accepts the login itself, and then queues the first query until it has a free connection.
-        if attempt.has_logged_in.load(Relaxed) {
-            return Err(Error::new(format_args!(
-                "{failure}, although the login succeeded. A connection pooler has probably run out of \
-                 connections: give the witness a direct connection, or its own role"
-            )));
+        if !attempt.has_logged_in.load(Relaxed) {
+            return Err(Error::new(failure));
         }
-        Err(Error::new(failure))
+        let error = Error::new(format_args!(
+            "{failure}, although the login succeeded. A connection pooler has probably run out of \
+             connections: give the witness a direct connection, or its own role"
+        ));
+
+        // No call fails while an old connection still works, so this may be the only warning before an outage.
+        let has_warned = self.has_warned_of_pooler.swap(true, Relaxed);
+        if !has_warned {
+            tracing::warn!(target: "quorate::cluster", %error, "a new witness connection gets no answer");
+        }
+        Err(error)
     }
 }
 

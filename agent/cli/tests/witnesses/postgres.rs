@@ -388,7 +388,7 @@ async fn full_session_pooler_is_named_as_the_likely_cause() {
 
     let cause = "A connection pooler has probably run out of connections";
     assert!(doctor(&url, &[]).contains(cause));
-    assert!(reported_error(&url).await.contains(cause));
+    assert!(open(&url).read().await.unwrap_err().to_string().contains(cause));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,9 +9,7 @@ use std::time::SystemTime;
 
 /// The pause before an alarm whose row has not changed is retried.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// For how long after its time an alarm may use the reserve. This outlasts the takeover after a crash.
-const JUST_DUE: Duration = Duration::from_secs(10);
-/// Above this number of entries, a long sweep forgets the alarms that have been sent.
+/// Above this number of entries, the alarms that have been sent are forgotten.
 const MAX_ENTRIES: usize = 400_000;
 
 /// An alarm that is to be sent now, and the slot that it has taken.
@@ -58,17 +56,20 @@ pub(super) struct Timetable {
     /// The keys with an alarm in flight, each with the latest alarm that has become due since it was sent.
     busy_keys: BTreeMap<String, Option<Alarm>>,
     slots: Slots,
+    /// For how long after its time an alarm may use the reserve.
+    just_due: Duration,
     sweep: u64,
 }
 
 impl Timetable {
-    pub(super) fn new(concurrency: usize) -> Self {
+    pub(super) fn new(concurrency: usize, just_due: Duration) -> Self {
         Self {
             entries: BTreeMap::new(),
             first_attempts: BTreeSet::new(),
             retries: VecDeque::new(),
             busy_keys: BTreeMap::new(),
             slots: Slots::new(concurrency),
+            just_due,
             sweep: 0,
         }
     }
@@ -78,10 +79,9 @@ impl Timetable {
         self.first_attempts.len()
     }
 
-    /// Returns how overdue the oldest of those alarms is.
-    pub(super) fn longest_delay(&self, now: SystemTime) -> Duration {
-        let oldest = self.first_attempts.first();
-        oldest.map_or(Duration::ZERO, |alarm| alarm.delay(now))
+    /// Returns the oldest of those alarms.
+    pub(super) fn oldest(&self) -> Option<&Alarm> {
+        self.first_attempts.first()
     }
 
     pub(super) const fn begin_sweep(&mut self) {
@@ -125,7 +125,7 @@ impl Timetable {
         }
     }
 
-    /// Keeps the alarms that have been sent from piling up during a long sweep. If their rows are still there,
+    /// Keeps the alarms that have been sent from piling up in a long backlog. If their rows are still there,
     /// the next sweep takes them for new ones.
     pub(super) fn limit_memory(&mut self) {
         if self.entries.len() > MAX_ENTRIES {
@@ -198,7 +198,7 @@ impl Timetable {
 
         loop {
             let newest = self.first_attempts.range(..end).next_back()?;
-            if newest.delay(now) > JUST_DUE {
+            if newest.delay(now) > self.just_due {
                 return None;
             }
 
@@ -272,6 +272,8 @@ fn first_after(at: SystemTime) -> Alarm {
 mod tests {
     use super::*;
 
+    const JUST_DUE: Duration = Duration::from_secs(10);
+
     fn wall(secs: u64) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(secs)
     }
@@ -320,7 +322,7 @@ mod tests {
 
     #[test]
     fn pause_doubles_up_to_30_seconds_when_the_row_stays() {
-        let mut timetable = Timetable::new(32);
+        let mut timetable = Timetable::new(32, JUST_DUE);
         let mut sent = Vec::new();
         for secs in 0..100 {
             sweep(&mut timetable, secs, &[2]);
@@ -335,7 +337,7 @@ mod tests {
 
     #[test]
     fn key_has_one_alarm_in_flight_when_it_has_many_rows() {
-        let mut timetable = Timetable::new(32);
+        let mut timetable = Timetable::new(32, JUST_DUE);
         sweep(&mut timetable, 99, &[1, 11, 21, 32]);
         let next = [(); 3].map(|()| timetable.pop(wall(99)));
         assert_eq!(next, [due(1), due(32), Next::Empty]);
@@ -347,7 +349,7 @@ mod tests {
 
     #[test]
     fn first_attempt_goes_before_an_older_retry() {
-        let mut timetable = Timetable::new(32);
+        let mut timetable = Timetable::new(32, JUST_DUE);
         sweep(&mut timetable, 1, &[1]);
         assert_eq!(timetable.pop(wall(1)), due(1));
         timetable.on_ended(Instant::from_millis(1000), &row(1));
@@ -359,7 +361,7 @@ mod tests {
 
     #[test]
     fn row_is_forgotten_only_when_a_sweep_has_covered_its_time() {
-        let mut timetable = Timetable::new(32);
+        let mut timetable = Timetable::new(32, JUST_DUE);
         sweep(&mut timetable, 0, &[1, 2, 3]);
         timetable.begin_sweep();
         timetable.forget_missing(Some(wall(2)));
@@ -374,7 +376,7 @@ mod tests {
 
     #[test]
     fn each_burst_takes_half_of_the_free_reserve() {
-        let mut timetable = Timetable::new(32);
+        let mut timetable = Timetable::new(32, JUST_DUE);
         for secs in 100..105 {
             add_burst(&mut timetable, secs);
         }
@@ -392,7 +394,7 @@ mod tests {
     #[test]
     fn old_backlog_leaves_the_reserve_free() {
         for (concurrency, general) in [(1, 1), (2, 1), (5, 3), (32, 24)] {
-            let mut timetable = Timetable::new(concurrency);
+            let mut timetable = Timetable::new(concurrency, JUST_DUE);
             add_burst(&mut timetable, 100);
             assert_eq!(pop_all(&mut timetable, 111).len(), general);
 
