@@ -470,6 +470,7 @@ fn status_counts_only_the_replicas_that_vote() {
     let others = ["b", "c", "d"].map(|name| start_agent(&folder, name, &[&setting, "--seed", &seed]));
 
     for agent in others.iter().chain([&first]) {
+        agent.wait_until_ready();
         wait_until("three of the four replicas vote", || {
             output(agent, &["status"]).contains("  3 (eligible replicas: 4)\n")
         });
