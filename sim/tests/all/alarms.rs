@@ -480,8 +480,10 @@ fn burst_that_is_larger_than_the_timetable_hides_no_later_alarm() {
             let gap = if times == Times::Equal { ms(500) } else { secs(1) };
             table.set("later", burst + gap);
 
-            replicas.env.sleep(secs(8)).await;
-            assert_eq!(table.delays("later"), [0], "{times:?}");
+            // In the burst's own second, an alarm has to wait until one of the burst's slots is free.
+            let delay = if times == Times::Equal { 4 } else { 0 };
+            replicas.env.sleep(secs(11)).await;
+            assert_eq!(table.delays("later"), [delay], "{times:?}");
             assert_eq!(replicas.stats(0).await.alarm_queries_failed, 0);
         });
     }
