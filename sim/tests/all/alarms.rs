@@ -473,7 +473,13 @@ fn burst_that_is_larger_than_the_timetable_hides_no_later_alarm() {
             table.has_whole_seconds.set(times == Times::EqualWholeSeconds);
 
             let burst = whole_second(replicas[0].system_time()) + secs(5);
-            for number in 0..210_000 {
+            // A cursor cannot jump past a crowd in such a column, so all of its rows have to fit.
+            let count = if times == Times::EqualWholeSeconds {
+                150_000
+            } else {
+                210_000
+            };
+            for number in 0..count {
                 let offset = if times == Times::Spread { number } else { 0 };
                 table.set(format!("slow {number}"), burst + Duration::from_micros(offset));
             }

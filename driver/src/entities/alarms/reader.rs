@@ -347,9 +347,11 @@ where
             return;
         }
 
-        // The longer jump is for a burst whose times differ, and for a column that stores whole seconds.
+        // The longer jump is for a burst whose times differ. It stops short of the next second, because the
+        // cursor's key would hide some rows with exactly that time. A column of whole seconds rounds both jumps
+        // away, and is simply read on.
         if cursor.rows_in_second >= 2 * CROWD {
-            cursor.skip_to(whole_second(time) + Duration::from_secs(1));
+            cursor.skip_to(time.max(whole_second(time) + Duration::from_secs(1) - CROWD_STEP));
         } else if cursor.is_in_crowd() {
             cursor.skip_to(time + CROWD_STEP);
         }
