@@ -384,8 +384,11 @@ fn backlog_of_a_crashed_owner_does_not_wait_for_the_next_regular_sweep() {
         for number in 0..30_000 {
             table.set(format!("ignores {number}"), now + secs(2));
         }
+
+        // Only a sweep finds rows this old, and the last one was large enough for the longest pause.
+        replicas.env.sleep(secs(5)).await;
         for number in 0..30 {
-            table.set(number.to_string(), now + secs(1));
+            table.set(number.to_string(), now - secs(3600));
         }
 
         replicas.env.crash(replicas[2].id());
