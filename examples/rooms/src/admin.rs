@@ -4,8 +4,9 @@
 //! |---|---|
 //! | `GET /live` | 200 while the node runs and nothing blocks the service. Restart the process otherwise |
 //! | `GET /ready` | 200 if this replica should get requests |
-//! | `GET /metrics` | counters for Prometheus |
+//! | `GET /metrics` | quorate's metrics and those of `counters.rs`, for Prometheus |
 
+use crate::counters;
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -39,7 +40,7 @@ async fn ready_to_serve(State(cluster): State<Cluster>) -> StatusCode {
 
 async fn metrics(State(cluster): State<Cluster>) -> Result<String, StatusCode> {
     match cluster.stats().await {
-        Ok(stats) => Ok(stats.to_string()),
+        Ok(stats) => Ok(stats.to_string() + &counters::render()),
         Err(_) => Err(StatusCode::SERVICE_UNAVAILABLE),
     }
 }

@@ -7,6 +7,7 @@
 //! | `GET /rooms/{name}/messages` | server-sent events: the recent messages, or those after `Last-Event-ID`, and then each new message. The events `people`, `joined` and `left` name those who watch with `?user=` |
 //! | `POST /rooms/{name}/visits` | the number of this visit, or 0 if the room does not exist |
 
+use crate::counters::{REQUESTS_FAILED, WATCHERS_REFUSED};
 use crate::database::{Database, Message};
 use crate::room::{Request, Response};
 use crate::server::Stop;
@@ -121,7 +122,9 @@ async fn ask(service: &Service, name: &str, request: Request) -> Result<String, 
         Ok(_) => Err((StatusCode::INTERNAL_SERVER_ERROR, "unexpected reply\n".into())),
         // quorate's errors name replicas and can quote the database, so they are not for anonymous clients.
         Err(error) => {
+            REQUESTS_FAILED.increment();
             tracing::debug!(%error, "a request has failed");
+
             if error.may_have_run() {
                 Err((
                     StatusCode::INTERNAL_SERVER_ERROR,
@@ -164,6 +167,7 @@ async fn watch(
     let events = match subscribe(&service, name, user, last_seen).await {
         Ok(events) => events,
         Err(error) => {
+            WATCHERS_REFUSED.increment();
             tracing::debug!(%error, "cannot watch a room");
             stream::once(ready(Event::default().retry(RETRY_AFTER_ERROR))).boxed()
         }

@@ -24,6 +24,7 @@
 //! connections. Put authentication and rate limits in front of it.
 
 mod admin;
+mod counters;
 mod database;
 mod http;
 mod room;

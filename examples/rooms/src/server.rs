@@ -3,6 +3,7 @@
 //! `axum::serve` has no limits, so a client that never reads or never finishes its request would keep its
 //! memory and its file descriptor forever.
 
+use crate::counters::CONNECTION_LIMIT_REACHED;
 use axum::Router;
 use futures_util::future::{BoxFuture, Shared};
 use hyper::server::conn::http1;
@@ -101,6 +102,9 @@ async fn serve_connection(mut stream: TcpStream, router: Router, stop: Stop) {
 
 /// Waits until there is room for another connection, and accepts it. Cancel safe.
 async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> (TcpStream, OwnedSemaphorePermit) {
+    if permits.available_permits() == 0 {
+        CONNECTION_LIMIT_REACHED.increment();
+    }
     let permit = Arc::clone(permits).acquire_owned().await;
     let permit = permit.expect("the semaphore is never closed");
 

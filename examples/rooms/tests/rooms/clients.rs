@@ -4,7 +4,9 @@ use crate::fence::new_database;
 use crate::{LIMIT, Replica, Watcher, read, send, send_with, until_ok};
 use sqlx::{Connection, PgConnection};
 use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
 use std::time::Instant;
+use tokio::time::sleep;
 
 /// The lowest limit that the service accepts, which is room for 64 watchers.
 const OPEN_FILES: usize = 256;
@@ -22,6 +24,13 @@ fn can_watch(replica: &Replica) -> bool {
     let stream = send(&replica.http, "GET /rooms/quiet/messages");
     let mut lines = BufReader::new(stream).lines();
     lines.any(|line| line.unwrap() == "event: people")
+}
+
+/// Returns the value of one of the replica's metrics.
+fn metric(replica: &Replica, name: &str) -> u64 {
+    let metrics = until_ok(&replica.admin, "GET /metrics");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+    value.unwrap().trim().parse().unwrap()
 }
 
 #[tokio::test]
@@ -70,7 +79,59 @@ async fn stalled_readers_are_limited_and_then_disconnected() {
 
     while !can_watch(&replica) {
         assert!(began.elapsed() < LIMIT, "the stalled readers stay");
-        tokio::time::sleep(LIMIT / 200).await;
+        sleep(LIMIT / 200).await;
+    }
+}
+
+#[tokio::test]
+async fn client_that_never_reads_its_last_response_is_reset() {
+    let replica = Replica::alone(&new_database("reset").await, OPEN_FILES);
+
+    // The page fits into the kernel's buffers, so no write times out.
+    let stream = send(&replica.http, "GET /");
+
+    let began = Instant::now();
+    while stream.take_error().unwrap().is_none() {
+        assert!(began.elapsed() < LIMIT, "the connection is not reset");
+        sleep(LIMIT / 200).await;
+    }
+}
+
+#[tokio::test]
+async fn metrics_show_that_clients_are_turned_away() {
+    let url = new_database("counters").await;
+    let replica = Replica::alone(&url, OPEN_FILES);
+    let counters = || {
+        [
+            "rooms_watchers_refused_total",
+            "rooms_requests_failed_total",
+            "rooms_connection_limit_reached_total",
+        ]
+        .map(|name| metric(&replica, name))
+    };
+
+    let mut watchers = Vec::new();
+    for _ in 0..64 {
+        let mut watcher = Watcher::new(&replica.http, "lobby");
+        assert_eq!(next_presence(&mut watcher), "people []");
+        watchers.push(watcher);
+    }
+    assert_eq!(counters(), [0, 0, 0]);
+
+    assert!(!can_watch(&replica));
+    assert_eq!(counters(), [1, 0, 0]);
+
+    let mut connection = PgConnection::connect(&url).await.unwrap();
+    let damage = sqlx::raw_sql("drop table rooms");
+    damage.execute(&mut connection).await.unwrap();
+    assert!(read(send(&replica.http, "POST /rooms/other/visits")).starts_with("HTTP/1.1 503"));
+    assert_eq!(counters(), [1, 1, 0]);
+
+    let _idle = Vec::from_iter((0..64).map(|_| TcpStream::connect(&replica.http).unwrap()));
+    let began = Instant::now();
+    while counters() == [1, 1, 0] {
+        assert!(began.elapsed() < LIMIT, "the limit is not reached");
+        sleep(LIMIT / 2000).await;
     }
 }
 
