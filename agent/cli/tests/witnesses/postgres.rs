@@ -1,6 +1,7 @@
 //! The witness in Postgres: its record, its rights, and what it does to a server in trouble.
 
 use crate::server::Server;
+use crate::trouble::Process;
 use crate::{
     PATIENCE, RELEASED, behind_proxy, database, doctor, lock_without_tokio, reported_error, run_service,
     run_suite_through, sql, start, variable, without_row,
@@ -8,6 +9,7 @@ use crate::{
 use quorate::Locks;
 use quorate_proxy::Admission;
 use quorate_witness::{AnyWitness, Error, Witness as _, suite};
+use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -386,9 +388,25 @@ async fn full_session_pooler_is_named_as_the_likely_cause() {
     let occupant = open(&url);
     assert_eq!(occupant.swap(None, RELEASED).await, Ok(true));
 
+    let log = server.folder.path("agent.log");
+    let mut agent = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    agent.args(["agent", "--bind", "127.0.0.1:0", "--witness", &url]);
+    agent.env("QUORATE_INSECURE", "true");
+    agent.env("QUORATE_SOCKET", server.folder.path("agent.sock"));
+    let _agent = Process(agent.stderr(fs::File::create(&log).unwrap()).spawn().unwrap());
+
     let cause = "A connection pooler has probably run out of connections";
     assert!(doctor(&url, &[]).contains(cause));
     assert!(open(&url).read().await.unwrap_err().to_string().contains(cause));
+
+    // The witness also logs this itself, because no call fails while an older connection works.
+    let is_warning =
+        |line: &str| line.contains("a new witness connection gets no answer") && line.contains(cause);
+    let began = Instant::now();
+    while !fs::read_to_string(&log).unwrap().lines().any(is_warning) {
+        assert!(began.elapsed() < PATIENCE, "no warning");
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

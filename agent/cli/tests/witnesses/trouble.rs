@@ -28,7 +28,7 @@ const FAULTS: [(&str, Fault); 5] = [
 ];
 
 /// A process that is killed at the end.
-struct Process(Child);
+pub(crate) struct Process(pub(crate) Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
