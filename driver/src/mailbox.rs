@@ -14,7 +14,7 @@ mod queue;
 mod routes;
 mod streams;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use crate::locking::Lease;
 use crate::log::{MESSAGES, warn_limited};
@@ -29,7 +29,7 @@ use ledger::{CallResult, Failure, Ledger};
 pub(crate) use outbox::Output;
 use queue::{Queue, ReaderId};
 use quorate_core::{
-    Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, Stats, SubscriberSetId,
+    Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, SendRefusal, Stats, SubscriberSetId,
 };
 use routes::{Description, Routes};
 use std::fmt;
@@ -309,14 +309,9 @@ impl Mailbox {
 
     /// Logs a reply or a value that cannot be sent. Otherwise only its receivers would learn of the problem.
     fn report_unsendable(&self, value: Result<&Bytes, &DeliveryError>) {
-        let limit = self.all.max_message_size;
-        let error = match value {
-            Ok(value) if value.len() > limit => {
-                format!(
-                    "it has {} bytes; the limit is max_message_size = {limit}",
-                    value.len()
-                )
-            }
+        let max = self.all.max_message_size;
+        let error = match value.map(Bytes::len) {
+            Ok(size) if size > max => SendRefusal::TooLarge { size, max }.to_string(),
             Err(DeliveryError::BadReply(error)) => error.clone(),
             Ok(_) | Err(_) => return,
         };

@@ -33,13 +33,22 @@ pub use subscription::Subscription;
 /// Default for [`Topic::concurrency`].
 const CONCURRENCY: usize = 256;
 
+/// How a call to [`Topic::request_until_dropped`] has ended.
+pub(crate) struct EndedRequest {
+    /// The request's id, if the node had accepted it.
+    pub(crate) id: Option<MessageId>,
+    pub(crate) result: Result<(), MessageError>,
+}
+
 impl Cluster {
     /// Returns the topic with this name, for requests of type `Q` and replies of type `R`.
     ///
     /// The name has 1 to 255 bytes. Values are sent as JSON. A receiver ignores unknown fields, and accepts a
     /// missing field if it is an `Option` or has `#[serde(default)]`, so you can add such fields in a rolling
-    /// update. JSON cannot represent infinite numbers, and its map keys must be strings or numbers. It also turns each
-    /// byte of a `Vec<u8>` into up to four, so use [`topic_with`](Self::topic_with) for binary data.
+    /// update. JSON cannot represent infinite numbers, and its map keys must be strings or numbers.
+    ///
+    /// JSON also turns each byte of a `Vec<u8>` into up to four, so use [`topic_with`](Self::topic_with) for
+    /// binary data.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -421,19 +430,17 @@ impl<Q, R> Topic<Q, R> {
 
     /// Sends a request to a named mailbox of this node, and waits until its `Reply` is sent or dropped. The
     /// timeout applies only until the request is taken.
-    ///
-    /// Also returns the request's id, if the node has accepted it.
-    pub(crate) async fn request_until_dropped(
-        &self,
-        mut request: NewMessage,
-    ) -> (Option<MessageId>, Result<(), MessageError>) {
+    pub(crate) async fn request_until_dropped(&self, mut request: NewMessage) -> EndedRequest {
         let cluster = &self.cluster;
         let key = request.key.clone();
         request.deadline = Some(Instant::FAR_FUTURE);
 
         let command = |slot| Command::Send(Target::Node(cluster.id()), request, slot);
         let Ok(mut call) = Call::begin(&cluster.handle, Wake::End, command).await else {
-            return (None, Err(MessageError::Closed));
+            return EndedRequest {
+                id: None,
+                result: Err(MessageError::Closed),
+            };
         };
 
         // The minimum keeps a zero timeout from turning this into a busy loop.
@@ -445,10 +452,12 @@ impl<Q, R> Topic<Q, R> {
                 _ => None,
             };
 
-            match outcome {
-                Some(Some(Ok(outcome))) => return (id, outcome.into_answer().map(drop)),
-                Some(_) => return (id, Err(MessageError::Closed)),
-                None => {}
+            if let Some(outcome) = outcome {
+                let result = match outcome {
+                    Some(Ok(outcome)) => outcome.into_answer().map(drop),
+                    Some(Err(Closed)) | None => Err(MessageError::Closed),
+                };
+                return EndedRequest { id, result };
             }
 
             // If the request is still waiting, this fails it and ends the loop. Otherwise it has no effect.

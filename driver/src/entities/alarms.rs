@@ -104,8 +104,9 @@ impl<Q, R> Entities<Q, R> {
     ///   alarm is retried after a pause that grows from 1 s to 30 s. The pause starts when the instance sends
     ///   or drops the alarm's [`Reply`](crate::Reply). An alarm can be stale, so the instance has to check
     ///   its own state.
-    /// - **A backlog cannot starve new alarms.** First attempts take priority over retries, and part of the
-    ///   [concurrency](Self::alarm_concurrency) is reserved for alarms that have just become due.
+    /// - **New alarms take priority.** First attempts go before retries, and part of the
+    ///   [concurrency](Self::alarm_concurrency) is reserved for alarms that have just become due, so that a
+    ///   backlog rarely delays them.
     /// - **An instance that only an alarm has woken ends right away.** Its inbox ends as soon as it is
     ///   [idle](Self::idle_after), unless it has had another request. Keep the `Reply` until the work is done.
     ///
@@ -274,12 +275,12 @@ impl<Q, R> Alarms<Q, R> {
             key: key.clone(),
             ..self.request.clone()
         };
-        let (id, result) = self.entities.topic.request_until_dropped(request).await;
+        let ended = self.entities.topic.request_until_dropped(request).await;
 
-        if let Some(id) = id {
+        if let Some(id) = ended.id {
             self.end_woken_instance(&key, id).await;
         }
-        result
+        ended.result
     }
 
     /// Ends the instance that has taken an alarm, unless it has had other requests.

@@ -286,6 +286,8 @@ impl Table {
     }
 
     /// Stops an instance if it is idle and has still had only one request.
+    ///
+    /// The alarm that asks for this has checked the same, but in another task, so a request may have come since.
     pub(super) fn retire(&mut self, now: Instant, id: InstanceId) {
         let Some(instance) = self.get_mut(&id) else {
             return;
@@ -506,10 +508,11 @@ mod tests {
     use super::*;
     use crate::cluster::tests::TestClock;
     use crate::mailbox::Mailboxes;
+    use crate::mailbox::tests::Sender;
     use crate::shared::slot::lock;
     use crate::shared::{Shared, View};
     use quorate_core::locks::RequestNumber;
-    use quorate_core::{Config, LockKey, NodeId};
+    use quorate_core::{Config, LockKey, Message, NodeId};
     use std::task::{Context, Waker};
 
     const SHARD: ShardId = ShardId(1);
@@ -523,6 +526,8 @@ mod tests {
         table: Table,
         clock: Arc<TestClock>,
         lease: Lease,
+        mailboxes: Arc<Mailboxes>,
+        sender: Sender,
     }
 
     impl Full {
@@ -569,7 +574,13 @@ mod tests {
                 );
             }
 
-            Self { table, clock, lease }
+            Self {
+                table,
+                clock,
+                lease,
+                mailboxes,
+                sender: Sender::new(),
+            }
         }
 
         fn instance(&self, key: &str) -> &Instance {
@@ -579,6 +590,18 @@ mod tests {
         fn begin_to_wait(&self, key: &str, now: Instant) {
             let cx = Context::from_waker(Waker::noop());
             assert!(self.instance(key).mailbox.poll_take(&cx, now).is_pending());
+        }
+
+        /// Lets an instance take a request and drop its reply.
+        fn handle_request(&mut self, key: &'static str) {
+            let request = Message {
+                topic: key.into(),
+                ..self.sender.request(at(0), 0)
+            };
+            self.mailboxes.deliver(at(0), 0, [request].into_iter());
+
+            let cx = Context::from_waker(Waker::noop());
+            assert!(self.instance(key).mailbox.poll_take(&cx, at(0)).is_ready());
         }
 
         fn handle_timeout(&mut self, now: Instant) -> Instant {
@@ -618,6 +641,21 @@ mod tests {
         assert_eq!(full.instance("b").drop_cause(), Some(DropCause::Overdue));
         assert_eq!(full.table.remove_shard(SHARD), 3);
         assert!(full.table.serving.is_empty() && full.table.ending.by_check.is_empty());
+    }
+
+    #[test]
+    fn retiring_spares_an_instance_that_is_busy_or_has_had_another_request() {
+        let mut full = Full::new(at(1000));
+        for key in ["a", "b", "b", "c"] {
+            full.handle_request(key);
+        }
+        full.begin_to_wait("a", at(0));
+        full.begin_to_wait("b", at(0));
+
+        for key in ["a", "b", "c"] {
+            full.table.retire(at(0), InstanceId::new(SHARD, key.into()));
+        }
+        assert_eq!(full.ends(), [Some(End::Idle), None, None]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Helpers that the tests of queues and routes share.
+//! Helpers that the tests of queues, routes and entity instances share.
 
 use super::ledger::Ledger;
 use super::outbox::Output;
@@ -19,12 +19,12 @@ pub(super) const fn at(seconds: u64) -> Instant {
 }
 
 /// Makes received messages. Only a node can create a [`ReplyTo`], so this has one that sends to itself.
-pub(super) struct Sender {
+pub(crate) struct Sender {
     node: Node,
 }
 
 impl Sender {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let config = Config::default().insecure();
         let wall = WallTime::from_unix_micros(1_700_000_000_000_000);
         let node = Node::new(config, [7; 32], at(0), wall).unwrap();
@@ -36,7 +36,7 @@ impl Sender {
     }
 
     /// Returns a request without a key that is sent at `now`.
-    pub(super) fn request(&mut self, now: Instant, payload_len: usize) -> Message {
+    pub(crate) fn request(&mut self, now: Instant, payload_len: usize) -> Message {
         Message {
             reply_to: self.next_reply_to(),
             is_request: true,

@@ -237,7 +237,7 @@ fn owner_warns_of_each_kind_of_value_that_is_too_large() {
                 assert_eq!(lines[0].fields["topic"], "docs");
                 assert_eq!(
                     lines[0].fields["error"],
-                    "it has 1001 bytes; the limit is max_message_size = 1000"
+                    "the message has 1001 bytes; the limit is max_message_size = 1000"
                 );
             });
         },

@@ -2,7 +2,7 @@
 //!
 //! A *sweep* reads the whole table up to the horizon. Normally that is a page or two, and every pass is a
 //! sweep. A backlog makes sweeps expensive, so they become rarer, and are spread over several passes. Each pass
-//! that does not finish a sweep also reads the *recent* rows, so that the backlog cannot hide a new alarm.
+//! that does not finish a sweep also reads the *recent* rows, so that new alarms are found in time.
 
 use super::{Alarm, AlarmQuery, Alarms, whole_second};
 use crate::cluster::Cluster;
