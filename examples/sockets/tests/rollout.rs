@@ -17,6 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const EDITS: u64 = 300;
+/// The default number of shards of a topic's entities.
+const SHARDS: u64 = 128;
 
 struct Replica {
     cluster: Cluster,
@@ -55,7 +57,7 @@ async fn start() -> [Replica; 3] {
     }
 
     for replica in &replicas {
-        while replica.cluster.stats().await.unwrap().shards_running < 42 {
+        while replica.cluster.stats().await.unwrap().shards_running < SHARDS / 3 {
             sleep(Duration::from_millis(50)).await;
         }
     }
