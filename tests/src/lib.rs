@@ -16,10 +16,10 @@ mod locks;
 mod membership;
 mod messages;
 mod mixed;
+#[cfg(feature = "simulated")]
+mod mixed_faults;
 mod os;
 mod pending;
-#[cfg(feature = "simulated")]
-mod random_runs;
 mod runtime;
 mod security;
 mod topics;
