@@ -41,6 +41,9 @@ async fn main() -> anyhow::Result<()> {
         drop(leadership?);
     }
 
+    // End the last campaign. If it has won, it holds a `Leadership`, and its node's shutdown would wait for that.
+    campaigns.shutdown().await;
+
     for node in nodes {
         node.shutdown().await;
     }
