@@ -193,7 +193,8 @@ impl Cluster {
     /// # Cancel safety
     /// Cancel safe: dropping the future cancels the timer.
     pub async fn sleep(&self, time: Duration) -> Result<(), Closed> {
-        self.call(|slot| Command::Sleep(time, slot)).await
+        let until = self.instant() + time;
+        self.call(|slot| Command::Sleep(until, slot)).await
     }
 
     /// Returns the output of `future`, or `None` once `time` has passed. No timer is started if the future is

@@ -453,10 +453,10 @@ impl<I: Io> Driver<I> {
                 slot.finish(Some(()));
             }
             Command::Lock(command) => self.locks.handle_command(&mut self.node, now, command),
-            Command::Sleep(time, slot) => {
+            Command::Sleep(until, slot) => {
                 self.last_sleeper += 1;
                 let key = SleepKey {
-                    until: now + time,
+                    until,
                     number: self.last_sleeper,
                 };
 

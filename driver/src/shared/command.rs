@@ -7,7 +7,7 @@ use crate::error::{Closed, MessageError};
 use crate::locking::Hold;
 use bytes::Bytes;
 use quorate_core::{
-    Duration, FinishedRun, KeyRing, LockCursor, LockError, LockFilter, LockId, LockKey, LockPage,
+    Duration, FinishedRun, Instant, KeyRing, LockCursor, LockError, LockFilter, LockId, LockKey, LockPage,
     LockRequest, NewMessage, NodeId, RunRecord, RunState, Stats, Status, Target,
 };
 use std::fmt;
@@ -26,8 +26,8 @@ pub(crate) enum Command {
     RefreshSeeds,
     SetKeys(KeyRing, Writer<()>),
     Lock(LockCommand),
-    /// Completes once this much time has passed.
-    Sleep(Duration, Writer<()>),
+    /// Completes at this instant. A duration would not do, because a busy driver handles its commands late.
+    Sleep(Instant, Writer<()>),
 }
 
 /// A page of job keys, each with its record.

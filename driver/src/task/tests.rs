@@ -517,3 +517,18 @@ fn socket_is_closed_before_waiting_calls_end() {
         assert!(closed.as_mut().poll(&mut cx).is_ready());
     }
 }
+
+#[test]
+fn sleep_counts_from_its_call_even_if_the_driver_is_late() {
+    let (cluster, mut driver, io) = idle_node();
+    let mut sleep = pin!(cluster.sleep(Duration::from_millis(100)));
+    assert_eq!(block_on(poll_once(&mut sleep)), None);
+
+    io.world().now += Duration::from_millis(99);
+    let _ = pass(&mut driver);
+    assert_eq!(block_on(poll_once(&mut sleep)), None);
+
+    io.world().now += Duration::from_millis(1);
+    let _ = pass(&mut driver);
+    assert_eq!(block_on(poll_once(&mut sleep)), Some(Ok(())));
+}
