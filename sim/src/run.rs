@@ -263,11 +263,23 @@ fn await_member_lists<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Durat
 }
 
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
+    // A process that has died with a batch of locks can leave a small table full until their leases expire.
+    sim.run_until(lock_bound(config), |sim| !is_table_crowded(sim));
+
     check_operations(sim, config);
     content::check(sim);
     for number in 0..schedule.single_faults {
         single::run(sim, schedule, number);
     }
+}
+
+/// Returns whether the leader's table has more than half of `max_locks`.
+fn is_table_crowded(sim: &Sim<Users>) -> bool {
+    let leader = current_group(sim).ok().and_then(|(id, _)| sim.world().find(id));
+    leader.is_some_and(|leader| {
+        let locks = sim.node_of(leader).locks().table().locks().len();
+        locks > sim.config_of(leader).max_locks as usize / 2
+    })
 }
 
 /// Waits until the built-in program's operations have completed, then lets it check the API.
