@@ -41,7 +41,7 @@ async fn main() -> anyhow::Result<()> {
         drop(leadership?);
     }
 
-    // End the last campaign. If it has won, it holds a `Leadership`, and its node's shutdown would wait for that.
+    // End the last campaign. If it has won, its node's shutdown would wait for its `Leadership`.
     campaigns.shutdown().await;
 
     for node in nodes {

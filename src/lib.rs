@@ -57,7 +57,7 @@
 //!
 //! An entity is a virtual actor whose state lives in one replica's memory. A request from any replica is
 //! routed to the owner of its key, so it doesn't have to take a lock or read the state first. [`Entities`]
-//! get time to save before a rolling update moves them, so no change is lost. They can also push updates to
+//! get time to save before a rolling update moves them. They can also push updates to
 //! [subscribers](Entities::subscribe), and wake up for [alarms](Entities::alarms).
 //!
 //! # Where to look

@@ -107,7 +107,7 @@ impl<Q, R> Topic<Q, R> {
 ///   [make room](Self::max_instances), when its shard moves, and at
 ///   [`shutdown_within`](crate::Cluster::shutdown_within). The instance then has
 ///   [time to save](Self::save_within), during which its lease is still renewed.
-/// - **A planned move loses no request.** One that no instance has taken goes to the next instance. A
+/// - **A planned move loses no requests.** Those that the old instance has not taken go to the next one. A
 ///   request never runs twice.
 /// - **An unplanned end is logged and counted.** The function is dropped if its lock is lost, if it is
 ///   [stuck](Self::stuck_after), if it runs out of time to save, and at

@@ -1,7 +1,7 @@
 //! Random runs of the simulator, with all kinds of faults and all checkers. `cargo sim run` does many more.
 //!
-//! Tests start in alphabetical order. These need a lot of CPU time, so their name puts them just before those in
-//! `os`, which mostly wait.
+//! Tests start in alphabetical order. These need a lot of CPU time, so their name puts them just before
+//! those in `os`, which mostly wait.
 
 use crate::suite::with_low_priority;
 use quorate_sim::{Draw, Duration, Schedule};

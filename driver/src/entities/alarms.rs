@@ -104,9 +104,8 @@ impl<Q, R> Entities<Q, R> {
     ///   alarm is retried after a pause that grows from 1 s to 30 s. The pause starts when the instance sends
     ///   or drops the alarm's [`Reply`](crate::Reply). An alarm can be stale, so the instance has to check
     ///   its own state.
-    /// - **New alarms take priority.** First attempts go before retries, and part of the
-    ///   [concurrency](Self::alarm_concurrency) is reserved for alarms that have just become due, so that a
-    ///   backlog rarely delays them.
+    /// - **A backlog rarely delays new alarms.** First attempts take priority over retries, and part of the
+    ///   [concurrency](Self::alarm_concurrency) is reserved for alarms that have just become due.
     /// - **An instance that only an alarm has woken ends right away.** Its inbox ends as soon as it is
     ///   [idle](Self::idle_after), unless it has had another request. Keep the `Reply` until the work is done.
     ///

@@ -287,7 +287,7 @@ impl Table {
 
     /// Stops an instance if it is idle and has still had only one request.
     ///
-    /// The alarm that asks for this has checked the same, but in another task, so a request may have come since.
+    /// The alarm has checked this too, but from another task, so a request may have arrived since.
     pub(super) fn retire(&mut self, now: Instant, id: InstanceId) {
         let Some(instance) = self.get_mut(&id) else {
             return;

@@ -1,7 +1,7 @@
 //! The service's own metrics.
 //!
-//! Any client can cause these events at will, so logging each one would let it flood the log. They are counted
-//! instead, and their details are logged at the `debug` level.
+//! Any client can cause these events at will, so logging each one would let it flood the log. They are
+//! counted instead. To see why a request or a watcher has failed, set the log level in `main` to `debug`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
