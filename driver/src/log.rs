@@ -166,6 +166,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             let problem = ConsensusProblem::WitnessCopied { addr };
             log!(warn, %addr, %problem, "another process uses a copy of the record");
         }
+        ClusterEvent::WitnessMoved => log!(info, "{event}"),
         ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
 
         ClusterEvent::LargeDatagramsLost { addr } => {

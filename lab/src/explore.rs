@@ -12,7 +12,7 @@
 //! - A crash. A new process starts on the host.
 //! - A tick of the clock.
 //! - With a witness: a process reads the record, sends a write or receives its confirmation; a write lands; the record
-//!   is deleted.
+//!   is deleted; the witness fails over to any record that it has ever stored.
 //!
 //! Only the grace, the witness and the leases depend on time. Leaders' clocks are as fast as the drift bound allows, and
 //! holders' clocks are as slow. A process may do what is due at any later moment.

@@ -152,6 +152,8 @@ situations! {
     RefusedForVoters "bootstrap-refused-too-many-voters",
     TakeoverRepeated "takeover-repeated-after-lost-answer",
     RecordReleased "witness-released",
+    MovedRecordAdopted "moved-record-adopted",
+    MovedRecordTakenOver "moved-record-taken-over",
     MandateInherited "mandate-inherited",
     StandbyNamed "standby-named",
     StandbyGivenUp "standby-given-up",

@@ -181,8 +181,8 @@ pub enum WitnessFault {
     /// Writes arrive up to 3 minutes late.
     LateWrites,
     /// Calls go to a copy of the record, made when the fault begins. Writes to the copy are lost when the
-    /// fault ends, like writes to a primary database just before a failover. **This breaks the guarantee that
-    /// a witness must give**, so drawn schedules do not include it.
+    /// fault ends, like writes to the second of two live primaries. **This breaks the guarantee that a
+    /// witness must give**, so drawn schedules do not include it.
     Copy,
 }
 
@@ -465,6 +465,10 @@ pub enum FaultKind {
         /// The failure.
         how: WitnessFault,
     },
+    /// Makes the witness fail over to a replica that has fallen behind. Replication stops when the fault
+    /// begins. When it ends, the record returns to what it was then, and is marked as moved. The fault has no
+    /// effect if there was no record. To add an outage, combine it with [`FaultKind::Witness`].
+    WitnessFailover,
     /// Deletes the witness record. The fault has no duration.
     DeleteRecord,
     /// Gives all processes that start from now on a different `max_ttl`, as a rollout does. It has no effect
@@ -513,6 +517,7 @@ impl FaultKind {
         "wall",
         "dns",
         "witness",
+        "witness-failover",
         "delete-record",
         "max-ttl",
     ];
@@ -579,6 +584,7 @@ impl FaultKind {
             Self::Wall { .. } => "wall",
             Self::Dns { .. } => "dns",
             Self::Witness { .. } => "witness",
+            Self::WitnessFailover => "witness-failover",
             Self::DeleteRecord => "delete-record",
             Self::MaxTtl { .. } => "max-ttl",
         }

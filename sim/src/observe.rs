@@ -143,6 +143,11 @@ pub enum SimEvent<'a> {
     },
     /// The witness record was deleted.
     RecordDeleted,
+    /// The witness failed over, and returned to an earlier record.
+    RecordMoved {
+        /// That record, with its mark.
+        record: &'a str,
+    },
     /// A process sent a datagram, or the network or an attacker created one.
     Sent {
         /// The datagram.

@@ -439,6 +439,7 @@ impl Observer for Recording {
             SimEvent::Woke { .. }
             | SimEvent::WitnessCalled { .. }
             | SimEvent::WitnessAnswered { .. }
+            | SimEvent::RecordMoved { .. }
             | SimEvent::RecordDeleted => {}
         }
         Ok(())

@@ -164,6 +164,10 @@ pub enum ClusterEvent {
     WitnessFailed(ConsensusProblem),
     /// The witness is working again.
     WitnessRecovered,
+    /// The witness has failed over or was restored, so it may have lost its last writes. A healthy cluster
+    /// keeps its locks. Otherwise locks return `max_ttl` after this event. Reported by each node that reads
+    /// the record before it is rewritten.
+    WitnessMoved,
     /// The cluster has more jobs than fit in the witness record, so a full shutdown would forget the jobs
     /// with the oldest runs. Only the coordinator reports this.
     WitnessFull,
@@ -386,6 +390,10 @@ impl fmt::Display for ClusterEvent {
                  use fewer or shorter keys",
             ),
             &Self::WitnessCopied { addr } => ConsensusProblem::WitnessCopied { addr }.fmt(f),
+            Self::WitnessMoved => f.write_str(
+                "the witness failed over or was restored; \
+                 if the coordinator was interrupted too, locks will be unavailable for max_ttl",
+            ),
             Self::WitnessRecovered => f.write_str("the witness works again"),
             Self::LargeDatagramsLost { addr } => write!(
                 f,

@@ -70,11 +70,9 @@ impl Watch {
             (silent_at.max(now), CoordinatorLostReason::Silent)
         };
 
-        let promotes_at = if may_promote(view, heard_at, due_at) {
-            Some(due_at)
-        } else {
-            None
-        };
+        // A record that is behind may still show a name that the leader has removed.
+        let is_named = view.locks.promotion_term().is_some() && !view.witness.is_behind();
+        let promotes_at = is_named.then_some(due_at);
 
         Some(Self {
             heard_at,
@@ -83,25 +81,4 @@ impl Watch {
             reason,
         })
     }
-}
-
-/// Returns whether this replica may promote itself at `due_at`, having last heard its leader at `heard_at`.
-fn may_promote(view: &View<'_>, heard_at: Instant, due_at: Instant) -> bool {
-    // A record that is behind may still show a name that the leader has removed.
-    let is_named = view.locks.promotion_term().is_some() && !view.witness.is_behind();
-
-    // A database can forget that the name was removed when it fails over, which usually takes longer than a
-    // third of `max_ttl`. A witness that has answered every call was merely slow.
-    let limit = if view.witness.has_failed_since(heard_at) {
-        view.config.max_ttl / 3
-    } else {
-        view.config.max_ttl
-    };
-    let is_recent = due_at - heard_at <= limit.max(view.config.tuning.election_timeout * 4);
-
-    // The limit only applies to a first promotion. A later term in the record means that this is a retry.
-    let record = view.locks.witness().record();
-    let is_retry = record.is_some_and(|record| record.term > view.raft.term());
-
-    is_named && (is_recent || is_retry)
 }

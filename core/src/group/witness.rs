@@ -76,10 +76,6 @@ impl WitnessCalls {
         self.failures.error().is_some()
     }
 
-    pub(super) fn has_failed_since(&self, since: Instant) -> bool {
-        self.failures.has_failed_since(since)
-    }
-
     pub(super) const fn has_other_record(&self) -> bool {
         self.same_record.differs()
     }
@@ -175,7 +171,8 @@ fn should_shorten_wait(view: &View<'_>) -> bool {
         return false;
     };
 
-    let is_first_wait = record.group.is_none() && !record.hold.is_zero();
+    // A leader may yet adopt a moved record, but a write would remove the mark.
+    let is_first_wait = record.group.is_none() && !record.hold.is_zero() && !record.is_moved;
     if !is_first_wait || calls.has_sent_shorter_wait {
         return false;
     }

@@ -2,7 +2,8 @@
 //!
 //! The record names the only group that may give leases, and a time `hold` within which those leases end. A
 //! leader never gives a lease that outlasts its last write, and another group only begins once the record has
-//! been unchanged for `hold`. See `docs/design/safety.md` for the rules and their proof.
+//! been unchanged for `hold`. A record that the witness has marked as *moved* may be out of date, so it is
+//! trusted for nothing but its ceiling. See `docs/design/safety.md` for the rules and their proof.
 
 mod record;
 #[cfg(test)]
@@ -12,7 +13,7 @@ use super::limits::LockLimits;
 use super::tokens::{MAX_CLOCK_BASE, is_plausible_token};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::event::WitnessCall;
-use crate::raft::{Message, RaftRole, Replica, Term, with_drift};
+use crate::raft::{Message, RaftRole, Replica, Round, Term, with_drift};
 use alloc::boxed::Box;
 use alloc::string::{String, ToString as _};
 use core::net::SocketAddr;
@@ -126,6 +127,24 @@ struct Seen {
     text: String,
     /// When this process first learned of the record. The witness stored it before then.
     arrived: Instant,
+    /// This leader's progress towards writing over the record, if the record has moved.
+    adoption: Option<Adoption>,
+}
+
+/// One leader's evidence that no other leader or group has replaced it in a write that the witness has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Adoption {
+    group: GroupId,
+    term: Term,
+    /// A quorum round that began after the record had arrived.
+    round: Round,
+    is_allowed: bool,
+}
+
+impl Adoption {
+    fn belongs_to(&self, raft: &Replica) -> bool {
+        Some(self.group) == raft.group() && self.term == raft.term()
+    }
 }
 
 /// A write in flight, whose answer this process is waiting for.
@@ -211,6 +230,18 @@ impl WitnessState {
         self.write
             .as_ref()
             .is_some_and(|write| write.purpose == Purpose::TakeOver)
+    }
+
+    /// Returns whether the write in flight would promote this replica.
+    pub fn is_promoting(&self, replica: RaftId) -> bool {
+        self.write
+            .as_ref()
+            .is_some_and(|write| write.purpose == Purpose::Promote && write.record.standby == Some(replica))
+    }
+
+    /// Returns whether the last [`record`](Self::record) is marked as moved.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.record().is_some_and(|record| record.is_moved)
     }
 
     fn seen(&self) -> Option<&Seen> {
@@ -332,8 +363,44 @@ impl WitnessState {
         }
     }
 
+    /// **SAFETY (adopt)** Checks whether this leader has earned the right to write over a moved record.
+    ///
+    /// A mandate that outlasts the record's arrival rules out a lost takeover. A quorum round that began after
+    /// that arrival rules out a lost write by a later leader.
+    pub(super) fn advance_adoption(&mut self, now: Instant, raft: &Replica) {
+        if !self.has_moved() {
+            return;
+        }
+
+        let has_mandate = self.allowance(now, raft).millis > 0;
+        let (Content::Record(seen), Some(group), Some(leadership)) =
+            (&mut self.content, raft.group(), raft.leadership())
+        else {
+            return;
+        };
+
+        // Evidence from an earlier term does not count.
+        seen.adoption.take_if(|adoption| !adoption.belongs_to(raft));
+        let adoption = seen.adoption.get_or_insert(Adoption {
+            group,
+            term: raft.term(),
+            round: leadership.round() + 1,
+            is_allowed: false,
+        });
+
+        let has_committed = leadership.term_start() <= raft.commit();
+        let has_quorum = raft.completed_round() >= adoption.round;
+        adoption.is_allowed |= has_mandate && has_committed && has_quorum;
+    }
+
+    /// Returns whether the record has moved, and this replica may write over it in its current term.
+    pub(super) fn may_adopt(&self, raft: &Replica) -> bool {
+        let adoption = self.seen().and_then(|seen| seen.adoption);
+        adoption.is_some_and(|adoption| adoption.is_allowed && adoption.belongs_to(raft))
+    }
+
     /// Stores the answer to a read. A read never gives a mandate. `floor` is this process's token floor.
-    pub(super) fn on_read(&mut self, now: Instant, text: Option<&str>, floor: u64) {
+    pub(super) fn on_read(&mut self, now: Instant, text: Option<&str>, floor: u64, limits: LockLimits) {
         self.give_up_write();
 
         let Some(text) = text else {
@@ -346,27 +413,36 @@ impl WitnessState {
             return;
         }
 
-        self.content = match WitnessRecord::parse(text) {
-            Some(record) if is_plausible_token(record.ceiling, floor, MAX_CLOCK_BASE) => {
-                Content::Record(Box::new(Seen {
-                    record,
-                    text: text.into(),
-                    arrived: now,
-                }))
-            }
-            _ => Content::Invalid,
+        let is_plausible = |record: &WitnessRecord| is_plausible_token(record.ceiling, floor, MAX_CLOCK_BASE);
+        let Some(mut record) = WitnessRecord::parse(text).filter(is_plausible) else {
+            self.content = Content::Invalid;
+            return;
         };
+
+        // SAFETY (moved): a lost write may have removed the standby's name, or given some leader a mandate.
+        if record.is_moved {
+            record.standby = None;
+            record.hold = record.hold.max(Duration::from_millis(limits.max_ttl.into()));
+        }
+
+        self.content = Content::Record(Box::new(Seen {
+            record,
+            text: text.into(),
+            arrived: now,
+            adoption: None,
+        }));
     }
 
     /// **SAFETY (takeover)** Returns when all leases under the record will have ended: `hold` after the
     /// record arrived, allowing for a clock that runs fast.
     ///
     /// A process that has lost the answer to its takeover need not wait again, because no other process could
-    /// have created the group in that record.
+    /// have created the group in that record. If the record has moved, though, another group may have
+    /// replaced it in a lost write.
     pub(super) fn takeover_at(&self, me: NodeId, limits: LockLimits) -> Option<Instant> {
         let Seen { record, arrived, .. } = self.seen()?;
         let is_unused = |group: GroupId| group.creator.node == me && group.attempt > self.created;
-        if record.hold.is_zero() || record.group.is_some_and(is_unused) {
+        if record.hold.is_zero() || (record.group.is_some_and(is_unused) && !record.is_moved) {
             return Some(*arrived);
         }
         Some(*arrived + with_drift(record.hold, limits.drift_permille))
@@ -434,6 +510,7 @@ impl WitnessState {
             seats: signature.seats.into(),
             standby: claim.standby,
             runs,
+            is_moved: false,
         };
         let new = record.to_string();
 
@@ -499,6 +576,7 @@ impl WitnessState {
             text: record.to_string(),
             record,
             arrived: now,
+            adoption: None,
         }));
 
         match purpose {

@@ -14,7 +14,9 @@ use super::mandate::WitnessState;
 use super::table::Table;
 use super::{Actions, tokens};
 use crate::base::{GroupId, Instant, NodeId, RaftId, WallTime};
-use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Leadership, Observations, Replica, Term};
+use crate::raft::{
+    Bootstrap, BootstrapError, Envelope, Flow, Leadership, Message, Observations, Replica, Term,
+};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -125,6 +127,16 @@ impl Service {
         observed: Observations,
         actions: &mut Actions,
     ) {
+        // SAFETY (silent standby): the promotion may have landed in a write that the witness has lost. If this
+        // replica answered a round, the leader could adopt the record, and both would lead.
+        let is_round = matches!(
+            envelope.message,
+            Message::Append { .. } | Message::Snapshot { .. }
+        );
+        if is_round && self.witness.is_promoting(self.raft.id()) {
+            return;
+        }
+
         // A vote request can end this replica's leadership, so pass the mandate on before Raft sees it.
         self.pass_mandate_on(now, envelope, actions);
 
@@ -279,6 +291,7 @@ impl Service {
 
         if self.limits.needs_mandate {
             self.witness.notice_campaign(now, &self.raft);
+            self.witness.advance_adoption(now, &self.raft);
         }
 
         // Leases do not outlive the leadership under which they were created.

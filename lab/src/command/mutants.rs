@@ -39,6 +39,7 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/groups.toml"),
     include_str!("../../mutants/witness.toml"),
     include_str!("../../mutants/standby.toml"),
+    include_str!("../../mutants/failover.toml"),
     include_str!("../../mutants/zones.toml"),
     include_str!("../../mutants/locks.toml"),
     include_str!("../../mutants/owners.toml"),

@@ -1,5 +1,6 @@
 //! Configs of the search: the steps before it, and its bounds.
 
+mod failover;
 mod locks;
 mod pair;
 mod resume;
@@ -61,6 +62,8 @@ pub(crate) struct Config {
     pub(crate) writers: &'static [usize],
     /// Maximum number of deletions of the record.
     pub(crate) deletions: u8,
+    /// Maximum number of failovers of the witness. Each can return to any record that was ever stored.
+    pub(crate) failovers: u8,
     /// Whether a read may return the record before the present one.
     pub(crate) stale_reads: bool,
     /// Highest number of a quorum round that a leader may begin by itself.
@@ -150,8 +153,14 @@ pub(crate) enum ScriptStep {
     Empty(usize, usize),
     /// Gives a seat to the replica on the second host.
     Fill(usize, usize),
+    /// Reads the record.
+    Read(usize),
     /// Reads the record, and sends a write, which lands and is confirmed.
     Write(usize, Purpose),
+    /// The same, but the confirmation has yet to arrive.
+    Land(usize, Purpose),
+    /// The witness fails over, and loses this many writes.
+    FailOver(usize),
     /// Adds the replica on the second host as a learner.
     Learn(usize, usize),
     /// Crashes. A new process starts on the host.
@@ -195,6 +204,7 @@ pub(super) const NO_STEPS: Config = Config {
     purposes: &[Purpose::Fill, Purpose::Renew, Purpose::Release, Purpose::TakeOver],
     writers: ANYWHERE,
     deletions: 0,
+    failovers: 0,
     stale_reads: false,
     rounds: 1,
     locks: 0,
@@ -444,6 +454,7 @@ pub(crate) fn configs() -> impl Iterator<Item = &'static Config> {
         .chain(locks::ALL)
         .chain(witness::ALL)
         .chain(standby::ALL)
+        .chain(failover::ALL)
         .chain(pair::ALL)
         .chain(resume::ALL)
 }

@@ -20,6 +20,7 @@ pub(super) struct StepCounts {
     /// Writes to the witness.
     pub(super) writes: u8,
     pub(super) deletions: u8,
+    pub(super) failovers: u8,
     /// Client requests that were read and can be read again.
     pub(super) copies: u8,
 }

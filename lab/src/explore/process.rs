@@ -17,8 +17,11 @@ pub(super) type Tick = u8;
 /// 2020-01-01 in microseconds since 1970. Tokens count from there.
 const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
 
-fn wall_time(micros: u8) -> WallTime {
-    WallTime::from_unix_micros(EPOCH_MICROS + u64::from(micros))
+/// Length of one step of the wall clock. It is long enough to overtake the floors of the previous group.
+const WALL_STEP_MICROS: u64 = 1 << 21;
+
+fn wall_time(steps: u8) -> WallTime {
+    WallTime::from_unix_micros(EPOCH_MICROS + WALL_STEP_MICROS * u64::from(steps))
 }
 
 /// Returns the id of a process by its position in the order of starts. Its host is its name for `voters`.
@@ -85,7 +88,7 @@ pub(super) enum Action {
     /// Reads a message that was sent at any earlier time.
     Read(u32),
     StartBootstrap,
-    /// Creates the group. The wall clock shows this many microseconds since 2020.
+    /// Creates the group. The wall clock has advanced by this many steps.
     CreateGroup(u8),
     /// Starts an election. A leader steps down first.
     Campaign,
@@ -218,10 +221,10 @@ impl Process {
             (Action::Read(_), Target::Message(Frame::Lock(envelope))) => {
                 self.route(now, envelope.clone(), &mut actions, &mut effects)
             }
-            (Action::CreateGroup(micros), _) => {
+            (Action::CreateGroup(wall), _) => {
                 effects.created = self
                     .locks
-                    .create_group(clock, wall_time(micros), &mut actions)
+                    .create_group(clock, wall_time(wall), &mut actions)
                     .is_ok();
             }
             (Action::Abandon, _) => self.abandon_group(now, &mut actions),
@@ -439,6 +442,12 @@ impl Process {
 
         match &envelope.message {
             Message::RequestVote { .. } | Message::Mandate { .. } => true,
+            // The replica answers these once it has given up on its promotion.
+            Message::Append { .. } | Message::Snapshot { .. }
+                if self.locks.witness().is_promoting(self.id()) =>
+            {
+                false
+            }
             Message::Append {
                 term, prev, entries, ..
             } => *term < replica.term() || prev.index + entries.len() as u64 <= replica.last().index,

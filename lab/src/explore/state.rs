@@ -43,6 +43,8 @@ pub(super) enum Step {
     Land(usize),
     /// The record of the witness is deleted.
     Delete,
+    /// The witness fails over to the stored record with this number.
+    FailOver(usize),
     /// The clock advances by one tick.
     Tick,
 }
@@ -183,7 +185,7 @@ impl Space {
     pub(super) fn initial_state(&mut self) -> State {
         let mut history = History::new(self.hosts() as u8);
         if self.config.mode == LockMode::Witness {
-            history.witness = Witness::released(self.config.stale_reads);
+            history.witness = Witness::released(&self.config);
         }
         let history = self.histories.intern(history);
         let nothing = self.lists.intern(Vec::new());
@@ -414,7 +416,7 @@ impl Space {
             Step::Action(host, action) => self.after_action(state, step, host, action)?,
             Step::Copy(host, message) => self.after_action(state, step, host, Action::Read(message))?,
             Step::Crash(host) => Some(self.after_crash(state, host)),
-            Step::Land(_) | Step::Delete => Some(State {
+            Step::Land(_) | Step::Delete | Step::FailOver(_) => Some(State {
                 history: self.change_witness(state.history, step),
                 hosts: state.hosts,
             }),

@@ -1,5 +1,6 @@
 //! The witness in a search: its record, the writes that can still land, and the rules that the record must satisfy.
 
+use super::config::Config;
 use super::locks::millis;
 use super::process::{Process, Tick, group_name, name};
 use quorate_core::{NodeId, WitnessRecord};
@@ -26,6 +27,8 @@ pub(super) struct Witness {
     content: Content,
     /// The content before, if reads can be stale.
     previous: Option<Content>,
+    /// The records that a failover can return to, oldest first. Empty if no failover is left.
+    stored: Vec<Rc<str>>,
     stored_at: Tick,
     in_flight: Vec<Write>,
     /// The processes whose last write has landed, in order.
@@ -33,10 +36,11 @@ pub(super) struct Witness {
 }
 
 impl Witness {
-    pub(super) fn released(stale_reads: bool) -> Self {
+    pub(super) fn released(config: &Config) -> Self {
         let content: Content = Some(RELEASED.into());
         Self {
-            previous: stale_reads.then(|| content.clone()),
+            previous: config.stale_reads.then(|| content.clone()),
+            stored: content.iter().filter(|_| config.failovers > 0).cloned().collect(),
             content,
             ..Self::default()
         }
@@ -77,7 +81,26 @@ impl Witness {
         let write = self.in_flight.remove(index);
         self.landed.extend(write.writer);
         self.landed.sort_unstable();
+        if !self.stored.is_empty() {
+            self.stored.push(write.new.clone());
+        }
         self.store(now, Some(write.new));
+    }
+
+    /// Returns the records that a failover can return to.
+    pub(super) fn stored(&self) -> &[Rc<str>] {
+        &self.stored
+    }
+
+    /// Returns to the stored record with this index, and marks it with the number of failovers that are `left`.
+    pub(super) fn fail_over(&mut self, now: Tick, index: usize, left: u8) {
+        let moved = format!("{} moved={left}", self.stored[index]);
+        self.store(now, Some(moved.into()));
+
+        // States that differ only in their history are equal from now on.
+        if left == 0 {
+            self.stored.clear();
+        }
     }
 
     /// Replaces the content. `None` deletes the record.
@@ -88,7 +111,7 @@ impl Witness {
         self.drop_hopeless_writes();
     }
 
-    /// A record that was replaced never returns. Only the state without a record can.
+    /// A record that was replaced returns only with a new mark. Only the state without a record can recur.
     fn drop_hopeless_writes(&mut self) {
         let content = &self.content;
         self.in_flight
@@ -96,6 +119,7 @@ impl Witness {
     }
 
     /// Checks Lemma 2 of docs/design/safety.md: each local lease is of the group in the record, and ends within its `hold`.
+    /// Its token must not be above the ceiling.
     ///
     /// # Errors
     /// A description of the violated rule.
@@ -109,6 +133,21 @@ impl Witness {
 
         let record =
             WitnessRecord::parse(text).ok_or_else(|| format!("the witness has no valid record: {text}"))?;
+
+        // A moved record promises nothing. The next write has to cover the leases again (Lemma 4).
+        if record.is_moved {
+            return Ok(());
+        }
+
+        if record.group.is_some() && lease.token > record.ceiling {
+            return Err(format!(
+                "{} has token {}, but the ceiling of the record is {}",
+                name(process.id()),
+                lease.token,
+                record.ceiling
+            ));
+        }
+
         let hold = record.hold.as_millis().div_ceil(millis(1).into()) as Tick;
 
         let is_other_group = record.group.is_some_and(|group| group != lease.group);

@@ -25,7 +25,7 @@ use quorate_core::locks::Service;
 use quorate_core::raft::{Position, Replica, Round, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
-    NodeId, Role,
+    NodeId, Role, WitnessRecord,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -107,6 +107,10 @@ pub(super) struct Consensus {
     longest_grace: Duration,
     /// Whether the witness record was ever deleted.
     was_deleted: bool,
+    /// Whether the witness record is marked as moved.
+    is_moved: bool,
+    /// When a new group last replaced a moved record, which may have lacked the ceiling of earlier groups.
+    ceiling_lost_at: Instant,
 }
 
 /// A handle to the consensus checker, through which other checkers read the groups.
@@ -177,6 +181,14 @@ impl Consensus {
                 self.on_record_deleted(world);
                 Ok(())
             }
+            SimEvent::RecordMoved { .. } => {
+                self.is_moved = true;
+                Ok(())
+            }
+            SimEvent::RecordStored { node, record } if world.process(node).member => {
+                self.on_record_stored(world, record);
+                Ok(())
+            }
             SimEvent::FaultEnded { number } => {
                 self.clocks.record_end(world.now(), number);
                 Ok(())
@@ -195,6 +207,8 @@ impl Consensus {
             mode: LockMode::Off,
             longest_grace: Duration::ZERO,
             was_deleted: false,
+            is_moved: false,
+            ceiling_lost_at: Instant::ZERO,
         }
     }
 
@@ -232,6 +246,21 @@ impl Consensus {
             LockMode::ClusterSize => alive.count() > config.locks.fixed_voters(),
             LockMode::Voters => alive.filter(|process| process.config.name == config.name).count() > 1,
             _ => false,
+        }
+    }
+
+    fn on_record_stored(&mut self, world: &World, text: &str) {
+        if !mem::take(&mut self.is_moved) {
+            return;
+        }
+
+        // A leader that adopts the record restores the ceiling. A takeover cannot.
+        let group = WitnessRecord::parse(text).and_then(|record| record.group);
+        if group.is_some_and(|group| self.groups.contains_key(&group)) {
+            self.tally.count(Situation::MovedRecordAdopted);
+        } else {
+            self.tally.count(Situation::MovedRecordTakenOver);
+            self.ceiling_lost_at = world.now();
         }
     }
 

@@ -90,7 +90,8 @@ rules! {
         // witness
         RecordIsWellFormed, RecordIsWrittenOnce, WriteFollowsRead, ReleaseNeedsEmptyTable, MandateNeedsWrite,
         MandateFitsWrite, TokensStayBelowCeiling, LeaseFitsMandate, EmptyWitnessNeedsWait, CeilingRises,
-        TakeoverWaitsForHold, TakeoverRaisesCeiling, RenewalKeepsGroupAndTerm, HoldCoversLeases,
+        TakeoverWaitsForHold, TakeoverRaisesCeiling, RenewalKeepsGroupAndTerm, AdoptionNeedsMandate,
+        HoldCoversLeases,
         // standby
         PromotionIsStoredFirst, QuorumIncludesStandby, StandbyIsNamedInRenewal, OnlyNamedStandbyIsPromoted,
         PromotionBeginsLaterTerm,

@@ -179,7 +179,7 @@ impl Observer for Runs {
                 call: WitnessCall::Swap { old: Some(old), new },
             } => return check_write(old, new).map_err(|what| about(node, &what)),
             SimEvent::RecordStored { record, .. } if has_room(record) => self.on_stored(world, record),
-            SimEvent::RecordStored { .. } | SimEvent::RecordDeleted => {
+            SimEvent::RecordStored { .. } | SimEvent::RecordMoved { .. } | SimEvent::RecordDeleted => {
                 for job in self.jobs.values_mut() {
                     job.stored = None;
                 }

@@ -64,6 +64,11 @@ impl Observer for Standby {
                 self.on_stored(world, node, WitnessRecord::parse(record));
                 return Ok(());
             }
+            SimEvent::RecordMoved { record } => {
+                self.record = WitnessRecord::parse(record);
+                self.in_flight.clear();
+                return Ok(());
+            }
             SimEvent::RecordDeleted => {
                 self.record = None;
                 self.in_flight.clear();
@@ -184,7 +189,8 @@ impl Standby {
 
         // A write in flight may land at any moment, so it binds the leader just like the stored record.
         let is_binding = |record: &&WitnessRecord| {
-            record.standby.is_some() && record.group == replica.group() && record.term <= term
+            let is_named = record.standby.is_some() && !record.is_moved;
+            is_named && record.group == replica.group() && record.term <= term
         };
         for record in self.record.iter().chain(&self.in_flight).filter(is_binding) {
             check!(
@@ -206,7 +212,7 @@ fn needs_standby(seats: &Seats, record: &WitnessRecord) -> bool {
 
 /// Checks a write that names a standby.
 fn check_write(old: Option<&WitnessRecord>, new: &WitnessRecord, kind: StandbyWrite) -> Result<(), String> {
-    let old = old.filter(|old| old.group == new.group && !new.hold.is_zero());
+    let old = old.filter(|old| (old.group == new.group || old.is_moved) && !new.hold.is_zero());
     let old = require!(
         StandbyIsNamedInRenewal,
         old,
@@ -218,7 +224,7 @@ fn check_write(old: Option<&WitnessRecord>, new: &WitnessRecord, kind: StandbyWr
 
     check!(
         OnlyNamedStandbyIsPromoted,
-        old.standby == new.standby,
+        old.standby == new.standby && !old.is_moved,
         "promotes itself although the record does not name it"
     )?;
     check!(

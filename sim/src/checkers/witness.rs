@@ -86,8 +86,10 @@ struct Caller {
     landed: BTreeMap<(Option<GroupId>, Term), Write>,
     /// The release that it has sent during the current input.
     release: Option<WitnessRecord>,
-    /// For each record's nonce, the first instant on its clock at which it can have known that record.
-    known_since: BTreeMap<u128, Instant>,
+    /// For each record's text, the first instant on its clock at which it can have known that record.
+    known_since: BTreeMap<String, Instant>,
+    /// The instant on its clock at which its last mandate ends.
+    mandate_end: Instant,
 }
 
 /// Checks each write before it is sent, each mandate, and each lease.
@@ -164,7 +166,8 @@ impl Witness {
     fn learn(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
         let local = world.clock(world.process(node).host);
         let known_since = &mut self.callers.entry(node).or_default().known_since;
-        known_since.entry(parse(text)?.nonce).or_insert(local);
+        parse(text)?;
+        known_since.entry(text.to_owned()).or_insert(local);
         Ok(())
     }
 
@@ -184,24 +187,23 @@ impl Witness {
         check!(RecordIsWrittenOnce, is_new, "writes a record twice: {new}")?;
 
         // A writer can count the old record's hold only from when it first knew that record.
-        let old = old.map(parse).transpose()?;
-        let age = match &old {
-            Some(old) => {
-                let known_since = require!(
-                    WriteFollowsRead,
-                    caller.known_since.get(&old.nonce),
-                    "replaces a record that it has not read"
-                )?;
-                local - *known_since
-            }
-            None => Duration::ZERO,
+        let known_since = match old {
+            Some(old) => *require!(
+                WriteFollowsRead,
+                caller.known_since.get(old),
+                "replaces a record that it has not read"
+            )?,
+            None => local,
         };
+        let age = local - known_since;
+        let old = old.map(parse).transpose()?;
+        let is_moved = old.as_ref().is_some_and(|old| old.is_moved);
 
         let exists = |group: GroupId| self.consensus.borrow().groups().contains_key(&group);
         let is_unused = |group: GroupId| group.creator.node == process.id && !exists(group);
         let kind = if !record.group.is_some_and(is_unused) {
             WriteKind::Update
-        } else if old.as_ref().and_then(|old| old.group).is_some_and(is_unused) {
+        } else if !is_moved && old.as_ref().and_then(|old| old.group).is_some_and(is_unused) {
             WriteKind::RepeatedTakeover
         } else {
             WriteKind::Takeover
@@ -210,6 +212,16 @@ impl Witness {
             .map_err(|what| format!("{what}: {new}"))?;
         if kind == WriteKind::RepeatedTakeover {
             self.tally.count(Situation::TakeoverRepeated);
+        }
+
+        // The mandate may have arrived with the input that sends this write.
+        if is_moved && kind == WriteKind::Update {
+            let left = process.node().and_then(|node| node.locks().mandate_left(local));
+            check!(
+                AdoptionNeedsMandate,
+                caller.mandate_end >= known_since || left > Some(Duration::ZERO),
+                "writes over a moved record, but has had no mandate since it read that record: {new}"
+            )?;
         }
 
         // A write without a hold is a release. The mandate ends as soon as it is sent.
@@ -319,6 +331,7 @@ impl Witness {
             self.tally.count(Situation::MandateInherited);
         }
         self.sources.insert((group, term), source);
+        self.callers.entry(node).or_default().mandate_end = world.clock(process.host) + left;
 
         check!(
             MandateFitsWrite,
@@ -390,10 +403,15 @@ fn check_write(
         );
     };
 
+    // A moved record also has to cover the leases of writes that were lost.
+    let hold = if old.is_moved {
+        old.hold.max(config.max_ttl)
+    } else {
+        old.hold
+    };
+
     // The writer's clock may be fast, so less than `age` of the hold may have passed.
-    let rest = old
-        .hold
-        .saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
+    let rest = hold.saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
     check!(CeilingRises, new.ceiling >= old.ceiling, "lowers the ceiling")?;
 
     let takes_over = kind != WriteKind::Update;
@@ -408,7 +426,7 @@ fn check_write(
             new.ceiling > old.ceiling,
             "begins a group below the ceiling"
         )?;
-    } else {
+    } else if !old.is_moved {
         check!(
             RenewalKeepsGroupAndTerm,
             new.group == old.group && new.term >= old.term,

@@ -7,8 +7,8 @@ const FAMILIES = {
   host: ["rebind", "swap", "crash", "blackout", "zone-outage", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
     "crowd", "grow", "zero", "surge", "kill-most"],
   clock: ["drift", "jump", "freeze", "wall"],
-  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record", "witness-crash", "witness-cut",
-    "witness-slow", "witness-freeze", "witness-reset", "witness-refuse", "witness-locked", "witness-standby"],
+  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "witness-failover", "delete-record",
+    "witness-crash", "witness-cut", "witness-slow", "witness-freeze", "witness-reset", "witness-refuse", "witness-locked", "witness-standby"],
 };
 const familyOf = (name) => Object.keys(FAMILIES).find((family) => FAMILIES[family].includes(name)) ?? "network";
 

@@ -450,6 +450,7 @@ impl FaultKind {
                 hosts: HostSet::ALL,
                 how: WitnessFault::Error,
             },
+            Self::WitnessFailover,
             Self::DeleteRecord,
             Self::MaxTtl { to: Duration::ZERO },
         ]
@@ -603,6 +604,7 @@ impl FaultKind {
             | Self::Clog { .. }
             | Self::Ring
             | Self::RollingUpdate
+            | Self::WitnessFailover
             | Self::DeleteRecord
             | Self::Rotate => {}
         }

@@ -253,6 +253,17 @@ impl Schedule {
         }
         faults.extend(aimed::draw(self, &faults));
 
+        // A failover must not undo a write that has raised `max_ttl` (docs/design/safety.md), so a run has
+        // only one of these two kinds.
+        if faults
+            .iter()
+            .any(|fault| fault.kind == FaultKind::WitnessFailover)
+        {
+            let omitted =
+                Random::new(self.seed, "lost hold", 0).choose(&["max-ttl", "max-ttl", "witness-failover"]);
+            faults.retain(|fault| fault.kind.name() != omitted);
+        }
+
         // Remove disallowed kinds only now. Otherwise other faults could take their place, and the rest of
         // the schedule would change.
         faults.retain(|fault| allowed.contains(fault.kind.name()));

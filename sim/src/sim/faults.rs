@@ -406,7 +406,8 @@ impl<A: App> Sim<A> {
             FaultKind::MaxTtl { to } => self.change_max_ttl(to.max(Duration::from_secs(1))),
             FaultKind::Crowd { count } => self.start_crowd(number, count),
             FaultKind::Stranger { differs } => self.start_stranger(number, differs),
-            FaultKind::Witness {
+            FaultKind::WitnessFailover
+            | FaultKind::Witness {
                 how: WitnessFault::Copy,
                 ..
             } => self.witness.copy(number, 0),
@@ -485,6 +486,9 @@ impl<A: App> Sim<A> {
             // the last step.
             let full = self.agenda.rotation.next_multiple_of(3);
             self.rotate_to(full);
+        }
+        if ended.kind == FaultKind::WitnessFailover {
+            self.fail_over(number);
         }
 
         self.notify(&SimEvent::FaultEnded { number });

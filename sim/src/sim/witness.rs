@@ -183,6 +183,19 @@ impl<A: App> Sim<A> {
         }
     }
 
+    /// Replaces the record with the copy that a fault took when it began, and marks it as moved.
+    pub(super) fn fail_over(&mut self, fault: usize) {
+        let Some(copy) = self.witness.others.remove(&fault).flatten() else {
+            return;
+        };
+
+        // The copy may have the mark of an earlier failover.
+        let unmarked = copy.split_once(" moved=").map_or(&*copy, |(text, _)| text);
+        let record = format!("{unmarked} moved={fault}");
+        self.witness.store(Some(record.clone()));
+        self.notify(&SimEvent::RecordMoved { record: &record });
+    }
+
     /// Passes an answer to a node without a driver, or sends its next call. Returns whether there was either.
     pub(super) fn exchange_with_witness(&mut self, index: NodeIndex) -> bool {
         let process = &mut self.world.processes[index.0];

@@ -2,6 +2,7 @@
 //! for locks. All timers have their default values.
 
 mod copies;
+mod failovers;
 mod runs;
 mod seedless;
 mod standby;

@@ -68,6 +68,11 @@ fn group_lives(view: &View<'_>) -> bool {
 
 /// Returns whether another node leads the group in the record, with a quorum but without a mandate.
 fn follows_writer(view: &View<'_>) -> bool {
+    // Without a mandate, that leader can never adopt a moved record, so there is nothing to wait for.
+    if view.locks.witness().has_moved() {
+        return false;
+    }
+
     let in_record = group_in_record(view.locks);
     let follows =
         view.raft.leadership().is_none() && view.raft.group().is_none_or(|own| Some(own) == in_record);
@@ -278,8 +283,8 @@ impl Participant {
     }
 
     fn on_witness_read(&mut self, cx: &mut Context<'_>, call: Call, text: Option<&str>) {
-        let identify = |record: &WitnessRecord| (record.nonce, record.version());
-        let before = self.locks.witness().record().map(identify);
+        let arrived_before = self.locks.witness().arrived();
+        let version_before = self.locks.witness().record().map(WitnessRecord::version);
         let flags_before = self.record_flags();
 
         let mut actions = Actions::default();
@@ -290,25 +295,36 @@ impl Participant {
         }
         self.follow_versions(cx);
 
-        // If the record names no group, for example after the database has moved, other nodes may already be
-        // counting down to a takeover.
+        // If the record was deleted, other nodes may already be counting down to a takeover. A moved record
+        // of no group may merely be older than this group.
         let witness = self.locks.witness();
-        if witness.is_empty() || witness.record().is_some_and(|record| record.group.is_none()) {
+        let has_moved = witness.has_moved();
+        let has_no_group = witness.record().is_some_and(|record| record.group.is_none());
+        if witness.is_empty() || (has_no_group && !has_moved) {
             self.locks.end_mandate();
         }
 
-        let record = self.locks.witness().record();
-        let has_changed = record.map(identify) != before;
-        let (_, version_before) = before.unwrap_or_default();
-        self.witness.versions.on_read(version_before, record);
+        let witness = self.locks.witness();
+        let has_changed = witness.arrived() != arrived_before;
+        self.witness
+            .versions
+            .on_read(version_before.unwrap_or_default(), witness.record());
         if has_changed {
             self.on_new_record();
         }
-        self.witness.wait.on_read(cx.now);
+
+        // A leader needs a new quorum round before it may adopt the record.
+        if has_changed && has_moved {
+            cx.emit(ClusterEvent::WitnessMoved);
+            self.expedite_round(cx);
+        }
 
         // Clear the failures that this read disproves, or that no further write will clear.
         let will_write = will_write(view!(self, cx));
-        let was_just_written = self.witness.knowledge.on_read(cx.now, call, has_changed);
+        let was_just_written = self
+            .witness
+            .knowledge
+            .on_read(cx.now, call, has_changed && !has_moved);
         if was_just_written {
             self.witness.failures.set_leader_failed(false);
         }
@@ -396,7 +412,6 @@ impl Participant {
         self.witness.on_miss(cx.now, call.step, error);
 
         if call.step == Step::Read {
-            self.witness.wait.on_read_failed();
             self.dial_seats(cx);
         }
 

@@ -33,8 +33,6 @@ pub(super) struct Failures {
     missed_at: Instant,
     /// The ongoing failure, if there is one.
     present: Option<Failure>,
-    /// When a call last ended with an error, or was given up.
-    failed_at: Option<Instant>,
     /// Whether the witness has failed for a leader, with no sign of a successful write since.
     has_leader_failed: bool,
 }
@@ -51,10 +49,6 @@ impl Failures {
 
     pub(super) const fn write_failed_at(&self) -> Option<Instant> {
         self.write_failed_at
-    }
-
-    pub(super) fn has_failed_since(&self, since: Instant) -> bool {
-        self.failed_at >= Some(since)
     }
 
     pub(super) fn misses(&self) -> Misses {
@@ -139,7 +133,6 @@ impl Failures {
             return;
         };
 
-        self.failed_at = Some(now);
         self.may_write &= !is_of_write;
         match step {
             Step::Read => self.write_failed_at = None,

@@ -10,7 +10,11 @@ const LEADER_FAILS: &str = "the coordinator cannot write to it";
 
 /// Returns why this node cannot use the witness.
 pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
-    let leads = view.raft.leadership().is_some();
+    // A moved record is either adopted or waited out, and neither needs an operator.
+    let expects_own_record = view.raft.leadership().is_some()
+        && view.witness.knowledge.known_at().is_some()
+        && !view.locks.witness().has_moved();
+
     if view.witness.has_other_record() {
         Some(
             "the record of this node does not name the group of its coordinator, so they use different \
@@ -22,7 +26,7 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
         Some(error)
     } else if view.locks.witness().is_invalid() {
         Some("its record is not valid: delete the record, unless a later version of quorate has written it")
-    } else if leads && view.witness.knowledge.known_at().is_some() && !view.locks.has_own_record() {
+    } else if expects_own_record && !view.locks.has_own_record() {
         Some("the record of this group was deleted or replaced, or reads are stale")
     } else {
         None
@@ -31,7 +35,13 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
 
 /// Returns whether the witness is failing for this leader, or failed for its predecessor.
 pub(in crate::group) fn is_troubled(view: &View<'_>) -> bool {
-    error(view).is_some() || view.witness.failures.has_leader_failed()
+    error(view).is_some() || has_leader_failed(view)
+}
+
+/// Returns whether the witness has failed for a leader, with no sign that it is back. A moved record is such
+/// a sign, although no leader may be able to write over it for a while.
+fn has_leader_failed(view: &View<'_>) -> bool {
+    view.witness.failures.has_leader_failed() && !view.locks.witness().has_moved()
 }
 
 /// Returns the witness failure that affects this node or its leader, if there is one.
@@ -55,7 +65,7 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
         Some(left)
     } else if let Some(left) = leader_mandate_left(view) {
         Some(left)
-    } else if view.witness.failures.has_leader_failed() && !view.has_sighting() {
+    } else if has_leader_failed(view) && !view.has_sighting() {
         Some(Duration::ZERO)
     } else {
         None

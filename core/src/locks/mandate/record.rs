@@ -51,6 +51,9 @@ pub struct WitnessRecord {
     pub standby: Option<RaftId>,
     /// The job records, encoded as text.
     pub(crate) runs: String,
+    /// Whether the witness has marked the record as moved, because it may have lost later writes in a
+    /// failover. Nodes never write this mark.
+    pub is_moved: bool,
 }
 
 impl WitnessRecord {
@@ -84,6 +87,7 @@ impl WitnessRecord {
             seats: seats.filter_map(parse_seat).take(MAX_SEATS).collect(),
             standby: optional("standby=").and_then(parse_replica),
             runs: optional("runs=").unwrap_or_default().into(),
+            is_moved: optional("moved=").is_some(),
         })
     }
 
@@ -242,6 +246,7 @@ mod tests {
             seats: [(replica.node, addr.parse().unwrap()); MAX_SEATS].into(),
             standby: Some(replica),
             runs: "x".repeat(text::ROOM),
+            is_moved: false,
         };
         let read = WitnessRecord::parse(&longest.to_string()).unwrap();
         assert_eq!((read.seats.len(), read.runs), (MAX_SEATS, longest.runs));
@@ -257,6 +262,19 @@ mod tests {
             WitnessRecord::parse(&named.replace(".7", "")).unwrap().standby,
             None
         );
+    }
+
+    #[test]
+    fn mark_is_read_but_never_written() {
+        assert!(
+            !WitnessRecord::parse(&TEXT.replace("orders-0", "moved=1"))
+                .unwrap()
+                .is_moved
+        );
+
+        let record = WitnessRecord::parse(&format!("{TEXT} origin=1/2 moved=3/4")).unwrap();
+        assert!(record.is_moved);
+        assert_eq!(record.to_string(), TEXT);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::*;
 use crate::base::{Config, Locks, RaftId};
 use crate::locks::{Actions, Key, LockCall, LockReply, LockSpec, RequestNumber, SentAt, Service, Token};
-use crate::raft::Rules;
+use crate::raft::{Envelope, Observations, Rules};
 use alloc::vec::Vec;
 
 const fn at(millis: u64) -> Instant {
@@ -65,6 +65,10 @@ impl Process {
         let record = self.send(millis, purpose).unwrap();
         self.confirm(millis);
         record
+    }
+
+    fn begin_round(&mut self, millis: u64) {
+        self.settle(millis, Actions::default());
     }
 
     fn settle(&mut self, millis: u64, mut actions: Actions) -> Vec<LockReply> {
@@ -276,4 +280,122 @@ fn standby_is_not_promoted_when_record_has_absurd_term() {
         process.read(1, Some(&named.replace("term=1", &alloc::format!("term={term}"))));
         assert_eq!(process.service.promotion_term(), expected);
     }
+}
+
+fn moved(record: &str) -> String {
+    alloc::format!("{record} moved=1")
+}
+
+#[test]
+fn moved_record_is_waited_out_and_names_no_standby() {
+    let (_, record) = leader();
+    let mut next = Process::new(2, 10);
+    let released = record.replace("hold_ms=10000", "hold_ms=0");
+    let named = alloc::format!("{released} standby={}", next.service.raft().id());
+
+    next.read(0, Some(&named));
+    next.read(500, Some(&moved(&named)));
+    assert_eq!(next.service.witness().record().unwrap().standby, None);
+    assert_eq!(next.send(500 + WAIT - 1, Purpose::TakeOver), None);
+    assert!(next.send(500 + WAIT, Purpose::TakeOver).is_some());
+}
+
+#[test]
+fn moved_record_of_any_group_and_term_is_adopted_after_a_new_round() {
+    let (_, own) = leader();
+    let later_term = own.replace("term=1", "term=7");
+    let other_group = own.replace("group=01", "group=02");
+    for record in [own, later_term, other_group] {
+        let (mut leader, _) = leader();
+        leader.begin_round(11_000);
+        assert!(!leader.read(11_000, Some(&moved(&record))), "{record}");
+        assert_eq!(leader.send(11_000, Purpose::Renew), None, "{record}");
+
+        // The right to adopt outlasts the mandate.
+        leader.begin_round(11_000);
+        assert!(leader.send(30_000, Purpose::Renew).is_some(), "{record}");
+    }
+}
+
+#[test]
+fn moved_record_is_not_adopted_without_mandate() {
+    let (mut leader, record) = leader();
+    leader.read(30_000, Some(&moved(&record)));
+    leader.begin_round(30_000);
+    assert_eq!(leader.send(30_000, Purpose::Renew), None);
+}
+
+/// Returns the replica of a leader that was elected again, and has neither flushed nor begun a round.
+fn reelect(leader: &Process) -> Replica {
+    let mut raft = leader.service.raft().clone();
+    raft.step_down();
+    raft.campaign(&mut Vec::new());
+    assert!(raft.leadership().is_some());
+    raft
+}
+
+#[test]
+fn adoption_ends_with_its_term() {
+    let (mut leader, record) = leader();
+    leader.read(11_000, Some(&moved(&record)));
+    leader.begin_round(11_000);
+
+    let witness = leader.service.witness();
+    assert!(witness.may_adopt(leader.service.raft()));
+    assert!(!witness.may_adopt(&reelect(&leader)));
+}
+
+/// A follower can answer a round before it has the leader's log, so a round alone does not commit anything.
+#[test]
+fn moved_record_is_adopted_only_after_commit_in_own_term() {
+    let (leader, record) = leader();
+    let mut raft = leader.service.raft().clone();
+    let follower = RaftId::first(NodeId::from_bytes([2; 16]));
+    let answer = |raft: &mut Replica, matched| {
+        let round = raft.heartbeat(&mut Vec::new());
+        let reply = Message::AppendReply {
+            term: raft.term(),
+            index: if matched { raft.last().index } else { 0 },
+            matched,
+            round,
+        };
+        deliver(raft, follower, reply);
+    };
+
+    // Give the follower a seat, and get elected again with its vote.
+    raft.add_learner(follower, &mut Vec::new());
+    answer(&mut raft, true);
+    answer(&mut raft, true);
+    assert!(raft.fill_seat(follower));
+    answer(&mut raft, true);
+    raft.step_down();
+    raft.campaign(&mut Vec::new());
+    let term = raft.term();
+    deliver(&mut raft, follower, Message::Vote { term, granted: true });
+
+    let mut witness = leader.service.witness().clone();
+    witness.mandate.as_mut().unwrap().term = term;
+    witness.on_read(at(11_000), Some(&moved(&record)), 0, leader.service.limits());
+    witness.advance_adoption(at(11_000), &raft);
+
+    for has_log in [false, true] {
+        answer(&mut raft, has_log);
+        assert_eq!(raft.completed_round(), raft.leadership().unwrap().round());
+        witness.advance_adoption(at(11_000), &raft);
+        assert_eq!(witness.may_adopt(&raft), has_log);
+    }
+}
+
+fn deliver(raft: &mut Replica, from: RaftId, message: Message) {
+    let envelope = Envelope {
+        group: raft.group().unwrap(),
+        from,
+        to: raft.id(),
+        message,
+    };
+    let observed = Observations {
+        fresh: false,
+        leader_contact: false,
+    };
+    raft.receive(at(11_000), &envelope, observed, |_, _| false, &mut Vec::new());
 }

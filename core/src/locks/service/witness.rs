@@ -46,10 +46,12 @@ impl Service {
     /// Handles the answer to a read. `now` must be read after the answer has arrived. Returns whether another
     /// group has replaced this replica's group, which the caller then abandons.
     pub fn on_witness_read(&mut self, now: Instant, text: Option<&str>, actions: &mut Actions) -> bool {
-        self.witness.on_read(now, text, self.raft.floor());
+        self.witness.on_read(now, text, self.raft.floor(), self.limits);
+        self.witness.advance_adoption(now, &self.raft);
         self.compare_runs();
 
-        let Some(record) = self.witness.record() else {
+        // A moved record may be out of date, so it does not show which group or leader is the current one.
+        let Some(record) = self.witness.record().filter(|record| !record.is_moved) else {
             return false;
         };
         let Some(ours) = self.raft.bootstrap() else {
@@ -69,13 +71,19 @@ impl Service {
     }
 
     /// **SAFETY (own record)** Returns whether this replica leads, and the record names its group and either
-    /// its term or an earlier one. A leader only overwrites such a record.
+    /// its term or an earlier one. A moved record counts only once the leader may adopt it, whatever it names.
+    /// A leader overwrites no other record.
     pub fn has_own_record(&self) -> bool {
-        self.raft.leadership().is_some()
-            && self
-                .witness
-                .record()
-                .is_some_and(|record| record.group == self.raft.group() && record.term <= self.raft.term())
+        let Some(record) = self.witness.record() else {
+            return false;
+        };
+
+        let is_own = if record.is_moved {
+            self.witness.may_adopt(&self.raft)
+        } else {
+            record.group == self.raft.group() && record.term <= self.raft.term()
+        };
+        is_own && self.raft.leadership().is_some()
     }
 
     /// **SAFETY (release)** Returns whether all leases that a leader of this group can have given after

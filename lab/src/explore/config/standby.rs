@@ -27,12 +27,12 @@ macro_rules! two_seats {
     ($($then:expr),*) => { second_seat![[Write(0, TakeOver)] $(, $then)*] };
 }
 
-pub(super) use {second_seat, two_seats};
-
 /// The same with host 1 as the standby.
 macro_rules! named {
     ($($then:expr),*) => { two_seats![Write(0, NameStandby) $(, $then)*] };
 }
+
+pub(super) use {named, second_seat, two_seats};
 
 /// The seats go from 1 to 2, 3 and 2, with a standby each time that they are two. Host 2 holds the lock.
 const SCALED: &[ScriptStep] = named![

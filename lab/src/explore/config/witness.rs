@@ -29,6 +29,8 @@ macro_rules! three_seats {
     };
 }
 
+pub(super) use {one_seat, three_seats};
+
 pub(super) const ALL: &[Config] = &[
     Config {
         name: "witness-takeover",

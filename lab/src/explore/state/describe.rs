@@ -18,6 +18,10 @@ impl Space {
                 format!("the witness stores: {}", witness.describe_write(index))
             }
             Step::Delete => "the record is deleted".to_owned(),
+            Step::FailOver(index) => {
+                let witness = &self.histories.get(state.history).witness;
+                format!("the witness fails over to: {}", witness.stored()[index])
+            }
             Step::Crash(host) => {
                 let mut text = format!("{} crashes", actor(host));
                 let next = node(self.histories.get(state.history).started, host);

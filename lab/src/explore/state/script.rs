@@ -21,16 +21,15 @@ impl Space {
                     self.settle(&mut state, &array::from_fn::<_, HOSTS, _>(|host| host), trace)?
                 }
                 ScriptStep::Between(one, other) => self.settle(&mut state, &[one, other], trace)?,
-                ScriptStep::Write(host, purpose) => self.write(&mut state, host, purpose, trace)?,
+                ScriptStep::Land(host, purpose) => self.land(&mut state, host, purpose, trace)?,
+                ScriptStep::Write(host, purpose) => {
+                    self.land(&mut state, host, purpose, trace)?;
+                    self.force_step(&mut state, Step::Action(host, Action::Confirm), trace)?;
+                }
                 ScriptStep::Open(host) => self.open(&mut state, host, trace)?,
                 _ => {
                     let step = self.step_of(&state, script_step);
-                    let has_changed = self.take_step(&mut state, step, trace)?;
-                    assert!(
-                        has_changed,
-                        "the script of {} stops at: {trace:#?}",
-                        self.config.name
-                    );
+                    self.force_step(&mut state, step, trace)?;
                 }
             }
         }
@@ -44,8 +43,17 @@ impl Space {
         match script_step {
             ScriptStep::StartBootstrap(host) => Step::Action(host, Action::StartBootstrap),
             ScriptStep::CreateGroup(host) => Step::Action(host, Action::CreateGroup(self.wall(state))),
-            ScriptStep::Settle | ScriptStep::Between(..) | ScriptStep::Open(_) | ScriptStep::Write(..) => {
+            ScriptStep::Settle
+            | ScriptStep::Between(..)
+            | ScriptStep::Open(_)
+            | ScriptStep::Land(..)
+            | ScriptStep::Write(..) => {
                 unreachable!("not a single step")
+            }
+            ScriptStep::Read(host) => self.read_step(state, host),
+            ScriptStep::FailOver(lost) => {
+                let stored = self.histories.get(state.history).witness.stored();
+                Step::FailOver(stored.len() - 1 - lost)
             }
             ScriptStep::Heartbeat(host) => Step::Action(host, Action::Heartbeat),
             ScriptStep::Crash(host) => Step::Crash(host),
@@ -91,37 +99,37 @@ impl Space {
         panic!("the script of {} stops at: {trace:#?}", self.config.name);
     }
 
-    /// Lets a process read the record and send a write, which lands and is confirmed.
-    fn write(
+    /// Returns the step in which a process reads the current record.
+    fn read_step(&mut self, state: &State, host: usize) -> Step {
+        let witness = &self.histories.get(state.history).witness;
+        let current = witness.readable().next().cloned().flatten();
+        Step::Action(host, Action::ReadWitness(self.contents.intern(current)))
+    }
+
+    /// Lets a process read the record and send a write, which lands.
+    fn land(
         &mut self,
         state: &mut State,
         host: usize,
         purpose: Purpose,
         trace: &mut Vec<String>,
     ) -> Result<(), String> {
-        let present = self
-            .histories
-            .get(state.history)
-            .witness
-            .readable()
-            .next()
-            .cloned()
-            .flatten();
-        let read = Action::ReadWitness(self.contents.intern(present));
-        self.take_step(state, Step::Action(host, read), trace)?;
+        let read = self.read_step(state, host);
+        self.take_step(state, read, trace)?;
 
-        for step in [
-            self.write_step(state, host, purpose),
-            Step::Land(0),
-            Step::Action(host, Action::Confirm),
-        ] {
-            let has_changed = self.take_step(state, step, trace)?;
-            assert!(
-                has_changed,
-                "the script of {} stops at: {trace:#?}",
-                self.config.name
-            );
-        }
+        let write = self.write_step(state, host, purpose);
+        self.force_step(state, write, trace)?;
+        self.force_step(state, Step::Land(0), trace)
+    }
+
+    /// Takes a step of the script that has to change something.
+    fn force_step(&mut self, state: &mut State, step: Step, trace: &mut Vec<String>) -> Result<(), String> {
+        let has_changed = self.take_step(state, step, trace)?;
+        assert!(
+            has_changed,
+            "the script of {} stops at: {trace:#?}",
+            self.config.name
+        );
         Ok(())
     }
 

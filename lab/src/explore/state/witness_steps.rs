@@ -19,6 +19,7 @@ impl Space {
         if counts.deletions < self.config.deletions {
             steps.push(Step::Delete);
         }
+        steps.extend((0..witness.stored().len()).map(Step::FailOver));
 
         let may_write = counts.writes - self.script_counts.writes < self.config.writes;
         for host in (0..self.hosts()).filter(|host| self.config.writers.contains(host)) {
@@ -50,14 +51,20 @@ impl Space {
         )
     }
 
-    /// Returns the history after a write has landed, or after the record was deleted.
+    /// Returns the history after a write has landed, the witness has failed over, or its record was deleted.
     pub(super) fn change_witness(&mut self, history: u32, step: Step) -> u32 {
         let mut history = self.histories.get(history).clone();
-        if let Step::Land(index) = step {
-            history.witness.land(history.now, index);
-        } else {
-            history.witness.store(history.now, None);
-            history.counts.deletions += 1;
+        match step {
+            Step::Land(index) => history.witness.land(history.now, index),
+            Step::FailOver(index) => {
+                history.counts.failovers += 1;
+                let left = self.config.failovers - history.counts.failovers;
+                history.witness.fail_over(history.now, index, left);
+            }
+            _ => {
+                history.witness.store(history.now, None);
+                history.counts.deletions += 1;
+            }
         }
         self.histories.intern(history)
     }

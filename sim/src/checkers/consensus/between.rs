@@ -35,7 +35,8 @@ pub(in crate::checkers) fn tokens_must_rise(older: &Ledger, younger: &Ledger) ->
     let highest = older
         .tokens
         .map_or(older.bootstrap.token_base, |tokens| tokens.last);
-    younger.knows_ceiling || younger.wall_base > highest || younger.known_floor > highest
+    let knows_ceiling = younger.ceiling_since.is_some_and(|since| since <= older.created);
+    knows_ceiling || younger.wall_base > highest || younger.known_floor > highest
 }
 
 /// Checks a changed group against all others.

@@ -43,7 +43,7 @@ impl Consensus {
         check_token_base(&ledger)?;
 
         if has_witness {
-            ledger.knows_ceiling = !self.was_deleted;
+            ledger.ceiling_since = (!self.was_deleted).then_some(self.ceiling_lost_at);
             ledger.opened_in_time = self.were_clocks_accurate_for_takeover(world);
         }
 

@@ -123,9 +123,9 @@ pub(in crate::checkers) struct Ledger {
     pub(super) wall_base: u64,
     /// The lower bound on its first token that its voters' floors imply.
     pub(super) known_floor: u64,
-    /// Whether it began with a witness whose record was never deleted, which puts it above all earlier
-    /// tokens.
-    pub(super) knows_ceiling: bool,
+    /// The witness's ceiling puts it above the tokens of all groups that were created from this instant on.
+    /// `None` without a witness, or if the record was ever deleted.
+    pub(super) ceiling_since: Option<Instant>,
     leaders: BTreeMap<Term, RaftId>,
     votes: BTreeMap<(Term, RaftId), RaftId>,
     entries: BTreeMap<(Index, Term), StoredEntry>,
@@ -196,7 +196,7 @@ impl Ledger {
             created: now,
             wall_base: 0,
             known_floor: 0,
-            knows_ceiling: false,
+            ceiling_since: None,
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             entries: BTreeMap::new(),

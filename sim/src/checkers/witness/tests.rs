@@ -40,6 +40,22 @@ fn write_is_refused_when_it_breaks_a_rule() {
         );
     }
 
+    // A moved release has to be waited out.
+    let mut old = record(1, 2, 0, 5);
+    old.is_moved = true;
+    let takes_over = |age_ms| {
+        let age = Duration::from_millis(age_ms);
+        check_write(
+            &config,
+            Some(&old),
+            age,
+            &record(2, 1, 2_000, 6),
+            WriteKind::Takeover,
+        )
+        .is_ok()
+    };
+    assert!(takes_over(2_020) && !takes_over(2_019));
+
     let old = record(0, 0, 2_000, 1);
     let age = Duration::from_millis(1_010);
     let shortens = |hold_ms| {

@@ -2,7 +2,7 @@
 
 use super::add_unless_excluded;
 use super::draws::{draw_side, draw_zone, shuffled};
-use crate::fault::{Delay, Fault, FaultKind, Host, HostSet, MAX_DRIFT};
+use crate::fault::{Delay, Fault, FaultKind, Host, HostSet, MAX_DRIFT, WitnessFault};
 use crate::random::Random;
 use crate::schedule::Schedule;
 use quorate_core::Duration;
@@ -17,13 +17,15 @@ const QUORUM_LOSS_ONE_IN: u64 = 12;
 const RESTARTS_ONE_IN: u64 = 3;
 /// In one run in `ZONE_SPLITS_ONE_IN` of those with zones, a zone is cut off from the others.
 const ZONE_SPLITS_ONE_IN: u64 = 3;
+/// In one run in `FAILOVERS_ONE_IN` of those with a witness, the witness fails over during a partition.
+const FAILOVERS_ONE_IN: u64 = 3;
 /// Time after the start in which a group bootstraps, in milliseconds.
 const BOOTSTRAP_TIME: u64 = 4_000;
 
 /// Draws the combined faults of a run:
 ///
 /// - clocks with the maximum allowed drift, some fast and some slow, which is the critical case for leases;
-/// - the faults of [`draw_quorum_losses`], [`draw_restarts`] and [`draw_zone_splits`];
+/// - the faults of [`draw_quorum_losses`], [`draw_restarts`], [`draw_zone_splits`] and [`draw_failovers`];
 /// - hosts that crash together and restart soon, sometimes during a bootstrap: one voter, a quorum, one
 ///   fewer, or all. In addition, datagrams are delayed or held back, or the cluster is split.
 pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
@@ -33,6 +35,7 @@ pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
         draw_restarts(run),
         draw_crashes(run),
         draw_zone_splits(run),
+        draw_failovers(run),
     ]
     .concat()
     {
@@ -205,6 +208,45 @@ fn draw_zone_splits(run: &Schedule) -> Vec<Fault> {
         let duration = random.scaled_millis(500, 20_000);
         faults.push(Fault::new(at, duration, FaultKind::Split { left }));
         at += duration + random.scaled_millis(500, 10_000);
+    }
+    faults
+}
+
+/// Draws failovers of the witness that hide one side of a partition from the other.
+///
+/// One side is cut off from the other side and from the witness, along with the witness's replica. Meanwhile
+/// the other side can remove a standby's name, promote itself or take over. The failover undoes that.
+fn draw_failovers(run: &Schedule) -> Vec<Fault> {
+    let mut random = Random::new(run.seed, "failovers", 0);
+    if !run.witness || run.hosts < 2 || !random.one_in(FAILOVERS_ONE_IN) {
+        return Vec::new();
+    }
+
+    let max_ttl = run.max_ttl.as_millis() as u64;
+    let mut faults = Vec::new();
+    for _ in 0..random.between(1, 3) {
+        // A takeover needs more than `max_ttl`.
+        let lag = if random.one_in(2) {
+            random.scaled_millis(500, 6_000)
+        } else {
+            run.max_ttl + random.millis(3_000, 10_000)
+        };
+        let outage = random.scaled_millis(20, max_ttl);
+        let aftermath = random.millis(2_000, max_ttl + 5_000);
+        let at = random.millis(
+            0,
+            run.chaos.saturating_sub(lag + outage + aftermath).as_millis() as u64,
+        );
+
+        let left = draw_side(&mut random, run);
+        let how = random.choose(&[WitnessFault::Error, WitnessFault::Silent]);
+        let witness_fails = |hosts| FaultKind::Witness { hosts, how };
+        faults.extend([
+            Fault::new(at, lag + outage + aftermath, FaultKind::Split { left }),
+            Fault::new(at, lag, witness_fails(left)),
+            Fault::new(at + lag, outage, witness_fails(HostSet::ALL)),
+            Fault::new(at, lag + outage, FaultKind::WitnessFailover),
+        ]);
     }
     faults
 }

@@ -211,6 +211,7 @@ pub(super) const PLANS: &[Plan] = &[
         },
         how: random.choose(WitnessFault::DRAWN),
     }),
+    large("witness-failover", 1000, |_, _| FaultKind::WitnessFailover),
     large("delete-record", 300, |_, _| FaultKind::DeleteRecord),
     large("max-ttl", 1000, |random, _| FaultKind::MaxTtl {
         to: random.scaled_millis(1_000, 10_000),
@@ -237,7 +238,10 @@ impl Plan {
         };
 
         let has_effect = match kind {
-            FaultKind::Witness { .. } | FaultKind::DeleteRecord | FaultKind::MaxTtl { .. } => run.witness,
+            FaultKind::Witness { .. }
+            | FaultKind::WitnessFailover
+            | FaultKind::DeleteRecord
+            | FaultKind::MaxTtl { .. } => run.witness,
             // Behind NAT, the record has a wrong address, so the members need seeds.
             FaultKind::Rebind { .. } | FaultKind::Swap { .. } if !run.seeds => false,
             FaultKind::Rebind { host } => host.0 < run.hosts,

@@ -157,7 +157,7 @@ fn single_allowed_kind_occurs_often() {
         let mut runs_with_fault = 0;
         let mut faults = 0;
         let has_effect = |run: &Schedule| match *name {
-            "witness" | "delete-record" | "max-ttl" => run.witness,
+            "witness" | "witness-failover" | "delete-record" | "max-ttl" => run.witness,
             "dns" | "rebind" | "swap" => run.seeds,
             "zone-outage" => run.zones > 0,
             _ => run.hosts > 3,

@@ -1,7 +1,7 @@
 //! Ordinary work on the database of the witness, and other services with the same key. No replica has seeds.
 
 use super::seedless::{start, start_serving};
-use super::{MAX_TTL, SEEDS, TAKEOVER_BOUND, hold, problem, replica, seats, time_until_locks, witness_away};
+use super::{MAX_TTL, SEEDS, TAKEOVER_BOUND, hold, problem, replica, seats, time_until_locks};
 use crate::{ms, secs};
 use quorate_core::{ConsensusProblem, LockRequest};
 use quorate_sim::{
@@ -202,53 +202,6 @@ fn lock_has_one_holder_when_new_replica_has_copy() {
             );
             assert_eq!(problem(&sim, new), None, "seed {seed}, {count}");
         }
-    }
-}
-
-/// The zone with the primary database and the leader is cut off. That primary stops after 18 s, and its writes since
-/// the cut are lost. The other replica reaches a new primary after 30 s.
-#[test]
-fn lock_has_one_holder_when_failover_of_witness_loses_writes() {
-    for seed in SEEDS {
-        for how in [WitnessFault::Error, WitnessFault::Silent] {
-            let (mut sim, _) = start_serving(seed, 2);
-            let [leader, standby] = seats(&sim).try_into().unwrap();
-
-            let request = LockRequest::new("the lock").wait(FOR_EVER);
-            let first = sim.acquire(leader, request.clone()).unwrap();
-            let waiting = sim.queue(standby, request).unwrap();
-
-            // A record that the standby has not read yet would begin its wait again in any case.
-            let record = |sim: &Stage, node| sim.node_of(node).locks().witness().record().cloned();
-            assert!(sim.run_until(secs(10), |sim| record(sim, leader) == record(sim, standby)));
-
-            let [old_zone, new_zone] = [leader, standby].map(|node| sim.host(node).0);
-            sim.partition(&[leader], &[standby]);
-            fail_witness(&mut sim, old_zone, how, FOR_EVER);
-            fail_witness(&mut sim, old_zone, WitnessFault::Copy, secs(18));
-            fail_witness(&mut sim, new_zone, how, secs(30));
-
-            sim.run_for(secs(40));
-            assert!(sim.is_held(first), "seed {seed}, {how:?}");
-            sim.await_grant(standby, waiting, secs(35)).unwrap();
-            assert!(!sim.is_held(first), "seed {seed}, {how:?}");
-        }
-    }
-}
-
-#[test]
-fn takeover_begins_its_wait_again_only_twice_when_witness_fails_every_five_seconds() {
-    for seed in SEEDS {
-        let (mut sim, old) = start_serving(seed, 1);
-        sim.crash(old[0]);
-        let new = start(&mut sim, 1)[0];
-        let began = sim.now();
-        while !sim.run_until(secs(5), |sim| sim.replica(new).group().is_some()) {
-            assert!(sim.now() - began < MAX_TTL * 2, "seed {seed}");
-            sim.inject(witness_away(WitnessFault::Error), ms(1_100));
-        }
-        let waited = sim.now() - began;
-        assert!((secs(40)..secs(46)).contains(&waited), "seed {seed}: {waited:?}");
     }
 }
 

@@ -170,15 +170,18 @@ fn no_lock_is_lost_when_only_new_replica_reaches_witness() {
 
 /// Only the standby knows of the runs that have finished during the outage.
 #[test]
-fn replacement_meets_standby_before_takeover_when_leader_dies_in_outage() {
+fn replacement_joins_group_of_standby_when_leader_dies_in_outage() {
     for seed in SEEDS {
         let (mut sim, _) = start_serving(seed, 2);
         let leader = sim.leader().unwrap();
+        let group = sim.replica(leader).group();
         sim.inject(witness_away(WitnessFault::Error), secs(12));
         sim.crash(leader);
         sim.start(replica());
         assert!(sim.run_until(secs(20), Stage::is_whole), "seed {seed}");
-        assert!(sim.leader().is_err(), "seed {seed}");
+        sim.run_for(MAX_TTL * 2);
+        let leader = sim.common_leader().unwrap();
+        assert_eq!(sim.replica(leader).group(), group, "seed {seed}");
     }
 }
 

@@ -245,19 +245,14 @@ fn standby_repeats_its_promotion_when_answer_is_lost() {
     }
 }
 
-/// A database that has failed over meanwhile may have forgotten that the name was removed.
 #[test]
-fn standby_waits_for_takeover_when_witness_was_away_for_long() {
+fn standby_is_promoted_when_witness_returns_after_long_outage() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_two(seed);
-        sim.inject(witness_away(WitnessFault::Error), secs(12));
+        sim.inject(witness_away(WitnessFault::Error), secs(45));
         sim.crash(nodes[0]);
-        let crashed_at = sim.now();
-        let waited = hold(&mut sim, nodes[1]).at - crashed_at;
-        assert!(
-            waited > secs(25) && promotions(&sim, nodes[1]).is_empty(),
-            "seed {seed}: {waited:?}"
-        );
+        sim.run_for(secs(47));
+        assert_eq!(promotions(&sim, nodes[1]).len(), 1, "seed {seed}");
     }
 }
 
@@ -382,19 +377,14 @@ fn standby_is_promoted_when_leader_crashes_early_in_brief_outage() {
 }
 
 #[test]
-fn standby_calls_failing_witness_each_second_only_while_it_may_promote_itself() {
+fn standby_of_crashed_leader_calls_failing_witness_once_a_second() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_two(seed);
         sim.inject(witness_away(WitnessFault::Error), secs(60));
         sim.crash(nodes[0]);
-        // The standby may promote itself for a third of `max_ttl`. Then its interval grows to 3 s.
-        let [early, _, late] = [10, 5, 15].map(|seconds| {
-            let before = sim.node_of(nodes[1]).stats().witness_failures;
-            sim.run_for(secs(seconds));
-            sim.node_of(nodes[1]).stats().witness_failures - before
-        });
-        assert!((9..=10).contains(&early), "seed {seed}: {early}");
-        assert!((3..=5).contains(&late), "seed {seed}: {late}");
+        sim.run_for(secs(40));
+        let calls = sim.node_of(nodes[1]).stats().witness_failures;
+        assert!((38..=41).contains(&calls), "seed {seed}: {calls}");
     }
 }
 

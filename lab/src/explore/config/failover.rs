@@ -1,0 +1,118 @@
+//! Configs in which the witness fails over, and loses any number of its last writes.
+
+use super::Config;
+use super::ScriptStep::{
+    Between, Campaign, Empty, FailOver, Fill, Heartbeat, Land, Learn, Lock, Read, Settle, Tick, Write,
+};
+use super::standby::{named, second_seat, two_seats};
+use super::witness::{WITNESS, one_seat, three_seats};
+use quorate_core::locks::Purpose::{NameStandby, Promote, Release, Renew, TakeOver};
+
+/// Common bounds: one failover, and a `max_ttl` of one tick.
+const FAILOVER: Config = Config {
+    failovers: 1,
+    purposes: &[Renew, Release, TakeOver],
+    ttl: 1,
+    rounds: 2,
+    ..WITNESS
+};
+
+pub(super) const ALL: &[Config] = &[
+    Config {
+        name: "failover-start",
+        about: "a failover undoes the start of a group, which grants the lock while another process takes over",
+        writes: 2,
+        locks: 2,
+        ticks: 1,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-takeover",
+        about: "a failover undoes a takeover, and the earlier leader tries to go on",
+        script: &[Write(0, TakeOver), Read(1), Tick, Write(1, TakeOver), Lock(1, 1)],
+        writes: 2,
+        locks: 1,
+        ticks: 2,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-unused",
+        about: "a failover brings back a takeover whose answer was lost, after another group has begun",
+        script: &[],
+        purposes: &[TakeOver],
+        writes: 3,
+        locks: 1,
+        ticks: 1,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-twice",
+        about: "two failovers, of which the second can bring back what the first has undone",
+        failovers: 2,
+        writes: 2,
+        stale_reads: true,
+        locks: 1,
+        ticks: 1,
+        rounds: 3,
+        steps: 11,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-standby",
+        about: "two seats: a failover undoes a promotion or the removal of a name, and both seats try to go on",
+        script: named![],
+        purposes: &[Renew, Promote],
+        writes: 2,
+        changes: 1,
+        terms: 2,
+        candidates: &[],
+        locks: 1,
+        rounds: 4,
+        steps: 12,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-promoting",
+        about: "two seats: a failover undoes a promotion whose confirmation is still on its way",
+        script: named![Land(1, Promote), FailOver(1)],
+        purposes: &[Renew, Promote],
+        writes: 1,
+        changes: 1,
+        terms: 2,
+        candidates: &[],
+        locks: 1,
+        rounds: 4,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-removed",
+        about: "two seats: the leader has gone on alone, and a failover brings the name of its standby back",
+        script: named![Write(0, Renew), Empty(0, 1), Between(0, 0), Lock(0, 0)],
+        purposes: &[Renew, Promote],
+        writes: 2,
+        terms: 2,
+        candidates: &[],
+        locks: 1,
+        rounds: 4,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-deposed",
+        about: "three seats: a failover undoes the write of a new leader, which the earlier leader does not know of",
+        spares: 3,
+        script: three_seats![
+            Campaign(1),
+            Between(1, 2),
+            Write(1, Renew),
+            Lock(1, 1),
+            Between(1, 2)
+        ],
+        terms: 2,
+        candidates: &[],
+        writes: 2,
+        writers: &[0, 1],
+        rounds: 4,
+        steps: 12,
+        ..FAILOVER
+    },
+];
