@@ -43,11 +43,28 @@ const NO_RECORD: &str = "quorate/1 check";
 /// A record that all replicas of a service can read and replace. It is one line of ASCII, up to 8,192 bytes
 /// long.
 ///
-/// Locks are exclusive only if `swap` is atomic and a confirmed write is never undone. Reads may be stale,
-/// calls may fail or hang, and the witness's clock is not used. The `suite` feature provides tests for
-/// implementations.
+/// Locks are exclusive only if `swap` is atomic, and a confirmed write is never undone without
+/// [a mark](#failovers). Reads may be stale, calls may fail or hang, and the witness's clock is not used. The
+/// `suite` feature provides tests for implementations.
 ///
 /// The node polls the futures in its own task, so they must not block.
+///
+/// # Failovers
+/// A system with asynchronous replicas can lose its last writes when it fails over. Locks stay exclusive if
+/// the witness then *marks* the record, by appending a space and the word `moved=ID`:
+///
+/// - `read` returns the marked text for as long as the record is one that was written to another server. To
+///   tell, store the server's identity along with each write.
+/// - `ID` identifies the current server, and no other server may ever use it. It is up to 200 bytes of
+///   printable ASCII without spaces, for which every record that a node writes leaves room.
+/// - `swap` compares `old` with the text that `read` would return, including the mark, so that a write which
+///   was meant for the old server fails. The new record is unmarked.
+/// - Both calls fail on a server that is still a replica.
+///
+/// The old server must have stopped accepting writes before the new one answers its first call.
+///
+/// A needless mark is safe, but can pause locks for `max_ttl`. The Postgres witness marks its record. A
+/// system that never loses a confirmed write, such as etcd, doesn't have to.
 ///
 /// # Cancel safety
 /// The node drops a future that takes longer than a third of `max_ttl`, and moves on to the next call. A
@@ -84,11 +101,21 @@ pub trait Witness: Send + Sync + 'static {
         None
     }
 
-    /// Returns a sentence for each risk that an operator should know about. Only `quorate doctor` calls this.
+    /// Returns what an operator should know about the other system. Only `quorate doctor` calls this.
     #[doc(hidden)]
-    fn warnings(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send {
+    fn findings(&self) -> impl Future<Output = Result<Vec<Finding>, Error>> + Send {
         async { Ok(Vec::new()) }
     }
+}
+
+/// A sentence for the report of `quorate doctor`.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// A fact that needs no action.
+    Note(String),
+    /// A risk, along with its remedy.
+    Warning(String),
 }
 
 /// A record stating that no process holds a lock.
@@ -119,7 +146,7 @@ trait Boxed: Send + Sync {
     fn boxed_swap<'a>(&'a self, old: Option<&'a str>, new: &'a str) -> Call<'a, bool>;
     fn boxed_check(&self) -> Call<'_, ()>;
     fn boxed_server(&self) -> Option<IpAddr>;
-    fn boxed_warnings(&self) -> Call<'_, Vec<String>>;
+    fn boxed_findings(&self) -> Call<'_, Vec<Finding>>;
 }
 
 impl<W: Witness> Boxed for W {
@@ -139,8 +166,8 @@ impl<W: Witness> Boxed for W {
         self.server()
     }
 
-    fn boxed_warnings(&self) -> Call<'_, Vec<String>> {
-        Box::pin(self.warnings())
+    fn boxed_findings(&self) -> Call<'_, Vec<Finding>> {
+        Box::pin(self.findings())
     }
 }
 
@@ -209,8 +236,8 @@ impl Witness for AnyWitness {
         self.witness.boxed_server()
     }
 
-    async fn warnings(&self) -> Result<Vec<String>, Error> {
-        self.witness.boxed_warnings().await
+    async fn findings(&self) -> Result<Vec<Finding>, Error> {
+        self.witness.boxed_findings().await
     }
 }
 

@@ -12,7 +12,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::{Error, Witness};
+use crate::{Error, Finding, Witness};
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub(crate) trait Connection: Witness {
 enum Request {
     Read,
     Check,
-    Warnings,
+    Findings,
     Swap { old: Option<String>, new: String },
 }
 
@@ -73,7 +73,7 @@ enum Request {
 struct Reply {
     record: Option<String>,
     has_swapped: bool,
-    warnings: Vec<String>,
+    findings: Vec<Finding>,
 }
 
 type Caller = oneshot::Sender<Result<Reply, Error>>;
@@ -172,8 +172,8 @@ impl Witness for Pool {
         *self.server.borrow()
     }
 
-    async fn warnings(&self) -> Result<Vec<String>, Error> {
-        Ok(self.call(Request::Warnings).await?.warnings)
+    async fn findings(&self) -> Result<Vec<Finding>, Error> {
+        Ok(self.call(Request::Findings).await?.findings)
     }
 }
 
@@ -419,7 +419,7 @@ async fn execute(connection: &impl Connection, request: Request) -> Result<Reply
     match request {
         Request::Read => reply.record = connection.read().await?,
         Request::Check => connection.check().await?,
-        Request::Warnings => reply.warnings = connection.warnings().await?,
+        Request::Findings => reply.findings = connection.findings().await?,
         Request::Swap { old, new } => reply.has_swapped = connection.swap(old.as_deref(), &new).await?,
     }
     Ok(reply)

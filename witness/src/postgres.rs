@@ -5,14 +5,16 @@
 //! through a connection pooler, and leaves no transaction open when the network fails.
 
 mod connect;
+mod origin;
 mod passfile;
 mod table;
 mod tls;
 mod url;
 
 use crate::pool::{Connection, Pool, STALLED, with_causes};
-use crate::{AnyWitness, Error, Witness};
+use crate::{AnyWitness, Error, Finding, Witness};
 use connect::{Postgres, Session};
+use origin::PROBE;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -64,13 +66,13 @@ impl Row {
         format!("{}.quorate_witness", escape_identifier(&self.url.schema))
     }
 
-    /// Runs statements as one transaction. Settings are local to it, because a pooler hands the session to
-    /// other clients.
+    /// Runs statements as one transaction on a primary. Settings are local to it, because a pooler hands the
+    /// session to other clients.
     async fn run(&self, statements: &str) -> SqlResult {
         // With a stricter isolation level, the loser of a race would get an error.
         let transaction = format!(
             "set transaction isolation level read committed; set local lock_timeout = '{LOCK_TIMEOUT}s'; \
-             set local statement_timeout = '{STATEMENT_TIMEOUT}s'; {statements}"
+             set local statement_timeout = '{STATEMENT_TIMEOUT}s'; {PROBE}; {statements}"
         );
 
         let mut last = Outcome::default();
@@ -92,7 +94,7 @@ impl Row {
     async fn insert(&self, new: &str) -> Result<Outcome, Error> {
         let table = self.table();
         let row = escape_literal(&self.url.row);
-        let new = escape_literal(new);
+        let new = self.stamped(new);
         let insert = format!(
             "{DURABLY}; insert into {table} (name, record) values ({row}, {new}) \
              on conflict (name) do nothing"
@@ -118,8 +120,9 @@ impl Row {
         let table = self.table();
         let row = escape_literal(&self.url.row);
         let old = escape_literal(old);
-        let new = escape_literal(new);
-        let update = format!("update {table} set record = {new} where name = {row} and record = {old}");
+        let new = self.stamped(new);
+        let shown = self.shown();
+        let update = format!("update {table} set record = {new} where name = {row} and {shown} = {old}");
 
         let result = self.run(&format!("{DURABLY}; {update}")).await;
         if lacks_table(&result) {
@@ -133,7 +136,8 @@ impl Witness for Row {
     async fn read(&self) -> Result<Option<String>, Error> {
         let table = self.table();
         let row = escape_literal(&self.url.row);
-        let select = format!("select record from {table} where name = {row}");
+        let shown = self.shown();
+        let select = format!("select {shown} from {table} where name = {row}");
 
         let result = self.run(&select).await;
         if lacks_table(&result) {
@@ -187,13 +191,13 @@ impl Witness for Row {
         Ok(())
     }
 
-    async fn warnings(&self) -> Result<Vec<String>, Error> {
-        let mut warnings = Vec::new();
+    async fn findings(&self) -> Result<Vec<Finding>, Error> {
+        let mut findings = vec![self.failover_signal().await?];
         if let Some(warning) = self.url.warning() {
-            warnings.push(warning.to_owned());
+            findings.push(Finding::Warning(warning.to_owned()));
         }
-        warnings.extend(self.risks().await?);
-        Ok(warnings)
+        findings.extend(self.risks().await?.into_iter().map(Finding::Warning));
+        Ok(findings)
     }
 
     fn server(&self) -> Option<IpAddr> {

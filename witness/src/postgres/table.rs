@@ -14,7 +14,7 @@ enum Schema {
 
 impl Row {
     /// Returns the value that a query selects, if any.
-    async fn select(&self, query: &str) -> Result<Option<String>, Error> {
+    pub(super) async fn select(&self, query: &str) -> Result<Option<String>, Error> {
         Ok(self.run(query).await.map_err(describe)?.value)
     }
 
@@ -104,11 +104,7 @@ impl Row {
         Ok(())
     }
 
-    /// Returns a sentence for each way in which the record could be copied, changed by others, or rolled
-    /// back.
-    ///
-    /// Some managed databases have standbys that the server cannot see, so the absence of a warning proves
-    /// nothing.
+    /// Returns a sentence for each way in which the record could be copied, or changed by others.
     pub(super) async fn risks(&self) -> Result<Vec<String>, Error> {
         let table = self.table();
         let schema = escape_literal(&self.url.schema);
@@ -137,15 +133,6 @@ impl Row {
             risks.push(format!(
                 "these other roles may write to the table {table}, and so can stop all locks or give one \
                  two holders: {names}. Revoke that right, unless a service needs it"
-            ));
-        }
-
-        let standbys =
-            "select 1 from pg_stat_replication where current_setting('synchronous_standby_names') = ''";
-        if self.select(standbys).await?.is_some() {
-            risks.push(String::from(
-                "the server replicates asynchronously. A failover can then undo writes, and give a lock two \
-                 holders: set synchronous_standby_names, or read \"Copies and failovers\" in the guide on witnesses",
             ));
         }
 

@@ -11,7 +11,7 @@ use quorate::{Config, ConfigError, KeyRing};
 use quorate_core::Seed;
 use quorate_core::WitnessRecord;
 use quorate_driver::runtime::{MAX_DATAGRAM, Udp};
-use quorate_witness::{AnyWitness, Witness as _};
+use quorate_witness::{AnyWitness, Finding, Witness as _};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -186,11 +186,11 @@ async fn examine_witness(report: &mut Report, config: &Config) {
     };
     let name = witness.name();
 
-    let mut warnings = Vec::new();
+    let mut findings = Vec::new();
     let calls = async {
         let record = witness.read().await?;
         witness.check().await?;
-        warnings = witness.warnings().await?;
+        findings = witness.findings().await?;
         Ok::<_, quorate_witness::Error>(record)
     };
     let result = tokio::time::timeout(WITNESS_TIMEOUT, calls).await;
@@ -217,8 +217,11 @@ async fn examine_witness(report: &mut Report, config: &Config) {
         ),
     }
 
-    for warning in warnings {
-        report.add("warn", "witness", warning);
+    for finding in findings {
+        match finding {
+            Finding::Note(text) => report.good("witness", text),
+            Finding::Warning(text) => report.add("warn", "witness", text),
+        }
     }
 }
 

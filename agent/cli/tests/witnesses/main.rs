@@ -1,5 +1,6 @@
 //! The witnesses on a real Kubernetes API server and a real Postgres, which `.ci/witnesses` starts.
 
+mod failover;
 mod kubernetes;
 mod postgres;
 mod server;

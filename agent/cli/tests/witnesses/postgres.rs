@@ -261,31 +261,12 @@ async fn functions_planted_on_search_path_are_never_called() {
         assert_eq!(witness.swap(None, "first").await, Ok(true));
         assert_eq!(witness.swap(Some("first"), "second").await, Ok(true));
         assert_eq!(witness.read().await.unwrap().as_deref(), Some("second"));
-        witness.warnings().await.unwrap();
+        witness.findings().await.unwrap();
 
         // The pooler's next client gets the same session.
         assert_eq!(sql(&url, "show search_path"), "public, pg_catalog");
         sql(&admin, "drop schema quorate cascade");
     }
-}
-
-#[test]
-fn doctor_warns_of_asynchronous_standby() {
-    let server = Server::start(&[]);
-    let admin = server.url("admin");
-    let url = server.url("app");
-    assert!(!doctor(&url, &[]).contains("asynchronously"));
-    let mut standby = server.folder.command("pg_receivewal");
-    standby.args(["--no-loop", "--directory=.", "--dbname", &without_row(&admin)]);
-    let mut standby = standby.spawn().unwrap();
-    let began = Instant::now();
-    while !doctor(&url, &[]).contains("asynchronously") {
-        assert!(began.elapsed() < PATIENCE, "no warning");
-    }
-    server.set("synchronous_standby_names", "pg_receivewal");
-    assert!(!doctor(&url, &[]).contains("asynchronously"));
-    standby.kill().unwrap();
-    standby.wait().unwrap();
 }
 
 #[test]
@@ -425,10 +406,7 @@ async fn write_is_not_confirmed_when_its_wait_for_standby_is_cancelled() {
             .to_string()
             .contains("standby was cancelled")
     );
-    assert_eq!(
-        sql(&admin, "select record from quorate.quorate_witness"),
-        "second"
-    );
+    assert_eq!(open(&admin).read().await.unwrap().as_deref(), Some("second"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! A Postgres for one test, which may change the settings of the whole server.
 
-use crate::{PATIENCE, run, sql, variable};
+use crate::{PATIENCE, run, sql, variable, without_row};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use std::fs;
@@ -63,7 +63,8 @@ impl Drop for Folder {
 /// A server with the superuser `admin` and the user `app`, who need no password.
 pub(crate) struct Server {
     pub(crate) port: u16,
-    processes: Mutex<Vec<Child>>,
+    postgres: Mutex<Child>,
+    poolers: Mutex<Vec<Child>>,
     pub(crate) folder: Folder,
 }
 
@@ -91,6 +92,22 @@ fn launch(command: impl Fn(u16) -> Command, answers: impl Fn(u16) -> bool) -> (C
     }
 }
 
+/// Returns the command that runs the server in this folder. It listens on a socket there, and on `host`
+/// unless that is empty.
+fn postgres(folder: &Folder, host: &str, port: u16) -> Command {
+    let mut command = folder.command("postgres");
+    command.args(["-D", "data", "-h", host, "-k", &folder.path("")]);
+    command.args(["-p", &port.to_string(), "--shared_buffers=8MB"]);
+    command
+}
+
+fn accepts_connections(folder: &Folder, port: u16) -> bool {
+    let mut command = folder.command("pg_isready");
+    command.args(["--quiet", "--username=admin", "--host", &folder.path("")]);
+    command.args(["--port", &port.to_string()]);
+    command.status().unwrap().success()
+}
+
 impl Server {
     pub(crate) fn start(settings: &[&str]) -> Self {
         let folder = Folder::new();
@@ -101,43 +118,7 @@ impl Server {
             "",
         );
 
-        let postgres = |port: u16| {
-            let mut command = folder.command("postgres");
-            command.args([
-                "-D",
-                "data",
-                "-h",
-                "127.0.0.1",
-                "-k",
-                &folder.path(""),
-                "-p",
-                &port.to_string(),
-            ]);
-            command.arg("--shared_buffers=8MB");
-            command.args(settings.iter().map(|setting| format!("--{setting}")));
-            command
-        };
-        let answers = |port: u16| {
-            let mut command = folder.command("pg_isready");
-            command.args([
-                "--quiet",
-                "--username=admin",
-                "--host",
-                &folder.path(""),
-                "--port",
-                &port.to_string(),
-            ]);
-            command.status().unwrap().success()
-        };
-
-        let (child, port) = launch(postgres, answers);
-        let processes = Mutex::new(vec![child]);
-        let server = Self {
-            port,
-            processes,
-            folder,
-        };
-
+        let server = Self::start_in(folder, settings);
         sql(
             &server.url("admin"),
             "create role app login; grant create on database postgres to app",
@@ -145,8 +126,73 @@ impl Server {
         server
     }
 
+    fn start_in(folder: Folder, settings: &[&str]) -> Self {
+        let command = |port| {
+            let mut command = postgres(&folder, "127.0.0.1", port);
+            command.args(settings.iter().map(|setting| format!("--{setting}")));
+            command
+        };
+        let (child, port) = launch(command, |port| accepts_connections(&folder, port));
+        Self {
+            port,
+            postgres: Mutex::new(child),
+            poolers: Mutex::default(),
+            folder,
+        }
+    }
+
+    /// Starts a standby that has this server's current data, and misses all later writes.
+    pub(crate) fn start_standby(&self) -> Self {
+        let folder = Folder::new();
+        let mut backup = folder.command("pg_basebackup");
+        backup.args(["--pgdata=data", "--checkpoint=fast", "--no-sync"]);
+        run(backup.args(["--dbname", &without_row(&self.url("admin"))]), "");
+
+        fs::write(folder.path("data/standby.signal"), "").unwrap();
+        Self::start_in(folder, &[])
+    }
+
+    pub(crate) fn promote(&self) {
+        assert_eq!(sql(&self.url("admin"), "select pg_promote()"), "t");
+    }
+
+    /// Restarts the server as a standby. See [`restart`](Self::restart).
+    pub(crate) fn demote(&self) {
+        fs::write(self.folder.path("data/standby.signal"), "").unwrap();
+        self.restart();
+    }
+
+    /// Shuts the server down, and waits until it has exited.
+    pub(crate) fn stop(&self) {
+        let mut child = self.postgres.lock().unwrap();
+        kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
+        child.wait().unwrap();
+    }
+
+    /// Restarts the server with default settings. Another process may take its port meanwhile, so from then
+    /// on only [`socket_url`](Self::socket_url) and PgBouncer lead to it.
+    pub(crate) fn restart(&self) {
+        self.stop();
+        *self.postgres.lock().unwrap() = postgres(&self.folder, "", self.port).spawn().unwrap();
+
+        let began = Instant::now();
+        while !accepts_connections(&self.folder, self.port) {
+            assert!(began.elapsed() < PATIENCE, "the server did not restart");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
     pub(crate) fn url(&self, user: &str) -> String {
         format!("postgres://{user}@127.0.0.1:{}/postgres?row=test", self.port)
+    }
+
+    /// Returns the URL of the server's Unix socket, which no other server can take over.
+    pub(crate) fn socket_url(&self, user: &str) -> String {
+        let host = self.folder.path("");
+        format!(
+            "postgres://{user}@/postgres?row=test&host={host}&port={}",
+            self.port
+        )
     }
 
     /// Starts PgBouncer in transaction mode, and returns the URL that leads through it.
@@ -159,8 +205,9 @@ impl Server {
         fs::write(self.folder.path("users"), format!("\"{user}\" \"\"\n")).unwrap();
         let pgbouncer = |port| {
             let settings = format!(
-                "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
+                "[databases]\npostgres = host={} port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
                  listen_port = {port}\nunix_socket_dir =\n{pool}\nauth_type = trust\nauth_file = users\n",
+                self.folder.path(""),
                 self.port
             );
             fs::write(self.folder.path("pgbouncer.ini"), settings).unwrap();
@@ -169,17 +216,13 @@ impl Server {
             command
         };
         let (child, port) = launch(pgbouncer, |port| TcpStream::connect(("127.0.0.1", port)).is_ok());
-        self.processes.lock().unwrap().push(child);
+        self.poolers.lock().unwrap().push(child);
         format!("postgres://{user}@127.0.0.1:{port}/postgres?row=test")
     }
 
     /// Changes a setting, and waits until new sessions have it.
     pub(crate) fn set(&self, name: &str, value: &str) {
-        let socket = format!(
-            "postgres://admin@/postgres?host={}&port={}",
-            self.folder.path(""),
-            self.port
-        );
+        let socket = self.socket_url("admin");
         sql(
             &socket,
             &format!("alter system set {name} = '{value}';\nselect pg_reload_conf();"),
@@ -200,7 +243,13 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        for mut child in self.processes.get_mut().unwrap().drain(..) {
+        let postgres = self.postgres.get_mut().unwrap();
+        for child in self.poolers.get_mut().unwrap().iter_mut().chain([postgres]) {
+            // The id of a server that was stopped may belong to another process by now.
+            if matches!(child.try_wait(), Ok(Some(_))) {
+                continue;
+            }
+
             // SIGQUIT ends both servers at once. But an older PgBouncer ignores it in a background job of a shell.
             for signal in [Signal::SIGQUIT, Signal::SIGTERM] {
                 let _ = kill(Pid::from_raw(child.id().cast_signed()), signal);

@@ -248,7 +248,9 @@ mod tests {
             runs: "x".repeat(text::ROOM),
             is_moved: false,
         };
-        let read = WitnessRecord::parse(&longest.to_string()).unwrap();
+
+        // A witness may add 256 bytes to mark the record.
+        let read = WitnessRecord::parse(&format!("{longest}{:x<256}", " moved=")).unwrap();
         assert_eq!((read.seats.len(), read.runs), (MAX_SEATS, longest.runs));
     }
 

@@ -1,0 +1,156 @@
+//! What the Postgres witness shows after a failover, a restart or a restore.
+
+use crate::server::Server;
+use crate::{RELEASED, doctor, run, sql, without_row};
+use quorate_witness::{AnyWitness, Witness as _};
+
+/// Makes the server refuse its timeline to everyone but `admin`, as some managed databases do.
+const HIDE_TIMELINE: &str = "revoke execute on function pg_control_system() from public";
+const REVEAL_TIMELINE: &str = "grant execute on function pg_control_system() to public";
+
+fn open(url: &str) -> AnyWitness {
+    AnyWitness::open(url).unwrap()
+}
+
+async fn read(url: &str) -> String {
+    open(url).read().await.unwrap().expect("there is a record")
+}
+
+/// Checks that the witness shows `record` with a mark, and returns that text.
+async fn read_marked(url: &str, record: &str) -> String {
+    let text = read(url).await;
+    let (_, last_word) = text.rsplit_once(' ').unwrap_or_default();
+    assert!(text.starts_with(&format!("{record} ")), "{text}");
+    assert!(last_word.starts_with("moved="), "{text}");
+    text
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promotion_marks_record_until_next_write() {
+    for setup in [REVEAL_TIMELINE, HIDE_TIMELINE] {
+        let primary = Server::start(&[]);
+        sql(&primary.url("admin"), setup);
+        assert_eq!(open(&primary.url("app")).swap(None, "first").await, Ok(true));
+
+        // Both standbys get the same timeline.
+        let standby = primary.start_standby();
+        let sibling = primary.start_standby();
+        standby.promote();
+        sibling.promote();
+
+        let url = standby.start_pgbouncer("app");
+        let marked = read_marked(&url, "first").await;
+        let marked_by_sibling = read_marked(&sibling.url("app"), "first").await;
+
+        // Writes that were meant for another server must not land.
+        let witness = open(&url);
+        assert_eq!(witness.swap(Some("first"), "late").await, Ok(false));
+        assert_eq!(witness.swap(Some(&marked_by_sibling), "late").await, Ok(false));
+
+        assert_eq!(witness.swap(Some(&marked), "second").await, Ok(true));
+        assert_eq!(read(&url).await, "second");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_marks_record_only_if_timeline_is_hidden() {
+    let server = Server::start(&[]);
+    let admin = server.socket_url("admin");
+    let url = server.socket_url("app");
+    assert_eq!(open(&url).swap(None, "first").await, Ok(true));
+
+    server.restart();
+    assert_eq!(read(&url).await, "first");
+    assert!(doctor(&url, &[]).contains("detected by the server's timeline"));
+
+    sql(&admin, HIDE_TIMELINE);
+    let marked = read_marked(&url, "first").await;
+    assert_eq!(open(&url).swap(Some(&marked), "second").await, Ok(true));
+    assert_eq!(read(&url).await, "second");
+
+    server.restart();
+    read_marked(&url, "second").await;
+    assert!(doctor(&url, &[]).contains("every restart counts as one"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_agree_on_record_while_privileges_differ_or_change() {
+    let server = Server::start(&[]);
+    let app = open(&server.start_pgbouncer("app"));
+    let admin = open(&server.url("admin"));
+    assert_eq!(app.swap(None, "first").await, Ok(true));
+
+    sql(&server.url("admin"), HIDE_TIMELINE);
+    assert_eq!(app.swap(Some("first"), "second").await, Ok(true));
+    assert_eq!(admin.swap(Some("second"), "third").await, Ok(true));
+    assert_eq!(app.swap(Some("third"), "fourth").await, Ok(true));
+
+    sql(&server.url("admin"), REVEAL_TIMELINE);
+    assert_eq!(app.swap(Some("fourth"), "fifth").await, Ok(true));
+}
+
+/// Only a pooler can lead an open connection to a standby.
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_fails_every_call() {
+    for setup in [REVEAL_TIMELINE, HIDE_TIMELINE] {
+        let server = Server::start(&[]);
+        sql(&server.url("admin"), setup);
+        let url = server.start_pgbouncer("app");
+
+        // A client that has written keeps its connection.
+        let [reader, writer, without_record] =
+            ["a", "b", "c"].map(|row| open(&url.replace("row=test", &format!("row={row}"))));
+        for witness in [&reader, &writer, &without_record] {
+            assert_eq!(witness.swap(None, "first").await, Ok(true));
+        }
+        sql(&url, "delete from quorate.quorate_witness where name = 'c'");
+
+        server.demote();
+        let errors = [
+            reader.read().await.unwrap_err(),
+            writer.swap(Some("first"), "second").await.unwrap_err(),
+            without_record.read().await.unwrap_err(),
+        ];
+        for error in errors {
+            assert!(error.to_string().contains("read-only standby"), "{error}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_dump_is_marked() {
+    let server = Server::start(&[]);
+    let admin = server.url("admin");
+    let url = server.url("app");
+    assert_eq!(open(&url).swap(None, "first").await, Ok(true));
+
+    let mut pg_dump = server.folder.command("pg_dump");
+    let dump = run(pg_dump.args(["--clean", &without_row(&admin)]), "");
+    assert_eq!(open(&url).swap(Some("first"), "second").await, Ok(true));
+
+    sql(&admin, &dump);
+    read_marked(&url, "first").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_last_word_of_row_counts_as_stamp() {
+    let server = Server::start(&[]);
+    let url = server.url("app");
+    let witness = open(&url);
+
+    let mut old = None;
+    for record in ["leader=origin=1/2/3", "a origin=1/2/3 b", "a origin=1/2/3", ""] {
+        assert_eq!(witness.swap(old, record).await, Ok(true), "{record}");
+        assert_eq!(read(&url).await, record);
+        old = Some(record);
+    }
+
+    // A row that was written by hand has no stamp.
+    let by_hand = format!("{RELEASED}origin=1/2/3");
+    sql(
+        &url,
+        &format!("update quorate.quorate_witness set record = '{by_hand}'"),
+    );
+    assert_eq!(read(&url).await, by_hand);
+    assert_eq!(witness.swap(Some(&by_hand), "next").await, Ok(true));
+}
