@@ -1,8 +1,9 @@
-//! What the Postgres witness shows after a failover, a restart or a restore.
+//! What the Postgres witness shows after a failover, a restart or a restore, and what happens to locks.
 
 use crate::server::Server;
-use crate::{RELEASED, doctor, run, sql, without_row};
+use crate::{MAX_TTL, PATIENCE, RELEASED, doctor, run, sql, start, without_row};
 use quorate_witness::{AnyWitness, Witness as _};
+use tokio::time::sleep;
 
 /// Makes the server refuse its timeline to everyone but `admin`, as some managed databases do.
 const HIDE_TIMELINE: &str = "revoke execute on function pg_control_system() from public";
@@ -153,4 +154,68 @@ async fn only_last_word_of_row_counts_as_stamp() {
     );
     assert_eq!(read(&url).await, by_hand);
     assert_eq!(witness.swap(Some(&by_hand), "next").await, Ok(true));
+}
+
+/// Each replica can reach only one of the servers, and they never hear of each other.
+async fn lose_takeover(setup: &str) {
+    let primary = Server::start(&[]);
+    sql(&primary.url("admin"), setup);
+    assert_eq!(open(&primary.url("app")).swap(None, RELEASED).await, Ok(true));
+
+    // The standby's record goes on saying that nobody holds a lock.
+    let standby = primary.start_standby();
+    let first = start(&primary.socket_url("app"), "first").await;
+    let earlier = first.lock("job").wait(PATIENCE).await.unwrap();
+
+    primary.stop();
+    standby.promote();
+    let second = start(&standby.socket_url("app"), "second").await;
+    let later = second.lock("job").wait(PATIENCE).await.unwrap();
+
+    assert!(!earlier.is_held(), "the lock has two holders");
+    assert!(later.token() > earlier.token());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_has_one_holder_when_failover_loses_takeover() {
+    lose_takeover(REVEAL_TIMELINE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_has_one_holder_when_failover_loses_takeover_and_timeline_is_hidden() {
+    lose_takeover(HIDE_TIMELINE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clusters_keep_their_locks_through_failover() {
+    let primary = Server::start(&[]);
+    let rows = [1, 2, 3].map(|size| (size, format!("row=size-{size}")));
+    for (_, row) in &rows {
+        let witness = open(&primary.url("app").replace("row=test", row));
+        assert_eq!(witness.swap(None, RELEASED).await, Ok(true));
+    }
+
+    // The standby misses every write of the clusters.
+    let standby = primary.start_standby();
+    let hosts = format!("{},{}", primary.folder.path(""), standby.folder.path(""));
+    let ports = format!("{},{}", primary.port, standby.port);
+
+    let mut guards = Vec::new();
+    for (size, row) in &rows {
+        let url = format!("postgres://app@/postgres?{row}&host={hosts}&port={ports}");
+        for number in 0..*size {
+            let name = format!("{number}-of-{size}");
+            let node = start(&url, &name).await;
+            guards.push(node.lock(name).wait(PATIENCE).await.unwrap());
+        }
+    }
+
+    primary.stop();
+    standby.promote();
+
+    // No lease could last this long without a write to the new primary.
+    sleep(MAX_TTL).await;
+    for guard in guards {
+        assert!(guard.is_held(), "{}", guard.key());
+    }
 }
