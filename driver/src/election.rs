@@ -27,9 +27,9 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn schedule(token: u64) {}
+    /// # async fn schedule(lease: quorate_driver::Lease) {}
     /// let election = cluster.elect("scheduler").value("10.0.0.7:8080");
-    /// election.lead(|lease| schedule(lease.token())).await?;
+    /// election.lead(schedule).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -98,7 +98,7 @@ impl Election {
         } = self;
 
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
-        let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
+        let endpoint = Endpoint::new(&cluster.mailboxes, guard.view());
         Ok(Leadership {
             endpoint,
             guard,
@@ -112,6 +112,9 @@ impl Election {
     /// As in [`LockBuilder::run`], the work is dropped if leadership is lost. If the work returns on its own,
     /// this process steps down, and campaigns again after 1 s. To lead only once, use
     /// [`campaign`](Self::campaign).
+    ///
+    /// If a thread or task [still has the lease](Lease#threads-and-tasks) when the work ends, the next leader
+    /// waits until that lease is dropped or expires.
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`] if a campaign fails with an error that has no
@@ -142,7 +145,7 @@ impl Election {
             // The work has ended whether or not the release succeeds. A shutdown waits for `tracked_work`, so
             // drop that only after the release.
             let has_returned_early = !leadership.should_finish();
-            let _ = leadership.step_down().await;
+            leadership.step_down_after_work().await;
             drop(tracked_work);
 
             if has_returned_early {
@@ -154,7 +157,8 @@ impl Election {
     /// Returns this node's lease if it is currently the leader. The lease has the token for the leader's
     /// writes.
     ///
-    /// This reads only local state and the clock, so a request handler can call it on every request.
+    /// This reads only local state and the clock, so a request handler can call it on every request. Don't
+    /// store the lease, because the next leader [waits for it](Lease#threads-and-tasks).
     pub fn lease(&self) -> Option<Lease> {
         self.cluster.mailboxes.lease(&self.key)
     }
@@ -239,7 +243,8 @@ impl Leadership {
     /// Ends the leadership, and waits for the cluster to confirm it.
     ///
     /// The leader's [inboxes](Topic::inbox) close immediately. Apart from that, this works like
-    /// [`LockGuard::release`].
+    /// [`LockGuard::release`]. In particular, **it does not wait for the leader's
+    /// [leases](Lease#threads-and-tasks)**.
     ///
     /// # Errors
     /// - [`LockError::Lost`] if the leadership had already been lost.
@@ -251,6 +256,14 @@ impl Leadership {
     pub async fn step_down(self) -> Result<(), LockError> {
         drop(self.endpoint);
         self.guard.release().await
+    }
+
+    /// Steps down after the leader's work has returned, or leaves that to a lease that has outlived the work.
+    async fn step_down_after_work(self) {
+        self.recall();
+        if !self.awaits_loans() {
+            let _ = self.step_down().await;
+        }
     }
 }
 

@@ -246,7 +246,8 @@ impl<Q, R> Entities<Q, R> {
     /// [`run_parallel`](Self::run_parallel) to spread them over all cores.
     ///
     /// A step that blocks for 1 s is logged. After 10 s, this replica stops renewing the topic's shards until
-    /// the step ends. If their leases run out, only fencing protects against that step's writes.
+    /// the step ends. If their leases run out, only fencing protects against that step's writes. Run such a
+    /// step on another thread, and move [`Inbox::lease`] [into that thread](crate::Lease#threads-and-tasks).
     ///
     /// # Errors
     /// [`WorkError::Invalid`] if the length of the topic's name is out of range, and the errors of

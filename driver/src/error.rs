@@ -341,6 +341,9 @@ pub enum JobError<E = Infallible> {
     #[error("the work failed: {0}")]
     Failed(E),
     /// The job's work completed, but the cluster did not record it in time. Another replica may run it again.
+    ///
+    /// This also happens if a [`Lease`](crate::Lease) outlives the work by more than 1 s. The run is then
+    /// recorded when that lease is dropped.
     #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
     NotRecorded,
 }

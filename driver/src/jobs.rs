@@ -31,9 +31,9 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn report(due: std::time::SystemTime, token: u64) -> std::io::Result<()> { Ok(()) }
+    /// # async fn report(due: std::time::SystemTime, lease: quorate_driver::Lease) -> std::io::Result<()> { Ok(()) }
     /// let hourly = cluster.job("reports/hourly").every(std::time::Duration::from_secs(3600));
-    /// hourly.run(|due, lease| report(due, lease.token())).await?;
+    /// hourly.run(report).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -160,7 +160,9 @@ impl<S> Job<S> {
 
     /// Sets a timeout for the work in [`run`](Job::run) and [`once`](Job::once). There is none by default.
     ///
-    /// Work that takes longer is dropped, and the attempt counts as failed.
+    /// Work that takes longer is dropped, and the attempt is immediately reported as failed. No replica retries
+    /// until the attempt's last [`Lease`] is dropped, so [move the lease](Lease#threads-and-tasks) into any
+    /// thread that the work starts.
     pub const fn timeout(mut self, limit: Duration) -> Self {
         self.timeout = Some(limit);
         self
@@ -265,7 +267,7 @@ impl<S> Job<S> {
         F: Future<Output = Result<T, E>>,
     {
         let end = {
-            let work = pin!(work(guard.lease()));
+            let work = pin!(work(guard.lend_with_renewals()));
             match self.timeout {
                 Some(limit) => match self.cluster.within(limit, guard.run(work)).await {
                     Some(output) => AttemptEnd::from_output(output),
@@ -277,6 +279,15 @@ impl<S> Job<S> {
 
         let (text, error) = match end {
             AttemptEnd::Succeeded(output) => {
+                // Set the outcome before waiting, because a dropped guard records it too.
+                if let Some(run) = &mut *guard.open_run() {
+                    run.set_outcome(RunOutcome::Succeeded, String::new());
+                }
+
+                let is_unused = guard.recall_leases().await;
+                if !is_unused {
+                    return Err(JobError::NotRecorded);
+                }
                 return match guard.finish_run(RunOutcome::Succeeded).await {
                     Ok(()) => Ok(output),
                     Err(_) => Err(JobError::NotRecorded),
@@ -300,7 +311,7 @@ impl<S> Job<S> {
             run.set_outcome(RunOutcome::Failed { retry: true }, text);
         }
 
-        // The driver records the outcome when the guard is dropped, so the caller does not wait for a quorum.
+        // The driver records the outcome with the release, so the caller does not wait for a quorum.
         Err(error)
     }
 
@@ -367,6 +378,9 @@ impl Job {
     /// Work that stops early, for example after [`Lease::should_finish`], must return an error, because `Ok`
     /// records the run as finished.
     ///
+    /// The outcome is only recorded when the work's [last lease](Lease#threads-and-tasks) is dropped. If a lease
+    /// remains 1 s after the work has succeeded, the call returns [`NotRecorded`](JobError::NotRecorded).
+    ///
     /// **A run can happen twice**, because the cluster only skips a finished run as long as some live,
     /// reachable process knows about it. The run is repeated if its process dies or is partitioned before the
     /// run is recorded, or if every process that has the record has exited or is partitioned. A witness
@@ -381,8 +395,8 @@ impl Job {
     /// other error, the run is not done.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may
-    /// still be recorded.
+    /// Dropping the future drops the work, and the lock is released with the last lease. If the work was
+    /// finished, the run may still be recorded.
     ///
     /// # Limits
     /// When the cluster first starts, and after most voters have restarted, runs wait until every member has
@@ -397,10 +411,10 @@ impl Job {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn report(token: u64) -> std::io::Result<u32> { Ok(0) }
+    /// # async fn report(lease: quorate_driver::Lease) -> std::io::Result<u32> { Ok(0) }
     /// let job = cluster.job("jobs/nightly");
     /// let midnight = job.due(std::time::Duration::from_secs(24 * 3600));
-    /// match job.once(midnight, |lease| report(lease.token())).await? {
+    /// match job.once(midnight, report).await? {
     ///     Some(rows) => println!("wrote {rows} rows"),
     ///     None => println!("another replica has done it"),
     /// }

@@ -23,7 +23,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 pub use watch::LockWatch;
 
-pub(crate) use lease::Hold;
+pub(crate) use lease::{Hold, RECALL_WAIT};
 
 /// # Locks
 ///
@@ -277,21 +277,25 @@ impl LockBuilder {
     ///
     /// The work is dropped if the lock is revoked, the node [leaves](Cluster::shutdown_within), or the lease
     /// is about to expire without a renewal. After a process pause, this is checked before the work is polled
-    /// again. The lock is only released after the work has finished, been dropped or panicked.
+    /// again.
     ///
-    /// Once the work has finished, the call waits for the release to be confirmed, like
-    /// [`LockGuard::release`]. It returns the work's output even if no confirmation arrives.
+    /// The lock is renewed until the work has ended and its last [`Lease`] is dropped. **If the work starts a
+    /// thread, a task or a child process, [move the lease there](Lease#threads-and-tasks).**
     ///
-    /// A future can only be dropped between polls, so work that blocks its thread can outlast the lease. Its
-    /// writes therefore still need the fencing token.
+    /// Once the work has finished, the call waits up to 1 s for its leases, and then for the release to be
+    /// confirmed, like [`LockGuard::release`]. It returns the work's output even if a lease remains or no
+    /// confirmation arrives.
+    ///
+    /// A future can only be dropped between polls, and a thread cannot be stopped at all, so either can outlast
+    /// a lock that is lost. Their writes therefore still need the fencing token.
     ///
     /// # Errors
     /// - [`WorkError::NotAcquired`] if the lock was not acquired. The work was not started.
     /// - [`WorkError::Lost`] if the lock was lost before the work was finished.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then releases the lock. If the work has finished, its output is
-    /// dropped.
+    /// Dropping the future drops the work, and the lock is released with the last lease. If the work has
+    /// finished, its output is dropped.
     ///
     /// # Limits
     /// There is no timeout for acquiring the lock, unless you set one with [`LockBuilder::wait`]. If no
@@ -302,12 +306,12 @@ impl LockBuilder {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn store(token: u64, row: u32) {}
+    /// # async fn store(lease: &quorate_driver::Lease, row: u32) {}
     /// let lock = cluster.lock("orders/export").metadata("who", "me");
     /// let rows = lock
     ///     .run(|lease| async move {
     ///         for row in 0..10 {
-    ///             store(lease.token(), row).await;
+    ///             store(&lease, row).await;
     ///         }
     ///         10
     ///     })
@@ -325,7 +329,7 @@ impl LockBuilder {
 
         // The block ensures that the work is dropped before the lock is released.
         let output = {
-            let work = pin!(work(guard.lease()));
+            let work = pin!(work(guard.lend_with_renewals()));
             guard.run(work).await
         };
         let Some(output) = output else {
@@ -334,10 +338,7 @@ impl LockBuilder {
             return Err(WorkError::Lost(guard.stop_reason()));
         };
 
-        // An unconfirmed release does not invalidate the work.
-        match guard.release().await {
-            Err(LockError::Lost(reason)) => Err(WorkError::Lost(reason)),
-            _ => Ok(output),
-        }
+        guard.release_after_work().await.map_err(WorkError::Lost)?;
+        Ok(output)
     }
 }

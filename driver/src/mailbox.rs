@@ -153,7 +153,7 @@ impl Mailboxes {
         self.with_routes_and_wake(|routes| routes.open_named(lease, topic, Arc::clone(counts)));
         NamedMailboxes {
             all: Arc::clone(self),
-            lease: lease.clone(),
+            lease: lease.view(),
         }
     }
 
@@ -164,10 +164,12 @@ impl Mailboxes {
         }
     }
 
-    /// Returns the lease of the endpoint with this key, if its lock is held now.
+    /// Lends the lease of the endpoint with this key to the application, if its lock is held now.
     pub(crate) fn lease(&self, key: &str) -> Option<Lease> {
         let lease = lock(&self.routes).lease(key);
-        lease.map(|lease| lease.latest()).filter(Lease::is_held)
+
+        // Lend before checking, so that the release waits for any lease that passes the check.
+        lease.map(|lease| lease.latest().lend()).filter(Lease::is_held)
     }
 
     /// Refuses one of this node's own requests, if it is still waiting in the named mailbox with this key.

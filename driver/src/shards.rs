@@ -59,10 +59,10 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn next_batch(partition: usize, token: u64) {}
+    /// # async fn next_batch(partition: usize, lease: &quorate_driver::Lease) {}
     /// let work = |partition, lease: quorate_driver::Lease| async move {
     ///     while !lease.should_finish() {
-    ///         next_batch(partition, lease.token()).await;
+    ///         next_batch(partition, &lease).await;
     ///     }
     /// };
     /// cluster.shards("partitions", 16).run(work).await?;
@@ -319,8 +319,9 @@ impl<S> Shards<S> {
     /// restarts after 1 s with a new token. It can take [requests](Self::request) from an
     /// [inbox](Topic::inbox).
     ///
-    /// All work runs in this future's task. A task that the work spawns is not stopped, so it has to check
-    /// the lease itself.
+    /// All work runs in this future's task. A thread or task that the work spawns is not stopped, so
+    /// [give it the lease](Lease#threads-and-tasks) to check. The shard's next work then waits until that lease
+    /// is dropped or expires.
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`], containing one of these:

@@ -214,7 +214,7 @@ pub enum ClusterEvent {
         left: Duration,
     },
     /// This node lost a lock without releasing it. If the lease is still running, the next holder gets the
-    /// lock only once the guard is dropped or the lease expires.
+    /// lock only once the guard and each `Lease` are dropped, or the lease expires.
     LockLost {
         /// The lock's key.
         key: String,

@@ -104,7 +104,7 @@ where
     /// Runs all shards in the caller's task.
     pub(super) async fn run(&self, shards: Shards) -> Result<(), WorkError> {
         let task = &self.main_task(&shards);
-        let work = shards.run_with_guards(move |number, guard| Shard::run(self, task, number, guard.lease()));
+        let work = shards.run_with_guards(move |number, guard| Shard::run(self, task, number, guard.view()));
         task.run(first_of(work, self.keep_time())).await
     }
 
@@ -149,7 +149,7 @@ where
     ///
     /// The task keeps the lock until its instances have been dropped, even if `run` ends during a step.
     async fn run_alone(self: Arc<Self>, task: Task, number: usize, guard: Arc<LockGuard>) {
-        let work = pin!(task.run(Shard::run(&self, &task, number, guard.lease())));
+        let work = pin!(task.run(Shard::run(&self, &task, number, guard.view())));
         guard.run(work).await;
     }
 }

@@ -133,7 +133,7 @@ where
             .cluster()
             .mailboxes
             .open_named(&lease, owner.topic.name(), counts);
-        let id = owner.table().add_shard(lease.clone());
+        let id = owner.table().add_shard(lease.view());
 
         Self {
             owner,
@@ -188,7 +188,7 @@ where
         let span = log::entity_span(&owner.name, key);
         let instance = Arc::new(InstanceGuard::default());
         let mut life = pin!(async {
-            let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.clone(), &instance);
+            let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.view(), &instance);
             let result = (owner.function)(String::from(&**key), inbox).await;
             result.map_err(|error| error.to_string())
         });

@@ -39,14 +39,15 @@ impl Job<Schedule> {
     /// down, like all [loops](WorkError#loops).
     ///
     /// `work` gets the run's planned time, and the lease of the job's lock. Each run has the guarantees of
-    /// [`Job::once`]: runs never overlap, and a finished run is not repeated, **except in the cases listed
-    /// there**.
+    /// [`Job::once`]: a finished run is not repeated, **except in the cases listed there**. Runs never overlap,
+    /// **provided that each thread and task of a run [has its lease](Lease#threads-and-tasks)**, and stops if
+    /// the lock is lost.
     ///
     /// - Only the latest due run can start, and at most [`max_delay`](Job::max_delay) late. Earlier runs are
     ///   skipped.
     /// - If the work returns an error, exceeds its [`timeout`](Job::timeout) or loses its lock, another
-    ///   replica retries immediately, and this replica after its [`backoff`](Job::backoff). Retries stop once
-    ///   the run is too late, or the next run is due.
+    ///   replica retries as soon as the last lease is dropped, and this replica after its
+    ///   [`backoff`](Job::backoff). Retries stop once the run is too late, or the next run is due.
     /// - A run that has not finished by then is *missed*, which a replica reports when it next gets the lock.
     ///   Runs that were due before this call only count as missed if the cluster remembers an earlier run of
     ///   the job.
@@ -73,8 +74,8 @@ impl Job<Schedule> {
     ///   `locks` setting.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then releases the lock. A panic in the work does the same, and
-    /// propagates to the caller. The other replicas carry on with the job.
+    /// Dropping the future drops the work, and the lock is released with the last lease. A panic in the work
+    /// does the same, and propagates to the caller. The other replicas carry on with the job.
     pub async fn run<E, F>(self, mut work: impl FnMut(SystemTime, Lease) -> F) -> Result<(), WorkError>
     where
         E: Display,
@@ -145,7 +146,16 @@ impl Job<Schedule> {
             // Format the error right away, so that this future is `Send` even if the error is not.
             async move { work.await.map_err(|error| format!("{error:#}")) }
         };
-        let work = self.work(guard, work, |error| JobError::Failed(error).to_string());
+
+        // The run can become overdue for as long as one of its threads keeps the lock.
+        let lease = guard.view();
+        let work = async {
+            let result = self
+                .work(guard, work, |error| JobError::Failed(error).to_string())
+                .await;
+            lease.loans_settled().await;
+            result
+        };
 
         match unless(self.report_if_overdue(&key, state.now), work).await {
             // A run that was not recorded in time is still finished, because the node keeps sending the

@@ -1,8 +1,10 @@
 //! The guard that holds a lock and releases it when dropped.
 
-use super::lease::{Hold, Lease};
+use super::lease::{Hold, Lease, RECALL_WAIT};
+use crate::cluster::Call;
 use crate::error::{Closed, JobError, LockError, WorkError};
 use crate::shared::command::{Command, Handle, LockCommand};
+use crate::shared::concurrent::unless;
 use crate::shared::slot::{Wake, Writer, slot};
 use quorate_core::LockError as Refusal;
 use quorate_core::{Attempt, Duration, LostReason, RunOutcome, RunState};
@@ -11,7 +13,8 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// A held lock. It is renewed automatically, and released when the guard is dropped.
+/// A held lock. It is renewed automatically, and released when the guard and its [leases](Self::lease) are
+/// dropped.
 ///
 /// The guard dereferences to [`Lease`], which has [`token`](Lease::token), [`check`](Lease::check),
 /// [`remaining`](Lease::remaining) and more.
@@ -37,6 +40,14 @@ use std::sync::Arc;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// A guard cannot be cloned. To keep the lock in another task, move the guard there, or share it in an `Arc`.
+///
+/// ```compile_fail,E0277
+/// # fn example(guard: quorate_driver::LockGuard) {
+/// let copy = guard.clone();
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "the lock is released when its guard is dropped"]
 pub struct LockGuard {
@@ -49,10 +60,21 @@ impl LockGuard {
         Self { hold, handle }
     }
 
-    /// Returns a [`Lease`] that other tasks and threads can use to check the lock. The lease does not keep
-    /// the lock held.
+    /// Returns a [`Lease`] for another task or thread that works under the lock.
+    ///
+    /// Dropping the guard ends the lease and stops the renewals, so keep the guard until that work is done. If
+    /// you drop it sooner, the next holder waits until the lease is dropped or expires.
     pub fn lease(&self) -> Lease {
-        self.hold.lease.clone()
+        self.hold.lease.lend()
+    }
+
+    /// Keeps `guard.clone()` from compiling. It would clone the [`Lease`], which ends with the guard.
+    #[doc(hidden)]
+    pub fn clone(&self)
+    where
+        // Without the lifetime, the compiler would reject the bound here instead of at the call.
+        for<'a> &'a Self: CloneGuard,
+    {
     }
 
     /// Waits until the lock is lost or has to be released, and returns the reason. Never returns while the
@@ -65,12 +87,12 @@ impl LockGuard {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn work(token: u64) {}
+    /// # async fn work(lease: quorate_driver::Lease) {}
     /// use futures_lite::future;
     ///
     /// let guard = cluster.lock("orders/export").acquire().await?;
     /// let lost = async { Err(guard.lost().await) };
-    /// let done = async { Ok(work(guard.token()).await) };
+    /// let done = async { Ok(work(guard.lease()).await) };
     /// // The work is dropped when the lock is lost.
     /// if let Err(reason) = future::or(lost, done).await {
     ///     eprintln!("stopped: {reason}");
@@ -173,6 +195,42 @@ impl LockGuard {
         output
     }
 
+    /// Ends the leases of work that has returned, and waits up to [`RECALL_WAIT`] for them to be dropped.
+    /// Returns `false` if one remains, so that the caller has to drop the guard instead of releasing the lock.
+    /// Cancel safe.
+    pub(crate) async fn recall_leases(&self) -> bool {
+        self.recall();
+        if !self.awaits_loans() {
+            return true;
+        }
+
+        let until = self.recalled_at() + RECALL_WAIT;
+        let timeout = async {
+            let sleep = |slot| Command::Sleep(until, slot);
+            if let Ok(mut call) = Call::begin(&self.handle, Wake::End, sleep).await {
+                call.next().await;
+            }
+        };
+
+        // The box keeps this rare wait out of the application's future.
+        Box::pin(unless(timeout, self.loans_settled())).await;
+        !self.awaits_loans()
+    }
+
+    /// Releases the lock of work that has returned, once its leases are dropped. Fails if another holder may
+    /// have had the lock. An unconfirmed or postponed release does not invalidate the work.
+    pub(super) async fn release_after_work(self) -> Result<(), LostReason> {
+        let is_unused = self.recall_leases().await;
+        if !is_unused {
+            return self.hold.check_exclusive();
+        }
+
+        match self.release().await {
+            Err(LockError::Lost(reason)) => Err(reason),
+            _ => Ok(()),
+        }
+    }
+
     /// Records an attempt (or removes the record, given `None`), and then releases the lock. Returns whether
     /// the group committed the record before the lease ended.
     ///
@@ -185,6 +243,8 @@ impl LockGuard {
 
     /// Records the outcome of the run from [`Job::begin_run`](crate::Job::begin_run), and then releases the
     /// lock.
+    ///
+    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks)**, so wait for your threads first.
     ///
     /// # Errors
     /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
@@ -235,6 +295,9 @@ impl LockGuard {
     /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee, just drop
     /// the guard, which does not wait.
     ///
+    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks).** If a thread may still be working
+    /// under the lock, drop the guard instead.
+    ///
     /// # Errors
     /// - [`LockError::Lost`], immediately, if another holder may already have had the lock. Log this error,
     ///   because the two holders' work may have overlapped.
@@ -260,6 +323,13 @@ impl LockGuard {
         Ok(())
     }
 }
+
+/// Implemented by no type, so that [`LockGuard::clone`] cannot be called.
+#[diagnostic::on_unimplemented(
+    message = "a lock guard cannot be cloned",
+    note = "move the guard, or share it in an `Arc`"
+)]
+pub trait CloneGuard {}
 
 impl Deref for LockGuard {
     type Target = Lease;

@@ -1,5 +1,6 @@
 //! The holder's view of its lock, based on this process's clock.
 
+mod loans;
 mod resume;
 
 use super::runs::OpenRun;
@@ -8,6 +9,8 @@ use crate::shared::Shared;
 use crate::shared::concurrent::unless;
 use crate::shared::slot::{OpKey, lock};
 use crate::sync::{AtomicU64, Event, EventListener, Mutex, MutexGuard, Ordering};
+use loans::Loans;
+pub(crate) use loans::RECALL_WAIT;
 use quorate_core::{Attempt, Duration, FinishedRun, Instant, LockId, LockKey, LostReason};
 use std::fmt;
 use std::future::poll_fn;
@@ -19,11 +22,11 @@ use std::task::{Context, Poll, ready};
 /// time that the lease had left at the grant or the last renewal.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// A read-only view of a lock. Use it to check that the lock is still held, before and during the work that
-/// it protects.
+/// The right to work under a lock. Use it to check that the lock is still held, before and during the work
+/// that it protects.
 ///
-/// You can clone a lease and pass it to other tasks. It neither holds nor releases the lock, which is the job
-/// of the [`LockGuard`](crate::LockGuard), and it does not keep the node running.
+/// **A lock is released when its last lease is dropped**, so move a clone into each
+/// [thread or task](#threads-and-tasks) that works under the lock. A lease does not keep the node running.
 ///
 /// All methods are cheap, because they only read this process's clock. They are correct even if the driver
 /// has not run: after the process or machine was paused, the very first check reports the loss. **A result is
@@ -32,11 +35,46 @@ const MARGIN: Duration = Duration::from_secs(1);
 ///
 /// If the lock is revoked, the consensus group that granted it ends, or the node shuts down, the lock
 /// immediately counts as lost, so that the work under it stops. Even then, no other holder gets the lock
-/// until the guard is dropped or [`Lease::remaining`] has passed.
-#[derive(Clone)]
+/// until the guard and all leases are dropped, or [`Lease::remaining`] has passed.
+///
+/// # Threads and tasks
+/// Dropping a future does not stop the threads, tasks and child processes that it has started. The lock only
+/// waits for those that have a lease:
+///
+/// ```no_run
+/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn spawn_blocking<T>(work: impl FnOnce() -> T + Send + 'static) -> T { work() }
+/// let backup = cluster.lock("backup").run(|lease| {
+///     spawn_blocking(move || {
+///         // The lock stays taken until the command has exited, even if the future is dropped.
+///         let _lease = lease;
+///         std::process::Command::new("backup").status()
+///     })
+/// });
+/// backup.await??;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// When the work returns, panics or is dropped, or when the guard is dropped, all leases end immediately:
+/// [`check`](Lease::check) fails, and [`should_finish`](Lease::should_finish) is true. The release then waits
+/// for the leases that still exist:
+///
+/// | lock of | renewed meanwhile | the wait ends at the latest |
+/// |---|---|---|
+/// | [`run`](crate::LockBuilder::run), a [job](crate::Job) | yes | when the lease expires after a revocation, a loss or a shutdown |
+/// | a leader, a shard, entities, a dropped guard | no | when the lease expires |
+///
+/// A warning is logged after 1 s, and then every minute. If the lease expires first, the next holder can
+/// overlap with the thread. That is logged too, and reported as [`LockLost`](crate::ClusterEvent::LockLost).
+///
+/// [`release`](crate::LockGuard::release), [`finish_run`](crate::LockGuard::finish_run) and
+/// [`step_down`](crate::Leadership::step_down) never wait for leases.
 pub struct Lease {
     inner: Arc<Inner>,
     period: Period,
+    /// Whether the release waits for this lease. Inside the driver, use [`Lease::view`] instead of `clone`.
+    is_loan: bool,
 }
 
 /// The number of times that a lock has resumed. A [`Lease`] belongs to a single period, so once it has
@@ -91,6 +129,7 @@ struct State {
     resumed_at: Instant,
     /// The total length of all suspensions up to `resumed_at`.
     suspended_for: Duration,
+    loans: Loans,
 }
 
 impl State {
@@ -126,7 +165,7 @@ pub enum LeaseState {
         /// When the lease expires. No other holder gets the lock before this time, unless it is released.
         until: Duration,
     },
-    /// The lock was released.
+    /// The lock was released, or its work has ended and the release is waiting for the last [`Lease`].
     Released,
     /// The lock was lost, and is free for the next holder.
     Lost(LostReason),
@@ -173,7 +212,11 @@ impl Lease {
             changed: Event::new(),
             shared,
         });
-        Self { inner, period: 0 }
+        Self {
+            inner,
+            period: 0,
+            is_loan: false,
+        }
     }
 
     /// Returns the lock's key.
@@ -223,8 +266,8 @@ impl Lease {
     /// Returns the token if the lock is held now.
     ///
     /// # Errors
-    /// [`LockError::Lost`] or [`LockError::Released`]. After either error, this lease never becomes valid
-    /// again.
+    /// [`LockError::Lost`], or [`LockError::Released`] once the work has ended or the guard is gone. After
+    /// either error, this lease never becomes valid again.
     pub fn check(&self) -> Result<u64, LockError> {
         self.held().map_err(|end| match end {
             NotHeld::Released => LockError::Released,
@@ -268,8 +311,8 @@ impl Lease {
         self.check().is_ok()
     }
 
-    /// Waits until the lock is released, is lost or has to be released. Returns the reason for the loss, or
-    /// `None` after a release. Any number of tasks can wait at once.
+    /// Waits until the work has ended, or the lock is released, is lost or has to be released. Returns the
+    /// reason for a loss, and `None` otherwise. Any number of tasks can wait at once.
     ///
     /// Waiting tasks are woken by the driver, which can be late after the process was paused. Call
     /// [`Lease::check`] before any action that must not happen too late.
@@ -496,6 +539,13 @@ impl Lease {
 
     // Methods for the driver.
 
+    /// Reports the outcome of the run under this lock, if any. The run stays open, so it can become overdue.
+    pub(crate) fn report_run(&self) {
+        if let Some(run) = &mut *self.open_run() {
+            run.report();
+        }
+    }
+
     /// Reports the end of the run under this lock, if any, and returns its record. The guard can still change
     /// the run's outcome afterwards.
     pub(crate) fn close_run(&self) -> Option<FinishedRun> {
@@ -531,13 +581,15 @@ impl Lease {
         state.ttl = ttl;
 
         // A longer lease has to wait until the group has answered a renewal.
-        if until >= self.deadline() {
+        if until.as_nanos() >= self.inner.free_at.load(Ordering::Acquire) {
             return None;
         }
         Some(self.set_end(&state, now, until))
     }
 
     /// Moves the end of the lease to `until`, unless it has already ended. Returns when work has to stop.
+    ///
+    /// A lease that has outlived its work stays ended, but its [remaining](Self::remaining) time follows.
     fn set_end(&self, state: &State, now: Instant, until: Instant) -> Instant {
         let margin = (until.saturating_since(now) / 10).min(MARGIN);
         let stop_at = until - margin;
@@ -546,6 +598,8 @@ impl Lease {
             self.inner.deadline.store(until.as_nanos(), Ordering::Release);
             self.inner.free_at.store(until.as_nanos(), Ordering::Release);
             self.inner.stop_at.store(stop_at.as_nanos(), Ordering::Release);
+        } else if state.awaits_loans() {
+            self.inner.free_at.store(until.as_nanos(), Ordering::Release);
         }
         stop_at
     }
@@ -561,22 +615,32 @@ impl Lease {
     }
 
     /// Ends the local lease because the holder has to stop. The node keeps the lock until it is released or
-    /// its lease ends. Returns `false` if the local lease had already ended.
+    /// its lease ends. Returns whether this counts as a loss, which it does not if the holder has stopped.
     pub(crate) fn stop(&self, reason: LostReason) -> bool {
         let state = lock(&self.inner.state);
-        let was_held = state.end_reason.is_none();
-        if was_held {
+
+        // After a conflict, keeping the lock no longer protects the leases that have outlived their work.
+        let is_exposed = reason == LostReason::Conflict && state.awaits_loans();
+        let is_loss = state.end_reason.is_none() || is_exposed;
+        if is_loss {
             self.finish(state, NotHeld::Lost(reason));
         }
-        was_held
+        is_loss
     }
 
     /// Ends the lease after the node has given up the lock. Returns the reason for the loss, or `None` if the
     /// lock was released.
     pub(crate) fn end(&self, reason: LostReason) -> Option<LostReason> {
-        let state = lock(&self.inner.state);
-        let end_reason = state.end_reason.unwrap_or(NotHeld::Lost(reason));
+        let mut state = lock(&self.inner.state);
+        let end_reason = match state.end_reason {
+            Some(NotHeld::Released) if state.awaits_loans() => NotHeld::Lost(reason),
+            Some(end_reason) => end_reason,
+            None => NotHeld::Lost(reason),
+        };
+
+        let work = state.loans.work.take();
         self.free(state, end_reason);
+        drop(work);
 
         match end_reason {
             NotHeld::Lost(reason) => Some(reason),
@@ -595,8 +659,8 @@ impl fmt::Debug for Lease {
     }
 }
 
-/// Ownership of a held lock. Dropping it releases the lock, whether that happens in a guard, in a slot
-/// without a reader, or during a panic.
+/// Ownership of a held lock. Dropping it releases the lock once no loan remains, whether that happens in a
+/// guard, in a slot without a reader, or during a panic.
 ///
 /// This is not a handle, so a grant that is never read does not keep the node running.
 #[derive(Debug)]
@@ -615,19 +679,27 @@ impl Hold {
         self.lease.id()
     }
 
-    /// Ends the local lease ahead of a release. Fails if another holder may have had the lock.
-    ///
-    /// The node keeps the lock until this value reaches the driver or is dropped.
-    pub(super) fn begin_release(&self) -> Result<(), LostReason> {
+    /// Fails if another holder may have had the lock.
+    pub(super) fn check_exclusive(&self) -> Result<(), LostReason> {
         let lease = &self.lease;
         let has_time_left = !lease.remaining().is_zero();
         match lease.held() {
             // The other group may have granted the lock before the two groups met.
-            Err(NotHeld::Lost(reason @ LostReason::Conflict)) => return Err(reason),
+            Err(NotHeld::Lost(reason @ LostReason::Conflict)) => Err(reason),
             // While time is left, no other holder can have had the lock, even if this one had to stop.
-            Err(NotHeld::Lost(reason)) if !has_time_left => return Err(reason),
-            _ => {}
+            Err(NotHeld::Lost(reason)) if !has_time_left => Err(reason),
+            _ => Ok(()),
         }
+    }
+
+    /// Ends the local lease ahead of a release that waits for no loan. Fails if another holder may have had
+    /// the lock.
+    ///
+    /// The node keeps the lock until this value reaches the driver or is dropped.
+    pub(super) fn begin_release(&self) -> Result<(), LostReason> {
+        let lease = &self.lease;
+        lock(&lease.inner.state).loans.waive();
+        self.check_exclusive()?;
 
         // Leave `state.free` unset, so that dropping this value still releases the lock in the node.
         let state = lock(&lease.inner.state);
@@ -640,6 +712,6 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        self.lease.release();
+        self.lease.release_after_loans();
     }
 }

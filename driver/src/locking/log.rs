@@ -56,6 +56,27 @@ pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: Lo
     }
 }
 
+pub(crate) fn release_overdue(shared: &Shared, node: NodeId, lease: &Lease, waited: Duration) {
+    let key = lease.key();
+    let token = lease.token();
+    let waited_ms = ms(waited);
+    warn_limited!(
+        shared, LOCKS, "",
+        "waiting to release a lock: its work ended, but a thread, task or value still has its `Lease`",
+        %node, key, token, waited_ms
+    );
+}
+
+pub(crate) fn lock_outlived(shared: &Shared, node: NodeId, lease: &Lease) {
+    let key = lease.key();
+    let token = lease.token();
+    warn_limited!(
+        shared, LOCKS, "",
+        "a lock expired before its last `Lease` was dropped, so work may overlap with the next holder",
+        %node, key, token
+    );
+}
+
 pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
     let key = lease.key();
     let token = lease.token();

@@ -281,9 +281,14 @@ impl OpenRun {
         }
     }
 
-    /// Unregisters the run, and reports its outcome unless that has already been done.
+    /// Unregisters the run, and reports its outcome.
     pub(crate) fn close(&mut self) {
         lock(&self.reporter.runs.state).open.remove(&self.id);
+        self.report();
+    }
+
+    /// Reports the run's outcome, unless that has already been done.
+    pub(crate) fn report(&mut self) {
         if !mem::take(&mut self.must_report) {
             return;
         }

@@ -651,8 +651,7 @@ impl Routes {
     /// Returns the previous holder, which the caller has to drop after releasing the mutex.
     pub(super) fn add_holder(&mut self, lease: &Lease) -> Option<Holder> {
         let previous = self.end_holder(lease.key());
-        self.holders
-            .insert(lease.key().into(), Holder::new(lease.clone()));
+        self.holders.insert(lease.key().into(), Holder::new(lease.view()));
         previous
     }
 
@@ -685,7 +684,7 @@ impl Routes {
     }
 
     pub(super) fn lease(&self, key: &str) -> Option<Lease> {
-        self.holders.get(key).map(|holder| holder.lease.clone())
+        self.holders.get(key).map(|holder| holder.lease.view())
     }
 }
 

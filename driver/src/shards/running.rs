@@ -256,7 +256,8 @@ impl Running {
 
             // Keep the lock during the pause, because another replica would take a free shard.
             if has_returned_early {
-                let pause = unless(guard.finish_requested(), set.cluster.sleep(RESTART_PAUSE));
+                guard.recall();
+                let pause = unless(guard.asked_to_finish(), set.cluster.sleep(RESTART_PAUSE));
                 unless(self.stop_requested(&name), pause).await;
             }
 
@@ -302,7 +303,7 @@ impl Running {
     ) -> WorkEnd {
         let cluster = &set.cluster;
         let mut report = Report::begin(self, set, name, guard.token());
-        let endpoint = Endpoint::new(&cluster.mailboxes, guard.lease());
+        let endpoint = Endpoint::new(&cluster.mailboxes, guard.view());
 
         // Once the shard is given up, ask the work to finish, and allow it some time for that.
         let overdue = async {

@@ -23,6 +23,8 @@ pub(crate) enum OpKey {
     Lock(LockId),
     /// Only the renewals of a held lock.
     Renewals(LockId),
+    /// Only the guard of a held lock, whose release waits for the application's leases.
+    Guard(LockId),
 }
 
 /// Identifies a sleeping call. Keys are ordered by deadline.

@@ -12,7 +12,7 @@ mod runtime;
 mod scheduler;
 mod service;
 
-use crate::{Inbox, Subscribers};
+use crate::{Inbox, Lease, Subscribers};
 use futures_util::future::join_all;
 use runtime::{Node, TaskHandle, advance_clock, random, spawn, spin, within};
 use scheduler::explore;
@@ -53,6 +53,62 @@ fn release_wakes_those_who_watch_the_lease() {
         spawn(async move { drop(guard) });
         let loss = within(AT_ONCE, "noticing the release", lease.ended()).await;
         assert_eq!(loss, None);
+    });
+}
+
+#[test]
+fn last_lease_hands_its_lock_over() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let guard = cluster.lock("lock").acquire().await.unwrap();
+
+        let (sender, finished) = async_channel::bounded(2);
+        for lease in [guard.lease(), Lease::clone(&guard)] {
+            let sender = sender.clone();
+            spawn(async move {
+                spin(20);
+                sender.try_send(()).unwrap();
+                drop(lease);
+            });
+        }
+        spawn(async move { drop(guard) });
+
+        let next = within(AT_ONCE, "the handover", cluster.lock("lock").acquire()).await;
+        assert_eq!(finished.len(), 2, "the lock was released before its last lease");
+        drop(next.unwrap());
+    });
+}
+
+#[test]
+fn last_lease_wakes_the_call_that_waits_for_it() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let work = cluster.lock("lock").run(|lease| async {
+            spawn(async move { lease.ended().await });
+        });
+
+        within(AT_ONCE, "the release", work).await.unwrap();
+        drop(cluster.lock("lock").try_acquire().await.unwrap());
+    });
+}
+
+#[test]
+fn last_lease_may_be_taken_while_its_leader_steps_down() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let election = cluster.elect("leader");
+        let leadership = election.clone().campaign().await.unwrap();
+
+        spawn(async move { drop(leadership) });
+        spin(5);
+
+        if let Some(lease) = election.lease() {
+            cluster.sleep(PROMPTLY).await.unwrap();
+            assert!(
+                !lease.remaining().is_zero(),
+                "the lock was released before its last lease"
+            );
+        }
     });
 }
 

@@ -2,7 +2,7 @@
 //! lease.
 
 use super::Node;
-use crate::locking::{Hold, Lease, log};
+use crate::locking::{Hold, Lease, RECALL_WAIT, log};
 use crate::shared::Shared;
 use crate::shared::command::{LockCommand, RunPage};
 use crate::shared::slot::{OpKey, Writer as SlotWriter};
@@ -13,6 +13,9 @@ use quorate_core::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tracing::Span;
+
+/// How often the warning about an overdue release is repeated.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The recipient of the node's events for one id.
 enum Entry {
@@ -44,26 +47,28 @@ struct HeldLock {
     stop_at: Instant,
     /// Whether subscribers have been told that the lock is lost.
     loss_reported: bool,
+    /// The lock's entry in [`LockCalls::reminders`], once its release is postponed.
+    reminder: Option<LockTimer>,
 }
 
 impl HeldLock {
-    fn stop_timer(&self) -> StopTimer {
-        StopTimer {
+    fn stop_timer(&self) -> LockTimer {
+        LockTimer {
             at: self.stop_at,
             id: self.lease.id(),
         }
     }
 
-    fn move_stop_timer(&mut self, timers: &mut RisingSet<StopTimer>, to: Instant) {
+    fn move_stop_timer(&mut self, timers: &mut RisingSet<LockTimer>, to: Instant) {
         timers.remove(&self.stop_timer());
         self.stop_at = to;
         timers.insert(self.stop_timer());
     }
 }
 
-/// When to wake the tasks that work under a lock, so that they stop before its lease expires.
+/// A time at which a held lock needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct StopTimer {
+struct LockTimer {
     at: Instant,
     id: LockId,
 }
@@ -76,13 +81,20 @@ pub(super) struct LockCalls {
     entries: RisingMap<LockId, Entry>,
     /// Callers that are waiting for a release to be confirmed, each for at most `message_timeout`.
     releases: RisingMap<LockId, SlotWriter<bool>>,
-    stop_timers: RisingSet<StopTimer>,
+    /// When to wake the tasks that work under a lock, so that they stop before its lease expires.
+    stop_timers: RisingSet<LockTimer>,
+    /// When to warn that a lock's release is still waiting for the application's leases.
+    reminders: BTreeSet<LockTimer>,
     /// The locks that are not renewed because their holders are blocked.
     withheld: BTreeSet<LockId>,
     waits: Histogram,
     holds: Histogram,
     /// Number of locks that were reported as lost.
     lost: u64,
+    /// Number of reminders that were due.
+    overdue_releases: u64,
+    /// Number of locks that ended while their release was waiting for the application's leases.
+    outlived: u64,
 }
 
 impl LockCalls {
@@ -93,10 +105,13 @@ impl LockCalls {
             entries: RisingMap::default(),
             releases: RisingMap::default(),
             stop_timers: RisingSet::default(),
+            reminders: BTreeSet::new(),
             withheld: BTreeSet::new(),
             waits: Histogram::default(),
             holds: Histogram::default(),
             lost: 0,
+            overdue_releases: 0,
+            outlived: 0,
         }
     }
 
@@ -105,6 +120,8 @@ impl LockCalls {
         stats.lock_waits.clone_from(&self.waits);
         stats.lock_holds.clone_from(&self.holds);
         stats.locks_lost = self.lost;
+        stats.locks_outlived = self.outlived;
+        stats.releases_overdue = self.overdue_releases;
     }
 
     pub(super) fn handle_command(&mut self, node: &mut Node, now: Instant, command: LockCommand) {
@@ -309,6 +326,21 @@ impl LockCalls {
         self.end_lease(now, &entry, LostReason::Expired);
     }
 
+    /// Handles a guard that was dropped while the application still has a lease.
+    pub(super) fn on_postponed(&mut self, id: LockId) {
+        let Some(Entry::Held(held)) = self.entries.get_mut(&id) else {
+            return;
+        };
+
+        // A run's outcome is recorded with the release, but a timeout has to show before that.
+        held.lease.report_run();
+
+        let at = held.lease.recalled_at() + RECALL_WAIT;
+        let reminder = LockTimer { at, id };
+        held.reminder = Some(reminder);
+        self.reminders.insert(reminder);
+    }
+
     /// Ends the local lease of a lock that the node has lost or released. Notifies the holder, then the
     /// subscribers.
     fn end_lease(&mut self, now: Instant, entry: &Entry, reason: LostReason) {
@@ -316,6 +348,14 @@ impl LockCalls {
             return;
         };
         self.stop_timers.remove(&held.stop_timer());
+        if let Some(reminder) = &held.reminder {
+            self.reminders.remove(reminder);
+        }
+
+        if held.lease.awaits_loans() {
+            self.outlived += 1;
+            log::lock_outlived(&self.shared, self.node_id, &held.lease);
+        }
 
         let held_for = now.saturating_since(held.since);
         self.holds.record(held_for);
@@ -429,12 +469,13 @@ impl LockCalls {
         debug_assert!(stop_at <= until, "work must stop before its lease ends");
 
         let id = lease.id();
-        let hold = Hold::new(lease.clone());
+        let hold = Hold::new(lease.view());
         let held = HeldLock {
             lease,
             since: now,
             stop_at,
             loss_reported: false,
+            reminder: None,
         };
         self.stop_timers.insert(held.stop_timer());
         self.entries.insert(id, Entry::Held(held));
@@ -464,13 +505,13 @@ impl LockCalls {
         let Some(Entry::Held(held)) = self.entries.get_mut(&id) else {
             return;
         };
-        let was_held = held.lease.stop(reason);
-        if !was_held {
+        let is_loss = held.lease.stop(reason);
+        if !is_loss {
             return;
         }
 
         held.loss_reported = true;
-        let lease = held.lease.clone();
+        let lease = held.lease.view();
         let held_for = now.saturating_since(held.since);
         self.emit_lost(&lease, reason, held_for);
     }
@@ -521,8 +562,13 @@ impl LockCalls {
         ids
     }
 
-    /// Wakes the tasks whose work has to stop now.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.wake_holders(now);
+        self.warn_of_overdue_releases(now);
+    }
+
+    /// Wakes the tasks whose work has to stop now.
+    fn wake_holders(&mut self, now: Instant) {
         while let Some(timer) = self.stop_timers.first()
             && timer.at <= now
         {
@@ -536,14 +582,36 @@ impl LockCalls {
         }
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.stop_timers.first().map(|timer| timer.at)
+    fn warn_of_overdue_releases(&mut self, now: Instant) {
+        while let Some(&LockTimer { at, id }) = self.reminders.first()
+            && at <= now
+        {
+            self.reminders.pop_first();
+            let Some(Entry::Held(held)) = self.entries.get_mut(&id) else {
+                continue;
+            };
+
+            self.overdue_releases += 1;
+            let waited = now.saturating_since(held.lease.recalled_at());
+            log::release_overdue(&self.shared, self.node_id, &held.lease, waited);
+
+            let at = now + REMINDER_INTERVAL;
+            let next = LockTimer { at, id };
+            held.reminder = Some(next);
+            self.reminders.insert(next);
+        }
     }
 
-    /// Returns the number of entries, awaited releases and stop timers.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let next_stop = self.stop_timers.first().map(|timer| timer.at);
+        let next_reminder = self.reminders.first().map(|timer| timer.at);
+        next_stop.into_iter().chain(next_reminder).min()
+    }
+
+    /// Returns the number of entries, awaited releases and timers.
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
-        self.entries.len() + self.releases.len() + self.stop_timers.len()
+        self.entries.len() + self.releases.len() + self.stop_timers.len() + self.reminders.len()
     }
 
     /// Returns the id of the latest operation.

@@ -37,15 +37,15 @@ impl<Q, R> Topic<Q, R> {
     /// ```no_run
     /// # #[cfg(feature = "serde")]
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn load(token: u64) -> u64 { 0 }
-    /// # async fn save(token: u64, last: u64) {}
+    /// # async fn load(lease: &quorate_driver::Lease) -> u64 { 0 }
+    /// # async fn save(lease: &quorate_driver::Lease, last: u64) {}
     /// let ids = &cluster.topic::<(), u64>("next id");
     /// let work = |lease: quorate_driver::Lease| async move {
-    ///     let mut last = load(lease.token()).await;
+    ///     let mut last = load(&lease).await;
     ///     let mut inbox = ids.inbox(&lease);
     ///     while let Some(((), reply)) = inbox.next().await {
     ///         last += 1;
-    ///         save(lease.token(), last).await;
+    ///         save(&lease, last).await;
     ///         reply.send(last);
     ///     }
     /// };
@@ -65,8 +65,8 @@ impl<Q, R> Topic<Q, R> {
             );
         }
 
-        let mut inbox = Inbox::new(self, mailbox, lease.clone());
-        let lease = lease.clone();
+        let mut inbox = Inbox::new(self, mailbox, lease.view());
+        let lease = lease.view();
         inbox.finish = Some(Box::pin(async move { lease.finish_requested().await }));
         inbox
     }
@@ -139,10 +139,14 @@ impl<Q, R> Inbox<Q, R> {
 
     /// Returns the lease under which the work runs. Its [token](Lease::token) fences the work's writes.
     ///
+    /// The next owner [waits until the lease is dropped or expires](Lease#threads-and-tasks). So move it into
+    /// any thread or task that saves the state, and don't keep it after the work has ended. The inbox itself
+    /// does not count as a lease.
+    ///
     /// An entity's lease ends when its shard is [suspended](crate::Entities#crashes-and-outages). If the
     /// shard resumes, this method returns a new lease with the same token.
     pub fn lease(&self) -> Lease {
-        self.lease.latest()
+        self.lease.latest().lend()
     }
 
     /// Waits for the next request. Returns `None` when the work has to end.
@@ -232,7 +236,7 @@ impl<Q, R> Inbox<Q, R> {
                 Ok(request) => {
                     let reply = Reply {
                         responder,
-                        lease: self.lease.clone(),
+                        lease: self.lease.view(),
                         format: self.replies,
                     };
                     return Poll::Ready(Some((request, reply)));

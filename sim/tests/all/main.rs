@@ -13,6 +13,7 @@ mod growth;
 mod guide;
 mod handover;
 mod hostile;
+mod leases;
 mod limits;
 mod links;
 mod lock_rate;

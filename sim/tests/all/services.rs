@@ -2,7 +2,7 @@
 
 use crate::{ms, secs};
 use quorate_core::Locks;
-use quorate_sim::quorate::WorkError;
+use quorate_sim::quorate::{Lease, WorkError};
 use quorate_sim::{Cluster, Config, Duration, Env, Instant, Schedule, Simulation, simulate};
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -447,13 +447,13 @@ fn invalid_settings_are_refused() {
 #[rustfmt::skip]
 async fn scheduler(cluster: Cluster) -> Result<(), WorkError> {
     let nightly = cluster.job("jobs/nightly").every(Duration::from_secs(24 * 3600));
-    nightly.run(|due, lease| report(due, lease.token())).await
+    nightly.run(report).await
 }
 
 /// The times for which reports were written.
 type Reports = Mutex<BTreeSet<SystemTime>>;
 
-async fn report(due: SystemTime, _token: u64) -> std::io::Result<()> {
+async fn report(due: SystemTime, _lease: Lease) -> std::io::Result<()> {
     sleep(secs(3)).await;
     Env::current().shared::<Reports>().lock().unwrap().insert(due);
     Ok(())

@@ -1,9 +1,10 @@
 //! The code of `docs/guide/entities.md`.
 
 use quorate::messages::HandlerError;
-use quorate::{Cluster, Inbox, WorkError};
+use quorate::{Cluster, Inbox, Lease, WorkError};
 use std::io;
 use std::time::Duration;
+use tokio::task::spawn_blocking;
 
 struct Counter {
     value: i64,
@@ -53,5 +54,16 @@ async fn call(cluster: &Cluster) -> Result<(), HandlerError> {
 
     let value = counters.request("visits", &1).await?;
     println!("{value} visits so far");
+    Ok(())
+}
+
+fn write_snapshot(_lease: &Lease, _state: &[u8]) -> io::Result<()> {
+    Ok(())
+}
+
+async fn save_on_a_thread(inbox: &Inbox<(), ()>, state: Vec<u8>) -> Result<(), HandlerError> {
+    let lease = inbox.lease();
+    spawn_blocking(move || write_snapshot(&lease, &state)).await??;
+
     Ok(())
 }

@@ -2,19 +2,38 @@
 //!
 //! The page's `scheduler` function is in `sim/tests/all/services.rs`, where it runs.
 
-use quorate::{Cluster, Schedule};
+use quorate::{Cluster, Lease, Schedule};
 use std::error::Error;
 use std::io;
 use std::time::{Duration, SystemTime};
+use tokio::task::spawn_blocking;
 
-async fn report(_due: SystemTime, _token: u64) -> io::Result<()> {
+async fn report(_due: SystemTime, _lease: Lease) -> io::Result<()> {
+    Ok(())
+}
+
+fn backup() -> io::Result<()> {
+    Ok(())
+}
+
+async fn on_a_thread(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
+    let hourly = cluster.job("jobs/backup").every(Duration::from_secs(3600));
+    let work = async |_due, lease| {
+        spawn_blocking(move || {
+            let _lease = lease;
+            backup()
+        })
+        .await?
+    };
+    hourly.timeout(Duration::from_secs(600)).run(work).await?;
+
     Ok(())
 }
 
 async fn in_local_time(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let schedule = Schedule::cron("30 2 * * *", "Europe/Berlin")?;
     let nightly = cluster.job("jobs/nightly").every(schedule);
-    nightly.run(|due, lease| report(due, lease.token())).await?;
+    nightly.run(report).await?;
 
     Ok(())
 }
@@ -23,9 +42,7 @@ async fn single_run(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let job = cluster.job("jobs/nightly");
     let midnight = job.due(Duration::from_secs(24 * 3600));
 
-    let output = job
-        .once(midnight, |lease| report(midnight, lease.token()))
-        .await?;
+    let output = job.once(midnight, |lease| report(midnight, lease)).await?;
     if output.is_none() {
         println!("the report has already been written");
     }

@@ -1,20 +1,22 @@
 //! The code of `src/locks.md`.
 
-use quorate::{Cluster, LockError, WorkError};
+use quorate::{Cluster, Lease, LockError, WorkError};
 use std::error::Error;
 use std::io;
+use std::process::Command;
+use tokio::task::spawn_blocking;
 
-async fn write_file(_token: u64) -> io::Result<()> {
+async fn write_file(_lease: Lease) -> io::Result<()> {
     Ok(())
 }
 
-async fn write_row(_row: u32, _token: u64) {}
+async fn write_row(_row: u32, _lease: &Lease) {}
 
-async fn schedule(_token: u64) {}
+async fn schedule(_lease: Lease) {}
 
 async fn export(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let guard = cluster.lock("orders/export").acquire().await?;
-    write_file(guard.token()).await?;
+    write_file(guard.lease()).await?;
     guard.release().await?;
 
     Ok(())
@@ -23,7 +25,7 @@ async fn export(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
 async fn export_rows(cluster: &Cluster) -> Result<(), WorkError> {
     let export = cluster.lock("orders/export").run(|lease| async move {
         for row in 0..1000 {
-            write_row(row, lease.token()).await;
+            write_row(row, &lease).await;
         }
     });
 
@@ -33,12 +35,27 @@ async fn export_rows(cluster: &Cluster) -> Result<(), WorkError> {
     Ok(())
 }
 
+async fn back_up(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
+    let backup = cluster.lock("backup").run(async |lease| {
+        spawn_blocking(move || {
+            // The lock stays taken until this closure returns.
+            let _lease = lease;
+            Command::new("backup").status()
+        })
+        .await?
+    });
+    let status = backup.await??;
+    println!("the backup ended with {status}");
+
+    Ok(())
+}
+
 async fn export_until_lost(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let guard = cluster.lock("orders/export").acquire().await?;
 
     tokio::select! {
         reason = guard.lost() => eprintln!("lost the lock: {reason}"),
-        result = write_file(guard.token()) => result?,
+        result = write_file(guard.lease()) => result?,
     }
 
     Ok(())
@@ -46,7 +63,7 @@ async fn export_until_lost(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
 
 async fn lead(cluster: &Cluster) -> Result<(), WorkError> {
     let election = cluster.elect("scheduler").value("10.0.0.7:8080");
-    election.lead(|lease| schedule(lease.token())).await?;
+    election.lead(schedule).await?;
 
     Ok(())
 }

@@ -4,13 +4,13 @@ use quorate::{Cluster, Lease, RequestError, WorkError};
 use std::error::Error;
 use std::time::Duration;
 
-async fn next_batch(_tenant: &str, _token: u64) {}
+async fn next_batch(_tenant: &str, _lease: &Lease) {}
 
-async fn load(_tenant: &str, _token: u64) -> u64 {
+async fn load(_tenant: &str, _lease: &Lease) -> u64 {
     0
 }
 
-async fn save(_tenant: &str, _token: u64, _total: u64) {}
+async fn save(_tenant: &str, _lease: &Lease, _total: u64) {}
 
 async fn sigterm() {}
 
@@ -30,7 +30,7 @@ async fn topics(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
 
 async fn import(tenant: String, lease: Lease) {
     while !lease.should_finish() {
-        next_batch(&tenant, lease.token()).await;
+        next_batch(&tenant, &lease).await;
     }
 }
 
@@ -44,7 +44,7 @@ async fn keep_totals(cluster: &Cluster) -> Result<(), WorkError> {
     let add = &cluster.topic::<u64, u64>("add");
 
     let work = |tenant: String, lease: Lease| async move {
-        let mut total = load(&tenant, lease.token()).await;
+        let mut total = load(&tenant, &lease).await;
 
         let mut inbox = add.inbox(&lease);
         while let Some((amount, reply)) = inbox.next().await {
@@ -52,7 +52,7 @@ async fn keep_totals(cluster: &Cluster) -> Result<(), WorkError> {
             reply.send(total);
         }
 
-        save(&tenant, lease.token(), total).await;
+        save(&tenant, &lease, total).await;
     };
     shards.run(work).await?;
 

@@ -144,11 +144,11 @@ async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
 
         let lease = guard.lease();
         rt.spawn(async move {
-            // The shutdown waits until this guard is dropped.
+            // The shutdown waits until the guard and the lease are dropped.
             guard.lost().await;
+            assert!(!lease.is_held());
         });
         finish(rt, "a shutdown", node.shutdown()).await;
-        assert!(!lease.is_held());
     } else {
         drop((node, waiter));
         assert!(guard.is_held());

@@ -9,11 +9,12 @@ use quorate_core::Instant;
 use std::sync::Arc;
 
 impl Lease {
-    /// Returns the lease for the current period.
+    /// Returns a [view](Self::view) of the current period.
     pub(crate) fn latest(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
             period: self.inner.period.load(Ordering::Acquire),
+            is_loan: false,
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod ends;
+mod loans;
 mod requests;
 
 use super::*;
@@ -173,7 +174,7 @@ fn waiter_acquires_lock_when_holder_releases_it() {
     let waited = node.run(cluster.lock("k").wait(Duration::from_millis(200)).acquire());
     assert_eq!(waited.unwrap_err(), LockError::Timeout);
 
-    let lease = first.lease();
+    let lease = first.view();
     drop(first);
     assert_eq!(
         lease.check(),
@@ -247,7 +248,7 @@ fn dropped_guard_releases_lock_without_running_driver() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
     block_on(async { while poll_once(node.cluster.refresh_seeds()).await.is_some() {} });
-    let lease = guard.lease();
+    let lease = guard.view();
     std::thread::spawn(move || drop(guard)).join().unwrap();
     assert_eq!(lease.check(), Err(LockError::Released));
     node.process_due();
@@ -366,7 +367,7 @@ fn work_is_dropped_before_lease_ends_without_driver() {
 
     let mut work = pin!(cluster.lock("k").run(|lease| async move {
         let _on_drop = on_drop;
-        *lease_out.lock().unwrap() = Some(lease);
+        *lease_out.lock().unwrap() = Some(lease.view());
         poll_fn(|_| {
             steps += 1;
             Poll::<()>::Pending
@@ -382,7 +383,7 @@ fn work_is_dropped_before_lease_ends_without_driver() {
     node.advance(TTL * 2);
     assert!(poll_now(work.as_mut()).is_none());
 
-    let lease = seen.lock().unwrap().clone().unwrap();
+    let lease = seen.lock().unwrap().take().unwrap();
     let left = lease.remaining();
     node.pause(left - left / 20);
     assert!(lease.is_held(), "part of the lease remains");
@@ -625,7 +626,7 @@ fn local_lease_ends_before_driver_processes_release() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
     node.process_due();
-    let checks = Arc::new(LeaseChecks(guard.lease(), Mutex::default()));
+    let checks = Arc::new(LeaseChecks(guard.view(), Mutex::default()));
     let waker = Waker::from(Arc::clone(&checks));
     let driver = node.driver.as_mut().unwrap();
     assert!(driver.pass(&mut Context::from_waker(&waker)).is_pending());

@@ -36,6 +36,8 @@ pub(super) struct RunHistory {
 pub(super) struct Ledger {
     /// The periods, in true time, in which the holders of a lock may exceed its capacity.
     exceptions: Vec<Range<Instant>>,
+    /// When the chaos ends, in true time.
+    until: Instant,
     last_number: Cell<u64>,
     /// What each task works on and under which lease, by the number of its claim.
     claims: RefCell<BTreeMap<u64, (String, Lease, Share)>>,
@@ -100,6 +102,7 @@ impl Ledger {
     pub(super) fn new(schedule: &Schedule) -> Self {
         Self {
             exceptions: exceptions(schedule),
+            until: START + schedule.chaos,
             ..Self::default()
         }
     }
@@ -168,7 +171,9 @@ impl Ledger {
         };
 
         check_lease();
-        let _claim = self.claim(&env, &lease, share);
+        let claim = Rc::new(self.claim(&env, &lease, share));
+        self.maybe_outlive_work(&env, &lease, &claim);
+
         let must_finish = env.timeout(time, lease.finish_requested()).await.is_some();
         check_lease();
 
@@ -178,6 +183,25 @@ impl Ledger {
             env.timeout(last_step, lease.ended()).await;
             check_lease();
         }
+    }
+
+    /// During the chaos, sometimes starts a task that keeps a claim after the end of its work, like a thread
+    /// that cannot be stopped.
+    fn maybe_outlive_work(&self, env: &Env, lease: &Lease, claim: &Rc<Claim>) {
+        let chaos_left = self.until.saturating_since(env.true_time());
+        if chaos_left.is_zero() || !env.random().is_multiple_of(8) {
+            return;
+        }
+
+        let lease = lease.clone();
+        let claim = Rc::clone(claim);
+        let extra_time = Duration::from_millis(env.random() % 3_000);
+        let thread = async move {
+            let _claim = claim;
+            lease.ended().await;
+            Env::current().sleep(extra_time).await;
+        };
+        env.spawn(async move { Env::current().timeout(chaos_left, thread).await });
     }
 
     /// Returns the tokens of the tasks that work under a lock, including tasks whose leases have ended.

@@ -1,0 +1,177 @@
+//! Keeps a lock until the application has dropped its leases.
+//!
+//! Dropping a future does not stop the threads and tasks that it has started, so the end of the work does not
+//! show that the lock is unused. Each lease that the application has is therefore counted as a *loan*. The
+//! driver's own leases are *views*, which are not counted.
+//!
+//! When the work ends, its leases are *recalled*: they all report the end, but the node keeps the lock. If the
+//! guard is then dropped while a loan remains, the release is *postponed* until the last loan is dropped.
+
+use super::{Lease, State};
+use crate::shared::slot::{OpKey, lock};
+use crate::shared::work::Work;
+use quorate_core::{Duration, Instant};
+use std::sync::Arc;
+
+/// How long leases may outlive their work before a call stops waiting for them, and a warning is logged.
+pub(crate) const RECALL_WAIT: Duration = Duration::from_secs(1);
+
+/// The application's leases of one lock.
+#[derive(Debug, Default)]
+pub(super) struct Loans {
+    count: usize,
+    phase: Phase,
+    recalled_at: Instant,
+    /// Set if the lock is renewed until the last loan is dropped. It makes a graceful shutdown wait for that.
+    pub(super) work: Option<Work>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Working,
+    /// The leases have ended, but the guard still exists.
+    Recalled,
+    /// The guard is gone, so the last loan releases the lock.
+    Postponed,
+    /// The holder has asked for the release, which waits for no loan.
+    Waived,
+}
+
+impl Loans {
+    /// Lets the release go ahead even if loans remain.
+    pub(super) fn waive(&mut self) {
+        self.phase = Phase::Waived;
+    }
+}
+
+impl State {
+    /// Returns whether the work has ended, but the node keeps the lock because a loan remains.
+    pub(super) fn awaits_loans(&self) -> bool {
+        let is_recalled = matches!(self.loans.phase, Phase::Recalled | Phase::Postponed);
+        is_recalled && self.loans.count > 0 && !self.free
+    }
+}
+
+impl Lease {
+    /// Returns a lease for the driver's own use, which does not delay the release.
+    pub(crate) fn view(&self) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            period: self.period,
+            is_loan: false,
+        }
+    }
+
+    /// Returns a lease for the application. The release waits until it is dropped.
+    pub(crate) fn lend(&self) -> Self {
+        lock(&self.inner.state).loans.count += 1;
+
+        let mut lease = self.view();
+        lease.is_loan = true;
+        lease
+    }
+
+    /// Like [`lend`](Self::lend), but the lock is also renewed while the release waits.
+    ///
+    /// This suits a single piece of work, which ends every time, so that a forgotten lease shows on the first
+    /// try. A leader or a shard rarely ends, and a forgotten lease must not block its failover.
+    pub(crate) fn lend_with_renewals(&self) -> Self {
+        let work = Work::new(&self.inner.shared);
+
+        // The driver drops `work` when the lock becomes free, so it must not be stored after that.
+        let mut state = lock(&self.inner.state);
+        if !state.free {
+            state.loans.work = Some(work);
+        }
+        drop(state);
+
+        self.lend()
+    }
+
+    /// Ends all leases because their work has ended. The node keeps the lock.
+    pub(crate) fn recall(&self) {
+        // If the lease has expired, this check makes its end count as a loss.
+        if !self.has_ended() {
+            let _ = self.held();
+        }
+
+        let mut state = lock(&self.inner.state);
+        if state.loans.phase == Phase::Working && !state.free {
+            state.loans.phase = Phase::Recalled;
+            state.loans.recalled_at = self.inner.shared.now();
+
+            let end_reason = state.reason_after_release();
+            self.finish(state, end_reason);
+        }
+    }
+
+    pub(crate) fn recalled_at(&self) -> Instant {
+        lock(&self.inner.state).loans.recalled_at
+    }
+
+    /// Returns whether the work has ended, but the node keeps the lock because a loan remains.
+    pub(crate) fn awaits_loans(&self) -> bool {
+        lock(&self.inner.state).awaits_loans()
+    }
+
+    /// Waits until [`awaits_loans`](Self::awaits_loans) is false. Cancel safe.
+    pub(crate) async fn loans_settled(&self) {
+        self.until(|lease| !lease.awaits_loans()).await;
+    }
+
+    /// **SAFETY (last lease)** Releases the lock, or leaves that to the last loan.
+    pub(super) fn release_after_loans(&self) {
+        // Recall first. A loan that is made after the count was read has then already ended.
+        self.recall();
+
+        let mut state = lock(&self.inner.state);
+        if !state.awaits_loans() {
+            drop(state);
+            self.release();
+            return;
+        }
+
+        state.loans.phase = Phase::Postponed;
+        let is_renewed = state.loans.work.is_some() && !state.is_given_up;
+        drop(state);
+
+        if !is_renewed {
+            self.stop_renewing();
+        }
+        self.inner.shared.cancel(OpKey::Guard(self.inner.id));
+    }
+
+    fn end_loan(&self) {
+        let mut state = lock(&self.inner.state);
+        state.loans.count -= 1;
+        if state.loans.count > 0 {
+            return;
+        }
+
+        let phase = state.loans.phase;
+        drop(state);
+
+        match phase {
+            Phase::Recalled => self.wake(),
+            Phase::Postponed => self.release(),
+            Phase::Working | Phase::Waived => {}
+        }
+    }
+}
+
+/// Each clone delays the lock's release until it is dropped.
+impl Clone for Lease {
+    fn clone(&self) -> Self {
+        // Even the clone of a view is a loan, because a guard dereferences to a view.
+        self.lend()
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if self.is_loan {
+            self.end_loan();
+        }
+    }
+}

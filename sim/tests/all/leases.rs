@@ -1,0 +1,317 @@
+//! A lock is released when its last lease is dropped. Tasks stand in for threads, which cannot be stopped.
+
+mod entities;
+
+use crate::replicas::{Replicas, run, settings};
+use crate::{ms, secs};
+use quorate_sim::quorate::{ClusterEvent, JobError, Lease, LockError, LostReason};
+use quorate_sim::{Cluster, Duration, Env, Task};
+use std::cell::{Cell, RefCell};
+use std::future::pending;
+use std::ops::Range;
+use std::rc::Rc;
+
+const KEY: &str = "export";
+const TTL: Duration = secs(3);
+
+/// Counts the threads that use a resource.
+#[derive(Debug, Default)]
+struct Resource {
+    users: Cell<u32>,
+    starts: Cell<u32>,
+    overlaps: Cell<u32>,
+}
+
+impl Resource {
+    /// Starts a thread that keeps `lease` for `time`, and never checks it.
+    fn spawn(self: &Rc<Self>, lease: impl Into<Option<Lease>>, time: Duration) -> Task<()> {
+        self.starts.update(|starts| starts + 1);
+        self.overlaps.update(|overlaps| overlaps + self.users.get());
+        self.users.update(|users| users + 1);
+
+        let lease = lease.into();
+        let resource = Rc::clone(self);
+        Env::current().spawn(async move {
+            let _lease = lease;
+            Env::current().sleep(time).await;
+            resource.users.update(|users| users - 1);
+        })
+    }
+}
+
+async fn start() -> (Replicas, Rc<Resource>) {
+    (Replicas::start(3, settings()).await, Rc::default())
+}
+
+/// Checks how long another replica has to wait for the lock.
+async fn expect_handover(next: &Cluster, expected: Range<Duration>) {
+    let began = next.now();
+    let guard = next.lock(KEY).wait(secs(300)).await.unwrap();
+    let waited = next.now() - began;
+    assert!(
+        expected.contains(&waited),
+        "waited {waited:?} instead of {expected:?}"
+    );
+    guard.release().await.unwrap();
+}
+
+/// Starts `run` with a thread that has a clone of the lease and takes `time`, and drops its future after 1 s.
+async fn cancel_run(cluster: &Cluster, resource: &Rc<Resource>, time: Duration) {
+    let work = cluster
+        .lock(KEY)
+        .ttl(TTL)
+        .run(async |lease| resource.spawn(lease.clone(), time).await);
+    assert!(Env::current().timeout(secs(1), work).await.is_none());
+}
+
+#[test]
+fn cancelled_run_keeps_its_lock_until_its_thread_ends() {
+    run(async {
+        let (replicas, resource) = start().await;
+        cancel_run(&replicas[1], &resource, secs(131)).await;
+        expect_handover(&replicas[2], secs(130)..secs(131)).await;
+
+        // The warnings come after 1 s, 61 s and 121 s.
+        let stats = replicas.stats(1).await;
+        assert_eq!((stats.releases_overdue, stats.locks_lost), (3, 0));
+    });
+}
+
+#[test]
+fn run_waits_a_second_for_its_leases() {
+    run(async {
+        let (replicas, resource) = start().await;
+        let cluster = &replicas[1];
+        let detach = |time| {
+            let resource = Rc::clone(&resource);
+            cluster
+                .lock(KEY)
+                .run(async move |lease| drop(resource.spawn(lease, time)))
+        };
+
+        detach(ms(500)).await.unwrap();
+        let guard = replicas[2].lock(KEY).try_acquire().await.unwrap();
+        assert_eq!(resource.users.get(), 0);
+        assert_eq!(replicas.stats(1).await.releases_overdue, 0);
+        guard.release().await.unwrap();
+
+        detach(secs(5)).await.unwrap();
+        expect_handover(&replicas[2], ms(3900)..ms(4200)).await;
+    });
+}
+
+#[test]
+fn dropped_guard_keeps_its_lock_until_the_lease_is_dropped_or_expires() {
+    run(async {
+        let (replicas, resource) = start().await;
+        let mut events = replicas[1].events();
+
+        let guard = replicas[1].lock(KEY).ttl(TTL).await.unwrap();
+        resource.spawn(guard.lease(), ms(500));
+        drop(guard);
+        expect_handover(&replicas[2], ms(500)..ms(700)).await;
+        assert_eq!(replicas.stats(1).await.locks_lost, 0);
+
+        let guard = replicas[1].lock(KEY).ttl(TTL).await.unwrap();
+        let parked = guard.lease();
+        drop(guard);
+        expect_handover(&replicas[2], secs(2)..TTL + ms(500)).await;
+
+        assert_eq!(parked.check(), Err(LockError::Lost(LostReason::Expired)));
+        let stats = replicas.stats(1).await;
+        assert_eq!(
+            (stats.releases_overdue, stats.locks_outlived, stats.locks_lost),
+            (1, 1, 1)
+        );
+
+        let loss = async {
+            loop {
+                if let Some(ClusterEvent::LockLost { token, .. }) = events.next().await {
+                    return token;
+                }
+            }
+        };
+        assert_eq!(replicas.env.timeout(secs(1), loss).await, Some(parked.token()));
+    });
+}
+
+#[test]
+fn revocation_ends_the_wait_for_a_parked_lease() {
+    run(async {
+        let (replicas, _) = start().await;
+        let parked = replicas[1]
+            .lock(KEY)
+            .ttl(TTL)
+            .run(async |lease| lease)
+            .await
+            .unwrap();
+
+        assert_eq!(replicas[0].revoke(parked.token()).await, Ok(true));
+        expect_handover(&replicas[2], secs(1)..TTL + ms(500)).await;
+        assert_eq!(replicas.stats(1).await.locks_outlived, 1);
+    });
+}
+
+#[test]
+fn shutdown_waits_for_a_thread_until_its_limit_and_the_rest_of_the_lease() {
+    // Each case has the shutdown's limit, the thread's time after the cancellation, and the expected wait.
+    let cases = [
+        (secs(0), secs(1), secs(1)..ms(1300)),
+        (secs(0), secs(60), secs(1)..TTL + ms(500)),
+        (secs(20), secs(9), secs(9)..ms(9300)),
+        (secs(5), secs(60), secs(6)..secs(5) + TTL + ms(500)),
+    ];
+
+    for (limit, time, expected) in cases {
+        run(async {
+            let (replicas, resource) = start().await;
+            cancel_run(&replicas[1], &resource, secs(1) + time).await;
+
+            let leaving = replicas[1].clone();
+            let shutdown = replicas
+                .env
+                .spawn(async move { leaving.shutdown_within(limit).await });
+            expect_handover(&replicas[2], expected).await;
+            assert!(replicas.env.timeout(secs(2), shutdown).await.is_some());
+        });
+    }
+}
+
+#[test]
+fn timed_out_job_is_reported_at_once_and_not_retried_while_its_thread_runs() {
+    run(async {
+        let (replicas, resource) = start().await;
+        for number in 0..3 {
+            let resource = Rc::clone(&resource);
+            let job = replicas[number]
+                .job(KEY)
+                .every(secs(10))
+                .ttl(TTL)
+                .timeout(secs(1));
+            replicas.env.spawn(job.run(move |_, lease| {
+                let thread = resource.spawn(lease, secs(25));
+                async move {
+                    thread.await;
+                    Ok::<_, &str>(())
+                }
+            }));
+        }
+
+        let failed_and_overdue = async || {
+            let mut counts = (0, 0);
+            for number in 0..3 {
+                let stats = replicas.stats(number).await;
+                counts.0 += stats.runs_failed;
+                counts.1 += stats.runs_overdue;
+            }
+            counts
+        };
+
+        replicas.env.sleep(ms(1500)).await;
+        assert_eq!(failed_and_overdue().await, (1, 0));
+
+        replicas.env.sleep(secs(20)).await;
+        assert_eq!(failed_and_overdue().await, (1, 1));
+        assert_eq!(resource.starts.get(), 1);
+
+        replicas.env.sleep(secs(5)).await;
+        assert_eq!((resource.starts.get(), resource.overlaps.get()), (2, 0));
+    });
+}
+
+#[test]
+fn run_that_succeeds_before_its_thread_ends_is_recorded_with_the_release() {
+    run(async {
+        let (replicas, resource) = start().await;
+        let due = replicas[1].system_time();
+        let work = async |lease| {
+            resource.spawn(lease, secs(9));
+            Ok::<_, &str>(())
+        };
+
+        let first = replicas[1].job(KEY).ttl(TTL).once(due, work).await;
+        assert_eq!(first, Err(JobError::NotRecorded));
+        assert_eq!(resource.users.get(), 1);
+
+        assert_eq!(replicas[2].job(KEY).once(due, work).await, Ok(None));
+        assert_eq!(resource.users.get(), 0);
+        assert_eq!(replicas.stats(1).await.runs_finished, 1);
+    });
+}
+
+#[test]
+fn next_leader_waits_for_a_thread_but_not_for_a_parked_lease() {
+    for (time, expected) in [(secs(2), ms(1400)..ms(1700)), (secs(600), secs(2)..TTL + ms(500))] {
+        run(async {
+            let (replicas, resource) = start().await;
+            let work = move |lease| {
+                resource.spawn(lease, time);
+                async {}
+            };
+            replicas.env.spawn(replicas[1].elect(KEY).ttl(TTL).lead(work));
+
+            replicas.env.sleep(ms(500)).await;
+            expect_handover(&replicas[2], expected).await;
+        });
+    }
+}
+
+#[test]
+fn leases_of_a_shard_end_when_its_work_returns() {
+    run(async {
+        let (replicas, _) = start().await;
+        let parked = Rc::new(RefCell::new(Vec::new()));
+        let leases = Rc::clone(&parked);
+        let work = move |_, lease| {
+            leases.borrow_mut().push(lease);
+            async {}
+        };
+        replicas.env.spawn(replicas[1].shards("s", 1).run(work));
+
+        while parked.borrow().is_empty() {
+            replicas.env.sleep(ms(10)).await;
+        }
+        assert_eq!(parked.borrow()[0].check(), Err(LockError::Released));
+
+        // The work restarts once the lease is gone.
+        replicas.env.sleep(secs(5)).await;
+        assert_eq!(parked.take().len(), 1);
+        replicas.env.sleep(ms(500)).await;
+        assert_eq!(parked.borrow().len(), 1);
+    });
+}
+
+#[test]
+fn shard_moves_once_its_thread_has_ended_or_its_lease_has_expired() {
+    for (time, overlaps) in [(secs(1), 0), (secs(600), 1)] {
+        run(async {
+            let (replicas, _) = start().await;
+            let resources = Rc::new([(); 2].map(|()| Rc::new(Resource::default())));
+
+            for number in 1..3 {
+                let resources = Rc::clone(&resources);
+                let work = move |shard: usize, lease: Lease| {
+                    // This thread takes `time` to notice the end of its lease.
+                    let resource = Rc::clone(&resources[shard]);
+                    resource.spawn(None, Duration::ZERO);
+                    Env::current().spawn(async move {
+                        lease.ended().await;
+                        resource.spawn(lease, time);
+                    });
+                    pending()
+                };
+                replicas
+                    .env
+                    .spawn(replicas[number].shards("s", 2).ttl(TTL).run(work));
+                replicas.env.sleep(secs(10)).await;
+            }
+
+            let total: u32 = resources.iter().map(|resource| resource.overlaps.get()).sum();
+            assert_eq!(total, overlaps);
+            assert_eq!(replicas.stats(1).await.locks_outlived, u64::from(overlaps));
+            for number in 1..3 {
+                assert_eq!(replicas.stats(number).await.shards_running, 1);
+            }
+        });
+    }
+}
