@@ -5,7 +5,7 @@
 //! ```text
 //! one replica of three has a quorum: false
 //! three replicas have a quorum: true
-//! holds orders/export under token 890928459325272071
+//! holds orders/export under token 1795348630889966
 //! ```
 //!
 //! In production, each replica is a process with the same settings, and the name resolves to all of them:

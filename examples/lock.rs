@@ -3,7 +3,7 @@
 //!     cargo run --example lock
 //!
 //! ```text
-//! holds orders/export under token 890928459325272071
+//! holds orders/export under token 1795348630889966
 //! ```
 
 use quorate::{Config, Locks};

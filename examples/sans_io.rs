@@ -3,8 +3,8 @@
 //!     cargo run --example sans_io
 //!
 //! ```text
-//! holds orders/export under token 890928459325272071
-//! holds orders/export under token 890928459325272072
+//! holds orders/export under token 1795348630889966
+//! holds orders/export under token 1795348630889967
 //! both nodes have left
 //! ```
 //!

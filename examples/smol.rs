@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! the reply is b"pong"
-//! the first node holds orders/export under token 890928459325272071
-//! the second node holds orders/export under token 890928459325272072
+//! the first node holds orders/export under token 1795348630889966
+//! the second node holds orders/export under token 1795348630889967
 //! ```
 
 use quorate::Config;

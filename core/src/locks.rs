@@ -50,6 +50,7 @@ pub(crate) use runs::median;
 pub use runs::{Attempt, MAX_EARLY_START, RunBatch, RunOutcome, RunRecord, RunState};
 pub use service::Service;
 pub use table::{Holder, Lock, QueuePosition, Record, Table, Waiter};
+pub use tokens::RoomLimits;
 #[cfg(test)]
 pub(crate) use tokens::{FLOOR_AHEAD, MAX_NEW_TOKENS};
 pub(crate) use tokens::{MAX_CLOCK_BASE, is_plausible_token};

@@ -310,7 +310,7 @@ fn explore_reports_documented_fields() {
 
     expect_error(
         "explore --config no-such",
-        "expected ci, large, locks, witness, pair, resume, or one of",
+        "expected ci, large, locks, witness, failover, pair, resume, or one of",
     );
     expect_error("explore --break no-such", "there is no deliberate bug");
 }

@@ -206,7 +206,6 @@ fn fault(period: &FaultPeriod, host_count: usize) -> Value {
 }
 
 fn lock(period: &LockPeriod) -> Value {
-    // A token can have more digits than a JavaScript number.
     let token = period.token.to_string();
     json!([
         time(period.from),

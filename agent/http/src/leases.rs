@@ -483,7 +483,6 @@ impl ClientClock {
 struct Line<'a> {
     event: &'static str,
     key: &'a str,
-    /// A string, because many JSON parsers round numbers above 2^53.
     token: String,
     /// Only set in the first line.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -287,7 +287,7 @@ struct Row<'a> {
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     addr: Option<String>,
-    /// Only set for holders. It is a string because many JSON parsers round numbers above 2^53.
+    /// Only set for holders.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
     mode: Mode,

@@ -17,7 +17,7 @@ macro_rules! as_text {
 
 as_text!(NodeId, RaftId, GroupId, KeyId, WallTime);
 
-/// Serializes a value as a string. Tokens need this too, because many JSON parsers round numbers above 2^53.
+/// Serializes a value as a string.
 ///
 /// # Errors
 /// Any error from the serializer.

@@ -62,6 +62,10 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
             may_lead(raft, envelope, term, known.term) && last.term <= term && near
         }
         Message::BootstrapVote { floor } => is_plausible_token(raft, floor, MAX_CLOCK_BASE),
+        // The candidate's next write keeps this ceiling.
+        Message::Mandate { term, ceiling, .. } => {
+            is_in_reach(term, known.term) && is_plausible_token(raft, ceiling, 0)
+        }
         ref message => message.term().is_none_or(|term| is_in_reach(term, known.term)),
     }
 }

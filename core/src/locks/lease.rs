@@ -83,15 +83,19 @@ impl<'a> LeaseContext<'a> {
     /// **SAFETY (lease in the log)** Returns the lease to offer in the entry that follows the changes in
     /// `actions`. The leader cannot take the offer back, so it must fit the mandate now, whichever token the
     /// entry ends up with.
-    fn offer(&self, receipt: Receipt, lease: u32, actions: &Actions) -> Offer {
-        // Each change ahead of this one may use up a token. Without a token to spare, offer no lease.
-        let has_token = self.spare_tokens > actions.changes.len() as u64;
-        let cap = if has_token { self.cap.unwrap_or(0) } else { 0 };
-
-        Offer {
-            sent_at: receipt.sent_at,
-            lease: lease.min(cap),
+    ///
+    /// **SAFETY (ceiling)** Returns `None` if the entry must not be appended: there is no mandate, or its
+    /// token could be above the ceiling.
+    fn offer(&self, receipt: Receipt, lease: u32, actions: &Actions) -> Option<Offer> {
+        // Each change ahead of this one may use up a token.
+        if self.spare_tokens <= actions.changes.len() as u64 {
+            return None;
         }
+
+        Some(Offer {
+            sent_at: receipt.sent_at,
+            lease: lease.min(self.cap?),
+        })
     }
 
     fn holder(&self, token: Token) -> Option<&'a Holder> {

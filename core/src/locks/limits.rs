@@ -1,7 +1,7 @@
 //! Limits shared by the client, the leader and the table, and the sizes of their messages.
 
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
-use super::tokens::FLOOR_AHEAD;
+use super::tokens::RoomLimits;
 use crate::base::{Config, Duration};
 
 /// Minimum length of a lease, in milliseconds.
@@ -59,8 +59,8 @@ pub struct LockLimits {
     pub max_bytes: u32,
     /// Whether leases and tokens are limited by a mandate from a witness.
     pub needs_mandate: bool,
-    /// Number of tokens that one write to the witness allows.
-    pub tokens_per_write: u64,
+    /// How many tokens one write to the witness allows.
+    pub tokens_per_write: RoomLimits,
 }
 
 impl Default for LockLimits {
@@ -82,7 +82,7 @@ impl LockLimits {
             max_waiters: config.max_waiters,
             max_locks: config.max_locks,
             max_bytes: config.max_lock_bytes,
-            tokens_per_write: FLOOR_AHEAD,
+            tokens_per_write: RoomLimits::DEFAULT,
         }
     }
 

@@ -10,7 +10,7 @@ mod record;
 mod tests;
 
 use super::limits::LockLimits;
-use super::tokens::{MAX_CLOCK_BASE, is_plausible_token};
+use super::tokens::{MAX_CLOCK_BASE, MAX_TOKEN, is_plausible_token};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::event::WitnessCall;
 use crate::raft::{Message, RaftRole, Replica, Round, Term, with_drift};
@@ -49,7 +49,7 @@ pub struct Signature<'a> {
     pub nonce: u128,
     /// The [`number`](WitnessRecord::number) of the write.
     pub number: u64,
-    /// The wall clock. The tokens of a new group begin above it.
+    /// The wall clock. The tokens of a new group begin above it, and the ceiling follows it.
     pub wall: WallTime,
     /// This node's name, for human readers.
     pub name: &'a str,
@@ -67,6 +67,8 @@ pub(super) struct Claim {
     pub(super) standby: Option<RaftId>,
     /// The group's last token, or the token base of a new group.
     pub(super) token: u64,
+    /// Number of tokens that the group has granted.
+    pub(super) grants: u64,
 }
 
 /// The step that a confirmed write allows the replica to take.
@@ -88,21 +90,16 @@ pub(super) struct Allowance {
 impl Allowance {
     pub(super) const UNLIMITED: Self = Self {
         millis: u32::MAX,
-        ceiling: u64::MAX,
+        ceiling: MAX_TOKEN,
     };
 
-    /// **SAFETY (ceiling)** Returns the longest lease, in milliseconds. `None` if the mandate has ended, or
-    /// if the table has a token above the ceiling.
-    pub(super) fn cap(self, last_token: u64) -> Option<u32> {
-        if self.millis > 0 && last_token <= self.ceiling {
-            Some(self.millis)
-        } else {
-            None
-        }
+    /// Returns the longest lease, in milliseconds. `None` if the mandate has ended.
+    pub(super) fn cap(self) -> Option<u32> {
+        (self.millis > 0).then_some(self.millis)
     }
 
-    /// Returns the number of tokens below the ceiling that are left if each of the `unapplied` entries takes
-    /// one.
+    /// **SAFETY (ceiling)** Returns the number of tokens up to the ceiling that are left if each of the
+    /// `unapplied` entries takes one.
     pub(super) const fn spare_tokens(self, last_token: u64, unapplied: u64) -> u64 {
         self.ceiling.saturating_sub(last_token.saturating_add(unapplied))
     }
@@ -165,6 +162,8 @@ struct Mandate {
     term: Term,
     until: Instant,
     ceiling: u64,
+    /// The token that uses up half of the room below the ceiling.
+    halfway: u64,
 }
 
 /// The standby that a leader has named, if any.
@@ -190,6 +189,8 @@ pub struct WitnessState {
     content: Content,
     write: Option<Box<OpenWrite>>,
     mandate: Option<Mandate>,
+    /// The highest ceiling of all mandates that this process has had.
+    mandate_ceiling: u64,
     campaign: Option<Campaign>,
     /// The standby that this process is sure of, until it sends a write that differs in that field.
     naming: Option<Naming>,
@@ -348,12 +349,35 @@ impl WitnessState {
 
         // This clock may run slow, so shorten the mandate by the maximum drift.
         let length = u64::from(left.min(limits.max_ttl)) * u64::from(1000 - limits.drift_permille);
-        self.mandate = Some(Mandate {
+        self.begin_mandate(Mandate {
             group,
             term,
             until: began + Duration::from_micros(length),
             ceiling,
+            // The previous leader may have used up any part of the room.
+            halfway: 0,
         });
+    }
+
+    fn begin_mandate(&mut self, mandate: Mandate) {
+        self.mandate_ceiling = self.mandate_ceiling.max(mandate.ceiling);
+        self.mandate = Some(mandate);
+    }
+
+    /// **SAFETY (ceiling)** Returns the lowest ceiling that this process may write.
+    ///
+    /// A mandate's ceiling is normally in the record. After a failover it may not be, and the leader goes on
+    /// granting tokens up to it until its next write is confirmed.
+    pub(super) fn ceiling(&self) -> u64 {
+        let stored = self.record().map_or(0, |record| record.ceiling);
+        stored.max(self.mandate_ceiling)
+    }
+
+    /// Returns whether the tokens up to `last_token` have used up more than half of the mandate's room.
+    pub(super) fn is_low_on_tokens(&self, last_token: u64) -> bool {
+        self.mandate
+            .as_ref()
+            .is_some_and(|mandate| last_token > mandate.halfway)
     }
 
     /// Makes the current campaign ignore any mandate that is passed on from now on.
@@ -471,9 +495,9 @@ impl WitnessState {
         signature: Signature<'_>,
         limits: LockLimits,
     ) -> Option<WitnessCall> {
-        let (old, old_ceiling) = match &self.content {
-            Content::Record(seen) => (Some(seen.text.clone()), seen.record.ceiling),
-            Content::Empty => (None, 0),
+        let old = match &self.content {
+            Content::Record(seen) => Some(seen.text.clone()),
+            Content::Empty => None,
             Content::Unknown | Content::Invalid => return None,
         };
 
@@ -498,13 +522,16 @@ impl WitnessState {
             self.naming = None;
         }
 
+        let ceiling = limits
+            .tokens_per_write
+            .ceiling(claim.token, claim.grants, signature.wall);
         let record = WitnessRecord {
             group: claim.group,
             term: claim.term,
             nonce: signature.nonce,
             number: signature.number,
             hold,
-            ceiling: old_ceiling.max(claim.token.saturating_add(limits.tokens_per_write)),
+            ceiling: ceiling.max(self.ceiling()),
             leader: WitnessRecord::printable(signature.name),
             cluster_name: WitnessRecord::printable(signature.cluster_name),
             seats: signature.seats.into(),
@@ -564,11 +591,12 @@ impl WitnessState {
             && !self.mandate.as_ref().is_some_and(is_later)
         {
             self.refuse_inheritance();
-            self.mandate = Some(Mandate {
+            self.begin_mandate(Mandate {
                 group,
                 term: record.term,
                 until,
                 ceiling: record.ceiling,
+                halfway: token.midpoint(record.ceiling),
             });
         }
 

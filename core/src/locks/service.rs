@@ -348,7 +348,7 @@ impl Service {
                     limits: self.limits,
                     table: &self.table,
                     ages: &self.ages,
-                    cap: mandate.cap(self.table.last_token()),
+                    cap: mandate.cap(),
                     spare_tokens: mandate.spare_tokens(self.table.last_token(), last - entry.index),
                 };
                 let serving = self.serving.get_or_insert_with(|| TermLeases {
@@ -411,7 +411,7 @@ impl Service {
             limits: self.limits,
             table: &self.table,
             ages: &self.ages,
-            cap: mandate.cap(self.table.last_token()),
+            cap: mandate.cap(),
             spare_tokens: mandate.spare_tokens(self.table.last_token(), unapplied),
         };
 

@@ -14,6 +14,7 @@ use super::key::Key;
 use super::limits::cost;
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
+use super::tokens::MAX_TOKEN;
 use crate::base::{NodeId, RaftId, RisingMap};
 use crate::wire::Wire as _;
 use alloc::collections::btree_map::Entry;
@@ -116,7 +117,7 @@ impl Lock {
     /// Assigns free units to the token after `last_token`, and returns that token.
     fn take_units(&mut self, units: u32, last_token: &mut u64) -> Token {
         debug_assert!(units <= self.free(), "held units stay within the capacity");
-        // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
+        // Never saturates: a leader appends no grant that could get a token above `MAX_TOKEN`.
         *last_token = last_token.saturating_add(1);
 
         let token = Token(*last_token);
@@ -276,8 +277,7 @@ impl Table {
 
     /// Decodes the table in a snapshot of the group with this token base. `None` if it is malformed.
     pub fn restore(token_base: u64, data: &[u8]) -> Option<Self> {
-        // Tokens stay below 2^63. Near the top of `u64`, two grants could get the same token.
-        Self::decode(data).filter(|table| (token_base..1 << 63).contains(&table.last_token))
+        Self::decode(data).filter(|table| (token_base..=MAX_TOKEN).contains(&table.last_token))
     }
 
     /// Returns the table as it is written into a snapshot.

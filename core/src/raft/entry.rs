@@ -22,8 +22,8 @@ pub struct Position {
     pub index: Index,
 }
 
-/// Maximum token base of a group. It leaves 2^48 tokens below 2^63.
-pub(crate) const MAX_TOKEN_BASE: u64 = (1 << 63) - (1 << 48);
+/// Maximum token base of a group. It leaves 2^48 tokens below 2^53.
+pub(crate) const MAX_TOKEN_BASE: u64 = (1 << 53) - (1 << 48);
 
 /// The first entry of every log, which defines the group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -225,7 +225,7 @@ impl Lease {
     }
 
     /// Returns the fencing token. It is higher than the token of every earlier holder of this key, and below
-    /// 2^63.
+    /// 2^53, so it stays exact as a 64-bit float.
     ///
     /// Send the token with every operation that the lock protects. A resource that remembers the highest
     /// token and rejects lower ones is safe from a former holder that has not yet noticed its loss.

@@ -15,39 +15,39 @@
 //!    replica 1 sends an encrypted request to the others, and both reply
 //!
 //! 2. They take turns at a lock. Each holder gets a higher number, its fencing token.
-//!    replica 1 gets the lock with token 902829543529410561
+//!    replica 1 gets the lock with token 1798254169025736
 //!    replica 2 waits for the lock
 //!    replica 1 writes to the store, which remembers the token
 //!    replica 1 releases the lock
-//!    replica 2 gets the lock with token 902829543529410562
+//!    replica 2 gets the lock with token 1798254169025737
 //!    replica 2 writes to the store, which remembers the token
 //!    replica 2 releases the lock
 //!
 //! 3. A holder is killed. The lock becomes free when its lease of 2 s ends.
-//!    replica 1 gets the lock with token 902829543529410563
+//!    replica 1 gets the lock with token 1798254169025738
 //!    replica 2 waits for the lock
 //!    replica 1 is killed
-//!    replica 2 gets the lock with token 902829543529410564
+//!    replica 2 gets the lock with token 1798254169025739
 //!    replica 2 releases the lock
 //!    replica 1 starts again as process 7061
 //!
 //! 4. The coordinator is killed. The other two are a majority, so they go on.
-//!    replica 1 gets the lock with token 902829543529410565
+//!    replica 1 gets the lock with token 1798254169025740
 //!    replica 3 is killed
 //!    replica 2 waits for the lock
 //!    replica 1 still holds the lock after a new coordinator is elected
 //!    replica 1 releases the lock
-//!    replica 2 gets the lock with token 902829543529410566
+//!    replica 2 gets the lock with token 1798254169025741
 //!    replica 2 releases the lock
 //!    replica 3 starts again as process 7092
 //!
 //! 5. A holder freezes just before a write. Its token protects the store.
-//!    replica 2 gets the lock with token 902829543529410567
+//!    replica 2 gets the lock with token 1798254169025742
 //!    replica 3 waits for the lock
 //!    replica 2 checks that it holds the lock, and freezes, as in a long garbage collection
-//!    replica 3 gets the lock with token 902829543529410568
+//!    replica 3 gets the lock with token 1798254169025743
 //!    replica 3 writes to the store, which remembers the token
-//!    replica 2 wakes up and writes with token 902829543529410567
+//!    replica 2 wakes up and writes with token 1798254169025742
 //!    the store REFUSES that write, because it has seen a higher token
 //!    replica 2 checks again, and sees that it has lost the lock
 //!

@@ -80,7 +80,7 @@ impl Database {
 
 /// Records `token` as the highest one seen, or fails if the database has seen a higher one.
 fn raise_fence(connection: &Connection, token: u64) -> Result<(), Error> {
-    // Tokens are below 2^63, so they fit a signed column.
+    // Tokens are below 2^53, so they fit a signed column.
     let update = "update fence set token = ?1 where name = 'jobs/nightly' and token <= ?1";
     let updated_rows = connection.execute(update, [token as i64])?;
     if updated_rows == 0 {

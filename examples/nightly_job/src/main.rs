@@ -8,7 +8,7 @@
 //! replica 1 is killed
 //! night 2: replica 3 calculates
 //! night 3: replica 3 calculates
-//! a late write of replica 1: token 901736576733335559 is refused: a later holder was here
+//! a late write of replica 1: token 1797987331429044 is refused: a later holder was here
 //! reports of the nights [1, 2, 3]
 //! ```
 //!

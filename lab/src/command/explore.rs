@@ -92,7 +92,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
         "ci" => Ok(configs().cloned().collect()),
         "large" => Ok(configs().cloned().map(Config::larger).collect()),
         // Each of these subjects is split into several configs, whose names begin with it.
-        "locks" | "witness" | "pair" | "resume" => Ok(configs()
+        "locks" | "witness" | "failover" | "pair" | "resume" => Ok(configs()
             .filter(|config| config.name.starts_with(name))
             .cloned()
             .collect()),
@@ -100,7 +100,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
             let names: Vec<_> = configs().map(|config| config.name).collect();
             let config = configs().find(|config| config.name == name).with_context(|| {
                 format!(
-                    "--config: there is no {name:?}; expected ci, large, locks, witness, pair, resume, or one of {}",
+                    "--config: there is no {name:?}; expected ci, large, locks, witness, failover, pair, resume, or one of {}",
                     names.join(" ")
                 )
             })?;

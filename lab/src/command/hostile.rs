@@ -234,7 +234,7 @@ fn absurd_values(old: &[u8]) -> Vec<u64> {
         1 => &[0, 1, 255],
         2 => &[0, 0xffff],
         4 => &[0, 1 << 31, 0xffff_ffff],
-        8 => &[0, 1 << 40, (1 << 62) - 1, (1 << 63) - 1, u64::MAX],
+        8 => &[0, 1 << 40, (1 << 52) - 1, (1 << 53) - 1, (1 << 63) - 1, u64::MAX],
         _ => &[0xeeee_eeee_eeee_eeee],
     };
     let same = |value: &u64| old.len() <= 8 && value.to_be_bytes().ends_with(old);

@@ -8,7 +8,7 @@ mod standby;
 mod witness;
 
 use quorate_core::LockMode;
-use quorate_core::locks::Purpose;
+use quorate_core::locks::{Purpose, RoomLimits};
 use quorate_core::raft::{Index, Term};
 
 /// Behaviour of the wall clock between the creation of two groups.
@@ -58,6 +58,9 @@ pub(crate) struct Config {
     pub(crate) writes: u8,
     /// Purposes that these writes may have.
     pub(crate) purposes: &'static [Purpose],
+    /// Number of tokens that a write allows. If the limits differ, a leader's wall clock can be behind or ahead at
+    /// each write.
+    pub(crate) room: RoomLimits,
     /// Hosts that may use the witness.
     pub(crate) writers: &'static [usize],
     /// Maximum number of deletions of the record.
@@ -183,6 +186,9 @@ pub(crate) enum ScriptStep {
 
 const ANYWHERE: &[usize] = &[0, 1, 2, 3, 4];
 
+/// Each write allows one token.
+const ONE_TOKEN: RoomLimits = RoomLimits { min: 1, max: 1 };
+
 /// Allows no steps.
 pub(super) const NO_STEPS: Config = Config {
     name: "",
@@ -202,6 +208,7 @@ pub(super) const NO_STEPS: Config = Config {
     fills: None,
     writes: 0,
     purposes: &[Purpose::Fill, Purpose::Renew, Purpose::Release, Purpose::TakeOver],
+    room: RoomLimits { min: 2, max: 2 },
     writers: ANYWHERE,
     deletions: 0,
     failovers: 0,

@@ -14,7 +14,7 @@ use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 /// Time in ticks of the search.
 pub(super) type Tick = u8;
 
-/// 2020-01-01 in microseconds since 1970. Tokens count from there.
+/// The wall clock at the start of a search: 2020-01-01, in microseconds since 1970.
 const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
 
 /// Length of one step of the wall clock. It is long enough to overtake the floors of the previous group.

@@ -142,7 +142,7 @@ pub(super) fn rules(config: &Config, host: usize) -> (Rules, LockLimits) {
         max_waiters: 8,
         max_locks: 8,
         max_bytes: 1024,
-        tokens_per_write: 1,
+        tokens_per_write: config.room,
     };
     (rules, limits)
 }

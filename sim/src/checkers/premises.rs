@@ -21,7 +21,7 @@ use quorate_core::{Config, Event, GroupId, Instant, LockEvent, RaftId};
 use std::collections::BTreeMap;
 
 /// How far a node's floor lies above the highest token that it knows.
-const FLOOR_AHEAD: u64 = 1 << 32;
+const FLOOR_AHEAD: u64 = 1 << 20;
 
 /// A term of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -26,8 +26,8 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// down.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The latest plausible time, in milliseconds since 1970. Fencing tokens follow the wall clock, and run out
-/// in 2082.
-const MAX_CLOCK: u64 = 3_534_451_200_000;
+/// in 2229.
+const MAX_CLOCK: u64 = 8_200_000_000_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
@@ -422,7 +422,7 @@ fn examine_clock(report: &mut Report) {
     } else if now > MAX_CLOCK {
         report.wrong(
             "clock",
-            "the wall clock is decades ahead. Set it, and run an NTP client",
+            "the wall clock is centuries ahead. Set it, and run an NTP client",
         );
     } else {
         report.good("clock", "the wall clock is plausible");

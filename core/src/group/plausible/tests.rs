@@ -117,6 +117,19 @@ fn vote_floors_are_accepted_for_any_wall_clock() {
 }
 
 #[test]
+fn inherited_ceiling_is_accepted_near_known_tokens() {
+    let leader = Tested::leader(1);
+    let highest = leader.raft().floor() + MAX_NEW_TOKENS;
+    let mandate = |ceiling| Message::Mandate {
+        term: 2,
+        left: 1_000,
+        ceiling,
+    };
+    assert!(accepts(&leader, mandate(highest)));
+    assert!(!accepts(&leader, mandate(highest + 1)));
+}
+
+#[test]
 fn granted_token_raises_floor_of_its_addressee() {
     let mut leader = Tested::leader(1);
     let token = leader.raft().floor();

@@ -75,8 +75,11 @@ fn renewal(view: &View<'_>, leader: Option<&Leader>) -> Option<Renewal> {
         None => Purpose::Renew,
     };
 
-    // The write is due immediately if the leader lacks a mandate, or the record has the wrong standby.
-    let can_wait = view.locks.has_mandate(view.now) && view.locks.has_confirmed_standby(standby);
+    // The write is due immediately if the leader lacks a mandate or is running out of tokens, or if the
+    // record has the wrong standby.
+    let can_wait = view.locks.has_mandate(view.now)
+        && !view.locks.is_low_on_tokens()
+        && view.locks.has_confirmed_standby(standby);
     let written_at = if can_wait {
         view.witness.knowledge.written_at()
     } else {

@@ -75,7 +75,7 @@ pub(super) enum WitnessRole {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Renewal {
     pub(super) purpose: Purpose,
-    /// When the last write was sent. `None` if the leader lacks a mandate, or has to change the standby.
+    /// When the last write was sent. `None` if the next one is due immediately.
     pub(super) written_at: Option<Instant>,
     pub(super) has_unwritten_runs: bool,
 }

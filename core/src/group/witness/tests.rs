@@ -190,3 +190,17 @@ fn member_without_session_is_accepted_only_at_its_addresses_in_record() {
         });
     }
 }
+
+#[test]
+fn leader_writes_early_when_half_of_its_room_is_used() {
+    let mut alone = Alone::leading();
+    while alone.run(10, Alone::answer).is_empty() {}
+    let ceiling = alone.node.state.locks.witness().record().unwrap().ceiling;
+    let halfway = alone.node.state.locks.table().last_token().midpoint(ceiling);
+
+    // The routine write is a second away.
+    for (token, writes) in [(halfway, 0), (halfway + 1, 1)] {
+        alone.node.state.locks.lift_tokens(token);
+        assert_eq!(alone.run(400, Alone::answer).len(), writes);
+    }
+}

@@ -750,7 +750,7 @@ fn snapshot_is_refused_when_its_tokens_or_keys_contradict_each_other() {
     let valid = table.encode();
     let with_last_token = |token: u64| [&token.to_be_bytes(), &valid[8..]].concat();
     assert_eq!(Table::restore(100, &with_last_token(101)), Some(table));
-    for last_token in [100, 1 << 63] {
+    for last_token in [100, 1 << 53] {
         assert_eq!(Table::restore(100, &with_last_token(last_token)), None);
     }
 

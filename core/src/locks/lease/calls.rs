@@ -141,6 +141,11 @@ impl Leases {
             ..spec.clone()
         };
 
+        // Drop the request if there is no token to spare. Its client retries.
+        let Some(offer) = cx.offer(receipt, spec.ttl, actions) else {
+            return;
+        };
+
         // The lease counts from the first copy of the acquire, so it is no longer than the client expects.
         let id = ClientRequest { owner: from, request };
         let appended = AppendedAcquire {
@@ -149,7 +154,6 @@ impl Leases {
         };
         self.appended.insert(id, appended);
 
-        let offer = cx.offer(receipt, spec.ttl, actions);
         actions.changes.push(Change::Acquire {
             owner: from,
             request,

@@ -45,7 +45,7 @@ impl Leases {
         }
     }
 
-    /// Appends the grants that were waiting for a mandate.
+    /// Appends the grants that were waiting for a mandate, or for a higher ceiling.
     pub(crate) fn grant_all(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
         for (key, _) in cx.table.locks() {
             self.grant_next(cx, key, actions);
@@ -112,8 +112,11 @@ impl Leases {
                 return;
             }
 
+            let Some(offer) = cx.offer(receipt, lease, actions) else {
+                return;
+            };
+
             waiting.granting = Some(receipt);
-            let offer = cx.offer(receipt, lease, actions);
             actions.changes.push(Change::Grant {
                 key: key.clone(),
                 owner: waiter.owner,

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::base::{Config, Locks, RaftId};
-use crate::locks::{Actions, Key, LockCall, LockReply, LockSpec, RequestNumber, SentAt, Service, Token};
+use crate::locks::{
+    Actions, Key, LockCall, LockReply, LockSpec, RequestNumber, RoomLimits, SentAt, Service, Token,
+};
 use crate::raft::{Envelope, Observations, Rules};
 use alloc::vec::Vec;
 
@@ -16,17 +18,27 @@ const WAIT: u64 = 10_101;
 /// A process and its view of the witness.
 struct Process {
     service: Service,
+    wall: WallTime,
     writes: u128,
 }
 
 impl Process {
     fn new(name: u8, max_ttl: u64) -> Self {
+        Self::with_room(name, max_ttl, RoomLimits::DEFAULT)
+    }
+
+    fn with_room(name: u8, max_ttl: u64, tokens_per_write: RoomLimits) -> Self {
         let config = Config::default()
             .locks(Locks::witness("test:"))
             .max_ttl(Duration::from_secs(max_ttl));
         let raft = Replica::new(Rules::new(&config), NodeId::from_bytes([name; 16]), true);
+        let limits = LockLimits {
+            tokens_per_write,
+            ..LockLimits::new(&config)
+        };
         Self {
-            service: Service::new(raft, LockLimits::new(&config), at(0), WallTime::default()),
+            service: Service::new(raft, limits, at(0), WallTime::default()),
+            wall: WallTime::default(),
             writes: u128::from(name) << 64,
         }
     }
@@ -41,7 +53,7 @@ impl Process {
         self.writes += 1;
         let signature = Signature {
             nonce: self.writes,
-            wall: WallTime::default(),
+            wall: self.wall,
             name: "a",
             cluster_name: "",
             number: 1,
@@ -86,35 +98,39 @@ impl Process {
 
     /// Requests a lock with a ttl of 60 s. Returns its token and lease, if it is granted.
     fn lock(&mut self, millis: u64) -> Option<(Token, u32)> {
-        let spec = LockSpec {
-            key: Key::new("a").unwrap(),
-            units: 1,
-            capacity: 1,
-            priority: 0,
-            wait: false,
-            ttl: 60_000,
-            metadata: bytes::Bytes::new(),
-        };
-        let (request, sent_at) = (RequestNumber(1), SentAt::new(at(millis)));
-        match self.call(
-            millis,
-            &LockCall::Acquire {
-                sent_at,
-                request,
-                lowest_open: request,
-                spec,
-            },
-        )[..]
-        {
+        match self.call(millis, &acquire(millis, 1, "a"))[..] {
             [LockReply::Granted(grant)] => Some((grant.token, grant.lease)),
             _ => None,
         }
     }
 }
 
+/// Returns a request for a lock with a ttl of 60 s.
+fn acquire(millis: u64, request: u64, key: &str) -> LockCall {
+    let spec = LockSpec {
+        key: Key::new(key).unwrap(),
+        units: 1,
+        capacity: 1,
+        priority: 0,
+        wait: true,
+        ttl: 60_000,
+        metadata: bytes::Bytes::new(),
+    };
+    LockCall::Acquire {
+        sent_at: SentAt::new(at(millis)),
+        request: RequestNumber(request),
+        lowest_open: RequestNumber(1),
+        spec,
+    }
+}
+
 /// Returns a process with a `max_ttl` of 10 s that has taken over at [`WAIT`], and its record.
 fn leader() -> (Process, String) {
-    let mut leader = Process::new(1, 10);
+    leader_with_room(RoomLimits::DEFAULT)
+}
+
+fn leader_with_room(room: RoomLimits) -> (Process, String) {
+    let mut leader = Process::with_room(1, 10, room);
     leader.read(0, None);
     leader.write(0, Purpose::Fill);
     assert_eq!(leader.send(WAIT - 1, Purpose::TakeOver), None);
@@ -398,4 +414,69 @@ fn deliver(raft: &mut Replica, from: RaftId, message: Message) {
         leader_contact: false,
     };
     raft.receive(at(11_000), &envelope, observed, |_, _| false, &mut Vec::new());
+}
+
+fn ceiling(record: &str) -> u64 {
+    WitnessRecord::parse(record).unwrap().ceiling
+}
+
+fn grants(replies: &[LockReply]) -> Vec<Token> {
+    replies.iter().filter_map(LockReply::granted_token).collect()
+}
+
+#[test]
+fn grants_stall_at_the_ceiling_but_renewals_go_on() {
+    let (mut leader, record) = leader_with_room(RoomLimits { min: 2, max: 2 });
+    let (first, _) = leader.lock(11_000).unwrap();
+    assert!(!leader.service.is_low_on_tokens());
+    assert_eq!(grants(&leader.call(11_000, &acquire(11_000, 2, "a"))), []);
+    let last = grants(&leader.call(11_000, &acquire(11_000, 3, "b")));
+    assert_eq!(last, [Token(ceiling(&record))]);
+    assert!(leader.service.is_low_on_tokens());
+
+    // Neither a new request nor the waiter gets a token.
+    assert_eq!(leader.call(11_000, &acquire(11_000, 4, "c")), []);
+    let tokens = [first].into();
+    assert_eq!(grants(&leader.call(11_000, &LockCall::Release { tokens })), []);
+
+    let sent_at = SentAt::new(at(11_000));
+    let tokens = [last[0]].into();
+    let replies = leader.call(11_000, &LockCall::Renew { sent_at, tokens });
+    assert!(matches!(replies[..], [LockReply::Renewed { .. }]), "{replies:?}");
+
+    // The next write lets the waiter go on.
+    leader.send(11_000, Purpose::Renew).unwrap();
+    assert_eq!(grants(&leader.confirm(11_000)), [Token(ceiling(&record) + 1)]);
+    assert!(!leader.service.is_low_on_tokens());
+}
+
+#[test]
+fn unapplied_requests_count_towards_the_ceiling() {
+    let (mut leader, record) = leader_with_room(RoomLimits { min: 2, max: 2 });
+    let group = leader.service.raft().group().unwrap();
+    let client = RaftId::first(NodeId::from_bytes([9; 16]));
+
+    let mut actions = Actions::default();
+    for (request, key) in [(1, "a"), (2, "b"), (3, "c")] {
+        let call = acquire(11_000, request, key);
+        leader
+            .service
+            .handle_call(at(11_000), group, client, &call, &mut actions);
+    }
+    let tokens = grants(&leader.settle(11_000, actions));
+    assert_eq!(tokens, [Token(ceiling(&record) - 1), Token(ceiling(&record))]);
+}
+
+#[test]
+fn adoption_keeps_the_ceiling_of_a_lost_write() {
+    let (mut leader, old) = leader();
+    leader.wall = WallTime::from_unix_micros(ceiling(&old) + 60_000_000);
+    let lost = leader.write(11_000, Purpose::Renew);
+    assert_eq!(ceiling(&lost), leader.wall.as_unix_micros());
+
+    leader.wall = WallTime::default();
+    leader.read(12_000, Some(&moved(&old)));
+    leader.begin_round(12_000);
+    leader.service.end_mandate();
+    assert_eq!(ceiling(&leader.write(12_000, Purpose::Renew)), ceiling(&lost));
 }

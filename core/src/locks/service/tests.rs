@@ -12,6 +12,8 @@ const OBSERVED: Observations = Observations {
     leader_contact: false,
 };
 const LOG_LIMIT: usize = 10;
+/// The start of 2020, in microseconds since 1970.
+const YEAR_2020: u64 = 1_577_836_800_000_000;
 
 fn raft_id(name: u8) -> RaftId {
     RaftId::first(NodeId::from_bytes([name; 16]))
@@ -42,7 +44,7 @@ fn bootstrap(service: &mut Service, micros: u64) -> Result<u64, BootstrapError> 
         step(service, |raft, _| raft.abandon());
     }
     step(service, |raft, _| assert!(raft.start_bootstrap()));
-    let wall = WallTime::from_unix_micros(1_577_836_800_000_000 + micros);
+    let wall = WallTime::from_unix_micros(YEAR_2020 + micros);
     service.create_group(NOW, wall, &mut Actions::default())?;
     step(service, |raft, _| raft.open(NOW));
     Ok(service.table.last_token())
@@ -110,18 +112,19 @@ fn teach(leader: &mut Service, learner: &mut Service, change: impl Fn(&mut Messa
 #[test]
 fn tokens_begin_above_clock_and_known_tokens() {
     let mut service = service(1, 1);
-    assert_eq!(bootstrap(&mut service, 1_000), Ok(4_096_000));
-    assert_eq!(lock(&mut service, 1, "a"), Token(4_096_001));
-    assert_eq!(bootstrap(&mut service, 0), Ok(4_096_001 + FLOOR_AHEAD));
+    let base = YEAR_2020 + 1_000;
+    assert_eq!(bootstrap(&mut service, 1_000), Ok(base));
+    assert_eq!(lock(&mut service, 1, "a"), Token(base + 1));
+    assert_eq!(bootstrap(&mut service, 0), Ok(base + 1 + FLOOR_AHEAD));
     assert_eq!(service.table.locks().len(), 0);
-    service.record_token(1 << 50);
-    assert_eq!(bootstrap(&mut service, 0), Ok((1 << 50) + FLOOR_AHEAD));
+    service.record_token(1 << 51);
+    assert_eq!(bootstrap(&mut service, 0), Ok((1 << 51) + FLOOR_AHEAD));
     assert_eq!(
         bootstrap(&mut service, 1 << 53),
         Err(BootstrapError::TokensExhausted)
     );
-    assert_eq!(bootstrap(&mut service, 1 << 50), Ok(1 << 62));
-    service.record_token(1 << 63);
+    assert_eq!(bootstrap(&mut service, 1 << 52), Ok(YEAR_2020 + (1 << 52)));
+    service.record_token((1 << 53) - (1 << 48));
     assert_eq!(bootstrap(&mut service, 0), Err(BootstrapError::TokensExhausted));
 }
 
@@ -267,4 +270,14 @@ fn known_runs_include_records_that_are_not_committed() {
     };
     leader.record_runs(raft_id(2), 1, &batch, now, &mut Actions::default());
     assert_eq!(leader.known_runs(), [RunBatch::default(), batch]);
+}
+
+#[test]
+fn no_token_reaches_2_to_the_53() {
+    let mut leader = leader(1);
+    let last = (1 << 53) - 1;
+    leader.table = Table::new(last - 1);
+
+    assert_eq!(lock(&mut leader, 1, "a"), Token(last));
+    assert_eq!(call(&mut leader, NOW, &acquire(2, "b")), []);
 }

@@ -26,13 +26,18 @@ impl Service {
     }
 
     pub(super) fn cap(&self, now: Instant) -> Option<u32> {
-        self.mandate(now).cap(self.table.last_token())
+        self.mandate(now).cap()
     }
 
     /// Returns whether this replica may grant locks if it leads. Only a leader with a witness can lack a
     /// mandate.
     pub fn has_mandate(&self, now: Instant) -> bool {
         self.cap(now).is_some()
+    }
+
+    /// Returns whether this leader should write early, because its grants would otherwise reach the ceiling.
+    pub(crate) fn is_low_on_tokens(&self) -> bool {
+        self.witness.is_low_on_tokens(self.table.last_token())
     }
 
     /// Returns the time left on the mandate, if this replica leads a group with a witness.
@@ -179,11 +184,13 @@ impl Service {
     /// Returns what a write with this purpose would claim, or `None` if the rules forbid that write right
     /// now.
     fn claim_for(&self, now: Instant, purpose: Purpose, wall: WallTime) -> Option<Claim> {
+        let token_base = self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base);
         let own = || Claim {
             group: self.raft.group(),
             term: self.raft.term(),
             standby: None,
             token: self.table.last_token(),
+            grants: self.table.last_token().saturating_sub(token_base),
         };
 
         let claim = match purpose {
@@ -192,12 +199,14 @@ impl Service {
                 term: 0,
                 standby: None,
                 token: self.raft.floor(),
+                grants: 0,
             },
             Purpose::ShortenWait if self.witness.record()?.group.is_none() => Claim {
                 group: None,
                 term: 0,
                 standby: None,
                 token: 0,
+                grants: 0,
             },
             Purpose::Renew if self.has_own_record() => own(),
             Purpose::NameStandby if self.has_own_record() => Claim {
@@ -217,7 +226,8 @@ impl Service {
                 standby: None,
                 // SAFETY (ceiling): the tokens of a new group begin above those that the old group could
                 // grant.
-                token: self.token_base(wall, self.witness.record()?.ceiling).ok()?,
+                token: self.token_base(wall, self.witness.ceiling()).ok()?,
+                grants: 0,
             },
             _ => return None,
         };
@@ -237,7 +247,7 @@ impl Service {
     /// Handles the confirmation of the write in flight. `now` must be read after it has arrived. If the write
     /// [takes over](WitnessState::is_taking_over), the caller first abandons the current group.
     pub fn confirm_write(&mut self, now: Instant, actions: &mut Actions) {
-        let had_mandate = self.has_mandate(now);
+        let may_have_stalled = self.may_have_stalled(now);
 
         match self.witness.confirm_write(now) {
             Some(Permission::Create { group, token_base }) => {
@@ -253,7 +263,7 @@ impl Service {
             _ => {}
         }
 
-        self.resume(now, had_mandate, actions);
+        self.resume(now, may_have_stalled, actions);
         self.compare_runs();
     }
 
@@ -278,10 +288,10 @@ impl Service {
             && self.is_addressee(envelope)
             && term == self.raft.term()
         {
-            let had_mandate = self.has_mandate(now);
+            let may_have_stalled = self.may_have_stalled(now);
             self.witness
                 .inherit(envelope.group, term, left, ceiling, self.limits);
-            self.resume(now, had_mandate, actions);
+            self.resume(now, may_have_stalled, actions);
         }
     }
 
@@ -291,10 +301,15 @@ impl Service {
             && Some(envelope.group) == self.raft.group()
     }
 
-    /// Sends the replies and makes the grants that were waiting for a mandate.
-    fn resume(&mut self, now: Instant, had_mandate: bool, actions: &mut Actions) {
+    /// Returns whether grants may be waiting for a mandate, or for a higher ceiling.
+    fn may_have_stalled(&self, now: Instant) -> bool {
+        !self.has_mandate(now) || self.is_low_on_tokens()
+    }
+
+    /// Sends the replies and makes the grants that were waiting for a new mandate.
+    fn resume(&mut self, now: Instant, may_have_stalled: bool, actions: &mut Actions) {
         self.settle(now, actions);
-        if !had_mandate {
+        if may_have_stalled {
             self.with_leases(now, actions, Leases::grant_all);
         }
     }

@@ -7,6 +7,7 @@ use super::ScriptStep::{
 use super::standby::{named, second_seat, two_seats};
 use super::witness::{WITNESS, one_seat, three_seats};
 use quorate_core::locks::Purpose::{NameStandby, Promote, Release, Renew, TakeOver};
+use quorate_core::locks::RoomLimits;
 
 /// Common bounds: one failover, and a `max_ttl` of one tick.
 const FAILOVER: Config = Config {
@@ -54,7 +55,20 @@ pub(super) const ALL: &[Config] = &[
         locks: 1,
         ticks: 1,
         rounds: 3,
-        steps: 11,
+        steps: 9,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-room",
+        about: "writes allow one to three tokens, and a failover undoes the one with the highest ceiling",
+        room: RoomLimits { min: 1, max: 3 },
+        purposes: &[Renew],
+        writes: 2,
+        writers: &[0],
+        locks: 3,
+        owners: &[0],
+        releases: 2,
+        rounds: 3,
         ..FAILOVER
     },
     Config {
@@ -80,7 +94,6 @@ pub(super) const ALL: &[Config] = &[
         changes: 1,
         terms: 2,
         candidates: &[],
-        locks: 1,
         rounds: 4,
         ..FAILOVER
     },

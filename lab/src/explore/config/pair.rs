@@ -8,7 +8,7 @@ use super::ScriptStep::{
 use super::locks::{LOCKS, two_of_three, working};
 use super::standby::{second_seat, two_seats};
 use super::witness::WITNESS;
-use super::{Config, NO_STEPS, Wall};
+use super::{Config, NO_STEPS, ONE_TOKEN, Wall};
 use quorate_core::locks::Purpose::{self, NameStandby, Promote, Renew, TakeOver};
 
 /// A group with a witness and three seats, and further steps.
@@ -113,6 +113,7 @@ pub(super) const ALL: &[Config] = &[
     Config {
         name: "pair-ceiling",
         about: "the tokens of a write are used up, and another process takes over",
+        room: ONE_TOKEN,
         ttl: 1,
         wall: Wall::Stopped,
         spares: 3,

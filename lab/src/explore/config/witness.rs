@@ -1,7 +1,7 @@
 //! Configs with a witness: one record, and groups that take over from each other.
 
 use super::ScriptStep::{Between, Campaign, Fill, Heartbeat, Learn, Lock, Settle, Tick, Write};
-use super::{Config, NO_STEPS, Wall};
+use super::{Config, NO_STEPS, ONE_TOKEN, Wall};
 use quorate_core::LockMode;
 use quorate_core::locks::Purpose::{self, Release, Renew, ShortenWait, TakeOver};
 
@@ -88,6 +88,7 @@ pub(super) const ALL: &[Config] = &[
     Config {
         name: "witness-tokens",
         about: "each write allows one token, and the wall clock stands still",
+        room: ONE_TOKEN,
         ttl: 1,
         wall: Wall::Stopped,
         writes: 1,

@@ -117,7 +117,7 @@ impl Space {
         let read = self.read_step(state, host);
         self.take_step(state, read, trace)?;
 
-        let write = self.write_step(state, host, purpose);
+        let write = self.write_step(state, host, purpose, self.wall(state));
         self.force_step(state, write, trace)?;
         self.force_step(state, Step::Land(0), trace)
     }

@@ -32,15 +32,25 @@ impl Space {
                 steps.push(Step::Action(host, Action::ReadWitness(content)));
             }
             if may_write {
-                let purposes = self.config.purposes.iter();
-                steps.extend(purposes.map(|&purpose| self.write_step(state, host, purpose)));
+                self.write_steps(state, host, steps);
             }
         }
     }
 
-    pub(super) fn write_step(&self, state: &State, host: usize, purpose: Purpose) -> Step {
+    fn write_steps(&self, state: &State, host: usize, steps: &mut Vec<Step>) {
+        let room = self.config.room;
+        for &purpose in self.config.purposes {
+            steps.push(self.write_step(state, host, purpose, self.wall(state)));
+
+            // A wall clock that is behind gives less room. In a takeover, it could make the tokens fall.
+            if room.min < room.max && purpose != Purpose::TakeOver {
+                steps.push(self.write_step(state, host, purpose, 0));
+            }
+        }
+    }
+
+    pub(super) fn write_step(&self, state: &State, host: usize, purpose: Purpose, wall: u8) -> Step {
         let number = self.histories.get(state.history).counts.writes;
-        let wall = self.wall(state);
         Step::Action(
             host,
             Action::Write {

@@ -5,19 +5,10 @@ use crate::world::{NodeIndex, World};
 use quorate_core::GroupId;
 use std::collections::BTreeMap;
 
-/// The start of 2020, in microseconds since the Unix epoch.
-const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
-/// Number of tokens for each microsecond since [`EPOCH_MICROS`].
-const TOKENS_PER_MICRO: u64 = 1 << 12;
-
 /// Returns the lowest `token_base` that the creator's wall clock allows for a new group.
 pub(super) fn wall_base(world: &World, creator: NodeIndex) -> u64 {
     let host = world.process(creator).host;
-    world
-        .wall(host)
-        .as_unix_micros()
-        .saturating_sub(EPOCH_MICROS)
-        .saturating_mul(TOKENS_PER_MICRO)
+    world.wall(host).as_unix_micros()
 }
 
 /// Returns whether a group's creator is a member of the cluster rather than a stranger.
