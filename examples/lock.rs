@@ -1,20 +1,18 @@
-//! Takes a lock in a single process.
+//! Takes a lock. This is the README's first program, and the variable runs it as a cluster of one.
 //!
-//!     cargo run --example lock
+//!     QUORATE_ALONE=true cargo run --example lock
 //!
 //! ```text
-//! holds orders/export under token 1795348630889966
+//! exporting with fencing token 1795348630889966
 //! ```
 
-use quorate::{Config, Locks};
-
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    // With `Locks::alone`, locks hold only within this process. Use it for a first try, and in tests.
-    let cluster = quorate::start(Config::default().locks(Locks::alone())).await?;
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let cluster = quorate::start(quorate::Config::from_env()?).await?;
 
+    // One replica at a time holds the lock. If it dies, the next in line takes over.
     let guard = cluster.lock("orders/export").acquire().await?;
-    println!("holds {} under token {}", guard.key(), guard.token());
+    println!("exporting with fencing token {}", guard.token());
     guard.release().await?;
 
     cluster.shutdown().await;

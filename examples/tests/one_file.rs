@@ -1,11 +1,13 @@
-//! Runs the single-file examples, and checks the demo output that the README quotes.
+//! Runs the single-file examples, and checks what the README quotes from them.
 
 mod programs;
 
-use programs::assert_prints_documentation;
+use programs::{assert_prints_documentation, documented_output, mask};
 use std::path::PathBuf;
+use std::process::Command;
 
 const README: &str = include_str!("../../README.md");
+const LOCK_EXAMPLE: &str = include_str!("../lock.rs");
 
 /// Returns the path of a compiled example. `cargo test` builds the examples unless an option selects other
 /// targets.
@@ -26,7 +28,31 @@ fn messages_prints_its_documentation() {
 
 #[test]
 fn lock_prints_its_documentation() {
-    assert_prints_documentation(&example("lock"), include_str!("../lock.rs"));
+    let mut lock = Command::new(example("lock"));
+    let output = lock.env("QUORATE_ALONE", "true").output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(mask(&printed), mask(&documented_output(LOCK_EXAMPLE)));
+}
+
+#[test]
+fn lock_names_its_variable_when_none_is_set() {
+    let output = Command::new(example("lock")).output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(error.contains("QUORATE_ALONE=true"), "{error}");
+}
+
+#[test]
+fn readme_and_front_page_quote_lock() {
+    let (_, program) = LOCK_EXAMPLE.split_once("\n\n").unwrap();
+    let front_page = include_str!("../../src/lib.rs")
+        .replace("//! ", "")
+        .replace("//!", "");
+    assert!(README.contains(program));
+    assert!(front_page.contains(program));
 }
 
 #[test]

@@ -39,10 +39,14 @@ pub(crate) fn mask(text: &str) -> String {
 
 /// Checks that a program prints the `text` block at the top of its source.
 pub(crate) fn assert_prints_documentation(program: &Path, source: &str) {
+    assert_eq!(mask(&run(program)), mask(&documented_output(source)));
+}
+
+/// Returns the `text` block at the top of a program's source.
+pub(crate) fn documented_output(source: &str) -> String {
     let lines = source.lines().skip_while(|line| *line != "//! ```text").skip(1);
     let shown = lines.take_while(|line| *line != "//! ```");
-    let shown: String = shown
+    shown
         .flat_map(|line| [line.get("//! ".len()..).unwrap_or(""), "\n"])
-        .collect();
-    assert_eq!(mask(&run(program)), mask(&shown));
+        .collect()
 }

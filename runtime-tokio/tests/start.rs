@@ -206,7 +206,7 @@ fn guard_is_lost_when_runtime_shuts_down() {
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guard = runtime.block_on(async {
-        let cluster = start(config().locks(Locks::alone())).await.unwrap();
+        let cluster = start(Config::default().locks(Locks::alone())).await.unwrap();
         let acquire = cluster.lock("k").acquire();
         let guard = tokio::time::timeout(Duration::from_secs(30), acquire).await;
         guard.expect("soon").unwrap()

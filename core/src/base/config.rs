@@ -131,13 +131,16 @@ macro_rules! config {
             /// How the cluster keeps locks exclusive. By default, locks are disabled, and only membership and
             /// messaging work.
             pub locks: Locks,
-            /// How datagrams are encrypted. Required, except with [`Locks::alone`].
+            /// How datagrams are encrypted. Required, except with [`Locks::alone`], which refuses it.
             #[cfg_attr(feature = "serde", serde(skip))]
             pub security: Security,
             /// Whether `QUORATE_INSECURE=true` was read. It conflicts with a key that is set before or
             /// afterwards.
             #[cfg_attr(feature = "serde", serde(skip))]
             has_insecure_variable: bool,
+            /// Whether the environment was read, and did not have `QUORATE_ALONE=true`.
+            #[cfg_attr(feature = "serde", serde(skip))]
+            lacks_alone_variable: bool,
             /// Advanced timers and limits. In a settings file, they go in the `tuning` table.
             pub tuning: Tuning,
             $($(#[doc = $doc])+ #[cfg_attr(feature = "serde", serde(deserialize_with = "file::setting"))]
@@ -151,6 +154,7 @@ macro_rules! config {
                     locks: Locks::default(),
                     security: Security::Unset,
                     has_insecure_variable: false,
+                    lacks_alone_variable: false,
                     tuning: Tuning::default(),
                     $($field: $default,)+
                 }

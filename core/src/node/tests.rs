@@ -548,7 +548,7 @@ fn node_leaves_when_its_last_holder_has_stopped() {
 
     let left_after = |leave_wait: Duration, release: bool| {
         let mut node = node(
-            config()
+            Config::default()
                 .locks(Locks::alone())
                 .tune(|tuning| tuning.leave_wait(leave_wait)),
             1,

@@ -129,7 +129,8 @@ async fn run_pair(rt: Runtime, live: Live) {
 /// A single node ends while one lock is held and another request waits for it. If `graceful`, it is shut
 /// down, otherwise dropped.
 async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
-    let node = start_counted(rt, local_config().locks(quorate::Locks::alone()), &live).await;
+    let config = Config::default().local().locks(quorate::Locks::alone());
+    let node = start_counted(rt, config, &live).await;
     let guard = finish(rt, "a lock", node.lock("k").acquire())
         .await
         .expect("granted");

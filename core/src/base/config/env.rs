@@ -51,7 +51,8 @@ impl Config {
     /// | durations | a whole number of `ms`, `s`, `m` or `h`: `500ms`, `15s` |
     /// | optional values | `none` for `None` |
     ///
-    /// [`Locks`] lists the variables for `locks`. At most one of them may be set.
+    /// [`Locks`] lists the variables for `locks`. At most one of them may be set. A config that has read the
+    /// environment is [alone](Locks::alone) only if `QUORATE_ALONE=true` says so.
     ///
     /// The key comes from one of the following variables. Again, at most one may be set:
     ///
@@ -91,7 +92,9 @@ impl Config {
         let mut config = self;
         config.read_variables(&mut variables);
 
-        if let Some(locks) = variables.locks() {
+        let locks = variables.locks();
+        config.lacks_alone_variable = locks != Some(Locks::alone());
+        if let Some(locks) = locks {
             // Otherwise one forgotten variable would let each replica of a service hold every lock.
             if locks == Locks::alone() && ![Locks::default(), Locks::alone()].contains(&config.locks) {
                 let allowed = alloc::format!(
@@ -425,6 +428,37 @@ mod tests {
     }
 
     #[test]
+    fn alone_is_refused_unless_environment_asks_for_nothing_else() {
+        let secret = "ab".repeat(32);
+        let key = ("QUORATE_KEY", secret.as_str());
+        let insecure = ("QUORATE_INSECURE", "true");
+        let witness = ("QUORATE_WITNESS", "file:/a");
+        let alone = ("QUORATE_ALONE", "true");
+
+        let alone_first = |variables: &[(&str, &str)]| {
+            let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
+            let config = Config::default().locks(Locks::alone());
+            config.with_variables(variables).unwrap()
+        };
+        let alone_last = |variables: &[(&str, &str)]| read(variables).unwrap().locks(Locks::alone());
+
+        for variables in [&[][..], &[key], &[insecure], &[key, alone], &[insecure, alone]] {
+            assert!(alone_first(variables).validate().is_err(), "{variables:?}");
+            assert!(alone_last(variables).validate().is_err(), "{variables:?}");
+        }
+        assert!(alone_last(&[witness]).validate().is_err());
+        assert!(alone_last(&[key, witness]).validate().is_err());
+
+        assert_eq!(alone_first(&[alone]).validate(), Ok(()));
+        assert_eq!(alone_last(&[alone]).validate(), Ok(()));
+
+        // Here the variable replaces the program's choice.
+        let replaced = alone_first(&[key, witness]);
+        assert_eq!(replaced.validate(), Ok(()));
+        assert_eq!(replaced.locks, Locks::witness("file:/a"));
+    }
+
+    #[test]
     fn insecure_variable_is_refused_when_program_sets_key() {
         let key = || SecretKey::from_bytes([1; 32]);
         let variables = || [("QUORATE_INSECURE".into(), "true".into())];
@@ -444,10 +478,7 @@ mod tests {
             ("CLUSTER_SIZE", "3"),
             ("quorate_cluster_size", "3"),
         ]);
-        assert_eq!(
-            alloc::format!("{config:?}"),
-            alloc::format!("{:?}", Ok::<_, ()>(Config::default()))
-        );
+        assert_eq!(alloc::format!("{config:?}"), alloc::format!("{:?}", read(&[])));
     }
 
     #[test]

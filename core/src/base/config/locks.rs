@@ -115,8 +115,14 @@ impl Locks {
     /// Runs a standalone node that grants locks immediately. **Its locks are exclusive only within this
     /// process.**
     ///
-    /// The node needs no key, ignores `bind`, and receives nothing from other processes. It must have no
-    /// `seeds`.
+    /// The node ignores `bind`, and receives nothing from other processes.
+    ///
+    /// Use this in tests. A service should read its settings from the environment, and be run with
+    /// `QUORATE_ALONE=true` during development. So that a replica never ends up alone by mistake,
+    /// [`Config::validate`](super::Config::validate) refuses this setting if:
+    ///
+    /// - a key, `insecure` or a seed is set, or
+    /// - the config has read the environment, and `QUORATE_ALONE=true` was not in it.
     pub const fn alone() -> Self {
         Self(Choice::Alone)
     }

@@ -23,6 +23,17 @@ fn presets_and_defaults_are_valid() {
 }
 
 #[test]
+fn alone_is_refused_with_key_or_insecure() {
+    let alone = || Config::default().locks(Locks::alone());
+    assert_eq!(alone().validate(), Ok(()));
+
+    for config in [alone().key(SecretKey::from_bytes([1; 32])), alone().insecure()] {
+        let error = config.validate().unwrap_err().to_string();
+        assert!(error.contains("security = (set): must be unset"), "{error}");
+    }
+}
+
+#[test]
 fn validate_reports_all_faults_with_range() {
     let config = Config::new("host:0")
         .locks(Locks::cluster_size(16))

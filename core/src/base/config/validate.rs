@@ -178,17 +178,7 @@ impl Config {
     fn check_cluster(&self, faults: &mut Faults) {
         self.locks.check(faults);
         if self.locks.mode() == LockMode::Alone {
-            if !self.seeds.is_empty() {
-                let allowed = "0 entries with the setting alone, whose locks hold in one process only";
-                faults.add("seeds", self.seeds.len(), allowed);
-            }
-            if self.role != Role::Eligible {
-                faults.add(
-                    "role",
-                    format_args!("{}", self.role),
-                    "eligible with the setting alone",
-                );
-            }
+            self.check_alone(faults);
         }
 
         // A group has one or two extra seats while it is replacing some.
@@ -201,6 +191,37 @@ impl Config {
             *DRIFT_PERMILLE.start(),
             *DRIFT_PERMILLE.end(),
         );
+    }
+
+    /// Checks that a node that is alone was not meant to be a replica. If it was, every replica of its
+    /// service would hold every lock.
+    fn check_alone(&self, faults: &mut Faults) {
+        // Every cluster needs a key or `insecure`, so no replica's config gets past this.
+        if !matches!(self.security, Security::Unset) {
+            let allowed = "unset with the setting alone, whose locks hold in one process only. For a \
+                cluster, choose another setting for locks. Otherwise remove the key or `insecure`";
+            faults.add("security", format_args!("(set)"), allowed);
+        }
+
+        // A deployment that has lost its variables must fail, instead of falling back to the program's
+        // choice.
+        if self.lacks_alone_variable {
+            let allowed = "chosen with QUORATE_ALONE=true, because the program reads its settings from the \
+                environment. Remove `Locks::alone()` from the program, or \"alone\" from its settings file";
+            faults.add("locks", format_args!("alone"), allowed);
+        }
+
+        if !self.seeds.is_empty() {
+            let allowed = "0 entries with the setting alone, whose locks hold in one process only";
+            faults.add("seeds", self.seeds.len(), allowed);
+        }
+        if self.role != Role::Eligible {
+            faults.add(
+                "role",
+                format_args!("{}", self.role),
+                "eligible with the setting alone",
+            );
+        }
     }
 
     fn check_membership_timing(&self, faults: &mut Faults) {
