@@ -2,8 +2,12 @@
 
 use core::task::{Context, Poll, Waker};
 use core::time::Duration;
-use quorate_driver::{Config, Locks, StartError};
-use quorate_tokio::start;
+use quorate_driver::status::LeaveReason;
+use quorate_driver::witness::{self, Witness};
+use quorate_driver::{Cluster, ClusterEvent, Config, LockGuard, Locks, StartError};
+use quorate_tokio::{start, start_with_witness};
+use std::sync::{Arc, Mutex};
+use tokio::runtime::Runtime;
 
 fn config() -> Config {
     Config::default()
@@ -75,7 +79,7 @@ fn start_returns_error_outside_tokio() {
 
 #[test]
 fn node_ends_when_runtime_shuts_down() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new().unwrap();
     let cluster = runtime.block_on(start(config())).unwrap();
     runtime.shutdown_timeout(Duration::from_secs(5));
     let mut closed = Box::pin(cluster.closed());
@@ -84,12 +88,12 @@ fn node_ends_when_runtime_shuts_down() {
 }
 
 /// Checks that a shutdown of this runtime ends all calls that wait for its nodes.
-fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
+fn check_calls_end_with(runtime: Runtime) {
     use quorate_driver::status::DriverError;
     use quorate_driver::{Closed, MessageError, ReadyError, WorkError};
 
     // The calls are made on another runtime, which also runs the other node.
-    let other_runtime = tokio::runtime::Runtime::new().unwrap();
+    let other_runtime = Runtime::new().unwrap();
     let peer = other_runtime.block_on(start(config())).unwrap();
 
     // One seed is the peer. The other one never answers, so that the node is not ready for a while.
@@ -117,7 +121,7 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
 
     let to = peer.id();
     let long = Duration::from_secs(600);
-    let topic = move |node: quorate_driver::Cluster| node.byte_topic("t").without_self().timeout(long);
+    let topic = move |node: Cluster| node.byte_topic("t").without_self().timeout(long);
     let _never_read = topic(peer.clone()).serve(|_, _| core::future::pending());
 
     let mut tasks = Vec::new();
@@ -191,7 +195,7 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
 
 #[test]
 fn pending_calls_end_when_runtime_shuts_down() {
-    check_calls_end_with(tokio::runtime::Runtime::new().unwrap());
+    check_calls_end_with(Runtime::new().unwrap());
 }
 
 #[test]
@@ -204,7 +208,7 @@ fn pending_calls_end_when_idle_runtime_shuts_down() {
 fn guard_is_lost_when_runtime_shuts_down() {
     use quorate_driver::{LockError, LostReason};
 
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new().unwrap();
     let guard = runtime.block_on(async {
         let cluster = start(Config::default().locks(Locks::alone())).await.unwrap();
         let acquire = cluster.lock("k").acquire();
@@ -215,6 +219,98 @@ fn guard_is_lost_when_runtime_shuts_down() {
     runtime.shutdown_timeout(Duration::from_secs(5));
     assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
     drop(guard);
+}
+
+/// A witness that stays readable after its node has stopped.
+#[derive(Clone)]
+struct SharedRecord(Arc<Mutex<String>>);
+
+impl SharedRecord {
+    fn released() -> Self {
+        Self(Arc::new(Mutex::new(witness::RELEASED.to_owned())))
+    }
+
+    /// Returns whether the next node could grant locks without a wait.
+    fn is_released(&self) -> bool {
+        self.0.lock().unwrap().contains(" hold_ms=0 ")
+    }
+}
+
+impl Witness for SharedRecord {
+    async fn read(&self) -> Result<Option<String>, witness::Error> {
+        Ok(Some(self.0.lock().unwrap().clone()))
+    }
+
+    async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, witness::Error> {
+        let mut record = self.0.lock().unwrap();
+        let is_current = old == Some(record.as_str());
+        if is_current {
+            new.clone_into(&mut record);
+        }
+        Ok(is_current)
+    }
+}
+
+/// Starts a node on a new runtime, and takes a lock.
+fn start_holder(record: &SharedRecord) -> (Runtime, Cluster, LockGuard) {
+    let runtime = Runtime::new().unwrap();
+    let cluster = runtime
+        .block_on(start_with_witness(config(), record.clone()))
+        .unwrap();
+    let acquire = cluster.lock("k").wait(Duration::from_secs(30)).acquire();
+    let guard = runtime.block_on(acquire).unwrap();
+    assert!(!record.is_released());
+    (runtime, cluster, guard)
+}
+
+#[test]
+fn node_without_locks_leaves_when_runtime_shuts_down() {
+    // The node has only 1 s to leave, which a busy machine may not give it every time.
+    let has_left = (0..5).any(|_| {
+        let record = SharedRecord::released();
+        let (runtime, _cluster, guard) = start_holder(&record);
+        drop(guard);
+        drop(runtime);
+        record.is_released()
+    });
+    assert!(has_left);
+}
+
+#[test]
+fn lock_is_left_to_expire_when_runtime_shuts_down() {
+    let record = SharedRecord::released();
+    let (runtime, _cluster, guard) = start_holder(&record);
+
+    // Blocking work outlives the runtime's tasks. This work drops its guard as soon as it is told to stop,
+    // so a node that had started to leave would go on to release the record.
+    runtime.spawn_blocking(move || {
+        while guard.is_held() && !guard.should_finish() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    });
+
+    drop(runtime);
+    assert!(!record.is_released());
+}
+
+/// Nodes that left one after the other would wait for those that hold a lock, which stop at once.
+#[test]
+fn test_nodes_do_not_leave_when_runtime_shuts_down() {
+    let runtime = Runtime::new().unwrap();
+    let nodes = quorate_tokio::start_test_nodes(Config::default(), 3);
+    let nodes = runtime.block_on(nodes).unwrap();
+    let events: Vec<_> = nodes.iter().map(Cluster::events).collect();
+    drop(runtime);
+
+    Runtime::new().unwrap().block_on(async {
+        for mut events in events {
+            while let Some(event) = events.next().await {
+                if let ClusterEvent::MemberLeft { reason, .. } = event {
+                    assert_ne!(reason, LeaveReason::Left);
+                }
+            }
+        }
+    });
 }
 
 /// `max_ttl` is longer than the time limit, so a node that waited for earlier leases would fail the test.

@@ -41,7 +41,9 @@ pub async fn start_test_nodes(
             None => Vec::new(),
         };
 
-        let (setup, udp) = prepare(config)?;
+        // The whole cluster ends with the test's runtime, so leaving would only delay the end of the test.
+        let (mut setup, udp) = prepare(config)?;
+        setup.leaves_with_runtime = false;
         nodes.push(launch(setup.witness(witness.clone()), udp)?);
     }
 

@@ -124,6 +124,11 @@ impl LockCalls {
         stats.releases_overdue = self.overdue_releases;
     }
 
+    /// Returns whether any lock is held.
+    pub(super) fn holds_any(&self) -> bool {
+        self.entries.values().any(|entry| matches!(entry, Entry::Held(_)))
+    }
+
     pub(super) fn handle_command(&mut self, node: &mut Node, now: Instant, command: LockCommand) {
         match command {
             LockCommand::Acquire(request, span, slot) => self.acquire(node, now, request, span, slot),

@@ -13,6 +13,8 @@ pub struct Setup {
     pub(super) entropy: Option<EntropySource>,
     aead: Option<Box<dyn AeadProvider>>,
     witness: Option<AnyWitness>,
+    /// Whether the node tries to leave the cluster when the application's runtime shuts down.
+    pub(crate) leaves_with_runtime: bool,
     #[cfg(feature = "simulation")]
     simulated: bool,
     #[cfg(feature = "testing")]
@@ -41,6 +43,7 @@ impl Setup {
             entropy: None,
             aead: None,
             witness: None,
+            leaves_with_runtime: true,
             #[cfg(feature = "simulation")]
             simulated: false,
             #[cfg(feature = "testing")]
