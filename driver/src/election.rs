@@ -4,12 +4,15 @@
 use crate::cluster::Cluster;
 use crate::error::{Closed, LockError, MessageError, WorkError};
 use crate::locking::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
+use crate::log::{LOCKS, warn_limited, with_sources};
 use crate::mailbox::Endpoint;
+use crate::shared::Extension;
 use crate::shared::concurrent::unless;
 use crate::shared::work::{RESTART_PAUSE, Work, end_of_loop};
-use crate::topics::{Route, Topic};
+use crate::sync::{AtomicU64, Ordering};
+use crate::topics::{HandlerError, Route, Topic};
 use futures_core::Stream;
-use quorate_core::{Duration, NodeId};
+use quorate_core::{Duration, NodeId, Stats};
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::{Pin, pin};
@@ -19,6 +22,16 @@ use std::task::{Context, Poll, ready};
 /// The name of the leader's value in the lock's metadata.
 const VALUE: &str = "value";
 
+/// How often the work of a leader has failed on this node.
+#[derive(Debug, Default)]
+struct Failures(AtomicU64);
+
+impl Extension for Failures {
+    fn add_to(&self, stats: &mut Stats) {
+        stats.leaders_failed = self.0.load(Ordering::Relaxed);
+    }
+}
+
 impl Cluster {
     /// Prepares an election.
     ///
@@ -27,7 +40,7 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn schedule(lease: quorate_driver::Lease) {}
+    /// # async fn schedule(_: quorate_driver::Lease) -> Result<(), quorate_driver::messages::HandlerError> { Ok(()) }
     /// let election = cluster.elect("scheduler").value("10.0.0.7:8080");
     /// election.lead(schedule).await?;
     /// # Ok(())
@@ -113,6 +126,9 @@ impl Election {
     /// this process steps down, and campaigns again after 1 s. To lead only once, use
     /// [`campaign`](Self::campaign).
     ///
+    /// If the work returns an error, that error is logged with its sources, and counted in `leaders_failed`.
+    /// The loop then continues as after `Ok`.
+    ///
     /// If a thread or task [still has the lease](Lease#threads-and-tasks) when the work ends, the next leader
     /// waits until that lease is dropped or expires.
     ///
@@ -122,10 +138,10 @@ impl Election {
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then ends the leadership.
-    pub async fn lead<F: Future<Output = ()>>(
-        self,
-        mut work: impl FnMut(Lease) -> F,
-    ) -> Result<(), WorkError> {
+    pub async fn lead<F>(self, mut work: impl FnMut(Lease) -> F) -> Result<(), WorkError>
+    where
+        F: Future<Output = Result<(), HandlerError>>,
+    {
         let cluster = &self.cluster;
         loop {
             let campaign = cluster.retry(|| self.clone().campaign());
@@ -137,9 +153,11 @@ impl Election {
             };
 
             let output = leadership.run(pin!(work(leadership.lease()))).await;
-            if output.is_none() {
+            match output {
+                Some(Ok(())) => {}
+                Some(Err(error)) => self.report_failure(leadership.token(), error),
                 // Leadership was lost, so there is nothing to step down from.
-                continue;
+                None => continue,
             }
 
             // The work has ended whether or not the release succeeds. A shutdown waits for `tracked_work`, so
@@ -152,6 +170,16 @@ impl Election {
                 unless(cluster.leaving(), cluster.sleep(RESTART_PAUSE)).await;
             }
         }
+    }
+
+    fn report_failure(&self, token: u64, error: HandlerError) {
+        let shared = &self.cluster.handle.shared;
+        shared.extension::<Failures>().0.fetch_add(1, Ordering::Relaxed);
+
+        let node = self.cluster.id();
+        let key = self.key.as_str();
+        let error = with_sources(&*error);
+        warn_limited!(shared, LOCKS, "", "a leader's work failed", %node, key, token, error);
     }
 
     /// Returns this node's lease if it is currently the leader. The lease has the token for the leader's

@@ -12,6 +12,8 @@ use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, NotReady,
     Security, WallTime, WitnessUrl, ZoneRisk,
 };
+use std::error::Error;
+use std::iter::successors;
 use std::net::SocketAddr;
 use tracing::{debug, info, warn};
 
@@ -26,6 +28,12 @@ pub(crate) const SHARDS: &str = "quorate::shards";
 /// Converts a duration to milliseconds as a `u64`, because most subscribers cannot store a `u128`.
 pub(crate) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Formats an application's error, followed by its sources.
+pub(crate) fn with_sources(error: &(dyn Error + 'static)) -> String {
+    let chain = successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {

@@ -23,7 +23,7 @@ use crate::shared::coop::TimeSlice;
 use crate::shared::slot::lock;
 use crate::shared::work::end_of_loop;
 use crate::sync::{Event, Mutex};
-use crate::topics::{Subscription, Topic};
+use crate::topics::{HandlerError, Subscription, Topic};
 pub use overview::ShardsInfo;
 use owners::OwnerTable;
 use quorate_core::{Duration, LockFilter, MessageKind, NodeId};
@@ -59,11 +59,12 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn next_batch(partition: usize, lease: &quorate_driver::Lease) {}
+    /// # async fn next_batch(partition: usize, lease: &quorate_driver::Lease) -> std::io::Result<()> { Ok(()) }
     /// let work = |partition, lease: quorate_driver::Lease| async move {
     ///     while !lease.should_finish() {
-    ///         next_batch(partition, &lease).await;
+    ///         next_batch(partition, &lease).await?;
     ///     }
+    ///     Ok(())
     /// };
     /// cluster.shards("partitions", 16).run(work).await?;
     /// # Ok(())
@@ -83,7 +84,8 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn serve(tenant: String, lease: quorate_driver::Lease) {}
+    /// # use quorate_driver::{Lease, messages::HandlerError};
+    /// # async fn serve(tenant: String, lease: Lease) -> Result<(), HandlerError> { Ok(()) }
     /// cluster.named_shards("tenants", ["acme", "globex"]).run(serve).await?;
     /// # Ok(())
     /// # }
@@ -319,6 +321,9 @@ impl<S> Shards<S> {
     /// restarts after 1 s with a new token. It can take [requests](Self::request) from an
     /// [inbox](Topic::inbox).
     ///
+    /// If the work returns an error, that error is logged with its sources, and counted in `shards_failed`. The
+    /// work then restarts as after `Ok`, so a shard that keeps failing stays on this replica.
+    ///
     /// All work runs in this future's task. A thread or task that the work spawns is not stopped, so
     /// [give it the lease](Lease#threads-and-tasks) to check. The shard's next work then waits until that lease
     /// is dropped or expires.
@@ -335,17 +340,26 @@ impl<S> Shards<S> {
     ///
     /// # Cancel safety
     /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
-    pub async fn run<F: Future<Output = ()>>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError> {
-        let slice = &TimeSlice::new(&self.set.cluster.handle.shared);
+    pub async fn run<F>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError>
+    where
+        F: Future<Output = Result<(), HandlerError>>,
+    {
+        let set = &self.set.clone();
+        let slice = &TimeSlice::new(&set.cluster.handle.shared);
         let shards = pin!(self.run_with_guards(move |shard, guard| {
             let mut work = Box::pin(work(shard, guard.lease()));
-            async move { slice.run_member(work.as_mut()).await }
+            let lease = guard.view();
+            async move {
+                if let Err(error) = slice.run_member(work.as_mut()).await {
+                    running::report_failure(set, &lease, &error);
+                }
+            }
         }));
 
         slice.run(shards).await
     }
 
-    /// Works like [`run`](Self::run). A shard's lock is released only once its work has dropped all clones of
+    /// Works like [`run`](Self::run), for work that cannot fail. A shard's lock is released only once its work has dropped all clones of
     /// the guard.
     pub(crate) async fn run_with_guards<F: Future<Output = ()>>(
         self,

@@ -153,9 +153,9 @@ fn check_calls_end_with(runtime: Runtime) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }, Err(ReadyError::Closed));
     wait!("serve", node of cluster, topic(node).serve(|bytes, _| async { Ok(bytes) }).await, Err(WorkError::Aborted(_)));
-    wait!("lead", node of without_quorum, node.elect("e").lead(async |_| ()).await, Err(WorkError::Aborted(_)));
+    wait!("lead", node of without_quorum, node.elect("e").lead(async |_| Ok(())).await, Err(WorkError::Aborted(_)));
     wait!("job", node of without_quorum, node.job("j").every(long).run(async |_, _| Ok::<_, &str>(())).await, Err(WorkError::Aborted(_)));
-    wait!("shards", node of without_quorum, node.shards("s", 1).run(async |_, _| ()).await, Err(WorkError::Aborted(_)));
+    wait!("shards", node of without_quorum, node.shards("s", 1).run(async |_, _| Ok(())).await, Err(WorkError::Aborted(_)));
     wait!("events", node of cluster, {
         let mut events = node.events();
         while events.next().await.is_some() {}

@@ -291,6 +291,10 @@ stats! {
     runs_overdue: Counter in runs,
     /// Scheduled job runs that no replica finished in time. Several nodes can count the same run.
     runs_missed: Counter in runs,
+    /// Times that a leader's work returned an error on this node.
+    leaders_failed: Counter in failures,
+    /// Times that a shard's work returned an error on this node.
+    shards_failed: Counter in failures,
     /// Shards that moved to this node from another replica.
     shards_moved: Counter in shards,
     /// Shards whose work ended on this node, for any reason.

@@ -1,8 +1,10 @@
 //! Log events for shards.
 
 use crate::cluster::Cluster;
-use crate::log::{SHARDS, warn_limited};
+use crate::locking::Lease;
+use crate::log::{SHARDS, warn_limited, with_sources};
 use crate::shared::Shared;
+use crate::topics::HandlerError;
 use quorate_core::NodeId;
 use tracing::{debug, info, warn};
 
@@ -16,6 +18,18 @@ pub(super) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, r
 
 pub(super) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
     debug!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
+}
+
+pub(super) fn shard_failed(cluster: &Cluster, shards: &str, lease: &Lease, error: &HandlerError) {
+    let node = cluster.id();
+    let key = lease.key();
+    let token = lease.token();
+    let error = with_sources(&**error);
+    warn_limited!(
+        cluster.handle.shared, SHARDS, shards,
+        "a shard's work failed",
+        %node, shards, key, token, error
+    );
 }
 
 pub(super) fn too_few_shards(node: NodeId, shards: &str, count: usize, replicas: usize) {

@@ -3,14 +3,14 @@
 use super::replicas::COUNT;
 use super::{MOVES, ShardSet, log};
 use crate::error::LockError;
-use crate::locking::LockGuard;
+use crate::locking::{Lease, LockGuard};
 use crate::mailbox::Endpoint;
 use crate::shared::concurrent::{Tasks, first_of, unless};
 use crate::shared::slot::lock;
 use crate::shared::work::{RESTART_PAUSE, Work};
 use crate::shared::{Extension, Shared};
 use crate::sync::{AtomicU64, Event, Mutex, Ordering};
-use crate::topics::SAVE_WITHIN;
+use crate::topics::{HandlerError, SAVE_WITHIN};
 use async_lock::Semaphore;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::{Duration, Stats};
@@ -31,6 +31,7 @@ struct AllShards {
     unowned: AtomicU64,
     moved: AtomicU64,
     stopped: AtomicU64,
+    failed: AtomicU64,
 }
 
 impl Default for AllShards {
@@ -41,6 +42,7 @@ impl Default for AllShards {
             unowned: AtomicU64::new(0),
             moved: AtomicU64::new(0),
             stopped: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
         }
     }
 }
@@ -51,7 +53,15 @@ impl Extension for AllShards {
         stats.shards_unowned = self.unowned.load(Ordering::Relaxed);
         stats.shards_moved = self.moved.load(Ordering::Relaxed);
         stats.shards_stopped = self.stopped.load(Ordering::Relaxed);
+        stats.shards_failed = self.failed.load(Ordering::Relaxed);
     }
+}
+
+/// Counts and logs an error that the work under `lease` has returned.
+pub(super) fn report_failure(set: &ShardSet, lease: &Lease, error: &HandlerError) {
+    let all = set.cluster.handle.shared.extension::<AllShards>();
+    all.failed.fetch_add(1, Ordering::Relaxed);
+    log::shard_failed(&set.cluster, &set.name, lease, error);
 }
 
 /// Why a replica gives up a shard.

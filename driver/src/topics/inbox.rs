@@ -37,17 +37,18 @@ impl<Q, R> Topic<Q, R> {
     /// ```no_run
     /// # #[cfg(feature = "serde")]
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn load(lease: &quorate_driver::Lease) -> u64 { 0 }
-    /// # async fn save(lease: &quorate_driver::Lease, last: u64) {}
+    /// # async fn load(lease: &quorate_driver::Lease) -> std::io::Result<u64> { Ok(0) }
+    /// # async fn save(lease: &quorate_driver::Lease, last: u64) -> std::io::Result<()> { Ok(()) }
     /// let ids = &cluster.topic::<(), u64>("next id");
     /// let work = |lease: quorate_driver::Lease| async move {
-    ///     let mut last = load(&lease).await;
+    ///     let mut last = load(&lease).await?;
     ///     let mut inbox = ids.inbox(&lease);
     ///     while let Some(((), reply)) = inbox.next().await {
     ///         last += 1;
-    ///         save(&lease, last).await;
+    ///         save(&lease, last).await?;
     ///         reply.send(last);
     ///     }
+    ///     Ok(())
     /// };
     /// cluster.elect("ids").lead(work).await?;
     /// # Ok(())

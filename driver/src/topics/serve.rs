@@ -14,7 +14,8 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
-/// The error type of handlers and entities. Convert any error into it with `?`, or a string with `.into()`.
+/// The error type of handlers, entities, leaders and shards. Convert any error into it with `?`, or a string
+/// with `.into()`.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Tells a handler where its message came from.

@@ -81,7 +81,12 @@ where
 }
 
 /// Does one tenant's work: takes a step every 50 ms, and answers requests in between.
-async fn work(tenant: String, lease: Lease, topic: &Topic<(), u64>, report: impl Fn(Event)) {
+async fn work(
+    tenant: String,
+    lease: Lease,
+    topic: &Topic<(), u64>,
+    report: impl Fn(Event),
+) -> Result<(), HandlerError> {
     let token = lease.token();
     report(Event::Begin {
         tenant: tenant.clone(),
@@ -106,4 +111,5 @@ async fn work(tenant: String, lease: Lease, topic: &Topic<(), u64>, report: impl
     }
 
     report(Event::End { tenant });
+    Ok(())
 }

@@ -385,7 +385,7 @@ fn requests_for_free_locks_can_be_cancelled() {
     });
 
     cancel_at_every_step("lead", fixture, |c, _| {
-        boxed(c[0].elect("k").lead(|_| std::future::pending::<()>()))
+        boxed(c[0].elect("k").lead(|_| std::future::pending()))
     });
 
     cancel_at_every_step("set_ttl and release", fixture, |c, _| {

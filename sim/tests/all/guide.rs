@@ -12,6 +12,7 @@ mod first_test {
                 write(lease.token());
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
+            Ok(())
         });
         let _ = importing.await;
     }

@@ -249,6 +249,7 @@ fn slow_shard_delays_no_other_shard_when_its_replica_stops() {
                         if slow_shard.get() == Some(shard) {
                             Env::current().sleep(SLOW_SAVE).await;
                         }
+                        Ok(())
                     }
                 }));
             }

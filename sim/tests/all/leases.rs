@@ -246,7 +246,7 @@ fn next_leader_waits_for_a_thread_but_not_for_a_parked_lease() {
             let (replicas, resource) = start().await;
             let work = move |lease| {
                 resource.spawn(lease, time);
-                async {}
+                async { Ok(()) }
             };
             replicas.env.spawn(replicas[1].elect(KEY).ttl(TTL).lead(work));
 
@@ -264,7 +264,7 @@ fn leases_of_a_shard_end_when_its_work_returns() {
         let leases = Rc::clone(&parked);
         let work = move |_, lease| {
             leases.borrow_mut().push(lease);
-            async {}
+            async { Ok(()) }
         };
         replicas.env.spawn(replicas[1].shards("s", 1).run(work));
 

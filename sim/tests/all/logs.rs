@@ -137,6 +137,64 @@ fn log_has_events_of_cluster_and_locks() {
 }
 
 #[test]
+fn failed_leader_and_shard_are_logged_with_sources_and_restarted() {
+    #[derive(Debug)]
+    struct SaveError(std::io::Error);
+
+    impl std::fmt::Display for SaveError {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("failed to save")
+        }
+    }
+
+    impl std::error::Error for SaveError {
+        fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+            Some(&self.0)
+        }
+    }
+
+    fn save() -> Result<(), SaveError> {
+        Err(SaveError(std::io::Error::other("disk full")))
+    }
+
+    in_own_process(
+        "logs::failed_leader_and_shard_are_logged_with_sources_and_restarted",
+        || {
+            let log = Log::default();
+            let _subscriber = subscriber::set_default(log.clone());
+
+            crate::replicas::run(async {
+                let replicas = Replicas::start(1, settings()).await;
+                let cluster = &replicas[0];
+                replicas
+                    .env
+                    .spawn(cluster.elect("boss").lead(async |_| Ok(save()?)));
+                replicas
+                    .env
+                    .spawn(cluster.shards("s", 1).run(async |_, _| Ok(save()?)));
+                replicas.env.sleep(crate::ms(3500)).await;
+
+                // Each restarts once a second.
+                let stats = replicas.stats(0).await;
+                let cases = [
+                    ("a leader's work failed", "boss", stats.leaders_failed),
+                    ("a shard's work failed", "s/0", stats.shards_failed),
+                ];
+                for (message, key, count) in cases {
+                    let lines = log.find(&cluster.id().to_string(), message);
+                    assert!((3..=4).contains(&count), "{message}: {count}");
+                    assert_eq!(lines.len() as u64, count);
+                    assert_eq!(lines[0].level, Some(Level::WARN));
+                    assert_eq!(lines[0].fields["key"], key);
+                    assert_eq!(lines[0].fields["error"], "failed to save: disk full");
+                    assert!(lines[0].number("token") < lines[1].number("token"));
+                }
+            });
+        },
+    );
+}
+
+#[test]
 fn best_effort_node_warns_of_unreachable_seeds() {
     in_own_process("logs::best_effort_node_warns_of_unreachable_seeds", || {
         let log = Log::default();

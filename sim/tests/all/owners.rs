@@ -127,6 +127,7 @@ fn requests_for_shards_without_owner_share_one_list() {
                 while let Some((request, reply)) = inbox.next().await {
                     reply.send(request);
                 }
+                Ok(())
             }
         }));
 
@@ -266,6 +267,7 @@ async fn check_keys(cluster: Cluster, count: usize) {
             assert_eq!(shards.shard_of(&key), shard, "a request runs in the wrong shard");
             reply.send(key);
         }
+        Ok(())
     });
     run.await.expect("no other replica has another count");
 }

@@ -30,6 +30,19 @@ async fn on_a_thread(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+struct Pool;
+
+impl Pool {
+    async fn delete_old_rows(&self, _lease: &Lease) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn with_a_pool(cluster: &Cluster, pool: Pool) {
+    let job = cluster.job("jobs/cleanup").every(Duration::from_secs(3600));
+    tokio::spawn(async move { job.run(async |_, lease| pool.delete_old_rows(&lease).await).await });
+}
+
 async fn in_local_time(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let schedule = Schedule::cron("30 2 * * *", "Europe/Berlin")?;
     let nightly = cluster.job("jobs/nightly").every(schedule);

@@ -12,7 +12,9 @@ async fn write_file(_lease: Lease) -> io::Result<()> {
 
 async fn write_row(_row: u32, _lease: &Lease) {}
 
-async fn schedule(_lease: Lease) {}
+async fn next_task(_lease: &Lease) -> io::Result<()> {
+    Ok(())
+}
 
 async fn export(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let guard = cluster.lock("orders/export").acquire().await?;
@@ -63,6 +65,12 @@ async fn export_until_lost(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
 
 async fn lead(cluster: &Cluster) -> Result<(), WorkError> {
     let election = cluster.elect("scheduler").value("10.0.0.7:8080");
+    let schedule = |lease: Lease| async move {
+        while !lease.should_finish() {
+            next_task(&lease).await?;
+        }
+        Ok(())
+    };
     election.lead(schedule).await?;
 
     Ok(())

@@ -1,16 +1,22 @@
 //! The code of `docs/guide/services.md`.
 
+use quorate::messages::HandlerError;
 use quorate::{Cluster, Lease, RequestError, WorkError};
 use std::error::Error;
+use std::io;
 use std::time::Duration;
 
-async fn next_batch(_tenant: &str, _lease: &Lease) {}
-
-async fn load(_tenant: &str, _lease: &Lease) -> u64 {
-    0
+async fn next_batch(_tenant: &str, _lease: &Lease) -> io::Result<()> {
+    Ok(())
 }
 
-async fn save(_tenant: &str, _lease: &Lease, _total: u64) {}
+async fn load(_tenant: &str, _lease: &Lease) -> io::Result<u64> {
+    Ok(0)
+}
+
+async fn save(_tenant: &str, _lease: &Lease, _total: u64) -> io::Result<()> {
+    Ok(())
+}
 
 async fn sigterm() {}
 
@@ -28,10 +34,11 @@ async fn topics(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn import(tenant: String, lease: Lease) {
+async fn import(tenant: String, lease: Lease) -> Result<(), HandlerError> {
     while !lease.should_finish() {
-        next_batch(&tenant, &lease).await;
+        next_batch(&tenant, &lease).await?;
     }
+    Ok(())
 }
 
 async fn import_all(cluster: &Cluster) -> Result<(), WorkError> {
@@ -44,7 +51,7 @@ async fn keep_totals(cluster: &Cluster) -> Result<(), WorkError> {
     let add = &cluster.topic::<u64, u64>("add");
 
     let work = |tenant: String, lease: Lease| async move {
-        let mut total = load(&tenant, &lease).await;
+        let mut total = load(&tenant, &lease).await?;
 
         let mut inbox = add.inbox(&lease);
         while let Some((amount, reply)) = inbox.next().await {
@@ -52,7 +59,8 @@ async fn keep_totals(cluster: &Cluster) -> Result<(), WorkError> {
             reply.send(total);
         }
 
-        save(&tenant, &lease, total).await;
+        save(&tenant, &lease, total).await?;
+        Ok(())
     };
     shards.run(work).await?;
 

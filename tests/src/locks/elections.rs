@@ -30,6 +30,7 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
         async move {
             sender.send(lease.token()).await.expect("the receiver exists");
             lease.finish_requested().await;
+            Ok(())
         }
     });
 

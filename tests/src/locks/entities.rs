@@ -230,7 +230,10 @@ async fn shard_saves_each_confirmed_request_when_replicas_stop(rt: Runtime) {
             let database = database.clone();
             let work = move |shard: usize, lease: Lease| {
                 let counting = database.clone().count(shard.to_string(), topic.inbox(&lease));
-                async { counting.await.expect("no error") }
+                async {
+                    counting.await.expect("no error");
+                    Ok(())
+                }
             };
             owners.push(spawn_until_dropped(rt, shards.run(work)));
             wait_until_async(rt, "a shard", async || stats(node).await.shards_running > 1).await;

@@ -87,6 +87,7 @@ impl Board {
                     while let Some(((), reply)) = inbox.next().await {
                         reply.send(lease.key().into());
                     }
+                    Ok(())
                 }
             }),
         )
@@ -188,6 +189,7 @@ async fn shard_finishes_before_it_moves(rt: Runtime) {
             rt.sleep(Duration::from_millis(200)).await;
             sender.try_send(lease.is_held()).expect("open");
             drop(running);
+            Ok(())
         }
     });
     rt.spawn(async move { _ = last.try_send(run.await.is_ok()) });
@@ -368,6 +370,7 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
             while let Some(((), reply)) = inbox.next().await {
                 reply.send(format!("state of {name}"));
             }
+            Ok(())
         }
     };
     let _running = spawn_until_dropped(rt, nodes[0].named_shards("s", ["a", "b", "hangs"]).run(work));
@@ -563,7 +566,10 @@ async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
         let work = move |_, _| {
             starts.lock().expect("no panic").push((node, rt.now()));
             // If the work took no time, a missing pause would stop the simulated clock instead of failing the test.
-            async move { rt.sleep(Duration::from_millis(1)).await }
+            async move {
+                rt.sleep(Duration::from_millis(1)).await;
+                Ok(())
+            }
         };
         spawn_until_dropped(rt, nodes[node].shards("s", 1).run(work))
     };

@@ -84,9 +84,10 @@ async fn lead_finishes_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
     let has_finished = &Cell::new(false);
-    let lead = nodes[0]
-        .elect("boss")
-        .lead(async |lease| has_finished.set(finish_slowly(rt, lease, has_begun).await.is_ok()));
+    let lead = nodes[0].elect("boss").lead(async |lease| {
+        has_finished.set(finish_slowly(rt, lease, has_begun).await.is_ok());
+        Ok(())
+    });
     assert_eq!(stop_during(rt, &nodes[0], has_begun, lead).await, Ok(()));
     assert!(has_finished.get());
     shutdown(rt, nodes).await;
@@ -214,13 +215,11 @@ async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
             lease.finish_requested().await;
             rt.sleep(MOMENT).await;
             finished.set(finished.get() + usize::from(lease.is_held()));
+            Ok(())
         };
 
         let lead = node.elect("boss").lead(work);
-        let job = node.job("job").every(MOMENT).run(async |_, lease| {
-            work(lease).await;
-            Ok::<_, &str>(())
-        });
+        let job = node.job("job").every(MOMENT).run(|_, lease| work(lease));
         let idle = node
             .job("idle")
             .every(one_run(node, 100 * LONG))
@@ -259,7 +258,7 @@ async fn single_calls_continue_until_node_leaves(rt: Runtime) {
         assert_eq!(run.await, Ok(true));
         let once = node.job("job").once(UNIX_EPOCH, |_| async { Ok::<_, ()>(7) });
         assert_eq!(once.await, Ok(Some(7)));
-        let lead = node.elect("boss").lead(async |lease| _ = forbidden(lease).await);
+        let lead = node.elect("boss").lead(async |lease| Ok(forbidden(lease).await?));
         let job = node.job("job").every(MOMENT).run(|_, lease| forbidden(lease));
         assert_eq!(zip(lead, job).await, (Ok(()), Ok(())));
         let end = async {

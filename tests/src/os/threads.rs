@@ -72,6 +72,7 @@ async fn candidate_leads_again_when_lease_ends_during_step(rt: Runtime) {
                 rt.spawn(async move { leader.shutdown().await });
                 lease.finish_requested().await;
             }
+            Ok(())
         }
     });
 

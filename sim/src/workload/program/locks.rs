@@ -167,8 +167,14 @@ impl User {
 
         if self.random.one_in(2) {
             // Without the timeout, the loop would run until the shutdown.
-            let work =
-                |lease: Lease| first_of(self.serve_inbox(&lease), self.work(lease, Share::EXCLUSIVE, time));
+            let fails = self.random.one_in(8);
+            let work = |lease: Lease| {
+                let work = first_of(self.serve_inbox(&lease), self.work(lease, Share::EXCLUSIVE, time));
+                async move {
+                    work.await;
+                    if fails { Err("on purpose".into()) } else { Ok(()) }
+                }
+            };
             let leading = election.lead(work);
             self.env.timeout(time * 8, leading).await;
         } else if let Ok(leadership) = election.clone().campaign().await {

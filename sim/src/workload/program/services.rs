@@ -6,11 +6,15 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use quorate_core::locks::MAX_KEY_BYTES;
 use quorate_core::{ClusterEvent, Duration};
+use quorate_driver::messages::HandlerError;
 use quorate_driver::{Lease, Shards, WorkError};
+use std::pin::Pin;
 use std::rc::Rc;
 
 pub(super) const NAMED: &str = "tenants";
 pub(super) const SCHEDULED: &str = "scheduled";
+
+type ShardWork = Pin<Box<dyn Future<Output = Result<(), HandlerError>>>>;
 
 /// The settings on which all processes agree.
 #[derive(Debug)]
@@ -89,8 +93,8 @@ impl User {
         format!("t{}", self.random.below(self.program.plan.named as u64))
     }
 
-    /// Returns the work of a shard. During the chaos, it sometimes returns by itself.
-    fn shard_work(&self) -> impl Fn(String, Lease) -> std::pin::Pin<Box<dyn Future<Output = ()>>> + use<> {
+    /// Returns the work of a shard. During the chaos, it sometimes returns or fails by itself.
+    fn shard_work(&self) -> impl Fn(String, Lease) -> ShardWork + use<> {
         let user = self.fork();
         move |_, lease| {
             let Self { program, env, .. } = &user;
@@ -101,7 +105,11 @@ impl User {
 
             let requests = user.serve_inbox(&lease);
             let work = Rc::clone(&program.ledger).work(env.clone(), lease, Share::EXCLUSIVE, time);
-            Box::pin(first_of(work, requests))
+            let fails = env.true_time() < program.until && env.random().is_multiple_of(4);
+            Box::pin(async move {
+                first_of(work, requests).await;
+                if fails { Err("on purpose".into()) } else { Ok(()) }
+            })
         }
     }
 

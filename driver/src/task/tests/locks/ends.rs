@@ -256,6 +256,7 @@ fn lead_begins_again_when_work_finishes_after_lease() {
             // The first run blocks its thread until the lease has ended.
             let left = lease.remaining();
             io.world().now += left;
+            Ok(())
         }
     }));
 
@@ -271,7 +272,10 @@ fn lead_pauses_a_second_when_work_returns_by_itself() {
     let mut node = TestNode::new();
     let (cluster, io) = (node.cluster.clone(), node.io.clone());
     let starts = RefCell::new(Vec::new());
-    let work = |_| async { starts.borrow_mut().push(io.now()) };
+    let work = |_| async {
+        starts.borrow_mut().push(io.now());
+        Ok(())
+    };
     let mut lead = pin!(cluster.elect("boss").lead(work));
     for _ in 0..350 {
         assert!(poll_now(lead.as_mut()).is_none());

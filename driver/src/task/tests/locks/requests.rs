@@ -390,9 +390,10 @@ fn candidate_campaigns_again_after_temporary_refusal() {
 
     let led = &std::cell::Cell::new(0);
     let lead = || {
-        cluster
-            .elect("boss")
-            .lead(|lease| async move { led.set(lease.token()) })
+        cluster.elect("boss").lead(|lease| async move {
+            led.set(lease.token());
+            Ok(())
+        })
     };
     {
         let mut lead = pin!(lead());
