@@ -52,7 +52,7 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn store(token: u64, bytes: &[u8]) -> std::io::Result<()> { Ok(()) }
+    /// # async fn store(lease: quorate_driver::Lease, bytes: &[u8]) -> std::io::Result<()> { Ok(()) }
     /// use std::time::Duration;
     ///
     /// let guard = cluster
@@ -61,7 +61,7 @@ impl Cluster {
     ///     .wait(Duration::from_secs(30))
     ///     .acquire()
     ///     .await?;
-    /// store(guard.token(), b"done").await?;
+    /// store(guard.lease(), b"done").await?;
     /// guard.release().await?;
     /// # Ok(())
     /// # }

@@ -2,8 +2,8 @@
 //!
 //! The record names the only group that may give leases, and a time `hold` within which those leases end. A
 //! leader never gives a lease that outlasts its last write, and another group only begins once the record has
-//! been unchanged for `hold`. A record that the witness has marked as *moved* may be out of date, so it is
-//! trusted for nothing but its ceiling. See `docs/design/safety.md` for the rules and their proof.
+//! been unchanged for `hold`. A record that the witness has marked as *moved* may be out of date, so
+//! stricter rules apply to it. See `docs/design/safety.md` for the rules and their proof.
 
 mod record;
 #[cfg(test)]

@@ -18,10 +18,10 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn store(key: &str, token: u64) {}
+    /// # async fn store(lease: quorate_driver::Lease) {}
     /// let guards = cluster.lock_all(["accounts/bob", "accounts/alice"]).await?;
     /// for guard in &guards {
-    ///     store(guard.key(), guard.token()).await;
+    ///     store(guard.lease()).await;
     /// }
     /// # Ok(())
     /// # }

@@ -133,7 +133,7 @@ fn play() -> Result<(), Box<dyn std::error::Error>> {
     for begun in begun {
         println!("night {}: replica {} calculates", begun.night, begun.replica);
         if begun.night == 2 && killed.is_none() {
-            // Dropping the runtime stops the node without notifying the others, as a crash would.
+            // Dropping the runtime stops the replica in the middle of its work.
             drop(runtimes.remove(&begun.replica));
             println!("replica {} is killed", begun.replica);
             killed = Some(begun);

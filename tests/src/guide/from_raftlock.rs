@@ -11,13 +11,13 @@ async fn export(cluster: &quorate::Cluster) -> Result<(), Box<dyn std::error::Er
         .acquire()
         .await?;
 
-    // The lease is renewed in the background. The token is raftlock's `Version`.
-    write_file(guard.token()).await?;
+    // The lease is renewed in the background. Its token is raftlock's `Version`.
+    write_file(guard.lease()).await?;
 
     guard.release().await?;
     Ok(())
 }
 
-async fn write_file(_token: u64) -> std::io::Result<()> {
+async fn write_file(_lease: quorate::Lease) -> std::io::Result<()> {
     std::future::ready(Ok(())).await
 }
