@@ -368,9 +368,22 @@ impl WitnessState {
     ///
     /// A mandate's ceiling is normally in the record. After a failover it may not be, and the leader goes on
     /// granting tokens up to it until its next write is confirmed.
-    pub(super) fn ceiling(&self) -> u64 {
+    fn ceiling(&self) -> u64 {
         let stored = self.record().map_or(0, |record| record.ceiling);
         stored.max(self.mandate_ceiling)
+    }
+
+    /// **SAFETY (ceiling)** Returns the number above which the tokens of a new group begin.
+    ///
+    /// Lost writes may have raised the ceiling of a moved record. The wall clock normally covers them, unless
+    /// it is behind the tokens. So skip as many tokens as the clock does during the wait for the takeover,
+    /// which takes the tokens no further ahead of the clock than they were.
+    pub(super) fn takeover_floor(&self) -> u64 {
+        let skipped = match self.record() {
+            Some(record) if record.is_moved => u64::try_from(record.hold.as_micros()).unwrap_or(u64::MAX),
+            _ => 0,
+        };
+        self.ceiling().saturating_add(skipped)
     }
 
     /// Returns whether the tokens up to `last_token` have used up more than half of the mandate's room.

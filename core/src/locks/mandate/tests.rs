@@ -480,3 +480,23 @@ fn adoption_keeps_the_ceiling_of_a_lost_write() {
     leader.service.end_mandate();
     assert_eq!(ceiling(&leader.write(12_000, Purpose::Renew)), ceiling(&lost));
 }
+
+/// Each restart moves the tokens 2^20 ahead, and the wall clock stands still.
+#[test]
+fn tokens_rise_after_lost_restarts_while_the_clock_is_behind() {
+    let (mut first, _) = leader();
+    let replicated = first.write(WAIT, Purpose::Release);
+
+    let mut lost = replicated.clone();
+    for name in 2..=10 {
+        let mut process = Process::new(name, 10);
+        process.read(0, Some(&lost));
+        process.write(0, Purpose::TakeOver);
+        lost = process.write(0, Purpose::Release);
+    }
+
+    let mut next = Process::new(11, 10);
+    next.read(0, Some(&moved(&replicated)));
+    next.write(WAIT, Purpose::TakeOver);
+    assert!(next.lock(WAIT).unwrap().0.0 > ceiling(&lost));
+}

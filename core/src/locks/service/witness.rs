@@ -226,7 +226,7 @@ impl Service {
                 standby: None,
                 // SAFETY (ceiling): the tokens of a new group begin above those that the old group could
                 // grant.
-                token: self.token_base(wall, self.witness.ceiling()).ok()?,
+                token: self.token_base(wall, self.witness.takeover_floor()).ok()?,
                 grants: 0,
             },
             _ => return None,
