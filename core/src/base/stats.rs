@@ -269,8 +269,8 @@ stats! {
     /// Locks that this node lost because the lease expired, the lock was revoked or the consensus group
     /// ended. Includes locks whose work was stopped just before the lease expired.
     locks_lost: Counter in locks,
-    /// Lost locks that expired after their work had ended, but while a thread, task or value still had a
-    /// `Lease`. That thread or task may have overlapped with the next holder.
+    /// Lost locks that expired after their work had ended or was told to stop, but while a thread, task or
+    /// value still had the guard or a `Lease`. That thread or task may have overlapped with the next holder.
     locks_outlived: Counter in locks,
     /// Times that a release was still waiting for a `Lease`: 1 s after its work ended, and then every minute.
     releases_overdue: Counter in releases,

@@ -72,7 +72,17 @@ pub(crate) fn lock_outlived(shared: &Shared, node: NodeId, lease: &Lease) {
     let token = lease.token();
     warn_limited!(
         shared, LOCKS, "",
-        "a lock expired before its last `Lease` was dropped, so work may overlap with the next holder",
+        "a lock expired before its guard and leases were dropped, so work may overlap with the next holder",
+        %node, key, token
+    );
+}
+
+pub(crate) fn lock_left_to_expire(shared: &Shared, node: NodeId, lease: &Lease) {
+    let key = lease.key();
+    let token = lease.token();
+    warn_limited!(
+        shared, LOCKS, "",
+        "the node stopped while a `Lease` still existed, so its work may overlap with the next holder",
         %node, key, token
     );
 }

@@ -93,7 +93,7 @@ pub(super) struct LockCalls {
     lost: u64,
     /// Number of reminders that were due.
     overdue_releases: u64,
-    /// Number of locks that ended while their release was waiting for the application's leases.
+    /// Number of locks that expired while the application was expected to let go of them.
     outlived: u64,
 }
 
@@ -346,6 +346,17 @@ impl LockCalls {
         self.reminders.insert(reminder);
     }
 
+    /// Warns about a lock that has expired although its holder should have let go of it: either its work has
+    /// ended and a lease remains, or the holder was told to stop and still has its guard.
+    fn report_if_outlived(&mut self, entry: &Entry) {
+        if let Entry::Held(held) = entry
+            && (held.lease.awaits_loans() || held.loss_reported)
+        {
+            self.outlived += 1;
+            log::lock_outlived(&self.shared, self.node_id, &held.lease);
+        }
+    }
+
     /// Ends the local lease of a lock that the node has lost or released. Notifies the holder, then the
     /// subscribers.
     fn end_lease(&mut self, now: Instant, entry: &Entry, reason: LostReason) {
@@ -355,11 +366,6 @@ impl LockCalls {
         self.stop_timers.remove(&held.stop_timer());
         if let Some(reminder) = &held.reminder {
             self.reminders.remove(reminder);
-        }
-
-        if held.lease.awaits_loans() {
-            self.outlived += 1;
-            log::lock_outlived(&self.shared, self.node_id, &held.lease);
         }
 
         let held_for = now.saturating_since(held.since);
@@ -420,6 +426,7 @@ impl LockCalls {
             LockEvent::Lost { id, reason, .. } => match self.entries.remove(&id) {
                 Some(Entry::FinishRun(slot)) => slot.finish(Some(false)),
                 Some(entry) => {
+                    self.report_if_outlived(&entry);
                     self.end_lease(now, &entry, reason);
                     record_run(node, now, &entry);
                 }
@@ -652,6 +659,10 @@ impl Drop for LockCalls {
     fn drop(&mut self) {
         for entry in self.entries.values() {
             if let Entry::Held(HeldLock { lease, .. }) = entry {
+                if lease.has_loans() {
+                    log::lock_left_to_expire(&self.shared, self.node_id, lease);
+                }
+
                 // Subscribers need no event for this loss, because their streams end with the driver.
                 lease.end(LostReason::Leaving);
             }

@@ -4,6 +4,7 @@ mod entities;
 
 use crate::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
+use futures_lite::future::zip;
 use quorate_sim::quorate::{ClusterEvent, JobError, Lease, LockError, LostReason};
 use quorate_sim::{Cluster, Duration, Env, Task};
 use std::cell::{Cell, RefCell};
@@ -97,6 +98,25 @@ fn run_waits_a_second_for_its_leases() {
 
         detach(secs(5)).await.unwrap();
         expect_handover(&replicas[2], ms(3900)..ms(4200)).await;
+    });
+}
+
+#[test]
+fn revoked_lock_is_reported_when_it_expires_under_its_guard() {
+    run(async {
+        let (replicas, _) = start().await;
+        for (kept_for, outlived) in [(ms(500), 0), (TTL * 2, 1)] {
+            let guard = replicas[1].lock(KEY).ttl(TTL).await.unwrap();
+            let holder = async {
+                guard.lost().await;
+                replicas.env.sleep(kept_for).await;
+            };
+            let (revoked, ()) = zip(replicas[2].revoke(guard.token()), holder).await;
+            revoked.unwrap();
+            drop(guard);
+
+            assert_eq!(replicas.stats(1).await.locks_outlived, outlived);
+        }
     });
 }
 

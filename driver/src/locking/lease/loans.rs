@@ -115,6 +115,11 @@ impl Lease {
         lock(&self.inner.state).awaits_loans()
     }
 
+    /// Returns whether the application still has a lease of this lock.
+    pub(crate) fn has_loans(&self) -> bool {
+        lock(&self.inner.state).loans.count > 0
+    }
+
     /// Waits until [`awaits_loans`](Self::awaits_loans) is false. Cancel safe.
     pub(crate) async fn loans_settled(&self) {
         self.until(|lease| !lease.awaits_loans()).await;
