@@ -79,7 +79,7 @@ pub enum DriverError {
     #[error("the socket failed for good: {0}")]
     Socket(Arc<io::Error>),
     /// The driver's task was dropped: its runtime was shut down, or the task panicked.
-    #[error("the driver task has ended: its runtime was shut down, or it panicked")]
+    #[error("the node stopped because its runtime was shut down, or because it panicked")]
     Aborted,
 }
 
@@ -151,8 +151,9 @@ pub enum LockError {
     /// The lock was lost. Another holder may have it now.
     #[error("the lock was lost: {0}")]
     Lost(LostReason),
-    /// The lock was released: its guard was released or dropped.
-    #[error("the lock was released")]
+    /// The lease is over, because its work ended or its guard was released or dropped. The lock itself stays
+    /// taken until the [last lease](crate::Lease#threads-and-tasks) is dropped.
+    #[error("the lease is over: its work ended, or its lock was released")]
     Released,
     /// The cluster has not confirmed the release, usually because there is no quorum. The lock was held until
     /// its release, so the work under it is valid. The node keeps retrying the release.
@@ -335,7 +336,7 @@ pub enum JobError<E = Infallible> {
     Replaced,
     /// The job's work exceeded its [`timeout`](crate::Job::timeout) and was dropped. Another replica can
     /// retry the run.
-    #[error("the work was stopped after its timeout of {0:?}")]
+    #[error("the work timed out after {0:?}")]
     TimedOut(Duration),
     /// The job's work returned this error. Another replica can retry the run.
     #[error("the work failed: {0}")]

@@ -5,6 +5,8 @@
 use quorate::{Cluster, Lease, Schedule};
 use std::error::Error;
 use std::io;
+use std::process::Command;
+use std::thread;
 use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
 
@@ -18,7 +20,7 @@ fn backup() -> io::Result<()> {
 
 async fn on_a_thread(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let hourly = cluster.job("jobs/backup").every(Duration::from_secs(3600));
-    let work = async |_due, lease| {
+    let work = async |_due, lease: Lease| {
         spawn_blocking(move || {
             let _lease = lease;
             backup()
@@ -28,6 +30,18 @@ async fn on_a_thread(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     hourly.timeout(Duration::from_secs(600)).run(work).await?;
 
     Ok(())
+}
+
+fn run_backup(lease: &Lease) -> io::Result<()> {
+    let mut child = Command::new("backup").spawn()?;
+    loop {
+        match child.try_wait()? {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => return Err(io::Error::other(status.to_string())),
+            None if lease.is_held() => thread::sleep(Duration::from_millis(100)),
+            None => child.kill()?,
+        }
+    }
 }
 
 struct Pool;

@@ -38,7 +38,7 @@ async fn export_rows(cluster: &Cluster) -> Result<(), WorkError> {
 }
 
 async fn back_up(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
-    let backup = cluster.lock("backup").run(async |lease| {
+    let backup = cluster.lock("backup").run(async |lease: Lease| {
         spawn_blocking(move || {
             // The lock stays taken until this closure returns.
             let _lease = lease;

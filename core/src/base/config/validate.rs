@@ -29,7 +29,7 @@ impl Display for ConfigFault {
 }
 
 /// The error returned for an invalid config. It lists every fault.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConfigError {
     /// The faults. There is always at least one.
@@ -59,6 +59,13 @@ impl Display for ConfigError {
             write!(f, "{separator} {fault}")?;
         }
         Ok(())
+    }
+}
+
+/// Shows the same text as `Display`, because this is what `main` prints when it returns the error.
+impl Debug for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Display::fmt(self, f)
     }
 }
 
