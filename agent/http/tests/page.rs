@@ -117,7 +117,8 @@ async fn status_has_remedy_when_quorum_is_missing() {
 
 #[tokio::test]
 async fn lock_is_refused_when_node_is_alone() {
-    let answer = post_lock(&start_with(Config::default().locks(Locks::alone())).await).await;
+    let cluster = quorate::start(Config::default().locks(Locks::alone())).await;
+    let answer = post_lock(&cluster.expect("a free port")).await;
     assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     let problem = text(answer).await;
     assert!(

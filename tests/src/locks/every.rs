@@ -277,7 +277,7 @@ async fn hanging_run_is_reported_and_fails_at_its_time_limit(rt: Runtime) {
             }
         };
         assert!(
-            matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("timeout")),
+            matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("timed out")),
             "{event:?}"
         );
 
