@@ -160,9 +160,9 @@ impl<S> Job<S> {
 
     /// Sets a timeout for the work in [`run`](Job::run) and [`once`](Job::once). There is none by default.
     ///
-    /// Work that takes longer is dropped, and the attempt is immediately reported as failed. No replica retries
-    /// until the attempt's last [`Lease`] is dropped, so [move the lease](Lease#threads-and-tasks) into any
-    /// thread that the work starts.
+    /// Work that takes longer is dropped, and the attempt is immediately reported as failed. No replica
+    /// retries until the attempt's last [`Lease`] is dropped, so [move the lease](Lease#threads-and-tasks)
+    /// into any thread that the work starts.
     pub const fn timeout(mut self, limit: Duration) -> Self {
         self.timeout = Some(limit);
         self
@@ -378,8 +378,9 @@ impl Job {
     /// Work that stops early, for example after [`Lease::should_finish`], must return an error, because `Ok`
     /// records the run as finished.
     ///
-    /// The outcome is only recorded when the work's [last lease](Lease#threads-and-tasks) is dropped. If a lease
-    /// remains 1 s after the work has succeeded, the call returns [`NotRecorded`](JobError::NotRecorded).
+    /// The outcome is only recorded when the work's [last lease](Lease#threads-and-tasks) is dropped. If a
+    /// lease remains 1 s after the work has succeeded, the call returns
+    /// [`NotRecorded`](JobError::NotRecorded).
     ///
     /// **A run can happen twice**, because the cluster only skips a finished run as long as some live,
     /// reachable process knows about it. The run is repeated if its process dies or is partitioned before the

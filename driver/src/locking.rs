@@ -286,8 +286,8 @@ impl LockBuilder {
     /// confirmed, like [`LockGuard::release`]. It returns the work's output even if a lease remains or no
     /// confirmation arrives.
     ///
-    /// A future can only be dropped between polls, and a thread cannot be stopped at all, so either can outlast
-    /// a lock that is lost. Their writes therefore still need the fencing token.
+    /// A future can only be dropped between polls, and a thread cannot be stopped at all, so either can
+    /// outlast a lock that is lost. Their writes therefore still need the fencing token.
     ///
     /// # Errors
     /// - [`WorkError::NotAcquired`] if the lock was not acquired. The work was not started.

@@ -321,12 +321,12 @@ impl<S> Shards<S> {
     /// restarts after 1 s with a new token. It can take [requests](Self::request) from an
     /// [inbox](Topic::inbox).
     ///
-    /// If the work returns an error, that error is logged with its sources, and counted in `shards_failed`. The
-    /// work then restarts as after `Ok`, so a shard that keeps failing stays on this replica.
+    /// If the work returns an error, that error is logged with its sources, and counted in `shards_failed`.
+    /// The work then restarts as after `Ok`, so a shard that keeps failing stays on this replica.
     ///
     /// All work runs in this future's task. A thread or task that the work spawns is not stopped, so
-    /// [give it the lease](Lease#threads-and-tasks) to check. The shard's next work then waits until that lease
-    /// is dropped or expires.
+    /// [give it the lease](Lease#threads-and-tasks) to check. The shard's next work then waits until that
+    /// lease is dropped or expires.
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`], containing one of these:
@@ -359,8 +359,8 @@ impl<S> Shards<S> {
         slice.run(shards).await
     }
 
-    /// Works like [`run`](Self::run), for work that cannot fail. A shard's lock is released only once its work has dropped all clones of
-    /// the guard.
+    /// Works like [`run`](Self::run), for work that cannot fail. A shard's lock is released only once its
+    /// work has dropped all clones of the guard.
     pub(crate) async fn run_with_guards<F: Future<Output = ()>>(
         self,
         work: impl Fn(S, &Arc<LockGuard>) -> F,

@@ -402,8 +402,8 @@ impl WitnessState {
 
     /// **SAFETY (adopt)** Checks whether this leader has earned the right to write over a moved record.
     ///
-    /// A mandate that outlasts the record's arrival rules out a lost takeover. A quorum round that began after
-    /// that arrival rules out a lost write by a later leader.
+    /// A mandate that outlasts the record's arrival rules out a lost takeover. A quorum round that began
+    /// after that arrival rules out a lost write by a later leader.
     pub(super) fn advance_adoption(&mut self, now: Instant, raft: &Replica) {
         if !self.has_moved() {
             return;

@@ -127,8 +127,8 @@ impl Service {
         observed: Observations,
         actions: &mut Actions,
     ) {
-        // SAFETY (silent standby): the promotion may have landed in a write that the witness has lost. If this
-        // replica answered a round, the leader could adopt the record, and both would lead.
+        // SAFETY (silent standby): the promotion may have landed in a write that the witness has lost. If
+        // this replica answered a round, the leader could adopt the record, and both would lead.
         let is_round = matches!(
             envelope.message,
             Message::Append { .. } | Message::Snapshot { .. }

@@ -39,9 +39,9 @@ impl Job<Schedule> {
     /// down, like all [loops](WorkError#loops).
     ///
     /// `work` gets the run's planned time, and the lease of the job's lock. Each run has the guarantees of
-    /// [`Job::once`]: a finished run is not repeated, **except in the cases listed there**. Runs never overlap,
-    /// **provided that each thread and task of a run [has its lease](Lease#threads-and-tasks)**, and stops if
-    /// the lock is lost.
+    /// [`Job::once`]: a finished run is not repeated, **except in the cases listed there**. Runs never
+    /// overlap, **provided that each thread and task of a run [has its lease](Lease#threads-and-tasks)**, and
+    /// stops if the lock is lost.
     ///
     /// - Only the latest due run can start, and at most [`max_delay`](Job::max_delay) late. Earlier runs are
     ///   skipped.

@@ -62,8 +62,8 @@ impl LockGuard {
 
     /// Returns a [`Lease`] for another task or thread that works under the lock.
     ///
-    /// Dropping the guard ends the lease and stops the renewals, so keep the guard until that work is done. If
-    /// you drop it sooner, the next holder waits until the lease is dropped or expires.
+    /// Dropping the guard ends the lease and stops the renewals, so keep the guard until that work is done.
+    /// If you drop it sooner, the next holder waits until the lease is dropped or expires.
     pub fn lease(&self) -> Lease {
         self.hold.lease.lend()
     }
@@ -196,8 +196,8 @@ impl LockGuard {
     }
 
     /// Ends the leases of work that has returned, and waits up to [`RECALL_WAIT`] for them to be dropped.
-    /// Returns `false` if one remains, so that the caller has to drop the guard instead of releasing the lock.
-    /// Cancel safe.
+    /// Returns `false` if one remains, so that the caller has to drop the guard instead of releasing the
+    /// lock. Cancel safe.
     pub(crate) async fn recall_leases(&self) -> bool {
         self.recall();
         if !self.awaits_loans() {
@@ -244,7 +244,8 @@ impl LockGuard {
     /// Records the outcome of the run from [`Job::begin_run`](crate::Job::begin_run), and then releases the
     /// lock.
     ///
-    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks)**, so wait for your threads first.
+    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks)**, so wait for your threads
+    /// first.
     ///
     /// # Errors
     /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
@@ -295,8 +296,8 @@ impl LockGuard {
     /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee, just drop
     /// the guard, which does not wait.
     ///
-    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks).** If a thread may still be working
-    /// under the lock, drop the guard instead.
+    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks).** If a thread may still be
+    /// working under the lock, drop the guard instead.
     ///
     /// # Errors
     /// - [`LockError::Lost`], immediately, if another holder may already have had the lock. Log this error,

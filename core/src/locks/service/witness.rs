@@ -76,8 +76,8 @@ impl Service {
     }
 
     /// **SAFETY (own record)** Returns whether this replica leads, and the record names its group and either
-    /// its term or an earlier one. A moved record counts only once the leader may adopt it, whatever it names.
-    /// A leader overwrites no other record.
+    /// its term or an earlier one. A moved record counts only once the leader may adopt it, whatever it
+    /// names. A leader overwrites no other record.
     pub fn has_own_record(&self) -> bool {
         let Some(record) = self.witness.record() else {
             return false;

@@ -4,8 +4,8 @@
 //! show that the lock is unused. Each lease that the application has is therefore counted as a *loan*. The
 //! driver's own leases are *views*, which are not counted.
 //!
-//! When the work ends, its leases are *recalled*: they all report the end, but the node keeps the lock. If the
-//! guard is then dropped while a loan remains, the release is *postponed* until the last loan is dropped.
+//! When the work ends, its leases are *recalled*: they all report the end, but the node keeps the lock. If
+//! the guard is then dropped while a loan remains, the release is *postponed* until the last loan is dropped.
 
 use super::{Lease, State};
 use crate::shared::slot::{OpKey, lock};

@@ -322,6 +322,17 @@ mod tests {
     }
 
     #[test]
+    fn witness_of_a_service_fails_over_in_some_runs() {
+        let config = crate::config().locks(Locks::witness(crate::WITNESS));
+        let fails_over = |fault: &Fault| fault.kind == FaultKind::WitnessFailover;
+        let runs = (0..200)
+            .map(|seed| Schedule::draw_for_service(seed, &config, &(2..=5), 0, Duration::from_secs(90)))
+            .filter(|schedule| schedule.faults.iter().any(fails_over))
+            .count();
+        assert!(runs >= 20, "{runs}");
+    }
+
+    #[test]
     fn schedules_use_whole_range_and_only_harmless_faults() {
         let config = crate::config()
             .locks(Locks::witness(crate::WITNESS))
