@@ -105,7 +105,7 @@ fn each_setting_is_rolled_out_or_listed_in_guide() {
     let fields = text
         .lines()
         .filter_map(|line| Some(line.trim().split_once(": ")?.0));
-    let not_settings = ["tuning", "has_insecure_variable"];
+    let not_settings = ["tuning", "has_insecure_variable", "lacks_alone_variable"];
     let fields: BTreeSet<_> = fields.filter(|name| !not_settings.contains(name)).collect();
     let listed = WITH_WITNESS.iter().map(|(name, _)| name).chain(STOP_ALL);
     let known = ALWAYS
