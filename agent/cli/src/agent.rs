@@ -113,7 +113,8 @@ pub(crate) fn run(agent: Agent) -> anyhow::Result<ExitCode> {
 async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) -> anyhow::Result<()> {
     ensure!(
         !(options.dev && settings.describes_cluster(&config_file)),
-        "--dev runs alone: remove it, or remove the settings of a cluster from the flags and from --config"
+        "--dev runs alone: remove it, or remove the settings of a cluster from the flags, from --config and \
+         from the environment"
     );
 
     raise_file_limit();

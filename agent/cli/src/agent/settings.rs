@@ -57,6 +57,15 @@ pub(crate) struct Settings {
     name: Option<String>,
 }
 
+/// The variables that show that an agent is meant to join a cluster.
+const CLUSTER_VARIABLES: [&str; 5] = [
+    "QUORATE_WITNESS",
+    "QUORATE_VOTERS",
+    "QUORATE_CLUSTER_SIZE",
+    "QUORATE_BEST_EFFORT_LOCKS",
+    "QUORATE_SEEDS",
+];
+
 /// The contents of the `--config` file.
 #[derive(Debug, Default)]
 pub(crate) struct ConfigFile {
@@ -79,12 +88,18 @@ impl Settings {
         }
     }
 
-    /// Returns whether the flags or the file have a setting that `--dev` would ignore.
+    /// Returns whether the flags, the file or the environment have a setting that `--dev` would ignore.
     pub(super) fn describes_cluster(&self, file: &ConfigFile) -> bool {
         let has_locks = self.witness.is_some() || !self.voters.is_empty() || self.cluster_size.is_some();
         let has_addr = self.bind.is_some() || self.advertise.is_some();
         let has_network = !self.seed.is_empty() || has_addr || self.key_file.is_some();
-        file.has_settings || has_locks || has_network
+
+        // The flag is an explicit choice. But a file can be baked into an image, and must not beat the variables
+        // of a deployment.
+        let is_set = |name: &&str| std::env::var_os(name).is_some();
+        let has_variables = file.options.dev && CLUSTER_VARIABLES.iter().any(is_set);
+
+        file.has_settings || has_locks || has_network || has_variables
     }
 
     /// Returns the merged settings and the path of the key file. Keys from variables are already loaded, but

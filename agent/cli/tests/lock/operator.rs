@@ -216,6 +216,21 @@ fn errors_of_agent_name_flags() {
 }
 
 #[test]
+fn dev_in_settings_file_is_refused_when_environment_describes_cluster() {
+    let folder = Folder::new();
+    fs::write(folder.path("dev.toml"), "dev = true").expect("a file");
+
+    let mut command = quorate();
+    command.args(["agent", "--socket=agent.sock", "--config=dev.toml"]);
+    command.env("QUORATE_WITNESS", "file:record");
+    let output = command.current_dir(&folder.0).output().expect("a command");
+
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{error}");
+    assert!(error.contains("from the environment"), "{error}");
+}
+
+#[test]
 fn insecure_variable_is_refused_when_agent_has_key_file() {
     let folder = Folder::new();
     fs::write(folder.path("key"), "5a".repeat(32)).expect("a file");

@@ -205,8 +205,9 @@ impl Config {
     fn check_alone(&self, faults: &mut Faults) {
         // Every cluster needs a key or `insecure`, so no replica's config gets past this.
         if !matches!(self.security, Security::Unset) {
-            let allowed = "unset with the setting alone, whose locks hold in one process only. For a \
-                cluster, choose another setting for locks. Otherwise remove the key or `insecure`";
+            let allowed = "unset when the node runs alone (QUORATE_ALONE, `Locks::alone`), because its locks \
+                then hold in one process only. For a cluster, set QUORATE_WITNESS instead. To run alone, \
+                unset QUORATE_KEY, QUORATE_KEY_FILE and QUORATE_INSECURE";
             faults.add("security", format_args!("(set)"), allowed);
         }
 
