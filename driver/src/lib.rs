@@ -105,7 +105,7 @@ pub mod witness {
 pub mod locks {
     pub use crate::election::Leaders;
     pub use crate::jobs::{LastRun, RunPlan};
-    pub use crate::locking::{LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch};
+    pub use crate::locking::{LockAllBuilder, LockGuards, LockInfo, LockPages, LockRow, LockWatch};
     pub use crate::shards::ShardsInfo;
     pub use quorate_core::{LockFilter, RunOutcome};
 }

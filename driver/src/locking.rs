@@ -14,7 +14,7 @@ use crate::error::{LockError, WorkError};
 use crate::shared::command::{Command, Handle, LockCommand};
 use crate::shared::slot::Wake;
 use crate::shared::work::Work;
-pub use all::LockAllBuilder;
+pub use all::{LockAllBuilder, LockGuards};
 pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages, LockRow};
@@ -23,7 +23,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 pub use watch::LockWatch;
 
-pub(crate) use lease::{Hold, RECALL_WAIT};
+pub(crate) use lease::{Borrower, Hold, RECALL_WAIT};
 
 /// # Locks
 ///

@@ -18,6 +18,19 @@ pub(super) fn entity_failed(cluster: &Cluster, topic: &str, key: &str, error: &s
     warn_limited!(shared, ENTITIES, topic, "an entity has failed", %node, topic, key, error);
 }
 
+pub(super) fn entity_overlaps(cluster: &Cluster, topic: &str, key: &str) {
+    warn_limited!(
+        cluster.handle.shared,
+        ENTITIES,
+        topic,
+        "starting an entity while a thread or task still has the `Lease` of its previous instance, so their \
+         work may overlap",
+        node = %cluster.id(),
+        topic,
+        key
+    );
+}
+
 pub(super) fn entity_stuck(cluster: &Cluster, topic: &str, key: &str, limit: Duration) {
     warn_limited!(
         cluster.handle.shared,

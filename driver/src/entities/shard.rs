@@ -5,15 +5,18 @@ use super::log;
 use super::owner::Owner;
 use super::table::{DropCause, End, Instance, InstanceId, ShardId};
 use super::task::Task;
-use crate::locking::Lease;
+use crate::locking::{Borrower, Lease};
 use crate::mailbox::{Mailbox, MailboxEvent, NamedMailboxes};
 use crate::shards::shard_of;
 use crate::shared::concurrent::{Tasks, catch_panic, first_of, unless};
+use crate::shared::slot::lock;
+use crate::sync::Mutex;
 use crate::topics::{HandlerError, Inbox, InstanceGuard};
 use async_lock::SemaphoreGuard;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::{DeliveryError, Duration, LockMode};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -59,6 +62,25 @@ pub(super) struct Shard<'a, Q, R, W> {
     id: ShardId,
     lease: Lease,
     mailboxes: NamedMailboxes,
+    /// The keys whose last instance left a lease behind, in a thread or task that may still be writing.
+    stragglers: Mutex<BTreeMap<Arc<str>, Borrower>>,
+}
+
+/// Notes whether an instance has left a lease behind. It has to be dropped after the instance's future.
+struct StragglerCheck<'a> {
+    stragglers: &'a Mutex<BTreeMap<Arc<str>, Borrower>>,
+    key: &'a Arc<str>,
+    instance: &'a InstanceGuard,
+}
+
+impl Drop for StragglerCheck<'_> {
+    fn drop(&mut self) {
+        if self.instance.borrower.has_loans() {
+            let mut stragglers = lock(self.stragglers);
+            stragglers.retain(|_, borrower| borrower.has_loans());
+            stragglers.insert(Arc::clone(self.key), self.instance.borrower.clone());
+        }
+    }
 }
 
 impl<'a, Q, R, W, F> Shard<'a, Q, R, W>
@@ -142,6 +164,7 @@ where
             id,
             lease,
             mailboxes,
+            stragglers: Mutex::default(),
         }
     }
 
@@ -184,9 +207,19 @@ where
             return Exit::Skipped;
         }
 
+        let previous = lock(&self.stragglers).remove(key);
+        if previous.is_some_and(|borrower| borrower.has_loans()) {
+            log::entity_overlaps(owner.cluster(), &owner.name, key);
+        }
+
         let running = owner.counts.begin_instance();
         let span = log::entity_span(&owner.name, key);
         let instance = Arc::new(InstanceGuard::default());
+        let _check = StragglerCheck {
+            stragglers: &self.stragglers,
+            key,
+            instance: &instance,
+        };
         let mut life = pin!(async {
             let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.view(), &instance);
             let result = (owner.function)(String::from(&**key), inbox).await;

@@ -7,6 +7,7 @@ use crate::shared::concurrent::unless;
 use quorate_core::Duration;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::task::Poll;
 
@@ -49,7 +50,7 @@ pub struct LockAllBuilder {
 
 /// Awaiting the builder is the same as [`LockAllBuilder::acquire`].
 impl IntoFuture for LockAllBuilder {
-    type Output = Result<Vec<LockGuard>, LockError>;
+    type Output = Result<LockGuards, LockError>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -92,7 +93,7 @@ impl LockAllBuilder {
     /// # Limits
     /// Each key takes one lock request, which may wait up to `message_timeout` for its first answer even if
     /// `wait` has passed. Earlier locks stay held while the call waits for a later one.
-    pub async fn acquire(self) -> Result<Vec<LockGuard>, LockError> {
+    pub async fn acquire(self) -> Result<LockGuards, LockError> {
         for key in &self.keys {
             lock_key(key)?;
         }
@@ -120,12 +121,60 @@ impl LockAllBuilder {
 
             // If a lock was lost, dropping the guards releases the others before the next attempt.
             if guards.iter().all(|guard| guard.is_held()) {
-                return Ok(guards);
+                return Ok(LockGuards(guards));
             }
             if time_left().is_zero() {
                 return Err(LockError::Timeout);
             }
         }
+    }
+}
+
+/// The guards of [`Cluster::lock_all`], in the order of their keys. Dereferences to a `Vec`.
+///
+/// Unlike a plain `Vec`, it makes the compiler warn about `lock_all(..).await?;`, which would release the
+/// locks at once.
+///
+/// ```compile_fail
+/// # #![deny(unused_must_use)]
+/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), quorate_driver::LockError> {
+/// cluster.lock_all(["a", "b"]).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "the locks are released when their guards are dropped"]
+pub struct LockGuards(Vec<LockGuard>);
+
+impl Deref for LockGuards {
+    type Target = Vec<LockGuard>;
+
+    fn deref(&self) -> &Vec<LockGuard> {
+        &self.0
+    }
+}
+
+impl DerefMut for LockGuards {
+    fn deref_mut(&mut self) -> &mut Vec<LockGuard> {
+        &mut self.0
+    }
+}
+
+impl IntoIterator for LockGuards {
+    type Item = LockGuard;
+    type IntoIter = std::vec::IntoIter<LockGuard>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
+    }
+}
+
+impl<'a> IntoIterator for &'a LockGuards {
+    type Item = &'a LockGuard;
+    type IntoIter = std::slice::Iter<'a, LockGuard>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.iter()
     }
 }
 

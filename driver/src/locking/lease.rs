@@ -10,7 +10,7 @@ use crate::shared::concurrent::unless;
 use crate::shared::slot::{OpKey, lock};
 use crate::sync::{AtomicU64, Event, EventListener, Mutex, MutexGuard, Ordering};
 use loans::Loans;
-pub(crate) use loans::RECALL_WAIT;
+pub(crate) use loans::{Borrower, RECALL_WAIT};
 use quorate_core::{Attempt, Duration, FinishedRun, Instant, LockId, LockKey, LostReason};
 use std::fmt;
 use std::future::poll_fn;
@@ -63,18 +63,25 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// | lock of | renewed meanwhile | the wait ends at the latest |
 /// |---|---|---|
 /// | [`run`](crate::LockBuilder::run), a [job](crate::Job) | yes | when the lease expires after a revocation, a loss or a shutdown |
-/// | a leader, a shard, entities, a dropped guard | no | when the lease expires |
+/// | a leader, a shard, an entity's shard, a dropped guard | no | when the lease expires |
 ///
 /// A warning is logged after 1 s, and then every minute. If the lease expires first, the next holder can
 /// overlap with the thread. That is logged too, and reported as [`LockLost`](crate::ClusterEvent::LockLost).
 ///
 /// [`release`](crate::LockGuard::release), [`finish_run`](crate::LockGuard::finish_run) and
-/// [`step_down`](crate::Leadership::step_down) never wait for leases.
+/// [`step_down`](crate::Leadership::step_down) never wait for leases. A lease that outlives them by more than
+/// 1 s is logged when it is dropped.
+///
+/// **An entity's lease belongs to its shard.** It does not end with the instance, and does not hold back the
+/// key's next instance on the same replica. That overlap is logged, but only a
+/// [version check](crate::Entities#fencing) stops it.
 pub struct Lease {
     inner: Arc<Inner>,
     period: Period,
     /// Whether the release waits for this lease. Inside the driver, use [`Lease::view`] instead of `clone`.
     is_loan: bool,
+    /// The entity instance that this lease, or the one that it was cloned from, was lent to.
+    borrower: Option<Borrower>,
 }
 
 /// The number of times that a lock has resumed. A [`Lease`] belongs to a single period, so once it has
@@ -216,6 +223,7 @@ impl Lease {
             inner,
             period: 0,
             is_loan: false,
+            borrower: None,
         }
     }
 
@@ -698,7 +706,7 @@ impl Hold {
     /// The node keeps the lock until this value reaches the driver or is dropped.
     pub(super) fn begin_release(&self) -> Result<(), LostReason> {
         let lease = &self.lease;
-        lock(&lease.inner.state).loans.waive();
+        lock(&lease.inner.state).loans.waive(lease.inner.shared.now());
         self.check_exclusive()?;
 
         // Leave `state.free` unset, so that dropping this value still releases the lock in the node.

@@ -3,7 +3,7 @@
 use super::{Format, Topic};
 #[cfg(doc)]
 use crate::MessageError;
-use crate::locking::Lease;
+use crate::locking::{Borrower, Lease};
 use crate::log::MESSAGES;
 use crate::mailbox::{Mailbox, Responder};
 use crate::shared::coop::StreamBudget;
@@ -144,10 +144,14 @@ impl<Q, R> Inbox<Q, R> {
     /// any thread or task that saves the state, and don't keep it after the work has ended. The inbox itself
     /// does not count as a lease.
     ///
+    /// An entity's lease belongs to its shard, so it stays valid when only the instance ends, and the key's next
+    /// instance on this replica does not wait for it. That overlap is logged.
+    ///
     /// An entity's lease ends when its shard is [suspended](crate::Entities#crashes-and-outages). If the
     /// shard resumes, this method returns a new lease with the same token.
     pub fn lease(&self) -> Lease {
-        self.lease.latest().lend()
+        let borrower = self.instance.upgrade().map(|instance| instance.borrower.clone());
+        self.lease.latest().lend_to(borrower)
     }
 
     /// Waits for the next request. Returns `None` when the work has to end.
@@ -287,6 +291,8 @@ impl<Q, R> fmt::Debug for Inbox<Q, R> {
 pub(crate) struct InstanceGuard {
     inbox: AtomicWaker,
     is_in_step: AtomicBool,
+    /// The mark on the instance's leases.
+    pub(crate) borrower: Borrower,
 }
 
 impl InstanceGuard {

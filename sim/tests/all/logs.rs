@@ -5,7 +5,7 @@ use crate::secs;
 use bytes::Bytes;
 use quorate_core::Locks;
 use quorate_sim::quorate::Subscribers;
-use quorate_sim::{Duration, Host, Instant, Sim, config, simulate, virtual_time};
+use quorate_sim::{Duration, Host, Idle, Instant, Sim, config, simulate, virtual_time};
 use std::collections::BTreeMap;
 use std::env;
 use std::fmt::Debug;
@@ -18,10 +18,10 @@ use tracing::{Event, Level, Metadata, Subscriber, subscriber};
 
 /// An event, or the beginning or end of a span.
 #[derive(Clone, Debug, Default)]
-struct Record {
+pub(crate) struct Record {
     level: Option<Level>,
     target: &'static str,
-    fields: BTreeMap<&'static str, String>,
+    pub(crate) fields: BTreeMap<&'static str, String>,
     /// The span that has begun or ended, or to which the event belongs.
     span: Option<u64>,
 }
@@ -35,7 +35,7 @@ impl Record {
         }
     }
 
-    fn number(&self, field: &str) -> u64 {
+    pub(crate) fn number(&self, field: &str) -> u64 {
         self.fields[field].parse().unwrap()
     }
 }
@@ -51,7 +51,7 @@ impl Visit for Record {
 }
 
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<Record>>>);
+pub(crate) struct Log(Arc<Mutex<Vec<Record>>>);
 
 impl Log {
     fn push(&self, record: Record) -> u64 {
@@ -66,6 +66,18 @@ impl Log {
         let is_wanted = |record: &&Record| {
             let field = |name| record.fields.get(name).map(String::as_str);
             field("node") == Some(node) && field("message") == Some(message)
+        };
+        records.iter().filter(is_wanted).cloned().collect()
+    }
+
+    /// Returns the events of any node whose messages contain `text`.
+    pub(crate) fn containing(&self, text: &str) -> Vec<Record> {
+        let records = self.0.lock().unwrap();
+        let is_wanted = |record: &&Record| {
+            record
+                .fields
+                .get("message")
+                .is_some_and(|message| message.contains(text))
         };
         records.iter().filter(is_wanted).cloned().collect()
     }
@@ -118,6 +130,23 @@ impl Subscriber for Log {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
     fn enter(&self, _: &Id) {}
     fn exit(&self, _: &Id) {}
+}
+
+/// Like [`replicas::run`](crate::replicas::run), but also records the log. Call it directly from the test's
+/// function, and only once.
+pub(crate) fn run_logged(test: impl AsyncFnOnce(&Log)) {
+    run_logged_in(|| Sim::builder().build_with(|_| Idle), test);
+}
+
+/// Like [`run_logged`], in a simulation that is built by `build`.
+pub(crate) fn run_logged_in(build: impl FnOnce() -> Sim<Idle>, test: impl AsyncFnOnce(&Log)) {
+    // The closure's type is named `CRATE::MODULE::TEST::{{closure}}`.
+    let (_, path) = std::any::type_name_of_val(&test).split_once("::").unwrap();
+    in_own_process(path.trim_end_matches("::{{closure}}"), || {
+        let log = Log::default();
+        let _subscriber = subscriber::set_default(log.clone());
+        build().block_on(test(&log));
+    });
 }
 
 const CLUSTER: &str = "quorate::cluster";

@@ -8,6 +8,7 @@
 //! the guard is then dropped while a loan remains, the release is *postponed* until the last loan is dropped.
 
 use super::{Lease, State};
+use crate::locking::log;
 use crate::shared::slot::{OpKey, lock};
 use crate::shared::work::Work;
 use quorate_core::{Duration, Instant};
@@ -15,6 +16,17 @@ use std::sync::Arc;
 
 /// How long leases may outlive their work before a call stops waiting for them, and a warning is logged.
 pub(crate) const RECALL_WAIT: Duration = Duration::from_secs(1);
+
+/// Marks the leases of one entity instance, which shares its lock with the other instances of its shard.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Borrower(Arc<()>);
+
+impl Borrower {
+    /// Returns whether a lease with this mark exists, provided that this is the only other copy.
+    pub(crate) fn has_loans(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
 
 /// The application's leases of one lock.
 #[derive(Debug, Default)]
@@ -34,14 +46,14 @@ enum Phase {
     Recalled,
     /// The guard is gone, so the last loan releases the lock.
     Postponed,
-    /// The holder has asked for the release, which waits for no loan.
-    Waived,
+    /// The holder asked for the release at this time, which waits for no loan.
+    Waived(Instant),
 }
 
 impl Loans {
     /// Lets the release go ahead even if loans remain.
-    pub(super) fn waive(&mut self) {
-        self.phase = Phase::Waived;
+    pub(super) fn waive(&mut self, now: Instant) {
+        self.phase = Phase::Waived(now);
     }
 }
 
@@ -60,6 +72,7 @@ impl Lease {
             inner: Arc::clone(&self.inner),
             period: self.period,
             is_loan: false,
+            borrower: None,
         }
     }
 
@@ -69,6 +82,14 @@ impl Lease {
 
         let mut lease = self.view();
         lease.is_loan = true;
+        lease.borrower.clone_from(&self.borrower);
+        lease
+    }
+
+    /// Like [`lend`](Self::lend), and marks the loan and all its clones.
+    pub(crate) fn lend_to(&self, borrower: Option<Borrower>) -> Self {
+        let mut lease = self.lend();
+        lease.borrower = borrower;
         lease
     }
 
@@ -160,7 +181,18 @@ impl Lease {
         match phase {
             Phase::Recalled => self.wake(),
             Phase::Postponed => self.release(),
-            Phase::Working | Phase::Waived => {}
+            Phase::Waived(at) => self.warn_if_late(at),
+            Phase::Working => {}
+        }
+    }
+
+    /// Logs a loan that has clearly outlived an explicit release. One that merely goes out of scope right after
+    /// the release is harmless.
+    fn warn_if_late(&self, released_at: Instant) {
+        let shared = &self.inner.shared;
+        let late = shared.now().saturating_since(released_at);
+        if late > RECALL_WAIT {
+            log::release_outlived(shared, self, late);
         }
     }
 }

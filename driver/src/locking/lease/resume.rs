@@ -15,6 +15,7 @@ impl Lease {
             inner: Arc::clone(&self.inner),
             period: self.inner.period.load(Ordering::Acquire),
             is_loan: false,
+            borrower: None,
         }
     }
 

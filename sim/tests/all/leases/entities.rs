@@ -1,6 +1,7 @@
 //! Entities with default settings, whose leases outlive their instances.
 
 use super::Resource;
+use crate::logs::run_logged;
 use crate::replicas::{Replicas, at_fixed_rate, run, settings};
 use crate::{ms, secs};
 use bytes::Bytes;
@@ -211,4 +212,37 @@ fn next_owner_waits_for_an_overdue_save_until_the_lease_expires() {
         assert_eq!(endless.overlaps, 1);
         assert!(endless.slowest_stop < secs(14));
     }
+}
+
+#[test]
+fn instance_that_overlaps_with_the_lease_of_its_predecessor_is_logged() {
+    run_logged(async |log| {
+        let replicas = Replicas::start(1, settings()).await;
+        let entities = replicas[0].byte_topic("rows").entities().shards(1);
+        let row = Rc::<Resource>::default();
+
+        // Each instance answers one request, and leaves a thread behind that saves for 2 s.
+        let function = move |_, mut inbox: Inbox<Bytes, Bytes>| {
+            let row = Rc::clone(&row);
+            async move {
+                let (_, reply) = inbox.next().await.ok_or("no request")?;
+                let lease = inbox.lease();
+                row.spawn(lease.clone(), secs(2));
+                reply.send(Bytes::new());
+                Ok(())
+            }
+        };
+        replicas.env.spawn(entities.clone().run(function));
+
+        for (key, pause, warnings) in [
+            ("a", secs(3), 0),
+            ("a", ms(100), 0),
+            ("b", ms(100), 0),
+            ("a", ms(0), 1),
+        ] {
+            entities.request(key, &Bytes::new()).await.unwrap();
+            assert_eq!(log.containing("`Lease` of its previous instance").len(), warnings);
+            replicas.env.sleep(pause).await;
+        }
+    });
 }
