@@ -41,6 +41,8 @@ pub(super) struct Truth {
     last_inputs: Vec<Instant>,
     /// The end of the last disturbance of any kind. It lies in the future while a late datagram is in flight.
     disturbed_until: Instant,
+    /// Whether a failover of the witness has begun.
+    has_failed_over: bool,
 }
 
 impl Truth {
@@ -99,6 +101,10 @@ impl Truth {
             }
             FaultKind::Drift { host, .. } if kind.is_exotic() => Hindrance::Host(host),
             FaultKind::Witness { .. } => Hindrance::Witness,
+            FaultKind::WitnessFailover => {
+                self.has_failed_over = true;
+                return;
+            }
             _ => return,
         };
         self.hindrances.insert(number, hindrance);
@@ -135,6 +141,10 @@ impl Truth {
             return ONGOING;
         }
         self.disturbed_until
+    }
+
+    pub(super) const fn has_failed_over(&self) -> bool {
+        self.has_failed_over
     }
 
     /// Returns whether a process has run without a pause since `since`, on a host with normal speed and an

@@ -60,6 +60,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "witness-in-all-its-moods",
     "promotion-without-answer",
     "witness-fails-over",
+    "waiter-sits-out-a-failover",
     "dump-restored-for-staging",
     "stranger-of-each-kind",
     "rotation-under-loss",

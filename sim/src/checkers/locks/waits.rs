@@ -81,7 +81,13 @@ impl LockChecker {
         // Time spent under disturbances does not count.
         let now = world.now();
         let waiter_ttl = world.process(leader).config.waiter_ttl;
-        let calm_since = self.truth.borrow().disturbed_until(world) + waiter_ttl;
+        let truth = self.truth.borrow();
+        let mut calm_since = truth.disturbed_until(world) + waiter_ttl;
+
+        // A leader that was disturbed around a failover of the witness waits for earlier leases to end.
+        if truth.has_failed_over() {
+            calm_since += replica.rules().grace;
+        }
 
         // Rebuild this group's entries. A waiter that is still first keeps its start time.
         let mut previous = std::mem::take(&mut self.next_waiters);
