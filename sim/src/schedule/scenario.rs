@@ -61,6 +61,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "promotion-without-answer",
     "witness-fails-over",
     "waiter-sits-out-a-failover",
+    "older-entry-wins-and-is-compacted",
     "dump-restored-for-staging",
     "stranger-of-each-kind",
     "rotation-under-loss",

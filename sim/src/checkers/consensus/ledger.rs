@@ -349,21 +349,14 @@ impl Ledger {
             summary.last.index
         )?;
 
+        // A leader may commit and compact many entries in one input, so some commits are never observed.
+        for entry in self.unobserved_commits(view)? {
+            self.commit_entry(at, entry.index, entry.term, view, diff)?;
+        }
+
         for index in known + 1..=summary.commit {
+            // An entry without a term exists only in the snapshot.
             let Some(term) = view.term(index) else {
-                // The entry exists only in a snapshot, which covers only committed entries. A leader may
-                // commit and compact many entries in one input, so some commits are never observed. If
-                // several terms have an entry at this index, the one from the latest term was committed.
-                if index > self.committed.len() as Index {
-                    let candidates = self.entries.range((index, 0)..=(index, summary.base.term));
-                    let term = require!(
-                        SnapshotIsCommitted,
-                        candidates.map(|(&(_, term), _)| term).next_back(),
-                        "the snapshot of {} covers entry {index}, which was never committed",
-                        summary.raft_id
-                    )?;
-                    self.commit_entry(at, index, term, view, diff)?;
-                }
                 continue;
             };
 
@@ -381,6 +374,41 @@ impl Ledger {
             self.commit_entry(at, index, term, view, diff)?;
         }
         Ok(())
+    }
+
+    /// Returns the entries in a replica's snapshot whose commit is not on record, oldest first.
+    ///
+    /// Several terms can have an entry at one index, and the latest is not always the one that survives (Ongaro
+    /// 2014, figure 3.7). So this follows each entry's predecessor back from the end of the snapshot.
+    fn unobserved_commits(&self, view: &View<'_>) -> Result<Vec<Position>, String> {
+        let mut entries = Vec::new();
+        let Position { mut term, mut index } = view.summary.base;
+
+        while index > self.committed.len() as Index {
+            let stored = require!(
+                SnapshotIsCommitted,
+                self.entries.get(&(index, term)),
+                "the snapshot of {} covers entry {index}, which was never committed",
+                view.summary.raft_id
+            )?;
+            entries.push(Position { term, index });
+            term = stored.before;
+            index -= 1;
+        }
+
+        // The chain has to lead back to the last entry on record, if it has any links.
+        if let Some(last) = self.committed.last().filter(|_| !entries.is_empty()) {
+            check!(
+                CommittedEntriesStay,
+                term == last.term,
+                "entry {index} was committed with term {}, but the snapshot of {} covers that of term {term}",
+                last.term,
+                view.summary.raft_id
+            )?;
+        }
+
+        entries.reverse();
+        Ok(entries)
     }
 
     /// Records the first observed commit of an entry, which a quorum of seats must have stored.
