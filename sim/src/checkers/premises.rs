@@ -282,9 +282,15 @@ impl History {
 
         // A later frame in the same datagram may have made the replica join the group.
         let is_stale = now.replica.group() == Some(group) && now.replica.term() < term;
+        // A standby ignores rounds while its promotion is in flight (silent standby).
+        let is_round = matches!(
+            envelope.message,
+            Message::Append { .. } | Message::Snapshot { .. }
+        );
+        let is_silent = is_round && now.service.witness().is_promoting(now.replica.id());
         // A node that has said goodbye refuses new sessions, and drops the frames that arrive with them.
         check!(
-            ReplicaAdoptsHigherTerm.unless(now.replica.commit() == 0 || now.is_leaving),
+            ReplicaAdoptsHigherTerm.unless(now.replica.commit() == 0 || now.is_leaving || is_silent),
             !is_stale,
             "stays in term {} after {:?} (one vote a term)",
             now.replica.term(),
