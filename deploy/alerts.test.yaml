@@ -186,6 +186,35 @@ tests:
             exp_annotations:
               summary: "alpha cannot reach a living replica, so requests for it fail. The log has its address."
 
+  - name: an overload is reported when it recurs, although its gauge keeps clearing
+    interval: 1m
+    input_series:
+      - { series: 'quorate_application_overloaded{job="quorate", instance="alpha"}', values: 0 1 0x7 1 0 1 0 1 0 1 0x5 }
+    alert_rule_test:
+      - { alertname: QuorateApplicationOverloaded, eval_time: 2m }
+      - { alertname: QuorateApplicationOverloaded, eval_time: 7m }
+      - alertname: QuorateApplicationOverloaded
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "Tasks on alpha keep waiting 10 s for their turn. Reduce its load, or add replicas."
+      - { alertname: QuorateApplicationOverloaded, eval_time: 21m }
+
+  - name: a skipped receiver is still reported after it has caught up
+    interval: 1m
+    input_series:
+      - { series: 'quorate_receivers_skipped{job="quorate", instance="alpha"}', values: 0 0 2 0x7 }
+    alert_rule_test:
+      - { alertname: QuorateReceiversSkipped, eval_time: 1m }
+      - alertname: QuorateReceiversSkipped
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "A slow replica has missed broadcasts from alpha. The log has its name and the topic."
+      - { alertname: QuorateReceiversSkipped, eval_time: 9m }
+
   - name: the alerts about entities name their topic
     interval: 1m
     input_series:

@@ -90,6 +90,21 @@ groups:
         annotations:
           summary: "Code on {{ $labels.instance }} has blocked its thread for 10 s, so its locks are not being renewed. The log has the key."
 
+      # The gauge clears whenever the watchdog's task gets its turn, so the rule bridges gaps of a few minutes.
+      - alert: QuorateApplicationOverloaded
+        expr: max_over_time(quorate_application_overloaded[3m]) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks on {{ $labels.instance }} keep waiting 10 s for their turn. Reduce its load, or add replicas."
+
+      # A slow receiver keeps catching up and falling behind again, and each gap loses messages.
+      - alert: QuorateReceiversSkipped
+        expr: max_over_time(quorate_receivers_skipped[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A slow replica has missed broadcasts from {{ $labels.instance }}. The log has its name and the topic."
+
       - alert: QuorateShardsSuspended
         expr: quorate_shards_suspended > 0
         for: 1m

@@ -24,7 +24,8 @@ async fn main() -> anyhow::Result<()> {
 
     // These two calls reach all other nodes. To address a single node, use `send` or `request`.
     let others = alice.byte_topic("chat").without_self();
-    others.broadcast(&"good morning".into()).await?;
+    let answers = others.broadcast(&"good morning".into()).await?;
+    assert!(answers.all_ok());
     for answer in others.request_all(&"how are you?".into()).await? {
         println!("bob replied {:?}", String::from_utf8_lossy(&answer.result?));
     }

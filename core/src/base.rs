@@ -16,6 +16,7 @@ mod rtt;
 #[cfg(feature = "serde")]
 #[doc(hidden)]
 pub mod serialize;
+mod sharing;
 mod shedding;
 mod stats;
 mod status;
@@ -34,6 +35,8 @@ pub use path::Path;
 pub use backoff::Backoff;
 #[doc(hidden)]
 pub use rising::{RisingMap, RisingSet};
+#[doc(hidden)]
+pub use sharing::{fair_share, total_for_share};
 pub use shedding::Shedding;
 pub use stats::{DropReason, Metric, MetricValue, Stats, TopicStats};
 pub use status::*;
@@ -45,6 +48,7 @@ pub(crate) use congestion::Congestion;
 pub(crate) use id_map::{Id, IdMap};
 pub(crate) use record_version::RecordVersion;
 pub(crate) use rtt::{ACK_DELAY, Rtt};
+pub(crate) use sharing::{FairQueue, Turn};
 pub(crate) use time::earliest;
 pub(crate) use timers::Timers;
 

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod message;
+mod pressure;
 
 use crate::base::{DeliveryError, NodeId};
 use crate::locks::LockEvent;
@@ -9,6 +10,7 @@ use alloc::string::String;
 use bytes::Bytes;
 pub use cluster::{AbandonReason, ClusterEvent, CoordinatorLostReason, LeaveReason};
 pub use message::{FeedId, Message, MessageId, MessageKind, NewMessage, ReplyTo, SubscriberSetId, Target};
+pub use pressure::Pressure;
 
 /// Identifies a name lookup from [`Node::poll_resolve`](crate::Node::poll_resolve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -120,6 +122,8 @@ pub enum Event {
     /// The request need not run, but must still be answered. The exception is a subscription that has been
     /// sent a value: its stream has ended, and it needs no answer.
     Cancelled(ReplyTo),
+    /// A limit that peers share is turning messages away.
+    Pressure(Pressure),
     /// An event about one of this node's locks or lock requests.
     Lock(LockEvent),
     /// [`Node::leave`](crate::Node::leave) is complete. The node does nothing more.

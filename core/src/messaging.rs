@@ -2,14 +2,15 @@
 //!
 //! **Calls.** A *call* is a message or request for one receiver. It waits for room in its topic's window
 //! (`windows`), is sent, and completes with an answer or an error (`calls`). The receiver remembers each call
-//! until its answer has arrived (`delivered`). A broadcast is one call per receiver, so a slow receiver does
-//! not delay the others.
+//! until its answer has arrived (`delivered`). A broadcast is one call per receiver, and skips a receiver
+//! that falls too far behind the others (`audiences`).
 //!
 //! **Streams.** A subscription is a request whose answer can be preceded by a *stream* of values. Its call
 //! ends when the stream begins. The owner's side is `streams`, and the subscriber's side is `subscriptions`.
 //!
 //! **Channels.** A *channel* connects two processes and outlives their sessions. Each direction has three
-//! lanes: an ordered lane for calls, an unordered lane for answers, and an ordered lane for values.
+//! lanes: an ordered lane for calls, an unordered lane for answers, and an ordered lane for values. The lanes
+//! take turns by datagram, and the topics and keys in a lane by message.
 //!
 //! A message is split into fragments, each with a sequence number in its lane. The receiver acknowledges
 //! fragments cumulatively and selectively, and the sender retransmits lost ones (modelled on SCTP, RFC 9260).
@@ -20,6 +21,7 @@
 //! that epoch. If the receiver has lost this state, it reports the epoch as stale. The sender then fails the
 //! calls that it had sent completely instead of retransmitting them, so no request runs twice.
 
+mod audiences;
 mod broadcasts;
 mod calls;
 mod delivered;
@@ -37,10 +39,12 @@ mod windows;
 
 use crate::base::{
     ACK_DELAY, Config, DeliveryError, Duration, Instant, NodeId, SendRefusal, Stats, Timers, Usage, earliest,
+    fair_share, total_for_share,
 };
 use crate::crypto::Rng;
 use crate::event::{
-    Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, ReplyTo, SubscriberSetId, Target,
+    Event, LeaveReason, Message, MessageId, MessageKind, NewMessage, Pressure, ReplyTo, SubscriberSetId,
+    Target,
 };
 use crate::outbox::{BadFrame, Context};
 use crate::wire::FrameWriter;
@@ -48,6 +52,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
 use alloc::vec::Vec;
+use audiences::Audiences;
 use broadcasts::{Broadcast, Broadcasts};
 use bytes::Bytes;
 use calls::Submission;
@@ -58,7 +63,7 @@ use numbers::Generation;
 use outcomes::{Outcomes, Receivers, finish};
 use peer::{Common, Peer};
 use streams::Streams;
-use windows::MAX_QUEUED;
+use windows::{MAX_QUEUED, Windows};
 
 /// Length of the receive window, in fragments. It is large enough for the default `window_bytes`.
 const RECEIVE_WINDOW: usize = 1024;
@@ -80,9 +85,10 @@ struct Limits {
     /// Maximum bytes in one topic's window for one peer, and in the unacknowledged values of one stream or
     /// feed.
     topic_bytes: usize,
-    /// Maximum bytes of unacknowledged answers across all peers. Beyond that, each peer still has room for
-    /// `window_bytes`. The same limit applies to the values of all streams.
+    /// The bytes of unacknowledged answers of which each peer gets its [`fair_share`].
     answer_bytes: usize,
+    /// Maximum bytes of unacknowledged values in all streams.
+    value_bytes: usize,
 }
 
 impl Limits {
@@ -94,7 +100,8 @@ impl Limits {
             window_messages: config.tuning.window_messages,
             window_bytes,
             topic_bytes: window_bytes.saturating_mul(8),
-            answer_bytes: window_bytes.saturating_mul(64),
+            answer_bytes: total_for_share(window_bytes.saturating_mul(64)),
+            value_bytes: window_bytes.saturating_mul(64),
         }
     }
 
@@ -178,6 +185,7 @@ impl Messaging {
                 limits: Limits::new(config),
                 rng,
                 outcomes: Outcomes::default(),
+                audiences: Audiences::default(),
                 generation: Generation::NONE,
                 deliveries: 0,
             },
@@ -256,6 +264,7 @@ impl Messaging {
         } else if self.broadcasts.len() < MAX_QUEUED {
             let broadcast = Broadcast {
                 message,
+                sent_at: cx.now,
                 deadline,
                 includes_self: to == Target::All,
             };
@@ -295,10 +304,9 @@ impl Messaging {
         self.broadcasts.len() > 0
     }
 
-    /// Releases the waiting broadcasts that can be queued for all of their receivers. A quorum must be
-    /// present.
+    /// Sends the waiting broadcasts that no receiver holds up. The node must be ready and have a quorum.
     pub(crate) fn release_broadcasts(&mut self, cx: &mut Context<'_>, members: &[NodeId]) {
-        while let Some((id, broadcast)) = self.pop_releasable_broadcast(members) {
+        while let Some((id, broadcast)) = self.pop_releasable_broadcast(cx.now, members) {
             // A cast's deadline applies only until it departs.
             let deadline = if broadcast.message.kind == MessageKind::Cast {
                 Instant::FAR_FUTURE
@@ -311,10 +319,16 @@ impl Messaging {
             let count = broadcast.receivers(members, self.id).count();
             self.common.outcomes.expect(cx, id, Receivers::Many(count));
 
+            let message = &broadcast.message;
             for to in broadcast.receivers(members, self.id) {
+                if self.common.audiences.is_skipped(&message.topic, to) || self.is_full(to, message) {
+                    self.skip(cx, id, &message.topic, to);
+                    continue;
+                }
+
                 let submission = Submission {
                     id,
-                    message: broadcast.message.clone(),
+                    message: message.clone(),
                     deadline,
                     is_broadcast: true,
                 };
@@ -323,15 +337,70 @@ impl Messaging {
         }
     }
 
-    /// Removes and returns the next broadcast for which every receiver's queue has room.
-    fn pop_releasable_broadcast(&mut self, members: &[NodeId]) -> Option<(MessageId, Broadcast)> {
-        let limits = &self.common.limits;
-        self.broadcasts.pop(|broadcast| {
-            broadcast
-                .receivers(members, self.id)
-                .filter_map(|id| self.peers.get(&id))
-                .all(|entry| entry.peer.calls().windows().can_keep(limits, &broadcast.message))
-        })
+    /// Removes and returns a broadcast that may depart. If there is none, sets the time to try again.
+    fn pop_releasable_broadcast(
+        &mut self,
+        now: Instant,
+        members: &[NodeId],
+    ) -> Option<(MessageId, Broadcast)> {
+        let mut due = None;
+        let mut retry_at = None;
+        for (id, broadcast) in self.broadcasts.heads() {
+            let departs_at = self.departs_at(broadcast, members);
+            if departs_at.is_some_and(|at| at <= now) {
+                due = Some(id);
+                break;
+            }
+            retry_at = earliest(retry_at, departs_at);
+        }
+
+        self.broadcasts.set_retry(retry_at);
+        let id = due?;
+        Some((id, self.broadcasts.remove(id)?))
+    }
+
+    /// Returns from when a broadcast may skip all receivers that have no room for it, or `None` if it has to
+    /// wait for one of them.
+    fn departs_at(&self, broadcast: &Broadcast, members: &[NodeId]) -> Option<Instant> {
+        let audiences = &self.common.audiences;
+        let topic = &broadcast.message.topic;
+        let has_backlog = |id| self.windows(id).is_some_and(|windows| windows.has_backlog(topic));
+
+        let mut departs_at = Instant::ZERO;
+        for to in broadcast.receivers(members, self.id) {
+            if self.is_full(to, &broadcast.message) && !audiences.is_skipped(topic, to) {
+                let skip_at = audiences.skip_at(broadcast, to, members, self.id, has_backlog)?;
+                departs_at = departs_at.max(skip_at);
+            }
+        }
+        Some(departs_at)
+    }
+
+    fn windows(&self, id: NodeId) -> Option<&Windows> {
+        Some(self.peers.get(&id)?.peer.calls().windows())
+    }
+
+    /// Returns whether a receiver's queue has no room for a broadcast.
+    ///
+    /// There is always room for one, because only an open broadcast shows whether its receiver should be skipped.
+    /// A steady flow of direct messages to a hung receiver could otherwise block all broadcasts.
+    fn is_full(&self, to: NodeId, message: &NewMessage) -> bool {
+        let has_no_room = |windows: &Windows| !windows.can_keep(&self.common.limits, message);
+        self.windows(to).is_some_and(has_no_room) && self.common.audiences.has_open(&message.topic, to)
+    }
+
+    /// Fails a broadcast for one receiver. The receiver is told when it misses the first of a run.
+    fn skip(&mut self, cx: &mut Context<'_>, id: MessageId, topic: &Bytes, to: NodeId) {
+        let missed = self.common.audiences.skip(topic, to);
+        if missed == 1 {
+            let topic = topic.clone();
+            cx.events
+                .push_back(Event::Pressure(Pressure::SkippingBegan { to, topic }));
+            self.with_peer(cx, to, |peer, cx, _| peer.sender_mut().report_loss(cx.now, None));
+        }
+
+        cx.stats.messages_refused += 1;
+        self.common.outcomes.report(cx, id, to, Err(DeliveryError::Full));
     }
 
     /// Cancels a message, as far as that is still possible. No more events follow.
@@ -361,18 +430,15 @@ impl Messaging {
         let Some(entry) = self.peers.get(&to.sender) else {
             return;
         };
-        let Limits {
-            window_bytes,
-            answer_bytes,
-            ..
-        } = self.common.limits;
 
         // A peer may always use its own `window_bytes`, even if other peers have exhausted the shared budget.
+        let limits = &self.common.limits;
+        let used = entry.peer.answer_bytes();
+        let limit = fair_share(limits.answer_bytes, self.answer_bytes - used).max(limits.window_bytes);
+
         let size = answer.as_ref().map_or(0, |reply| reply.len());
-        let has_room =
-            self.answer_bytes + size <= answer_bytes || entry.peer.answer_bytes() + size <= window_bytes;
-        let is_over_budget = self.answer_bytes > answer_bytes.saturating_add(window_bytes)
-            && entry.peer.answer_bytes() > window_bytes;
+        let has_room = used + size <= limit;
+        let is_over_budget = used > limit.saturating_add(limits.window_bytes);
 
         let answer = if let Ok(reply) = &answer
             && let Err(error) = self.common.limits.check_reply(cx, reply)
@@ -380,8 +446,9 @@ impl Messaging {
             Err(error)
         } else if size > 0 && !has_room {
             cx.stats.messages_refused += 1;
+            self.report_refused_reply(cx, to.sender, limit);
             Err(DeliveryError::BadReply(format!(
-                "{answer_bytes} bytes of replies already wait for the network, which is 64 times window_bytes"
+                "{used} bytes of replies to this caller are already waiting for the network (limit {limit})"
             )))
         } else {
             answer
@@ -396,6 +463,16 @@ impl Messaging {
 
         // The end of a stream adds a mark to its feed.
         self.limit_values(cx);
+    }
+
+    fn report_refused_reply(&self, cx: &mut Context<'_>, to: NodeId, limit: usize) {
+        let sizes = self
+            .peers
+            .iter()
+            .map(|(&id, entry)| (entry.peer.answer_bytes(), id));
+        let largest = sizes.max().map_or(to, |(_, id)| id);
+        cx.events
+            .push_back(Event::Pressure(Pressure::ReplyRefused { to, limit, largest }));
     }
 
     /// Sends a subscription its first value, and adds it to a set. Returns whether further values can follow.
@@ -454,7 +531,7 @@ impl Messaging {
     /// Aborts streams if all values together exceed their limit. It frees an eighth of the room at once, so
     /// that this search is rare.
     fn limit_values(&mut self, cx: &mut Context<'_>) {
-        let limit = self.common.limits.answer_bytes;
+        let limit = self.common.limits.value_bytes;
         if self.value_bytes <= limit {
             return;
         }
@@ -533,7 +610,7 @@ impl Messaging {
     /// Fails all outgoing messages because this node is leaving. The application can still read and answer
     /// incoming ones.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
-        while let Some(id) = self.broadcasts.pop_expired(Instant::FAR_FUTURE) {
+        while let Some((id, _)) = self.broadcasts.pop_expired(Instant::FAR_FUTURE) {
             refuse_broadcast(cx, id, DeliveryError::Leaving);
         }
 
@@ -553,6 +630,7 @@ impl Messaging {
             self.answer_bytes -= entry.peer.answer_bytes();
             self.value_bytes -= entry.peer.streams().bytes();
             has_missed = entry.peer.close(cx, &mut self.common);
+            self.common.audiences.remove(id);
         }
 
         // A member that did not leave on purpose may return, and must then be told if it has missed anything.
@@ -577,7 +655,7 @@ impl Messaging {
 
         let absent = self.absent.remove(index);
         if absent.is_some_and(|absent| absent.last_received < self.last_broadcast) {
-            self.with_peer(cx, id, |peer, _, _| peer.sender_mut().report_loss());
+            self.with_peer(cx, id, |peer, cx, _| peer.sender_mut().report_loss(cx.now, None));
         }
     }
 
@@ -605,11 +683,12 @@ impl Messaging {
         earliest(self.timers.next(), self.broadcasts.timer())
     }
 
-    /// Handles the due timers. `addr_if_alive` returns the address of a member that is not suspected.
+    /// Handles the due timers. `obstacle` is what keeps all broadcasts from departing, if anything.
+    /// `addr_if_alive` returns the address of a member that is not suspected.
     pub(crate) fn handle_timeout(
         &mut self,
         cx: &mut Context<'_>,
-        has_quorum: bool,
+        obstacle: Option<&DeliveryError>,
         addr_if_alive: impl Fn(NodeId) -> Option<SocketAddr>,
     ) {
         while let Some(id) = self.timers.pop_due(cx.now) {
@@ -621,14 +700,19 @@ impl Messaging {
             });
         }
 
-        // With a quorum, a broadcast can only have been waiting for room.
-        while let Some(id) = self.broadcasts.pop_expired(cx.now) {
-            let error = if has_quorum {
-                DeliveryError::Full
-            } else {
-                DeliveryError::NoQuorum
-            };
-            refuse_broadcast(cx, id, error);
+        while let Some((id, Broadcast { message, .. })) = self.broadcasts.pop_expired(cx.now) {
+            if let Some(error) = obstacle {
+                refuse_broadcast(cx, id, error.clone());
+                continue;
+            }
+
+            // The broadcast can only have been waiting for room.
+            let is_full = |&&to: &&NodeId| self.is_full(to, &message);
+            let full = self.peers.keys().filter(is_full).copied().collect();
+            let topic = message.topic;
+            cx.events
+                .push_back(Event::Pressure(Pressure::BroadcastRefused { topic, full }));
+            refuse_broadcast(cx, id, DeliveryError::Full);
         }
     }
 
@@ -679,7 +763,7 @@ impl Messaging {
         usage.row("channels", self.peers.len(), limits.peers + 1);
         usage.row("absent members", self.absent.len(), limits.peers);
         usage.row("waiting broadcasts", self.broadcasts.len(), MAX_QUEUED);
-        usage.row("bytes of values", self.value_bytes, limits.answer_bytes);
+        usage.row("bytes of values", self.value_bytes, limits.value_bytes);
 
         // For per-peer limits, report the highest value of any peer. An empty peer supplies the names and
         // limits.

@@ -57,6 +57,8 @@ pub struct Node {
     stats: Stats,
     /// The quorum state as of the last `settle`, kept to detect changes.
     has_quorum: bool,
+    /// Whether the node has ever been ready. Until then it may not know all members, so broadcasts wait.
+    was_ready: bool,
     /// Whether there were no other members as of the last `settle`.
     alone: bool,
     state: State,
@@ -205,6 +207,7 @@ impl Node {
             awaiting_session: BTreeSet::new(),
             stats: Stats::default(),
             has_quorum: false,
+            was_ready: false,
             alone: true,
             state: State::Running,
             explain_at: now + EXPLAIN_AFTER,
@@ -355,13 +358,13 @@ impl Node {
         self.membership.handle_timeout(context!(self, now));
         self.sessions.handle_timeout(context!(self, now));
 
-        let may_broadcast = self.may_broadcast();
+        let obstacle = self.broadcast_obstacle();
         let alive_addr = |id| match self.membership.get(id) {
             Some(member) if member.state == MemberState::Alive => Some(member.addr),
             _ => None,
         };
         self.messaging
-            .handle_timeout(context!(self, now), may_broadcast, alive_addr);
+            .handle_timeout(context!(self, now), obstacle.as_ref(), alive_addr);
 
         self.participant.handle_timeout(context!(self, now));
         self.handle_discovery_timeout(now);

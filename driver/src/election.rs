@@ -7,6 +7,7 @@ use crate::locking::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::log::{LOCKS, warn_limited, with_sources};
 use crate::mailbox::Endpoint;
 use crate::shared::Extension;
+use crate::shared::command::Origin;
 use crate::shared::concurrent::unless;
 use crate::shared::work::{RESTART_PAUSE, Work, end_of_loop};
 use crate::sync::{AtomicU64, Ordering};
@@ -226,12 +227,12 @@ impl Election {
     /// is cheaper.
     ///
     /// # Errors
-    /// The same as for [`Cluster::lock_info`].
+    /// The same as for [`Cluster::lock_info`], except that this call waits if too many lists are in flight.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     pub async fn leader(&self) -> Result<Option<Leader>, LockError> {
-        let info = self.cluster.lock_info(&self.key).await?;
+        let info = self.cluster.lock_info_as(Origin::Internal, &self.key).await?;
         Ok(info.holders.first().and_then(Leader::of))
     }
 

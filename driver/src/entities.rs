@@ -112,10 +112,10 @@ impl<Q, R> Topic<Q, R> {
 /// - **An unplanned end is logged and counted.** The function is dropped if its lock is lost, if it is
 ///   [stuck](Self::stuck_after), if it runs out of time to save, and at
 ///   [`shutdown`](crate::Cluster::shutdown).
-/// - **An error or a panic ends only that instance.** The requests that it has taken but not answered fail
-///   with [`MessageError::Dropped`], and the others go to a new instance. If it never took a request, the
-///   waiting requests fail with [`MessageError::StartFailed`]. Returning an error skips any save after the
-///   loop, so send a refusal such as "no funds" as a reply instead.
+/// - **An error or a panic ends only that instance**, even a panic in a destructor. The requests that it has
+///   taken but not answered fail with [`MessageError::Dropped`], and the others go to a new instance. If it
+///   never took a request, the waiting requests fail with [`MessageError::StartFailed`]. Returning an error
+///   skips any save after the loop, so send a refusal such as "no funds" as a reply instead.
 ///
 /// **State that is never saved does not survive a move**, and adding a replica is enough to move keys.
 ///
@@ -202,6 +202,9 @@ impl<Q, R> Entities<Q, R> {
     /// An instance becomes *stuck* when a request gives up waiting for it, and stays stuck until it next asks
     /// its inbox for a request. This is logged once, and counted. Long-running work is therefore never stuck
     /// unless a request has to wait for it.
+    ///
+    /// An [alarm](Self::alarms) is the exception, because no other request may ever come. An instance that neither
+    /// answers its alarm nor asks its inbox for this long is dropped, so **longer alarms need a higher limit**.
     ///
     /// An instance that is [suspended](Self#crashes-and-outages) in the middle of a step is also dropped
     /// after this time, because it may be holding a connection or a mutex.
@@ -398,8 +401,8 @@ impl<Q, R> Entities<Q, R> {
     /// A subscription loses its unread values and ends with [`MessageError::TooSlow`] when it is about eight
     /// times `window_bytes` (8 MiB) behind, or has that much in unread private values. Subscriptions to one
     /// set share one copy of its values. If all of this node's unread values reach 64 times `window_bytes`,
-    /// the subscriptions that are furthest behind end. An owner that already sends 65,536 streams to this
-    /// node refuses further subscriptions with [`MessageError::Full`].
+    /// the slowest subscriptions of the set with the most unread bytes end. An owner that already sends 65,536
+    /// streams to this node refuses further subscriptions with [`MessageError::Full`].
     pub fn subscribe<'a>(
         &'a self,
         key: &str,

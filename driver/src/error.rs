@@ -117,15 +117,15 @@ pub enum LockError {
     /// The cluster does not grant locks yet, because leases from before its start may still be valid.
     #[error("{}", Refusal::NotOpen)]
     NotOpen,
-    /// The lock already has the maximum number of waiters, given here: `max_waiters` across the cluster, or
-    /// 512 on this node.
+    /// There is no room for another waiter. The value is the limit that was reached: `max_waiters` for this
+    /// lock across the cluster, 512 for this lock on this node, or 1,024 for all locks on this node.
     #[error("{}", Refusal::TooManyWaiters(*.0))]
     TooManyWaiters(u32),
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
     #[error("{}", Refusal::TableFull)]
     TableFull,
-    /// This node has too many requests in flight. The limits are 1,024 lock requests, 1,024 watches, and
-    /// 1,024 lists and revocations combined.
+    /// This node has too many requests in flight. The limits are 1,024 unanswered lock requests, 1,024
+    /// watches, and 1,024 lists and revocations combined.
     #[error("{}", Refusal::TooManyRequests)]
     TooManyRequests,
     /// The lock already exists with this capacity. All users of a key must specify the same capacity.
@@ -409,8 +409,13 @@ pub enum MessageError {
     /// A broadcast timed out waiting for a quorum. Nothing was sent, not even to this node.
     #[error("no quorum was present within the timeout")]
     NoQuorum,
+    /// A broadcast timed out waiting for this node to become [ready](crate::Cluster::ready) for the first time.
+    /// Nothing was sent, not even to this node.
+    #[error("this node was still joining its cluster when the broadcast timed out; `health()` says why")]
+    NotReady,
     /// The message [waited too long](crate::Topic#overload) in a queue because its receiver is too slow, or
-    /// the receiver has no room in its inbox or for another entity instance.
+    /// the receiver has no room in its inbox or for another entity instance. It is also the answer of a receiver
+    /// that a broadcast has [skipped](crate::Topic#slow-receivers).
     #[error("there was no room for the message: a receiver handles its messages too slowly")]
     Full,
     /// The receiver is not responding to this node, or is no longer a member. The message was not sent.
@@ -529,6 +534,7 @@ impl From<DeliveryError> for MessageError {
                 Self::Invalid("the message is larger than the max_message_size of its receiver".into())
             }
             DeliveryError::NoQuorum => Self::NoQuorum,
+            DeliveryError::NotReady => Self::NotReady,
             DeliveryError::Timeout => Self::Timeout,
             DeliveryError::Leaving => Self::Closed,
             DeliveryError::Disconnected => Self::Disconnected,
@@ -705,11 +711,13 @@ mod tests {
             Error::BadRequest(text()),
             Error::StartFailed(text()),
         ];
-        for error in
-            at_receiver
-                .into_iter()
-                .chain([Error::Full, Error::Unreachable, Error::TooLarge, Error::NoQuorum])
-        {
+        for error in at_receiver.into_iter().chain([
+            Error::Full,
+            Error::Unreachable,
+            Error::TooLarge,
+            Error::NoQuorum,
+            Error::NotReady,
+        ]) {
             assert!(!error.may_have_run() && !MessageError::from(error).may_have_run());
         }
     }

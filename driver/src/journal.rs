@@ -347,6 +347,13 @@ impl Node {
         result
     }
 
+    pub fn watch_lock_exempt(&mut self, now: Instant, key: LockKey) -> Result<LockId, LockError> {
+        let name = String::from(&*key);
+        let result = self.node.watch_lock_exempt(now, key);
+        self.record_command(Command::WatchLock { key: name, result });
+        result
+    }
+
     pub fn revoke_lock(&mut self, now: Instant, token: u64) -> Result<LockId, LockError> {
         let result = self.node.revoke_lock(now, token);
         self.record_command(Command::RevokeLock { token, result });

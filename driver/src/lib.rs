@@ -14,10 +14,10 @@
 //!
 //! | queue | bound | when it is full |
 //! |---|---|---|
-//! | commands to the driver | 256 | the calling future waits |
+//! | commands to the driver | 256, and one for each waiting call | it never fills up |
 //! | unanswered messages and requests of one topic for one receiver | 256 messages, and eight times `window_bytes` | the calling future waits |
-//! | broadcasts waiting for room at one receiver | 10,000 per topic, and eight times `window_bytes` | the calling future waits |
-//! | requests in inboxes | eight times `window_bytes` per inbox, and 64 times in total | the request fails |
+//! | broadcasts waiting for room at one receiver | 10,000 per topic, and eight times `window_bytes` | the calling future waits, or the receiver is [skipped](Topic#slow-receivers) |
+//! | requests in inboxes | eight times `window_bytes` per inbox, and up to 64 times per topic | the request fails |
 //! | received messages of one topic | `message_queue_size`, and eight times `window_bytes` | senders wait |
 //! | one subscriber's events | 1,024 | the oldest are dropped, and counted in [`ClusterEvent::Lagged`] |
 //! | answers in one [`Answers`](messages::Answers) stream | one per recipient | it never fills up |
@@ -112,7 +112,7 @@ pub mod locks {
 
 /// The answers to messages and requests.
 pub mod messages {
-    pub use crate::topics::{Answer, Answers, HandlerError};
+    pub use crate::topics::{Answer, AnswerList, Answers, HandlerError};
 }
 
 /// Types for monitoring: a node's status and statistics, and the reasons found in events and errors.

@@ -74,6 +74,9 @@ impl Cluster {
     ///
     /// Writers take the same lock exclusively with [`Cluster::lock`]. A waiting writer goes ahead of readers
     /// that request the lock after it.
+    ///
+    /// A shared lock cannot be upgraded. Release it before you request the key exclusively, or that request
+    /// will wait for your own guard. The node logs a warning after a minute of such a wait.
     pub fn lock_shared(&self, key: impl Into<String>) -> LockBuilder {
         self.builder(LockRequest::read(key))
     }
@@ -216,8 +219,10 @@ impl LockBuilder {
     /// Dropping the future cancels the request. If the lock was already granted, it is released.
     ///
     /// # Limits
-    /// Without [`LockBuilder::wait`], there is no timeout, even if there is no quorum. A node can have at
-    /// most 1,024 lock requests in flight, and at most 512 for the same lock.
+    /// Without [`LockBuilder::wait`], there is no timeout, even if there is no quorum. A node can have 1,024
+    /// requests that the coordinator has not answered, 1,024 that wait for their locks, and 512 for the same
+    /// lock. While 1,024 are waiting, a further request still gets a lock that is free, and otherwise fails with
+    /// [`LockError::TooManyWaiters`].
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         if self.has_units && !self.divisible {
             return Err(LockError::Invalid("`units` applies only to semaphores".into()));
@@ -225,7 +230,7 @@ impl LockBuilder {
 
         let span = log::lock_span(&self.request.key, self.request.wait);
         let command = |slot| Command::Lock(LockCommand::Acquire(self.request, span, slot));
-        let mut call = Call::begin(&self.handle, Wake::End, command).await?;
+        let mut call = Call::begin(&self.handle, Wake::End, command);
 
         // If this future is dropped after the grant, the lock is still in the slot, which releases it.
         match call.next().await {

@@ -9,8 +9,8 @@ mod limit;
 use crate::error::DriverError;
 pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
-    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockMode, NodeId, NotReady,
-    Security, WallTime, WitnessUrl, ZoneRisk,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockCounts, LockMode, Node,
+    NodeId, NotReady, Security, WallTime, WitnessUrl, ZoneRisk,
 };
 use std::error::Error;
 use std::iter::successors;
@@ -28,6 +28,14 @@ pub(crate) const SHARDS: &str = "quorate::shards";
 /// Converts a duration to milliseconds as a `u64`, because most subscribers cannot store a `u128`.
 pub(crate) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the name of a member, or of the node itself.
+pub(crate) fn name_of(node: &Node, id: NodeId) -> Option<String> {
+    if id == node.id() {
+        return Some(node.config().name.clone());
+    }
+    Some(node.member(id)?.name)
 }
 
 /// Formats an application's error, followed by its sources.
@@ -111,8 +119,9 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         } => log!(info, present, "a quorum of voters is present"),
         ClusterEvent::QuorumChanged { present, .. } => log!(warn, present, "the quorum of voters was lost"),
         ClusterEvent::Ready => log!(info, "all seeds were tried"),
-        ClusterEvent::MessagesLost { from } => {
-            warn!(target: MESSAGES, %node, %from, "messages from a member were lost, or may have been");
+        ClusterEvent::MessagesLost { from, topic } => {
+            let topic = topic.as_deref();
+            warn!(target: MESSAGES, %node, %from, topic, "messages from a member were lost, or may have been");
         }
 
         ClusterEvent::ResolveFailed { host } => {
@@ -265,5 +274,23 @@ pub(crate) fn calls_wait(
     warn!(
         target: LOCKS, %node, calls, problem, present, quorum,
         "lock calls wait, and the group does not answer"
+    );
+}
+
+pub(crate) fn table_filling_up(node: &Node, counts: &LockCounts) {
+    let Config {
+        max_locks,
+        max_lock_bytes,
+        ..
+    } = *node.config();
+
+    let (largest, held) = node.largest_lock_holder().unzip();
+    let name = largest.and_then(|id| name_of(node, id));
+    let largest = largest.map(tracing::field::display);
+
+    warn!(
+        target: LOCKS, node = %node.id(), locks = counts.locks, max_locks, bytes = counts.bytes, max_lock_bytes,
+        largest, name, held,
+        "the lock table is almost full; release locks, or raise max_locks and max_lock_bytes"
     );
 }

@@ -8,6 +8,7 @@
 mod activity;
 mod departures;
 mod ledger;
+mod load;
 mod outbox;
 pub(crate) mod overview;
 mod queue;
@@ -17,7 +18,7 @@ mod streams;
 pub(crate) mod tests;
 
 use crate::locking::Lease;
-use crate::log::{MESSAGES, warn_limited};
+use crate::log::{MESSAGES, ms, warn_limited};
 use crate::shared::Shared;
 use crate::shared::slot::lock;
 use crate::shared::work::Work;
@@ -25,7 +26,7 @@ use crate::sync::Mutex;
 pub(crate) use activity::NamedCounts;
 use bytes::{BufMut as _, Bytes, BytesMut};
 pub(crate) use departures::Departures;
-use ledger::{CallResult, Failure, Ledger};
+use ledger::{CallResult, Ledger, Warning};
 pub(crate) use outbox::Output;
 use queue::{Queue, ReaderId};
 use quorate_core::{
@@ -73,7 +74,7 @@ impl Mailboxes {
         }
     }
 
-    /// Runs `act` under the mutex. Wakes readers and logs failures only after releasing it.
+    /// Runs `act` under the mutex. Wakes readers and logs warnings only after releasing it.
     fn with_routes<T>(&self, act: impl FnOnce(&mut Routes) -> T) -> T {
         let mut routes = lock(&self.routes);
         let result = act(&mut routes);
@@ -83,8 +84,9 @@ impl Mailboxes {
         for waker in effects.wakers {
             waker.wake();
         }
-        for failure in effects.failures {
-            self.log_failure(failure);
+        drop(effects.stale_wakers);
+        for warning in effects.warnings {
+            self.log(warning);
         }
 
         result
@@ -112,19 +114,39 @@ impl Mailboxes {
         result
     }
 
-    fn log_failure(&self, Failure { topic, from, error }: Failure) {
-        let topic = &*String::from_utf8_lossy(&topic);
-        let error = crate::MessageError::from(error);
-        warn_limited!(
-            self.shared,
-            MESSAGES,
-            topic,
-            "a message of a topic was not handled",
-            node = %self.node,
-            topic,
-            %from,
-            %error
-        );
+    fn log(&self, warning: Warning) {
+        let Self { shared, node, .. } = self;
+
+        match warning {
+            Warning::Unhandled { topic, from, error } => {
+                let topic = &*String::from_utf8_lossy(&topic);
+                let error = crate::MessageError::from(error);
+                warn_limited!(
+                    shared, MESSAGES, topic, "a message of a topic was not handled", %node, topic, %from, %error
+                );
+            }
+            Warning::NoRoom {
+                topic,
+                key,
+                limit,
+                largest,
+            } => {
+                let topic = &*String::from_utf8_lossy(&topic);
+                let largest = &*String::from_utf8_lossy(&largest);
+                warn_limited!(
+                    shared, MESSAGES, topic, "refusing requests because too many are waiting in inboxes",
+                    %node, topic, key, %limit, largest
+                );
+            }
+            Warning::Stalled { topic, time } => {
+                let topic = &*String::from_utf8_lossy(&topic);
+                let stalled_ms = ms(time);
+                warn_limited!(
+                    shared, MESSAGES, topic, "a topic's queue is full, and its handler is not taking messages",
+                    %node, topic, stalled_ms
+                );
+            }
+        }
     }
 
     /// Opens the mailbox for a topic's messages and requests that have no key. Returns `None` if it is
@@ -183,7 +205,26 @@ impl Mailboxes {
         self.with_routes(|routes| routes.retire_reader(key, id))
     }
 
+    /// Has the holder check on the named mailbox with this key, whose alarm has been unanswered since `sent_at`.
+    pub(crate) fn remind_of_alarm(&self, key: &[u8], sent_at: Instant) {
+        self.with_routes(|routes| routes.remind_of_alarm(key, sent_at));
+    }
+
     // Methods for the driver.
+
+    /// Returns the latest of a sender's messages on a topic that is waiting or being handled.
+    pub(crate) fn latest_from(&self, topic: &str, sender: NodeId) -> Option<ReplyTo> {
+        lock(&self.routes)
+            .topic_queue(topic.as_bytes())?
+            .latest_from(sender)
+    }
+
+    /// Counts the messages from one sender, up to and including `last`, that a topic has yet to handle.
+    pub(crate) fn count_unhandled(&self, topic: &str, last: ReplyTo) -> usize {
+        lock(&self.routes)
+            .topic_queue(topic.as_bytes())
+            .map_or(0, |queue| queue.count_unhandled(last))
+    }
 
     /// Puts messages into their mailboxes or refuses them. `members` is the number of other members.
     pub(crate) fn deliver(&self, now: Instant, members: usize, messages: impl Iterator<Item = Message>) {
@@ -289,7 +330,7 @@ impl Mailbox {
 
     /// Waits without taking a message. Returns `Ready` after [`stop`](Self::stop).
     pub(crate) fn poll_stopped(&self, cx: &Context<'_>, now: Instant) -> Poll<()> {
-        self.with(|queue, _| queue.poll_stopped(now, cx.waker()))
+        self.with(|queue, ledger| queue.poll_stopped(ledger, now, cx.waker()))
             .unwrap_or(Poll::Ready(()))
     }
 
@@ -378,7 +419,7 @@ impl Mailbox {
     pub(crate) fn send_shared(&self, set: SubscriberSetId, value: CallResult) {
         self.report_unsendable(value.as_ref());
         self.all.with_routes_and_wake(|routes| {
-            let limit = routes.total_bytes();
+            let limit = routes.value_bytes();
             routes.with_queue(self.reader.queue, |_, ledger| {
                 ledger.send_shared(self.source(set), value, limit);
             });
@@ -389,7 +430,7 @@ impl Mailbox {
     pub(crate) fn send_private(&self, to: ReplyTo, value: CallResult) {
         self.report_unsendable(value.as_ref());
         self.all.with_routes_and_wake(|routes| {
-            let limit = routes.total_bytes();
+            let limit = routes.value_bytes();
             routes.with_queue(self.reader.queue, |_, ledger| {
                 ledger.send_private(to, value, limit)
             });
@@ -408,6 +449,11 @@ impl Mailbox {
     /// Returns since when the reader has been waiting for a request with no unsent replies or subscribers.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         self.with(|queue, ledger| queue.idle_since(ledger))?
+    }
+
+    /// Wakes the reader if it owes replies. Once it has been polled, [`busy_since`](Self::busy_since) is exact.
+    pub(crate) fn probe_reader(&self) {
+        self.with(Queue::probe_reader);
     }
 
     /// Returns when the reader's current step started.
@@ -512,7 +558,10 @@ pub(crate) struct NamedMailboxes {
 impl NamedMailboxes {
     /// Polls for the next mailbox that needs the holder's attention.
     pub(crate) fn poll_event(&self, cx: &Context<'_>) -> Poll<MailboxEvent<Mailbox>> {
-        let event = lock(&self.all.routes).next_event(|| self.all.shared.now(), &self.lease, cx.waker());
+        let now = || self.all.shared.now();
+        let event = self
+            .all
+            .with_routes(|routes| routes.next_event(now, &self.lease, cx.waker()));
 
         match event {
             Some(MailboxEvent::Unread { name, reader }) => {
@@ -521,6 +570,9 @@ impl NamedMailboxes {
             }
             Some(MailboxEvent::Stuck { name }) => Poll::Ready(MailboxEvent::Stuck { name }),
             Some(MailboxEvent::Retire { name }) => Poll::Ready(MailboxEvent::Retire { name }),
+            Some(MailboxEvent::OpenAlarm { name, sent_at }) => {
+                Poll::Ready(MailboxEvent::OpenAlarm { name, sent_at })
+            }
             None => Poll::Pending,
         }
     }
@@ -555,6 +607,8 @@ pub(crate) enum MailboxEvent<R> {
     Stuck { name: Arc<str> },
     /// The mailbox's reader is no longer needed, unless it has had a request since.
     Retire { name: Arc<str> },
+    /// An alarm for the mailbox has been unanswered since `sent_at`.
+    OpenAlarm { name: Arc<str>, sent_at: Instant },
 }
 
 /// Lets the holder of a lock open mailboxes. Dropping it ends those mailboxes.

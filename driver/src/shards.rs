@@ -18,6 +18,7 @@ mod steps;
 use crate::cluster::Cluster;
 use crate::error::{LockError, MessageError, RequestError, WorkError};
 use crate::locking::{Lease, LockBuilder, LockGuard, LockInfo, LockRow};
+use crate::shared::command::Origin;
 use crate::shared::concurrent::first_of;
 use crate::shared::coop::TimeSlice;
 use crate::shared::slot::lock;
@@ -576,7 +577,7 @@ async fn for_each_lock(
     mut visit: impl FnMut(&str, &LockRow),
 ) -> Result<(), LockError> {
     let prefix = format!("{name}/");
-    let mut pages = cluster.list_locks(filter.key(&format!("{prefix}*")));
+    let mut pages = cluster.list_locks_as(Origin::Internal, filter.key(&format!("{prefix}*")));
     while let Some(rows) = pages.next().await {
         for row in &rows? {
             // The filter treats `*` and `?` in the set's name as wildcards, so it can match other keys too.

@@ -25,7 +25,7 @@ use crate::sync::{AtomicBool, AtomicU64, Event, Mutex, Ordering, PoisonError, Rw
 use coop::YieldFn;
 use event_queue::{Audience, EventQueue, History};
 use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, Stats, WallTime};
-use slot::{OpKey, Reader, lock};
+use slot::{OpKey, Reader, lock, replace_waker};
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -77,8 +77,6 @@ pub(crate) struct Shared {
     changed: Event,
     /// Notified when a shutdown starts, and when the driver stops.
     began_leaving: Event,
-    /// Notified when a list or revocation completes, which makes room in the node for another.
-    pub(crate) query_ended: Event,
     /// Whether the members were read since they were last copied from the node.
     view_read: AtomicBool,
     /// The driver's clock.
@@ -104,7 +102,6 @@ impl Shared {
             view: RwLock::new(view),
             changed: Event::new(),
             began_leaving: Event::new(),
-            query_ended: Event::new(),
             view_read: AtomicBool::new(false),
             clock,
             wall_offset: AtomicU64::new(0),
@@ -261,7 +258,6 @@ impl Shared {
             view.has_quorum = false;
         });
         self.leave_by(Instant::ZERO);
-        self.query_ended.notify(usize::MAX);
 
         let queues = lock(&self.audience).queues();
         for queue in queues {
@@ -294,12 +290,8 @@ impl Doorbell {
     /// Resets the doorbell. The driver calls this before it checks its queues, so that every later addition
     /// wakes it again.
     pub(crate) fn reset(&self, waker: &Waker) {
-        let mut current = lock(&self.waker);
-        match &mut *current {
-            Some(old) => old.clone_from(waker),
-            none => *none = Some(waker.clone()),
-        }
-        drop(current);
+        let stale = replace_waker(&mut lock(&self.waker), waker);
+        drop(stale);
 
         // Unlike a store, a swap makes everything that was queued before the last ring visible to the driver.
         self.rung.swap(false, Ordering::AcqRel);

@@ -10,6 +10,8 @@ mod tests;
 pub(crate) use event_listener::EventListener;
 pub(crate) use std::sync::PoisonError;
 pub(crate) use std::sync::atomic::Ordering;
+// A counter in a thread-local variable outlives shuttle's executions, so it cannot be one of shuttle's types.
+pub(crate) use std::sync::atomic::AtomicU64 as ThreadCounter;
 
 #[cfg(not(all(test, shuttle)))]
 pub(crate) use {

@@ -16,7 +16,7 @@ use crate::mailbox::holder_key;
 use crate::shared::command::{Command, Outcome};
 use crate::shared::slot::{OpKey, Wake};
 use crate::shared::unread::Values;
-pub use answers::{Answer, Answers};
+pub use answers::{Answer, AnswerList, Answers};
 use bytes::Bytes;
 pub use codec::Codec;
 use codec::{Format, Raw};
@@ -100,14 +100,28 @@ impl Cluster {
 /// other's messages. Any call can also address this node itself. A topic can be cloned, and is a
 /// [handle](crate::Cluster) that keeps the node running.
 ///
-/// # Order, and slow receivers
-/// One sender's messages and requests on a topic reach each handler at most once, in the order in which they
-/// were sent.
+/// # Order
+/// One node's messages and requests on a topic reach a handler's queue at most once, in the order in which their
+/// futures were first polled. So calls in one `join_all` keep their order, but calls in separate tasks have none.
 ///
+/// There are two exceptions. A broadcast that has to wait can be overtaken by messages for single nodes, and
+/// concurrent requests to an entity, a shard or a leader have no order.
+///
+/// # Slow receivers
 /// If a topic's queue is full, its senders wait for room until their [timeout](Topic::timeout). This does not
-/// delay other topics, or messages for other nodes. A broadcast goes to each node as soon as that node has
-/// room. For each receiver, this node buffers up to 10,000 of the topic's messages, totalling at most eight
-/// times `window_bytes` (8 MiB). A broadcast has to wait only when such a buffer is full.
+/// delay other topics, or messages for other nodes.
+///
+/// A broadcast goes to each node as soon as that node has room. For each receiver, this node buffers up to 10,000
+/// of the topic's messages, totalling at most eight times `window_bytes` (8 MiB). While such a buffer is full,
+/// the broadcast waits, so a single task that awaits each call is merely slowed down.
+///
+/// **A receiver that holds up the others is skipped.** That happens if another receiver has had no backlog for
+/// half of the timeout, and this one has either taken nothing for that long, or is about to make the call fail.
+/// It then misses the topic's broadcasts until it has caught up, and its answer to each is
+/// [`MessageError::Full`]. It gets [`MessagesLost`](crate::ClusterEvent::MessagesLost) when the gap begins, and
+/// again once the gap has ended and it has handled everything before it.
+///
+/// If all receivers are behind, nobody is skipped. The call fails with `Full`, and sends nothing.
 ///
 /// # Overload
 /// A request may wait in a queue for four fifths of the time that it had left when it arrived. After that it
@@ -123,9 +137,9 @@ impl Cluster {
 /// [`MessageError::Unreachable`], and has not run.
 ///
 /// # All nodes
-/// "All" means the current members **and this node**, unless [`without_self`](Topic::without_self) is set. If
-/// `cluster_size` or `voters` is configured, a call to all nodes first waits for a quorum. While a broadcast
-/// is waiting, messages for single nodes can overtake it.
+/// "All" means the current members **and this node**, unless [`without_self`](Topic::without_self) is set. A
+/// node that has just started may not know all members, so such a call waits, within its timeout, until the node
+/// has been [ready](Cluster::ready) once. With `cluster_size` or `voters`, it also waits for a quorum.
 ///
 /// A process that is paused or disconnected stops being a member for a while. When it rejoins, it gets
 /// [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). If you keep a cache up to date with
@@ -254,12 +268,12 @@ impl<Q, R> Topic<Q, R> {
     }
 
     /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::send`] does. Returns one answer for each
-    /// node.
+    /// node, so **`Ok` does not mean that any node has the message**. [`AnswerList::all_ok`] tells you that.
     ///
     /// # Errors
     /// [`MessageError::Closed`], and errors that mean that nothing was sent, such as
-    /// [`MessageError::NoQuorum`]. An individual node's error is reported in its answer instead. For example,
-    /// an agent answers [`MessageError::NotServed`].
+    /// [`MessageError::NotReady`], [`MessageError::NoQuorum`] and [`MessageError::Full`]. An individual node's
+    /// error is reported in its answer instead. For example, an agent answers [`MessageError::NotServed`].
     ///
     /// # Cancel safety
     /// Dropping the future cancels the message unless it has already departed. It departs for all receivers
@@ -267,15 +281,15 @@ impl<Q, R> Topic<Q, R> {
     pub fn broadcast<'a>(
         &'a self,
         message: &Q,
-    ) -> impl Future<Output = Result<Vec<Answer<()>>, MessageError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<AnswerList, MessageError>> + use<'a, Q, R> {
         let message = self.encode(MessageKind::Message, Bytes::new(), message);
         async move { self.send_to_all(message?, Format::NOTHING).await?.all().await }
     }
 
     /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does.
     ///
-    /// A slow or frozen receiver does not delay the others. It gets all messages later, unless it stops being
-    /// a member.
+    /// A slow or frozen receiver gets the messages later, unless it falls so far behind that it is
+    /// [skipped](Topic#slow-receivers) or stops being a member. This call returns `Ok` even then.
     ///
     /// # Errors
     /// The same as for [`Topic::broadcast`].
@@ -305,7 +319,7 @@ impl<Q, R> Topic<Q, R> {
     pub fn request_all<'a>(
         &'a self,
         request: &Q,
-    ) -> impl Future<Output = Result<Vec<Answer<R>>, MessageError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<AnswerList<R>, MessageError>> + use<'a, Q, R> {
         let answers = self.request_each(request);
         async move { answers.await?.all().await }
     }
@@ -409,7 +423,7 @@ impl<Q, R> Topic<Q, R> {
             Wake::Each
         };
         let command = |slot| Command::Send(to, message, slot);
-        let mut call = Call::begin(&self.cluster.handle, wake, command).await?;
+        let mut call = Call::begin(&self.cluster.handle, wake, command);
 
         let first = call.next().await.unwrap_or(Err(Closed))?;
         Ok((call, first))
@@ -436,12 +450,7 @@ impl<Q, R> Topic<Q, R> {
         request.deadline = Some(Instant::FAR_FUTURE);
 
         let command = |slot| Command::Send(Target::Node(cluster.id()), request, slot);
-        let Ok(mut call) = Call::begin(&cluster.handle, Wake::End, command).await else {
-            return EndedRequest {
-                id: None,
-                result: Err(MessageError::Closed),
-            };
-        };
+        let mut call = Call::begin(&cluster.handle, Wake::End, command);
 
         // The minimum keeps a zero timeout from turning this into a busy loop.
         let timeout = self.timeout.max(Duration::from_millis(1));

@@ -140,7 +140,7 @@ fn check_calls_end_with(runtime: Runtime) {
     }
     wait!("request_all", node of cluster, {
         let answers = topic(node).request_all(&"?".into()).await;
-        answers.and_then(|mut answers| answers.remove(0).result)
+        answers.and_then(|answers| answers[0].result.clone())
     }, Err(MessageError::Closed));
     wait!("broadcast", node of without_quorum, topic(node).broadcast(&"!".into()).await, Err(MessageError::Closed));
     wait!("quorum", node of without_quorum, node.wait_for_quorum().await, Err(Closed));

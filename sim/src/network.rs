@@ -330,18 +330,16 @@ impl Network {
     /// Queues a datagram on its path and returns when it leaves the queue, or `None` if the queue is full.
     fn departure(&mut self, now: Instant, path: Path, len: usize) -> Option<Instant> {
         let link = self.limited_link(path);
-        // A rate of 0 means unlimited.
-        if link.kbit_per_second == 0 {
+        let Some(time) = link.time_to_send(len) else {
             return Some(now);
-        }
+        };
 
         let busy_until = self.busy_until.entry(path).or_default();
         if *busy_until - now > link.max_wait {
             return None;
         }
 
-        let nanos = len as u64 * 8_000_000 / u64::from(link.kbit_per_second);
-        *busy_until = now.max(*busy_until) + Duration::from_nanos(nanos);
+        *busy_until = now.max(*busy_until) + time;
         Some(*busy_until)
     }
 

@@ -93,9 +93,11 @@ async fn finish<T>(rt: Runtime, step: &str, future: impl Future<Output = T>) -> 
 async fn within<T>(rt: Runtime, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut timer = pin!(rt.sleep(limit));
-    poll_fn(|cx| match future.as_mut().poll(cx) {
-        Poll::Ready(value) => Poll::Ready(Some(value)),
-        Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+
+    // The timer goes first, because one more poll of the future would hide a lost wake-up.
+    poll_fn(|cx| match timer.as_mut().poll(cx) {
+        Poll::Ready(()) => Poll::Ready(None),
+        Poll::Pending => future.as_mut().poll(cx).map(Some),
     })
     .await
 }

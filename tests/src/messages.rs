@@ -411,7 +411,10 @@ async fn member_learns_of_casts_that_it_has_missed(rt: Runtime) {
     wait_until(rt, "a failure", || nodes[0].members().is_empty()).await;
     assert_eq!(numbers(&nodes[0]).without_self().cast_all(&1).await, Ok(()));
     absent.reconnect();
-    let loss = Some(quorate::ClusterEvent::MessagesLost { from: nodes[0].id() });
+    let loss = Some(quorate::ClusterEvent::MessagesLost {
+        from: nodes[0].id(),
+        topic: None,
+    });
     finish(rt, "a report", async { while events.next().await != loss {} }).await;
     shutdown(rt, nodes).await;
 }

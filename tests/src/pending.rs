@@ -3,7 +3,7 @@
 use crate::{Runtime, cluster, config, finish, shutdown, spawn_until_dropped};
 use core::future::pending;
 use core::time::Duration;
-use quorate::messages::Answer;
+use quorate::messages::AnswerList;
 use quorate::{Bytes, MessageError};
 
 scenarios! {
@@ -12,7 +12,7 @@ scenarios! {
 }
 
 /// Returns the error of a call for all nodes, or the error that each of the two nodes has.
-fn common_error(answers: Result<Vec<Answer<Bytes>>, MessageError>) -> Result<(), MessageError> {
+fn common_error(answers: Result<AnswerList<Bytes>, MessageError>) -> Result<(), MessageError> {
     let answers = answers?;
     assert!(
         answers.len() == 2 && answers[0].result == answers[1].result,

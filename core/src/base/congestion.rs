@@ -27,6 +27,9 @@ const SAMPLES: usize = 4;
 const ALL_LOST: usize = 1 << 20;
 /// Loss rate above which losses mean congestion even without a queue.
 const MAX_RANDOM_LOSS: usize = ALL_LOST / 8;
+/// The same on a short path, where noise hides a small queue. Counting every loss there would halve the
+/// throughput under 1 % random loss.
+const MAX_RANDOM_LOSS_ON_SHORT_PATH: usize = ALL_LOST / 32;
 /// Number of bytes over which `loss_share` is averaged.
 const LOSS_BYTES: usize = 128 * DATAGRAM;
 /// Idle time after which the window is too stale to allow a burst (RFC 5681, section 4.1).
@@ -118,7 +121,7 @@ impl Congestion {
         // Congestion avoidance. A short path always takes the normal step: its window grows fast enough
         // anyway, and noise would hide a small queue.
         self.acked += bytes;
-        let step = if self.has_queue() || self.base_rtt < NOISE * 4 {
+        let step = if self.has_queue() || self.is_short_path() {
             self.window
         } else {
             self.window.min(FAST_STEP)
@@ -138,9 +141,19 @@ impl Congestion {
         }
 
         self.loss_share += (ALL_LOST - self.loss_share) * bytes / LOSS_BYTES;
-        if self.loss_share > MAX_RANDOM_LOSS || self.has_queue() {
+        let tolerated = if self.is_short_path() {
+            MAX_RANDOM_LOSS_ON_SHORT_PATH
+        } else {
+            MAX_RANDOM_LOSS
+        };
+        if self.loss_share > tolerated || self.has_queue() {
             self.reduce(now);
         }
+    }
+
+    /// Returns whether the round trip is so short that noise can hide a queue.
+    fn is_short_path(&self) -> bool {
+        self.base_rtt < NOISE * 4
     }
 
     /// Handles an RTT sample.
@@ -224,6 +237,13 @@ mod tests {
     #[test]
     fn only_heavy_loss_counts_without_queue() {
         assert_eq!(windows([(20, 2), (20, 20)]), [62, 31]);
+    }
+
+    #[test]
+    fn moderate_loss_counts_only_on_a_short_path() {
+        assert_eq!(windows([(20, 8)]), [56]);
+        assert_eq!(windows([(1, 8)]), [16]);
+        assert_eq!(windows([(1, 2)]), [62]);
     }
 
     #[test]

@@ -72,6 +72,8 @@ pub enum DeliveryError {
     TooLarge,
     /// No quorum was present before the broadcast's deadline. Nothing was sent.
     NoQuorum,
+    /// This node had not yet joined its cluster at the broadcast's deadline. Nothing was sent.
+    NotReady,
     /// The message was sent, but no answer arrived before the deadline.
     Timeout,
     /// The message was sent, but the receiver then departed or lost its state for this node. A stream also

@@ -314,6 +314,9 @@ stats! {
     members: Gauge in members,
     /// Number of live members that have not acknowledged this node's messages for 5 s.
     members_unreachable: Gauge in members,
+    /// Number of receivers that this node's broadcasts are skipping because they fell behind, counted once per
+    /// topic.
+    receivers_skipped: Gauge in receivers,
     /// Number of members that may become voters, including this node if it is eligible.
     eligible_present: Gauge in members,
     /// 1 if a quorum of voters is present or, with a witness, if a coordinator can grant locks. Otherwise 0.
@@ -354,6 +357,9 @@ stats! {
     /// 1 if the application has been blocked for 10 s, so that this node withholds lock renewals.
     /// Otherwise 0.
     application_blocked: Gauge in boolean,
+    /// 1 if the application's runtime is making progress, but a task has been waiting 10 s for its turn.
+    /// Otherwise 0.
+    application_overloaded: Gauge in boolean,
     ;
     /// Entity instances started on this node.
     entities_started: Counter in instances,

@@ -45,10 +45,18 @@ pub enum ClusterEvent {
     /// date through messages.
     ///
     /// This can happen if this process was paused, was disconnected, or reads its messages too slowly. Later
-    /// messages either arrive or are reported lost in the same way.
+    /// messages either arrive or are reported lost in the same way. One sender's reports are at least a second
+    /// apart, and one always follows its last loss.
     MessagesLost {
-        /// The sender.
+        /// The sender, which can be this node.
         from: NodeId,
+        /// `None` if any topic may be affected.
+        ///
+        /// Otherwise this is a second report, after messages on this topic were skipped or timed out because
+        /// this node was too slow. The async API delays such a report until the messages from before the gap have been handled, so
+        /// that they cannot overwrite what you reload. It stops waiting if the sender leaves. If the handlers make
+        /// no progress for 10 s, it reports the loss without a topic in the meantime.
+        topic: Option<String>,
     },
     /// A seed name could not be resolved, or has no addresses. The node retries after `refresh_interval`.
     ResolveFailed {
@@ -316,11 +324,13 @@ impl fmt::Display for ClusterEvent {
                 )
             }
             Self::Ready => f.write_str("all seeds were tried"),
-            Self::MessagesLost { from } => write!(
-                f,
-                "messages from {from} were lost, or may have been: \
-                 load the data again that they keep up to date"
-            ),
+            Self::MessagesLost { from, topic } => {
+                write!(f, "messages from {from}")?;
+                if let Some(topic) = topic {
+                    write!(f, " on the topic {topic:?}")?;
+                }
+                f.write_str(" may have been lost; reload any state that depends on them")
+            }
             Self::ResolveFailed { host } => {
                 write!(
                     f,

@@ -1,6 +1,6 @@
 //! Errors of lock requests.
 
-use super::limits::{MAX_OPEN_REQUESTS, MAX_REQUESTS_PER_KEY};
+use super::limits::{MAX_OPEN_REQUESTS, MAX_OWN_WAITERS, MAX_REQUESTS_PER_KEY};
 use crate::base::{BootstrapRefusal, Duration, NodeId, WallTime};
 
 /// Why a request to acquire, list, revoke or watch a lock failed.
@@ -66,19 +66,20 @@ pub enum LockError {
     /// The lock already exists with this capacity. All users of a key must specify the same capacity.
     #[error("this lock has a capacity of {}{}", .0, describe_capacity(*.0))]
     OtherCapacity(u32),
-    /// The lock already has the maximum number of waiters, given here: `max_waiters` across the cluster, or
-    /// 512 on this node.
+    /// The lock is taken, and there is no room for another waiter. The limit that was reached is given here:
+    /// `max_waiters` for the lock, 512 for the lock on this node, or 1,024 for all locks on this node.
     #[error(
-        "{0} requests wait for this lock, which is the limit (max_waiters, and {MAX_REQUESTS_PER_KEY} for \
-         each node): check whether its holder hangs"
+        "too many requests are waiting (limit {0}); queue tasks locally, or check whether a holder hangs. \
+         The limits are max_waiters per lock, {MAX_REQUESTS_PER_KEY} per lock on one node, and \
+         {MAX_OWN_WAITERS} per node"
     )]
     TooManyWaiters(u32),
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
     #[error("the table of locks is full (max_locks, max_lock_bytes)")]
     TableFull,
-    /// This node has too many requests in flight. The limits are 1,024 lock requests, 1,024 watches, and
-    /// 1,024 lists and revocations combined.
-    #[error("too many open lock requests (limit {MAX_OPEN_REQUESTS})")]
+    /// This node has too many requests in flight. The limits are 1,024 unanswered lock requests, 1,024
+    /// watches, and 1,024 lists and revocations combined.
+    #[error("too many lock requests, queries or watches in flight (limit {MAX_OPEN_REQUESTS} each)")]
     TooManyRequests,
     /// This run, or a later one with the same key, has finished.
     #[error("this run, or a later one, has finished")]

@@ -1,13 +1,19 @@
-//! Broadcasts that have not departed yet. They wait for a quorum, and for room in every receiver's queue.
+//! Broadcasts that have not departed yet. They wait until the node is ready and has a quorum, and for room in
+//! the queue of every receiver that is not [skipped](super::audiences).
 
-use crate::base::{Instant, NodeId, Timers};
+use crate::base::{Duration, Instant, NodeId, Timers, earliest};
 use crate::event::{MessageId, NewMessage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
+/// A broadcast stops waiting for a slow receiver when one part in this many of its timeout is left. That
+/// leaves the other receivers 100 ms by default.
+const LAST_CHANCE_DIVISOR: u32 = 50;
+
 #[derive(Debug)]
 pub(super) struct Broadcast {
     pub(super) message: NewMessage,
+    pub(super) sent_at: Instant,
     pub(super) deadline: Instant,
     pub(super) includes_self: bool,
 }
@@ -17,6 +23,16 @@ impl Broadcast {
         let this_node = if self.includes_self { Some(own_id) } else { None };
         members.iter().copied().chain(this_node)
     }
+
+    /// Returns for how long a receiver has to be stalled, and another one prompt, before the first is skipped.
+    pub(super) fn patience(&self) -> Duration {
+        (self.deadline - self.sent_at) / 2
+    }
+
+    /// Returns when the broadcast is about to fail.
+    pub(super) fn last_chance(&self) -> Instant {
+        self.deadline - (self.deadline - self.sent_at) / LAST_CHANCE_DIVISOR
+    }
 }
 
 #[derive(Debug, Default)]
@@ -25,6 +41,8 @@ pub(super) struct Broadcasts {
     /// Each topic's queue. None of the sets is empty.
     topics: BTreeMap<Bytes, BTreeSet<MessageId>>,
     deadlines: Timers<MessageId>,
+    /// When a broadcast may be able to depart even if no receiver makes room.
+    retry_at: Option<Instant>,
 }
 
 impl Broadcasts {
@@ -41,18 +59,24 @@ impl Broadcasts {
         self.waiting.insert(id, broadcast);
     }
 
-    /// Removes and returns a broadcast that is the first of its topic, and that `may_depart`.
-    pub(super) fn pop(&mut self, may_depart: impl Fn(&Broadcast) -> bool) -> Option<(MessageId, Broadcast)> {
-        let mut first = self.topics.values().filter_map(BTreeSet::first);
-        let &id = first.find(|id| self.waiting.get(id).is_some_and(&may_depart))?;
-        Some((id, self.remove(id)?))
+    /// Returns the first broadcast of each topic.
+    pub(super) fn heads(&self) -> impl Iterator<Item = (MessageId, &Broadcast)> {
+        let ids = self.topics.values().filter_map(BTreeSet::first);
+        ids.filter_map(|&id| Some((id, self.waiting.get(&id)?)))
     }
 
-    /// Removes a broadcast whose deadline is not after `now`, and returns its id.
-    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<MessageId> {
+    /// Sets when to try the waiting broadcasts again.
+    pub(super) const fn set_retry(&mut self, at: Option<Instant>) {
+        self.retry_at = at;
+    }
+
+    /// Removes and returns a broadcast whose deadline is not after `now`.
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(MessageId, Broadcast)> {
+        // The node tries the broadcasts again after each timeout.
+        self.retry_at.take_if(|at| *at <= now);
+
         let id = self.deadlines.pop_due(now)?;
-        self.remove(id);
-        Some(id)
+        Some((id, self.remove(id)?))
     }
 
     pub(super) fn remove(&mut self, id: MessageId) -> Option<Broadcast> {
@@ -67,7 +91,7 @@ impl Broadcasts {
         Some(broadcast)
     }
 
-    pub(super) const fn timer(&self) -> Option<Instant> {
-        self.deadlines.next()
+    pub(super) fn timer(&self) -> Option<Instant> {
+        earliest(self.deadlines.next(), self.retry_at)
     }
 }

@@ -1,13 +1,14 @@
 //! This node's messages and requests to one peer, from submission to outcome.
 
 use super::Limits;
+use super::audiences::{Audiences, Leg};
 use super::frame::{CallHead, CallResult, Head, LaneId, Timeout};
-use super::numbers::Ticket;
+use super::numbers::{Flow, Ticket};
 use super::outcomes::Outcomes;
 use super::sender::{Outgoing, Report, Sender};
 use super::windows::{Cost, MAX_QUEUED, WindowId, WindowTurn, Windows};
 use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, RisingMap, Timers};
-use crate::event::{MessageId, MessageKind, NewMessage};
+use crate::event::{Event, MessageId, MessageKind, NewMessage, Pressure};
 use crate::outbox::Context;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -22,6 +23,7 @@ pub(super) struct CallScope<'a, 'b> {
     pub(super) cx: &'a mut Context<'b>,
     pub(super) limits: &'a Limits,
     pub(super) outcomes: &'a mut Outcomes,
+    pub(super) audiences: &'a mut Audiences,
     pub(super) peer: NodeId,
     pub(super) sender: &'a mut Sender,
 }
@@ -71,6 +73,16 @@ struct Call {
 impl Call {
     const fn has_key(&self) -> bool {
         self.window.has_key
+    }
+
+    /// Describes a broadcast for its audience. `None` for any other call.
+    fn leg(&self, scope: &CallScope<'_, '_>) -> Option<Leg<'_>> {
+        self.is_broadcast.then_some(Leg {
+            now: scope.cx.now,
+            topic: &self.window.topic,
+            to: scope.peer,
+            has_queued: self.turn.is_some(),
+        })
     }
 
     fn is_unsent(&self, sender: &Sender) -> bool {
@@ -140,13 +152,16 @@ impl Calls {
             is_broadcast,
             is_awaited: true,
         };
+        if let Some(leg) = call.leg(scope) {
+            scope.audiences.on_started(leg);
+        }
         if queued.is_none() {
             Self::start(scope, id, &mut call);
         }
         self.calls.insert(id, call);
 
         if queued.is_some_and(|queued| queued.queue_len > MAX_QUEUED) {
-            self.end(scope, id, Err(DeliveryError::Full));
+            self.refuse_for_lack_of_room(scope, id);
         } else {
             self.expire_or_reschedule(scope, id);
         }
@@ -184,6 +199,7 @@ impl Calls {
 
         let message = Outgoing {
             head,
+            flow: Some(Flow::new(&topic, key)),
             parts: [topic, mem::take(key), mem::take(payload)],
             deadline: call.deadline,
         };
@@ -258,7 +274,22 @@ impl Calls {
         if call.kind.is_request() && error != DeliveryError::Unreachable {
             shedding.on_failure(now, call.deadline - call.submitted_at);
         }
-        self.end(scope, id, Err(error));
+        if error == DeliveryError::Full {
+            self.refuse_for_lack_of_room(scope, id);
+        } else {
+            self.end(scope, id, Err(error));
+        }
+    }
+
+    fn refuse_for_lack_of_room(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId) {
+        if let Some(call) = self.calls.get(&id) {
+            let pressure = Pressure::CallRefused {
+                to: scope.peer,
+                topic: call.window.topic.clone(),
+            };
+            scope.cx.events.push_back(Event::Pressure(pressure));
+        }
+        self.end(scope, id, Err(DeliveryError::Full));
     }
 
     fn remove(&mut self, id: MessageId) -> Option<Call> {
@@ -277,11 +308,34 @@ impl Calls {
 
         if let Err(error) = &answer {
             if call.is_lost(error) {
-                scope.sender.report_loss();
+                scope.sender.report_loss(scope.cx.now, None);
+
+                // A message that found no room has older ones ahead of it, which may overwrite what the receiver
+                // reloads now. The receiver delays a report with a topic until it has handled those.
+                if matches!(error, DeliveryError::Full | DeliveryError::Timeout) && !call.has_key() {
+                    let topic = call.window.topic.clone();
+                    scope.sender.report_loss(scope.cx.now, Some(topic));
+                }
             }
             let is_cancelled_request = call.kind.is_request() && !call.is_awaited;
             let is_refused = !is_cancelled_request && (call.is_unsent(scope.sender) || !call.is_awaited);
             scope.cx.stats.messages_refused += u64::from(is_refused);
+        }
+
+        if let Some(leg) = call.leg(scope)
+            && let Some(missed) = scope.audiences.on_ended(leg, &answer)
+        {
+            // Each earlier broadcast has reached the receiver's mailbox or has been given up, so the receiver can
+            // order this report after them.
+            scope.sender.report_loss(scope.cx.now, Some(leg.topic.clone()));
+            scope
+                .cx
+                .events
+                .push_back(Event::Pressure(Pressure::SkippingEnded {
+                    to: scope.peer,
+                    topic: leg.topic.clone(),
+                    missed,
+                }));
         }
 
         // Withdraw whatever is left of the message. This is what makes an error such as `Unreachable` final.

@@ -2,7 +2,7 @@
 //! acknowledged or expire.
 
 use super::frame::{EncodedAnswer, LaneId};
-use super::numbers::Ticket;
+use super::numbers::{Flow, Ticket};
 use super::sender::{Outgoing, Sender};
 use super::windows::MAX_OPEN;
 use crate::base::{Instant, RisingMap, Timers};
@@ -12,12 +12,19 @@ use crate::event::{MessageId, ReplyTo};
 /// even though it abandons its requests slightly before they expire here.
 pub(super) const MAX_DELIVERED: usize = 2 * MAX_OPEN;
 
+/// A message that the application has received.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delivery {
+    pub(super) to: ReplyTo,
+    pub(super) flow: Flow,
+}
+
 #[derive(Clone, Copy, Debug)]
 enum State {
-    Open(ReplyTo),
+    Open(Delivery),
     /// An open subscription that has no value yet.
-    Subscribed(ReplyTo),
-    Cancelled(ReplyTo),
+    Subscribed(Delivery),
+    Cancelled(Delivery),
     Answered(Ticket),
 }
 
@@ -33,29 +40,30 @@ impl Delivered {
     }
 
     /// Records a delivery. Returns `false` if the peer has reused the id of an unfinished message.
-    pub(super) fn insert(&mut self, to: ReplyTo, is_subscription: bool, deadline: Instant) -> bool {
-        if self.states.contains_key(&to.id) {
+    pub(super) fn insert(&mut self, delivery: Delivery, is_subscription: bool, deadline: Instant) -> bool {
+        let id = delivery.to.id;
+        if self.states.contains_key(&id) {
             return false;
         }
 
         let state = if is_subscription {
-            State::Subscribed(to)
+            State::Subscribed(delivery)
         } else {
-            State::Open(to)
+            State::Open(delivery)
         };
-        self.states.insert(to.id, state);
-        self.deadlines.set(to.id, deadline);
+        self.states.insert(id, state);
+        self.deadlines.set(id, deadline);
         true
     }
 
     /// Records a cancellation. Returns the request if the application has to be told.
     pub(super) fn cancel(&mut self, id: MessageId) -> Option<ReplyTo> {
         let state = self.states.get_mut(&id)?;
-        let (State::Open(to) | State::Subscribed(to)) = *state else {
+        let (State::Open(delivery) | State::Subscribed(delivery)) = *state else {
             return None;
         };
-        *state = State::Cancelled(to);
-        Some(to)
+        *state = State::Cancelled(delivery);
+        Some(delivery.to)
     }
 
     /// Sends the answer, unless the message has already been answered or has expired.
@@ -67,16 +75,16 @@ impl Delivered {
             return;
         };
         // The id may have been delivered again since, in which case this answer is for the earlier delivery.
-        if open != to {
+        if open.to != to {
             return;
         }
 
-        let ticket = sender.push(Outgoing::response(to.id, answer));
+        let ticket = sender.push(Outgoing::response(to.id, Some(open.flow), answer));
         *state = State::Answered(ticket);
     }
 
     pub(super) fn is_subscription(&self, to: ReplyTo) -> bool {
-        matches!(self.states.get(&to.id), Some(&State::Subscribed(open)) if open == to)
+        matches!(self.states.get(&to.id), Some(&State::Subscribed(open)) if open.to == to)
     }
 
     /// Forgets an open subscription, because its stream begins. Returns `false` for any other message.
@@ -90,7 +98,7 @@ impl Delivered {
 
     /// Sends a stream's answer. It never expires, because the subscriber has no deadline.
     pub(super) fn end_stream(&mut self, sender: &mut Sender, id: MessageId, answer: EncodedAnswer) {
-        let ticket = sender.push(Outgoing::response(id, answer));
+        let ticket = sender.push(Outgoing::response(id, None, answer));
         self.states.insert(id, State::Answered(ticket));
     }
 

@@ -447,14 +447,35 @@ pub(super) struct Refused {
 wire! { struct Refused { lane, epoch, sequence } }
 
 /// LOST: messages from the sender to the receiver were lost. Also the acknowledgement of such a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lost {
     pub(super) acknowledged: bool,
     /// Rises with every reported loss.
     pub(super) number: Generation,
+    /// The topic whose older messages the receiver should handle before it reports the loss.
+    pub(super) topic: Option<Bytes>,
 }
 
-wire! { struct Lost { acknowledged, number } }
+impl Wire for Lost {
+    fn put(&self, out: &mut impl Output) {
+        (self.acknowledged, self.number).put(out);
+        out.bytes(self.topic.as_deref().unwrap_or_default());
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let acknowledged = bool::read(reader)?;
+        let number = Generation::read(reader)?;
+
+        // The topic runs to the end of the frame.
+        let len = u8::try_from(reader.rest().len()).ok()?;
+        let topic = reader.take(len.into())?;
+        Some(Self {
+            acknowledged,
+            number,
+            topic: (len > 0).then(|| Bytes::copy_from_slice(topic)),
+        })
+    }
+}
 
 /// SKIP: the sender has abandoned the missing fragments below `to` (RFC 3758, FORWARD TSN).
 ///

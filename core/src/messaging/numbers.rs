@@ -3,6 +3,7 @@
 use crate::event::MessageId;
 use crate::wire::{number, wire};
 use core::ops::{Add, AddAssign};
+use twox_hash::XxHash64;
 
 /// The random number that a receiver assigns to its state for one sender. Every fragment carries it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,11 +82,19 @@ impl Add<usize> for ValueNumber {
     }
 }
 
-/// A message's position in its lane. It is never sent to the peer. The waiting message with the lowest ticket
-/// starts first.
+/// Identifies a message in its sender, and rises from message to message. It is never sent to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ticket {
-    /// Whether the message carries application data. Refusals and other small notices overtake such messages.
-    pub(super) has_data: bool,
-    pub(super) number: u64,
+pub(super) struct Ticket(pub(super) u64);
+
+/// A hash of a topic and a key. The flows in a lane take turns, and a reply belongs to its request's flow.
+///
+/// Two flows with the same hash merely share their turns. The names themselves would not do, because they
+/// would keep a request's whole buffer alive until it is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Flow(u64);
+
+impl Flow {
+    pub(super) fn new(topic: &[u8], key: &[u8]) -> Self {
+        Self(XxHash64::oneshot(XxHash64::oneshot(0, topic), key))
+    }
 }

@@ -2,13 +2,14 @@
 
 mod streams;
 
+use super::audiences::Audiences;
 use super::calls::{CallScope, CallState, Calls, Submission};
-use super::delivered::{Delivered, MAX_DELIVERED};
+use super::delivered::{Delivered, Delivery, MAX_DELIVERED};
 use super::frame::{
     Ack, Begin, Fragment, Head, LaneId, Lost, Mark, NoRoom, Open, Opened, Refused, Skip, Stale,
 };
 use super::frame::{CallHead, CallResult, EncodedAnswer, decode_answer, encode_answer};
-use super::numbers::Generation;
+use super::numbers::{Flow, Generation};
 use super::outcomes::Outcomes;
 use super::receiver::{Arrival, Receiver};
 use super::sender::{Outgoing, Report, Sender};
@@ -22,6 +23,7 @@ use crate::event::{ClusterEvent, Event, Message, MessageId, ReplyTo};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FrameWriter, Wire as _, kind};
 use alloc::format;
+use alloc::string::String;
 use bytes::Bytes;
 use core::net::SocketAddr;
 
@@ -35,6 +37,7 @@ pub(super) struct Common {
     pub(super) limits: Limits,
     pub(super) rng: Rng,
     pub(super) outcomes: Outcomes,
+    pub(super) audiences: Audiences,
     /// Newest generation of any channel.
     pub(super) generation: Generation,
     /// The number of messages delivered to the application.
@@ -112,6 +115,7 @@ impl Peer {
             cx,
             limits: &common.limits,
             outcomes: &mut common.outcomes,
+            audiences: &mut common.audiences,
             peer: self.id,
             sender: &mut self.sender,
         };
@@ -234,6 +238,12 @@ impl Peer {
 
         self.with_calls(cx, common, Calls::admit);
 
+        if self.is_self
+            && let Some(loss) = self.sender.take_loss(cx.now)
+        {
+            self.emit_loss(cx, loss.topic);
+        }
+
         // Confirm the peer's leave notice once no request with a key is outstanding.
         if self.peer_notice == Notice::Open && !self.calls.windows().has_keys() {
             self.peer_notice = Notice::Confirmed;
@@ -279,14 +289,21 @@ impl Peer {
     /// Handles the peer's report of lost messages, or its acknowledgement of such a report.
     fn on_lost(&mut self, cx: &mut Context<'_>, lost: Lost) {
         if lost.acknowledged {
-            self.sender.on_loss_ack(lost.number);
+            self.sender.on_loss_ack(cx.now, lost.number);
             return;
         }
 
         let is_new = self.receiver.on_lost(lost.number);
         if is_new {
-            cx.emit(ClusterEvent::MessagesLost { from: self.id });
+            self.emit_loss(cx, lost.topic);
         }
+    }
+
+    fn emit_loss(&self, cx: &mut Context<'_>, topic: Option<Bytes>) {
+        cx.emit(ClusterEvent::MessagesLost {
+            from: self.id,
+            topic: topic.map(|topic| String::from_utf8_lossy(&topic).into_owned()),
+        });
     }
 
     /// Returns the next message if `lane` is the ordered lane, and otherwise the next answer or value.
@@ -376,8 +393,18 @@ impl Peer {
             cx.stats.drop(DropReason::DuplicateMessage);
             return None;
         }
+
+        // The decoder has checked both lengths.
+        let mut bytes = arrival.bytes;
+        let topic = bytes.split_to(call.topic_len.into());
+        let key = bytes.split_to(call.key_len.into());
+
+        let delivery = Delivery {
+            to: reply_to,
+            flow: Flow::new(&topic, &key),
+        };
         let is_subscription = matches!(arrival.head, Head::Subscribe(_));
-        let is_new = self.delivered.insert(reply_to, is_subscription, deadline);
+        let is_new = self.delivered.insert(delivery, is_subscription, deadline);
         if !is_new {
             cx.stats.drop(DropReason::DuplicateMessage);
             return None;
@@ -388,10 +415,6 @@ impl Peer {
             return None;
         }
 
-        // The decoder has checked both lengths.
-        let mut bytes = arrival.bytes;
-        let topic = bytes.split_to(call.topic_len.into());
-        let key = bytes.split_to(call.key_len.into());
         Some(Message {
             reply_to,
             is_request: !matches!(arrival.head, Head::Data(_)),
@@ -473,7 +496,7 @@ impl Peer {
             cx.stats.drop(DropReason::SenderDeparted);
         }
         if unread_calls > 0 {
-            cx.emit(ClusterEvent::MessagesLost { from: self.id });
+            self.emit_loss(cx, None);
         }
 
         self.sender.has_unacknowledged_loss()

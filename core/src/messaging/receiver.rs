@@ -569,6 +569,7 @@ impl Receiver {
             let ack = Lost {
                 acknowledged: true,
                 number,
+                topic: None,
             };
             write_frame(writer, kind::LOST, &ack)?;
             self.loss_due = None;

@@ -7,7 +7,7 @@ mod loss;
 mod outgoing;
 
 use super::Limits;
-use super::frame::{Ack, Head, LaneId, NoRoom, Open, Opened, Refused, STATUS_OK, Skip, write_frame};
+use super::frame::{Ack, Head, LaneId, NoRoom, Open, Opened, Refused, Skip, write_frame};
 use super::numbers::{Epoch, Generation, Ticket};
 use crate::base::{DropReason, Instant, Rtt, Stats, earliest};
 use crate::log::{debug, trace};
@@ -15,11 +15,16 @@ use crate::outbox::BadFrame;
 use crate::wire::{FrameWriter, kind};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
+use bytes::Bytes;
 use contact::{MAX_PROBE_INTERVAL, PeerContact};
 use lane::Lane;
-use loss::Loss;
+use loss::{Loss, Losses};
 pub(super) use outgoing::Outgoing;
 use outgoing::{Messages, NextFragment};
+
+/// The order of the lanes at the start of a burst. Answers go first, because they complete work that has
+/// already been done.
+const LANE_ORDER: [LaneId; 3] = [LaneId::Unordered, LaneId::Ordered, LaneId::Values];
 
 /// Whether the receiver has assigned an epoch to this sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +60,10 @@ pub(super) struct Sender {
     lanes: [Lane; 3],
     messages: [Messages; 3],
     last_ticket: u64,
+    /// The order in which the lanes get the next datagram.
+    lane_order: [LaneId; 3],
     contact: PeerContact,
-    loss: Loss,
+    losses: Losses,
     rtt: Rtt,
     reports: VecDeque<Report>,
     /// Buffer for the tickets that one acknowledgement completes. It is reused to avoid allocations.
@@ -70,8 +77,9 @@ impl Sender {
             lanes: LaneId::ALL.map(|_| Lane::new()),
             messages: Default::default(),
             last_ticket: 0,
+            lane_order: LANE_ORDER,
             contact: PeerContact::default(),
-            loss: Loss::None,
+            losses: Losses::default(),
             rtt: Rtt::default(),
             reports: VecDeque::new(),
             completed: Vec::new(),
@@ -80,16 +88,8 @@ impl Sender {
 
     /// Queues a message. The caller bounds the number and the size of the messages.
     pub(super) fn push(&mut self, message: Outgoing) -> Ticket {
-        let has_data = match message.head {
-            Head::Response { status, .. } => status == STATUS_OK && message.len() > 0,
-            head => head.call().is_some(),
-        };
-
         self.last_ticket += 1;
-        let ticket = Ticket {
-            has_data,
-            number: self.last_ticket,
-        };
+        let ticket = Ticket(self.last_ticket);
         self.messages[message.head.lane() as usize].push(ticket, message);
         ticket
     }
@@ -144,17 +144,24 @@ impl Sender {
         matches!(self.link, Link::Opening { .. })
     }
 
-    /// Schedules a report that a message to the peer was lost.
-    pub(super) fn report_loss(&mut self) {
-        self.loss = Loss::New;
+    /// Schedules a report that a message to the peer was lost. A `topic` makes the peer's driver wait for
+    /// that topic's older messages.
+    pub(super) fn report_loss(&mut self, now: Instant, topic: Option<Bytes>) {
+        self.losses.add(now, topic);
     }
 
     pub(super) fn has_unacknowledged_loss(&self) -> bool {
-        self.loss != Loss::None
+        !self.losses.is_empty()
     }
 
-    pub(super) fn on_loss_ack(&mut self, number: Generation) {
-        self.loss.on_ack(number);
+    pub(super) fn on_loss_ack(&mut self, now: Instant, number: Generation) {
+        self.losses.on_ack(now, number);
+    }
+
+    /// Removes a report that is due as if the peer had acknowledged it. This is how a node reports losses to
+    /// itself.
+    pub(super) fn take_loss(&mut self, now: Instant) -> Option<Loss> {
+        self.losses.take_due(now)
     }
 
     const fn current_epoch(&self) -> Option<Epoch> {
@@ -281,7 +288,7 @@ impl Sender {
 
     /// Returns whether `fill` may have something to write.
     pub(super) fn is_ready(&self, limits: &Limits) -> bool {
-        if self.loss.is_due() || self.contact.is_probe_due() {
+        if self.losses.is_due() || self.contact.is_probe_due() {
             return true;
         }
 
@@ -327,7 +334,7 @@ impl Sender {
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
         // A loss report needs no epoch, so it is sent even while the link is not open.
-        self.loss.fill(now, generations, writer)?;
+        self.losses.fill(now, generations, writer)?;
         let Some(epoch) = self.current_epoch() else {
             return self.fill_open(now, limits, generations, writer);
         };
@@ -340,13 +347,35 @@ impl Sender {
             self.contact.on_probe_sent(now, &self.rtt);
         }
 
-        // Answers go first, because they complete work that has already been done. Values go last, because
-        // there can be a flood of them.
-        for id in [LaneId::Unordered, LaneId::Ordered, LaneId::Values] {
-            self.fill_repairs(now, stats, epoch, id, writer)?;
-            while self.may_send_new(limits, id) {
-                self.fill_new(now, stats, epoch, id, writer)?;
+        // The lanes take turns, because a full socket accepts less than their congestion windows allow.
+        for id in self.lane_order {
+            let room_before = writer.room();
+            let result = self.fill_lane(now, stats, limits, epoch, id, writer);
+
+            // A lane keeps its turn if the datagram was too full for it to begin with.
+            if result.is_ok() || writer.room() != room_before {
+                self.lane_order.rotate_left(1);
             }
+            result?;
+        }
+
+        self.lane_order = LANE_ORDER;
+        Ok(())
+    }
+
+    /// Writes all frames of a lane that can be sent now.
+    fn fill_lane(
+        &mut self,
+        now: Instant,
+        stats: &mut Stats,
+        limits: &Limits,
+        epoch: Epoch,
+        id: LaneId,
+        writer: &mut FrameWriter<'_>,
+    ) -> Result<(), NoRoom> {
+        self.fill_repairs(now, stats, epoch, id, writer)?;
+        while self.may_send_new(limits, id) {
+            self.fill_new(now, stats, epoch, id, writer)?;
         }
         Ok(())
     }
@@ -442,7 +471,7 @@ impl Sender {
     pub(super) fn timer(&self, awaits_answers: bool) -> Option<Instant> {
         let lanes = self.lanes.iter().filter_map(|lane| lane.timer(&self.rtt)).min();
         let contact = self.contact.timer(self.is_waiting(awaits_answers));
-        earliest(lanes, earliest(contact, self.loss.timer()))
+        earliest(lanes, earliest(contact, self.losses.timer()))
     }
 
     fn is_waiting(&self, awaits_answers: bool) -> bool {
@@ -450,7 +479,7 @@ impl Sender {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant, awaits_answers: bool) {
-        self.loss.handle_timeout(now);
+        self.losses.handle_timeout(now);
         self.contact
             .handle_timeout(now, &self.rtt, self.is_waiting(awaits_answers));
         for lane in &mut self.lanes {

@@ -191,7 +191,12 @@ impl Net {
             .values()
             .map(|entry| entry.peer.stored_items())
             .sum();
-        of_peers + messaging.common.outcomes.len() + messaging.broadcasts.len() + messaging.unread.len()
+        let common = &messaging.common;
+        of_peers
+            + common.outcomes.len()
+            + common.audiences.len()
+            + messaging.broadcasts.len()
+            + messaging.unread.len()
     }
 
     fn receive_bytes(&self, at: usize, from: usize) -> usize {
@@ -297,7 +302,7 @@ impl Net {
 
         for at in 0..self.peers.len() {
             self.act(at, |m, cx| {
-                m.handle_timeout(cx, true, |_| Some(ADDR));
+                m.handle_timeout(cx, None, |_| Some(ADDR));
                 assert!(
                     m.poll_timeout().is_none_or(|t| t > cx.now),
                     "no due timer remains"

@@ -9,11 +9,10 @@
 //! | a request without a key | its bytes | it ends |
 //! | a request with a key | its bytes, in a second window of the topic | it has arrived, so it never waits for a handler |
 //!
-//! A window has at most `window_messages` messages in the lane, so a burst delays another topic by one round
-//! trip. The keys in a queue take turns, as in start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996).
+//! A window has at most `window_messages` messages in the lane. The keys in its queue take turns.
 
 use super::Limits;
-use crate::base::Shedding;
+use crate::base::{FairQueue, RisingMap, Shedding, Turn, fair_share};
 use crate::event::{MessageId, NewMessage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -57,12 +56,8 @@ impl Cost {
     }
 }
 
-/// A message's position in a queue. Each key gets one message per round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct WindowTurn {
-    round: u64,
-    id: MessageId,
-}
+/// A message's position in a queue.
+pub(super) type WindowTurn = Turn<MessageId>;
 
 /// Where a message that has to wait was queued.
 #[derive(Clone, Copy, Debug)]
@@ -72,73 +67,36 @@ pub(super) struct Queued {
     pub(super) queue_len: usize,
 }
 
-#[derive(Debug)]
-struct QueuedMessage {
-    key: Bytes,
-    cost: Cost,
-}
-
-/// The queued messages that share a key.
-#[derive(Debug)]
-struct KeyBacklog {
-    count: usize,
-    /// The round of the key's last message.
-    last_round: u64,
-}
-
 /// The messages waiting for room in a window. Those with the same key, or without a key, keep their order.
 #[derive(Debug, Default)]
 struct Queue {
-    messages: BTreeMap<WindowTurn, QueuedMessage>,
-    keys: BTreeMap<Bytes, KeyBacklog>,
+    turns: FairQueue<Bytes, MessageId>,
+    costs: RisingMap<MessageId, Cost>,
     bytes: usize,
 }
 
 impl Queue {
     fn len(&self) -> usize {
-        self.messages.len()
+        self.turns.len()
     }
 
     fn first(&self) -> Option<(WindowTurn, Cost)> {
-        let (&turn, message) = self.messages.first_key_value()?;
-        Some((turn, message.cost))
+        let turn = self.turns.first()?;
+        Some((turn, *self.costs.get(&turn.item)?))
     }
 
     fn push(&mut self, id: MessageId, key: &Bytes, cost: Cost) -> WindowTurn {
-        // A new key starts from the current round, so it does not wait behind the backlogs of other keys.
-        let current_round = self.first().map_or(0, |(turn, _)| turn.round);
-        let backlog = self.keys.entry(key.clone()).or_insert(KeyBacklog {
-            count: 0,
-            last_round: current_round,
-        });
-        backlog.count += 1;
-        backlog.last_round += 1;
-
-        let turn = WindowTurn {
-            round: backlog.last_round,
-            id,
-        };
-        let key = key.clone();
-        self.messages.insert(turn, QueuedMessage { key, cost });
+        self.costs.insert(id, cost);
         self.bytes += cost.bytes;
-        turn
+        self.turns.push(key.clone(), id, cost.bytes)
     }
 
     /// Removes a message. Returns whether it was still in the queue.
     fn remove(&mut self, turn: WindowTurn) -> bool {
-        let Some(message) = self.messages.remove(&turn) else {
-            return false;
-        };
-        self.bytes -= message.cost.bytes;
-
-        if let Some(backlog) = self.keys.get_mut(&message.key)
-            && backlog.count > 1
-        {
-            backlog.count -= 1;
-        } else {
-            self.keys.remove(&message.key);
+        if let Some(cost) = self.costs.remove(&turn.item) {
+            self.bytes -= cost.bytes;
         }
-        true
+        self.turns.remove(turn)
     }
 }
 
@@ -156,8 +114,7 @@ impl Window {
     /// Reserves room for a message, and returns whether it fit. `all_open` counts the open messages of all
     /// windows.
     fn take(&mut self, limits: &Limits, all_open: &mut usize, cost: Cost) -> bool {
-        // A window gets at most three quarters of what the other windows leave of `MAX_OPEN`.
-        let has_share = self.open < 3 * (MAX_OPEN - *all_open);
+        let has_share = self.open < fair_share(MAX_OPEN, *all_open - self.open);
         // An empty window accepts a message of any size.
         let has_bytes = self.taken.bytes == 0 || self.taken.bytes + cost.bytes <= limits.topic_bytes;
         let has_slot = self.taken.slots + cost.slots <= SLOTS && self.taken.in_lane < limits.window_messages;
@@ -225,7 +182,7 @@ impl Windows {
                     break;
                 }
                 window.queue.remove(turn);
-                admitted.push(turn.id);
+                admitted.push(turn.item);
             }
         }
 
@@ -265,7 +222,7 @@ impl Windows {
         }
 
         if window.open == 0 && window.queue.len() == 0 {
-            debug_assert!(window.taken == Cost::default() && window.queue.keys.is_empty());
+            debug_assert!(window.taken == Cost::default() && window.queue.bytes == 0);
             self.windows.remove(window_id);
         }
     }
@@ -276,15 +233,21 @@ impl Windows {
 
     /// Returns whether this peer's queue has room for a broadcast, which has no caller waiting with it.
     pub(super) fn can_keep(&self, limits: &Limits, message: &NewMessage) -> bool {
+        self.keyless_queue(&message.topic)
+            .is_none_or(|queue| queue.len() < MAX_KEPT && queue.bytes + message.size() <= limits.topic_bytes)
+    }
+
+    /// Returns whether messages without a key are waiting for room in a topic's window.
+    pub(super) fn has_backlog(&self, topic: &Bytes) -> bool {
+        self.keyless_queue(topic).is_some_and(|queue| queue.len() > 0)
+    }
+
+    fn keyless_queue(&self, topic: &Bytes) -> Option<&Queue> {
         let window_id = WindowId {
-            topic: message.topic.clone(),
+            topic: topic.clone(),
             has_key: false,
         };
-        let Some(window) = self.windows.get(&window_id) else {
-            return true;
-        };
-
-        window.queue.len() < MAX_KEPT && window.queue.bytes + message.size() <= limits.topic_bytes
+        Some(&self.windows.get(&window_id)?.queue)
     }
 
     /// Returns whether any request with a key is still incomplete.

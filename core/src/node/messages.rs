@@ -21,8 +21,11 @@ impl Node {
     /// unanswered.
     ///
     /// When a window is full, up to 2^20 more can queue for it. A request waits there for as long as
-    /// [`Shedding`](crate::Shedding) allows, and a message until its deadline. A broadcast is held back while
-    /// such a queue contains 10,000 messages or a window's worth of bytes.
+    /// [`Shedding`](crate::Shedding) allows, and a message until its deadline.
+    ///
+    /// A broadcast is held back until the node has been ready once, and while such a queue contains 10,000
+    /// messages or a window's worth of bytes. If another receiver keeps up, the broadcast eventually
+    /// [skips](crate::Pressure::SkippingBegan) the one that doesn't, whose outcome is [`DeliveryError::Full`].
     ///
     /// # Errors
     /// Returns a [`SendRefusal`] without queueing anything.
@@ -73,8 +76,9 @@ impl Node {
     /// The sender relies on [`DeliveryError::may_have_run`]. Only pass an error for which that is `false` if
     /// no handler has the message or can still get it.
     ///
-    /// The sender gets [`DeliveryError::BadReply`] if the reply is larger than `max_message_size`, or if 64
-    /// times `window_bytes` of replies are already waiting to be sent.
+    /// The sender gets [`DeliveryError::BadReply`] if the reply is larger than `max_message_size`, or if too
+    /// many replies to it are waiting to be sent. A lone sender has room for 64 times `window_bytes`, and less
+    /// while others have waiting replies too.
     pub fn answer(&mut self, now: Instant, to: ReplyTo, answer: Result<Bytes, DeliveryError>) {
         self.messaging.answer(context!(self, now), to, answer);
         self.release_broadcasts(now);
@@ -132,9 +136,20 @@ impl Node {
         self.messaging.prepare_leave(context!(self, now), &members)
     }
 
-    /// Sends waiting broadcasts to the current members, if enough voters are present.
+    /// Returns why no broadcast may depart now, if that is so.
+    pub(super) fn broadcast_obstacle(&self) -> Option<DeliveryError> {
+        if !self.has_enough_voters() {
+            Some(DeliveryError::NoQuorum)
+        } else if !self.was_ready {
+            Some(DeliveryError::NotReady)
+        } else {
+            None
+        }
+    }
+
+    /// Sends waiting broadcasts to the current members.
     pub(super) fn release_broadcasts(&mut self, now: Instant) {
-        if self.messaging.has_waiting_broadcasts() && self.may_broadcast() {
+        if self.messaging.has_waiting_broadcasts() && self.broadcast_obstacle().is_none() {
             let members = self.member_ids();
             self.messaging.release_broadcasts(context!(self, now), &members);
         }

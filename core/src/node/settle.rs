@@ -25,7 +25,6 @@ impl Node {
             self.events.push_back(Event::Cluster(ClusterEvent::Ready));
         }
         self.update_quorum(now);
-        self.release_broadcasts(now);
 
         // The participant cannot see the other parts, so it gets a summary of their state.
         let cluster = ClusterView {
@@ -35,6 +34,12 @@ impl Node {
             is_cut_off: self.alone && self.discovery.has_silent_seed(),
         };
         self.participant.set_view(context!(self, now), cluster);
+
+        if !self.was_ready && self.discovery.is_ready() && self.is_settled() {
+            // A node that is alone only because of its key or its address family is not ready.
+            self.was_ready = self.not_ready(now).is_none();
+        }
+        self.release_broadcasts(now);
 
         if self.state == State::Leaving {
             self.continue_leaving(now);
@@ -309,8 +314,8 @@ impl Node {
         self.alone = alone;
     }
 
-    /// Returns whether enough voters are present for a broadcast.
-    pub(super) fn may_broadcast(&self) -> bool {
+    /// Returns whether enough voters are present for a quorum.
+    pub(super) fn has_enough_voters(&self) -> bool {
         self.membership.eligible_present() >= self.quorum_size()
     }
 
@@ -318,7 +323,7 @@ impl Node {
     pub(super) fn compute_has_quorum(&self, now: Instant) -> bool {
         match self.config.locks.mode() {
             LockMode::Witness => self.participant.is_served(now, &self.config),
-            _ => self.may_broadcast(),
+            _ => self.has_enough_voters(),
         }
     }
 

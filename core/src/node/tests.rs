@@ -325,9 +325,20 @@ fn broadcast_fails_at_its_deadline_without_quorum_unless_cancelled() {
 }
 
 #[test]
-fn broadcast_finishes_at_once_without_members() {
+fn broadcast_without_members_finishes_as_soon_as_node_is_ready() {
     let mut node = node(config(), 1);
-    let id = node.send(at(0), Target::Others, message("")).unwrap();
+    let early = node.send(at(0), Target::Others, message("")).unwrap();
+    assert_eq!(node.poll_event(), None);
+
+    node.handle_timeout(at(2_000));
+    let events: Vec<_> = core::iter::from_fn(|| node.poll_event()).collect();
+    assert!(
+        events.contains(&Event::Cluster(ClusterEvent::Ready)),
+        "{events:?}"
+    );
+    assert!(events.contains(&Event::Departed(early)), "{events:?}");
+
+    let id = node.send(at(2_000), Target::Others, message("")).unwrap();
     assert_eq!(node.poll_event(), Some(Event::Departed(id)));
     assert_eq!(node.poll_event(), Some(Event::Finished { id, result: Ok(()) }));
 }

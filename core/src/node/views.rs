@@ -37,8 +37,8 @@ impl Node {
     /// Returns whether at least [`quorum_size`](Self::quorum_size) voters are present, including this node if
     /// it is a voter. Broadcasts wait for that.
     ///
-    /// With a witness, broadcasts never wait, and this instead returns whether the node knows a coordinator
-    /// that can grant locks.
+    /// With a witness, broadcasts need no quorum, and this instead returns whether the node knows a
+    /// coordinator that can grant locks.
     pub const fn has_quorum(&self) -> bool {
         self.has_quorum
     }
@@ -104,7 +104,7 @@ impl Node {
 
         // A node with a group has found the others before, so its seeds are not the problem.
         let has_group = self.participant.locks().raft().group().is_some();
-        if (self.may_broadcast() || has_group) && self.discovery.is_ready() {
+        if (self.has_enough_voters() || has_group) && self.discovery.is_ready() {
             return self.consensus_obstacle(now);
         }
         seed_problem.or_else(|| self.consensus_obstacle(now))

@@ -2,8 +2,8 @@
 
 use super::Call;
 use crate::io::SteadyClock;
-use crate::shared::command::{Command, Handle, Outcome};
-use crate::shared::slot::{OpKey, Wake, lock, slot};
+use crate::shared::command::{Command, Handle};
+use crate::shared::slot::{OpKey, Wake, lock};
 use crate::shared::{Shared, View};
 use crate::sync::Mutex;
 use quorate_core::Instant;
@@ -19,23 +19,15 @@ impl SteadyClock for TestClock {
     }
 }
 
-fn handle() -> (Arc<Handle>, async_channel::Receiver<Command>) {
-    let (sender, receiver) = async_channel::bounded(4);
-    let shared = Arc::new(Shared::new(
-        View::default(),
-        Arc::new(TestClock::default()),
-        |_| {},
-    ));
-    (Arc::new(Handle::new(shared, sender)), receiver)
-}
-
 #[test]
 fn finished_call_leaves_no_operation_to_cancel() {
-    let (handle, _commands) = handle();
-    let (writer, reader) = slot::<Outcome>(Wake::End);
-    let call = Call {
-        reader,
-        handle: Arc::clone(&handle),
+    let clock = Arc::new(TestClock::default());
+    let shared = Arc::new(Shared::new(View::default(), clock, |_| {}));
+    let handle = Arc::new(Handle::new(shared, Arc::default()));
+
+    let call = Call::begin(&handle, Wake::End, Command::RefreshSeeds);
+    let Some(Command::RefreshSeeds(writer)) = handle.commands.pop() else {
+        panic!("the command is not queued");
     };
     writer.finish(None);
     drop(call);

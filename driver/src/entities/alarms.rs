@@ -18,6 +18,7 @@ use quorate_core::{Backoff, Duration, MessageId, NewMessage};
 use reader::Reader;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -25,6 +26,8 @@ use timetable::{Dispatch, Next, Timetable};
 
 /// The longest wait for an alarm without a look at the wall clock, which may jump.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
+/// The pause between two checks of whether an instance hangs with an alarm.
+const HANG_CHECK: Duration = Duration::from_secs(1);
 /// The pause between two checks of whether an instance that only an alarm has woken has ended.
 const END_CHECK: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
@@ -104,6 +107,9 @@ impl<Q, R> Entities<Q, R> {
     ///   alarm is retried after a pause that grows from 1 s to 30 s. The pause starts when the instance sends
     ///   or drops the alarm's [`Reply`](crate::Reply). An alarm can be stale, so the instance has to check
     ///   its own state.
+    /// - **An instance that hangs is replaced.** If it neither answers the alarm nor asks its inbox for
+    ///   [`stuck_after`](Self::stuck_after), it is logged and dropped, and the alarm is retried. Raise that limit
+    ///   if your alarms take longer.
     /// - **A backlog rarely delays new alarms.** First attempts take priority over retries, and part of the
     ///   [concurrency](Self::alarm_concurrency) is reserved for alarms that have just become due.
     /// - **An instance that only an alarm has woken ends right away.** Its inbox ends as soon as it is
@@ -274,12 +280,24 @@ impl<Q, R> Alarms<Q, R> {
             key: key.clone(),
             ..self.request.clone()
         };
-        let ended = self.entities.topic.request_until_dropped(request).await;
+        let answered = self.entities.topic.request_until_dropped(request);
+        let ended = first_of(answered, self.keep_reminding(&key)).await;
 
         if let Some(id) = ended.id {
             self.end_woken_instance(&key, id).await;
         }
         ended.result
+    }
+
+    /// Has a key's shard check regularly whether its instance hangs with an alarm. Never returns.
+    async fn keep_reminding<T>(&self, key: &[u8]) -> T {
+        let cluster = self.cluster();
+        let sent_at = cluster.instant();
+
+        while cluster.sleep(HANG_CHECK).await.is_ok() {
+            cluster.mailboxes.remind_of_alarm(key, sent_at);
+        }
+        pending().await
     }
 
     /// Ends the instance that has taken an alarm, unless it has had other requests.

@@ -59,6 +59,10 @@ pub(super) fn entity_dropped(cluster: &Cluster, topic: &str, key: &str, cause: D
     match cause {
         DropCause::Overdue => log!("an entity was dropped after its time to save"),
         DropCause::Stuck => log!("an entity was dropped, because it was stuck"),
+        DropCause::Alarm => log!(
+            "dropped an entity that neither answered its alarm nor asked its inbox, and will retry the alarm; \
+             raise stuck_after if alarms take longer"
+        ),
         DropCause::Asleep => {
             log!("an entity was dropped, because it slept inside a step while its shard was suspended")
         }

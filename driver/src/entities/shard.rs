@@ -15,11 +15,11 @@ use crate::topics::{HandlerError, Inbox, InstanceGuard};
 use async_lock::SemaphoreGuard;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::{DeliveryError, Duration, LockMode};
+use quorate_core::{DeliveryError, Duration, Instant, LockMode};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -66,19 +66,41 @@ pub(super) struct Shard<'a, Q, R, W> {
     stragglers: Mutex<BTreeMap<Arc<str>, Borrower>>,
 }
 
-/// Notes whether an instance has left a lease behind. It has to be dropped after the instance's future.
-struct StragglerCheck<'a> {
-    stragglers: &'a Mutex<BTreeMap<Arc<str>, Borrower>>,
+/// The future of an instance's function. However it ends, it affects no other instance of its shard.
+struct Life<'a, Q, R, W, F> {
+    shard: &'a Shard<'a, Q, R, W>,
     key: &'a Arc<str>,
     instance: &'a InstanceGuard,
+    /// `None` once it has been dropped.
+    future: Pin<&'a mut Option<F>>,
 }
 
-impl Drop for StragglerCheck<'_> {
+impl<Q, R, W, F: Future> Life<'_, Q, R, W, F> {
+    /// Polls the future. If it panics, returns the panic message as the error.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Result<Poll<F::Output>, String> {
+        let future = self.future.as_mut().as_pin_mut();
+        self.instance
+            .step(|| catch_panic(|| future.map_or(Poll::Pending, |future| future.poll(cx))))
+    }
+}
+
+impl<Q, R, W, F> Drop for Life<'_, Q, R, W, F> {
     fn drop(&mut self) {
-        if self.instance.borrower.has_loans() {
-            let mut stragglers = lock(self.stragglers);
+        let Shard {
+            owner, stragglers, ..
+        } = self.shard;
+
+        // Destructors are application code too.
+        if let Err(text) = catch_panic(|| self.future.set(None)) {
+            let error = format!("panic in a destructor: {text}");
+            log::entity_failed(owner.cluster(), &owner.name, self.key, &error);
+        }
+
+        let borrower = &self.instance.borrower;
+        if borrower.has_loans() {
+            let mut stragglers = lock(stragglers);
             stragglers.retain(|_, borrower| borrower.has_loans());
-            stragglers.insert(Arc::clone(self.key), self.instance.borrower.clone());
+            stragglers.insert(Arc::clone(self.key), borrower.clone());
         }
     }
 }
@@ -106,6 +128,9 @@ where
                     }
                     Poll::Ready(MailboxEvent::Stuck { name }) => shard.on_stuck(&name),
                     Poll::Ready(MailboxEvent::Retire { name }) => shard.retire(name),
+                    Poll::Ready(MailboxEvent::OpenAlarm { name, sent_at }) => {
+                        shard.check_alarm(name, sent_at)
+                    }
                     Poll::Pending => {
                         let Some(finished) = ready!(instances.poll_next_unpin(cx)) else {
                             return Poll::Ready(());
@@ -215,16 +240,17 @@ where
         let running = owner.counts.begin_instance();
         let span = log::entity_span(&owner.name, key);
         let instance = Arc::new(InstanceGuard::default());
-        let _check = StragglerCheck {
-            stragglers: &self.stragglers,
-            key,
-            instance: &instance,
-        };
-        let mut life = pin!(async {
+        let future = pin!(Some(async {
             let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.view(), &instance);
             let result = (owner.function)(String::from(&**key), inbox).await;
             result.map_err(|error| error.to_string())
-        });
+        }));
+        let mut life = Life {
+            shard: self,
+            key,
+            instance: &instance,
+            future,
+        };
 
         let mut listener = None;
         let result = poll_fn(|cx| {
@@ -235,7 +261,7 @@ where
             );
 
             self.task.step(key, cx, |cx| {
-                let step = instance.step(|| catch_panic(|| span.in_scope(|| life.as_mut().poll(cx))));
+                let step = span.in_scope(|| life.poll(cx));
                 step.unwrap_or_else(|text| Poll::Ready(Err(format!("panic: {text}"))))
             })
         });
@@ -280,6 +306,12 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
     fn retire(&self, key: Arc<str>) {
         let now = self.owner.cluster().instant();
         self.owner.table().retire(now, InstanceId::new(self.id, key));
+    }
+
+    fn check_alarm(&self, key: Arc<str>, sent_at: Instant) {
+        let now = self.owner.cluster().instant();
+        let id = InstanceId::new(self.id, key);
+        self.owner.table().check_alarm(now, &id, sent_at);
     }
 
     fn on_stuck(&self, key: &Arc<str>) {

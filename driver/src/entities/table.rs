@@ -31,7 +31,7 @@ impl Limits {
     pub(super) const fn of(self, cause: DropCause) -> Duration {
         match cause {
             DropCause::Overdue => self.save_within,
-            DropCause::Stuck | DropCause::Asleep => self.stuck_after,
+            DropCause::Stuck | DropCause::Asleep | DropCause::Alarm => self.stuck_after,
         }
     }
 }
@@ -45,6 +45,8 @@ pub(super) enum DropCause {
     Stuck,
     /// It has been suspended inside a step for too long.
     Asleep,
+    /// It has neither answered an alarm nor asked for a request for too long.
+    Alarm,
 }
 
 /// Why an instance has ended.
@@ -295,6 +297,29 @@ impl Table {
 
         if instance.mailbox.has_taken_only_one() && self.idle_since(&id).is_some() {
             self.stop(now, id, End::Idle);
+        }
+    }
+
+    /// Drops an instance if it has been inside one step, with an alarm unanswered, for too long.
+    ///
+    /// Such an instance is never found stuck, because no other request may ever come to wait for it.
+    pub(super) fn check_alarm(&mut self, now: Instant, id: &InstanceId, sent_at: Instant) {
+        // The time restarts after a suspension.
+        let Some(resumed_at) = self.shards[&id.shard].lease.resumed_at() else {
+            return;
+        };
+        let stuck_after = self.limits.stuck_after;
+        let Some(instance) = self.get_mut(id) else {
+            return;
+        };
+
+        match instance.mailbox.busy_since() {
+            Some(since) if since.max(sent_at).max(resumed_at) + stuck_after <= now => {
+                instance.abort(DropCause::Alarm);
+            }
+            Some(_) => {}
+            // An instance that takes requests in batches looks as if it were waiting.
+            None => instance.mailbox.probe_reader(),
         }
     }
 

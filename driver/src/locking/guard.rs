@@ -2,13 +2,12 @@
 
 use super::lease::{Hold, Lease, RECALL_WAIT};
 use crate::cluster::Call;
-use crate::error::{Closed, JobError, LockError, WorkError};
+use crate::error::{JobError, LockError, WorkError};
 use crate::shared::command::{Command, Handle, LockCommand};
 use crate::shared::concurrent::unless;
-use crate::shared::slot::{Wake, Writer, slot};
+use crate::shared::slot::{Wake, Writer};
 use quorate_core::LockError as Refusal;
 use quorate_core::{Attempt, Duration, LostReason, RunOutcome, RunState};
-use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -148,15 +147,8 @@ impl LockGuard {
         &self,
         command: impl FnOnce(Writer<Result<T, Refusal>>) -> Command,
     ) -> Result<T, Refusal> {
-        let (writer, mut reader) = slot(Wake::End);
-        if self.handle.submit(command(writer)).await.is_err() {
-            return Err(Refusal::Leaving);
-        }
-
-        match poll_fn(|cx| reader.poll_next(cx)).await {
-            Some(Ok(result)) => result,
-            Some(Err(Closed)) | None => Err(Refusal::Leaving),
-        }
+        let result = Call::begin(&self.handle, Wake::End, command).result().await;
+        result.unwrap_or(Err(Refusal::Leaving))
     }
 
     /// Stops renewing the lock. The guard holds it until the guard is dropped or the lease ends
@@ -207,9 +199,7 @@ impl LockGuard {
         let until = self.recalled_at() + RECALL_WAIT;
         let timeout = async {
             let sleep = |slot| Command::Sleep(until, slot);
-            if let Ok(mut call) = Call::begin(&self.handle, Wake::End, sleep).await {
-                call.next().await;
-            }
+            Call::begin(&self.handle, Wake::End, sleep).result().await
         };
 
         // The box keeps this rare wait out of the application's future.
@@ -280,14 +270,8 @@ impl LockGuard {
     /// Passes the lock to the driver and returns its answer, or `false` if the driver has stopped. The node
     /// keeps running until then, even if this guard is its last handle.
     async fn hand_to_driver(self, command: impl FnOnce(Hold, Writer<bool>) -> LockCommand) -> bool {
-        let (writer, mut reader) = slot(Wake::End);
-        let command = Command::Lock(command(self.hold, writer));
-        if self.handle.submit(command).await.is_err() {
-            return false;
-        }
-
-        let answer = poll_fn(|cx| reader.poll_next(cx)).await;
-        matches!(answer, Some(Ok(true)))
+        let command = |slot| Command::Lock(command(self.hold, slot));
+        Call::begin(&self.handle, Wake::End, command).result().await == Ok(true)
     }
 
     /// Releases the lock, and waits for the cluster to confirm the release.

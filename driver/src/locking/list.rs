@@ -4,7 +4,7 @@ use super::lock_key;
 use super::query::Query;
 use crate::cluster::Cluster;
 use crate::error::LockError;
-use crate::shared::command::{Command, LockCommand};
+use crate::shared::command::{Command, ListQuery, LockCommand, Origin};
 use futures_core::Stream;
 use quorate_core::{Duration, LockCursor, LockFilter, LockPage, NodeId, matches_pattern};
 use std::future::poll_fn;
@@ -26,8 +26,13 @@ impl Cluster {
     /// # }
     /// ```
     pub fn list_locks(&self, filter: LockFilter) -> LockPages {
+        self.list_locks_as(Origin::Application, filter)
+    }
+
+    pub(crate) fn list_locks_as(&self, origin: Origin, filter: LockFilter) -> LockPages {
         LockPages {
             cluster: self.clone(),
+            origin,
             filter,
             owner: None,
             next: NextPage::First,
@@ -52,10 +57,18 @@ impl Cluster {
     /// # Limits
     /// Takes at most `message_timeout` per page.
     pub async fn lock_info(&self, key: impl Into<String>) -> Result<LockInfo, LockError> {
+        self.lock_info_as(Origin::Application, key).await
+    }
+
+    pub(crate) async fn lock_info_as(
+        &self,
+        origin: Origin,
+        key: impl Into<String>,
+    ) -> Result<LockInfo, LockError> {
         let key = key.into();
         lock_key(&key)?;
 
-        let mut pages = self.list_locks(LockFilter::new().key(&key));
+        let mut pages = self.list_locks_as(origin, LockFilter::new().key(&key));
         let mut info = LockInfo::default();
         while let Some(rows) = pages.next().await {
             // A key can contain `*` and `?`, which the filter treats as wildcards.
@@ -189,6 +202,7 @@ impl LockInfo {
 #[must_use = "no query is sent until `next` or `all` is awaited"]
 pub struct LockPages {
     cluster: Cluster,
+    origin: Origin,
     filter: LockFilter,
     owner: Option<String>,
     next: NextPage,
@@ -251,7 +265,14 @@ impl LockPages {
             NextPage::Done => return Poll::Ready(None),
         };
 
-        let begin = || fetch_page(self.cluster.clone(), self.filter.clone(), cursor.cloned());
+        let begin = || {
+            let query = ListQuery {
+                filter: self.filter.clone(),
+                after: cursor.cloned(),
+                origin: self.origin,
+            };
+            fetch_page(self.cluster.clone(), query)
+        };
         let page = match ready!(self.query.poll(cx, begin)) {
             Ok(page) => page,
             Err(error) => {
@@ -300,12 +321,8 @@ impl Stream for LockPages {
     }
 }
 
-async fn fetch_page(
-    cluster: Cluster,
-    filter: LockFilter,
-    cursor: Option<LockCursor>,
-) -> Result<LockPage, LockError> {
-    let command = |slot| Command::Lock(LockCommand::List(filter, cursor, slot));
+async fn fetch_page(cluster: Cluster, query: ListQuery) -> Result<LockPage, LockError> {
+    let command = |slot| Command::Lock(LockCommand::List(query, slot));
     let result = cluster.call(command).await?;
     result.map_err(LockError::from)
 }

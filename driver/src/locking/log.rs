@@ -3,7 +3,7 @@
 use super::Lease;
 use crate::log::{LOCKS, ms, warn_limited};
 use crate::shared::Shared;
-use quorate_core::{Duration, LockError, LostReason, NodeId};
+use quorate_core::{Duration, LockError, LockKey, LostReason, NodeId};
 use tracing::{Span, debug, info};
 
 /// Creates the span that lasts from a lock request to its grant or refusal, as a child of the caller's span.
@@ -54,6 +54,40 @@ pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: Lo
         }
         _ => warn_limited!(shared, LOCKS, "", "a lock was lost", %node, key, token, %reason, held_ms),
     }
+}
+
+/// `most_requested` returns the lock with the most of this node's open requests, and their number.
+pub(crate) fn request_refused(
+    shared: &Shared,
+    node: NodeId,
+    error: &LockError,
+    most_requested: impl FnOnce() -> Option<(LockKey, usize)>,
+) {
+    const MESSAGE: &str = "refusing lock requests because too many are open";
+
+    // The search is too slow for each of a flood of refusals, so `warn_limited!` would not do.
+    if shared.warnings.admit(shared.now(), LOCKS, MESSAGE, "") {
+        let (largest, requests) = most_requested().unzip();
+        let largest = largest.as_deref();
+        tracing::warn!(target: LOCKS, %node, %error, largest, requests, "{MESSAGE}");
+    }
+}
+
+pub(crate) fn too_many_queries(shared: &Shared, node: NodeId, kind: &str) {
+    let error = LockError::TooManyRequests;
+    warn_limited!(shared, LOCKS, "", "refusing lock queries because too many are open", %node, kind, %error);
+}
+
+pub(crate) fn waiting_for_own_reader(shared: &Shared, node: NodeId, lease: &Lease, waited: Duration) {
+    let key = lease.key();
+    let token = lease.token();
+    let waited_ms = ms(waited);
+    warn_limited!(
+        shared, LOCKS, "",
+        "a request is waiting for a lock that this node holds shared; if one task does both, it is deadlocked, \
+         so release the shared lock first",
+        %node, key, token, waited_ms
+    );
 }
 
 pub(crate) fn release_overdue(shared: &Shared, node: NodeId, lease: &Lease, waited: Duration) {

@@ -4,7 +4,7 @@ use super::query::Query;
 use super::{LockInfo, lock_key};
 use crate::cluster::{Call, Cluster};
 use crate::error::{Closed, LockError};
-use crate::shared::command::{Command, LockCommand};
+use crate::shared::command::{Command, LockCommand, Origin};
 use crate::shared::slot::Wake;
 use futures_core::Stream;
 use quorate_core::LockKey;
@@ -40,9 +40,13 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn watch_lock(&self, key: impl Into<String>) -> Result<LockWatch, LockError> {
-        let key = lock_key(&key.into())?;
-        let command = |slot| Command::Lock(LockCommand::Watch(key.clone(), slot));
-        let mut call = Call::begin(&self.handle, Wake::Each, command).await?;
+        self.watch_lock_as(Origin::Application, &key.into()).await
+    }
+
+    pub(crate) async fn watch_lock_as(&self, origin: Origin, key: &str) -> Result<LockWatch, LockError> {
+        let key = lock_key(key)?;
+        let command = |slot| Command::Lock(LockCommand::Watch(key.clone(), origin, slot));
+        let mut call = Call::begin(&self.handle, Wake::Each, command);
 
         // The first item only tells whether the node has accepted the watch.
         match call.next().await {
@@ -140,12 +144,8 @@ impl Stream for LockWatch {
 /// Returns the state of a lock as soon as the group answers, or `None` if it never will.
 async fn lock_state(cluster: Cluster, key: LockKey) -> Option<LockInfo> {
     loop {
-        // If the node has too many queries, wait for one to end. Listen first, so that its end cannot be
-        // missed.
-        let query_ended = cluster.handle.shared.query_ended.listen();
-        match cluster.lock_info(&*key).await {
+        match cluster.lock_info_as(Origin::Internal, &*key).await {
             Ok(info) => return Some(info),
-            Err(LockError::TooManyRequests) => query_ended.await,
             Err(error) if error.retry_after().is_some() => {}
             Err(_) => return None,
         }

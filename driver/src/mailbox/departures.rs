@@ -1,6 +1,6 @@
 //! The subscribers that have left a set, until the application has been told.
 
-use crate::shared::slot::lock;
+use crate::shared::slot::{lock, replace_waker};
 use crate::sync::Mutex;
 use quorate_core::ReplyTo;
 use std::collections::VecDeque;
@@ -36,7 +36,10 @@ impl Departures {
 
         // Don't hold on to the memory from a mass departure.
         state.unreported.shrink_to(4);
-        state.reader = Some(cx.waker().clone());
+
+        let stale = replace_waker(&mut state.reader, cx.waker());
+        drop(state);
+        drop(stale);
         Poll::Pending
     }
 }

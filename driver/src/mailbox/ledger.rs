@@ -1,28 +1,46 @@
 //! The counters, timers and outputs that all of a node's mailboxes share.
 
+use super::load::Limit;
 use super::outbox::{Outbox, Output};
 use super::streams::{NewStream, Source, Streams};
+use crate::shared::slot::replace_waker;
 use bytes::Bytes;
-use quorate_core::{DeliveryError, Instant, NodeId, ReplyTo, RisingMap, RisingSet};
+use quorate_core::{DeliveryError, Duration, Instant, NodeId, ReplyTo, RisingMap, RisingSet};
 use std::mem;
 use std::task::Waker;
 
 /// The reply to a request, or the reason why it failed.
 pub(crate) type CallResult = Result<Bytes, DeliveryError>;
 
-/// A message that failed after it had been confirmed to its sender, so that the failure can only be logged.
+/// A line for the log.
 #[derive(Debug)]
-pub(super) struct Failure {
-    pub(super) topic: Bytes,
-    pub(super) from: NodeId,
-    pub(super) error: DeliveryError,
+pub(super) enum Warning {
+    /// A message failed after it had been confirmed to its sender, who can no longer be told.
+    Unhandled {
+        topic: Bytes,
+        from: NodeId,
+        error: DeliveryError,
+    },
+    /// A request for a holder found no room.
+    NoRoom {
+        topic: Bytes,
+        /// The key of the entity, or else of the lock.
+        key: String,
+        limit: Limit,
+        /// The topic with the most bytes of waiting requests.
+        largest: Bytes,
+    },
+    /// A topic's mailbox has been full for this long, and its handler has taken nothing.
+    Stalled { topic: Bytes, time: Duration },
 }
 
 /// Work that is put off until the mutex has been released, because it may run application code.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub(super) wakers: Vec<Waker>,
-    pub(super) failures: Vec<Failure>,
+    /// Wakers that were replaced, and only have to be dropped.
+    pub(super) stale_wakers: Vec<Waker>,
+    pub(super) warnings: Vec<Warning>,
 }
 
 /// Identifies a mailbox. No id is used twice.
@@ -189,12 +207,13 @@ impl Ledger {
         }
     }
 
-    pub(super) fn report_failure(&mut self, topic: &Bytes, message: ReplyTo, error: DeliveryError) {
-        self.effects.failures.push(Failure {
-            topic: topic.clone(),
-            from: message.sender(),
-            error,
-        });
+    pub(super) fn warn(&mut self, warning: Warning) {
+        self.effects.warnings.push(warning);
+    }
+
+    /// Stores a waker, and drops the one that it replaces once the mutex has been released.
+    pub(super) fn set_waker(&mut self, stored: &mut Option<Waker>, waker: &Waker) {
+        self.effects.stale_wakers.extend(replace_waker(stored, waker));
     }
 
     /// Takes the waker, if there is one, and wakes it once the mutex has been released.

@@ -9,7 +9,8 @@ mod reader;
 mod tests;
 
 use super::activity::{Activity, GaveUp, NamedCounts, Sample};
-use super::ledger::{CallResult, Ledger, QueueId};
+use super::ledger::{CallResult, Ledger, QueueId, Warning};
+use super::load::Load;
 use super::overview::Row;
 use super::streams::NewStream;
 use bytes::Bytes;
@@ -30,6 +31,7 @@ pub(super) enum Address {
     Inbox { topic: Bytes, lock: LockKey },
     /// A topic's requests for the holder of a lock that carry this name.
     Named {
+        topic: Bytes,
         lock: LockKey,
         name: Arc<str>,
         counts: Arc<NamedCounts>,
@@ -43,6 +45,8 @@ pub(super) struct TopicQueue {
     capacity: Capacity,
     /// All plain messages up to and including this delivery have been confirmed.
     confirmed: Option<ReplyTo>,
+    /// When a message first did not fit, unless the reader has taken one since.
+    full_since: Option<Instant>,
 }
 
 impl TopicQueue {
@@ -51,6 +55,7 @@ impl TopicQueue {
             name,
             capacity,
             confirmed: None,
+            full_since: None,
         }
     }
 
@@ -213,6 +218,11 @@ impl Queue {
         if message.is_request || !self.is_confirmed(to) {
             self.expire_or_reschedule(ledger, now, to);
         }
+
+        let is_full = !message.is_request && self.has_reader() && !self.is_confirmed(to);
+        if is_full && let Address::Topic(topic) = &mut self.address {
+            topic.full_since.get_or_insert(now);
+        }
     }
 
     /// Confirms waiting messages in order of arrival, until one does not fit.
@@ -315,7 +325,11 @@ impl Queue {
     /// Logs the failure of a confirmed message, whose sender can no longer be told.
     fn report_failure(&self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
         if let Address::Topic(topic) = &self.address {
-            ledger.report_failure(&topic.name, to, error);
+            ledger.warn(Warning::Unhandled {
+                topic: topic.name.clone(),
+                from: to.sender(),
+                error,
+            });
         }
     }
 
@@ -381,19 +395,19 @@ impl Queue {
         debug_assert_eq!(self.bytes, 0);
         self.waiting = RisingMap::default();
 
-        self.wait(now, Wait::ForMessage, waker);
+        self.wait(ledger, now, Wait::ForMessage, waker);
         Poll::Pending
     }
 
     /// Waits without taking a message, for a reader whose lease is at risk. Returns `Ready` if it has to
     /// stop.
-    pub(super) fn poll_stopped(&mut self, now: Instant, waker: &Waker) -> Poll<()> {
+    pub(super) fn poll_stopped(&mut self, ledger: &mut Ledger, now: Instant, waker: &Waker) -> Poll<()> {
         self.on_asked(now);
         if self.is_stopped() {
             return Poll::Ready(());
         }
 
-        self.wait(now, Wait::ForLease, waker);
+        self.wait(ledger, now, Wait::ForLease, waker);
         Poll::Pending
     }
 
@@ -404,7 +418,7 @@ impl Queue {
         }
     }
 
-    fn wait(&mut self, now: Instant, wait: Wait, waker: &Waker) {
+    fn wait(&mut self, ledger: &mut Ledger, now: Instant, wait: Wait, waker: &Waker) {
         let Some(reader) = &mut self.reader else {
             return;
         };
@@ -413,7 +427,7 @@ impl Queue {
         if !reader.is_waiting() {
             self.active_at = now;
         }
-        reader.wait(wait, waker);
+        reader.wait(ledger, wait, waker);
     }
 
     /// Returns whether this is a request that has waited too long to be handled.
@@ -441,8 +455,10 @@ impl Queue {
         if let Some(reader) = &mut self.reader {
             reader.on_taken(to);
         }
-        if let Address::Named { counts, .. } = &self.address {
-            counts.on_taken(now - message.times.entered_at);
+        match &mut self.address {
+            Address::Topic(topic) => topic.full_since = None,
+            Address::Named { counts, .. } => counts.on_taken(now - message.times.entered_at),
+            Address::Inbox { .. } => {}
         }
 
         Some(message.payload)
@@ -591,6 +607,34 @@ impl Queue {
     /// Returns the total [`cost`] of the waiting messages.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) fn load(&self) -> Load {
+        Load {
+            requests: self.waiting.len() as u64,
+            bytes: self.bytes,
+        }
+    }
+
+    /// Returns since when a topic's mailbox has been full without its reader taking anything.
+    pub(super) fn full_since(&self) -> Option<Instant> {
+        match &self.address {
+            Address::Topic(topic) => topic.full_since,
+            Address::Inbox { .. } | Address::Named { .. } => None,
+        }
+    }
+
+    /// Returns the latest of a sender's messages that is waiting or being handled.
+    pub(super) fn latest_from(&self, sender: NodeId) -> Option<ReplyTo> {
+        let all = self.taken.keys().chain(self.waiting.keys());
+        all.filter(|to| to.sender() == sender).max().copied()
+    }
+
+    /// Counts the messages from one sender, up to and including `last`, that are waiting or being handled.
+    pub(super) fn count_unhandled(&self, last: ReplyTo) -> usize {
+        let all = self.taken.keys().chain(self.waiting.keys());
+        all.filter(|&&to| to.sender() == last.sender() && to <= last)
+            .count()
     }
 
     pub(super) const fn is_closed(&self) -> bool {

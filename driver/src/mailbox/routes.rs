@@ -6,14 +6,15 @@ mod tests;
 
 use super::MailboxEvent;
 use super::activity::NamedCounts;
-use super::ledger::{CallResult, Ledger, QueueId};
+use super::ledger::{CallResult, Ledger, QueueId, Warning};
+use super::load::{HolderLoad, Limit, MAILBOXES};
 use super::overview::{self, Query, Row};
 use super::queue::{Address, Capacity, Queue, ReaderId, TopicQueue, cost};
 use crate::locking::Lease;
 use crate::shared::work::Work;
 use bytes::Bytes;
 use holder::{Holder, Inboxes, Named, Opened};
-use quorate_core::{Config, DeliveryError, Duration, Instant, LockKey, Message, MessageId, NodeId, ReplyTo};
+use quorate_core::{Config, DeliveryError, Duration, Instant, Message, MessageId, NodeId, ReplyTo};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,14 +25,10 @@ use std::task::Waker;
 /// A node joins its cluster within milliseconds, so the first messages would otherwise race with the
 /// application's calls to `serve`.
 const SERVE_WITHIN: Duration = Duration::from_secs(1);
-/// The mailboxes of all holders together have room for this many full mailboxes.
-const MAILBOXES: usize = 8;
-/// Once this many requests are waiting for holders, only shallow mailboxes admit more. It is below the number
-/// of requests that a sender may have in flight for one topic.
-const MANY_REQUESTS: u64 = 32_768;
-/// A mailbox with fewer bytes than this is shallow. Even a key that keeps up gets a few requests at once.
-const SHALLOW_BYTES: usize = 2048;
-
+/// How long a topic's mailbox may be full, with nothing taken from it, before that is logged.
+const STALL_PATIENCE: Duration = Duration::from_secs(10);
+/// Time between two such warnings.
+const STALL_REMINDER: Duration = Duration::from_secs(60);
 /// How often the holders' leases are checked while there are streams.
 const LEASE_CHECK: Duration = Duration::from_millis(250);
 /// Maximum number of request timers that one pass of the driver handles. The rest stay due.
@@ -45,11 +42,17 @@ struct Startup {
     room: usize,
 }
 
-/// The requests that are waiting in the mailboxes of all holders.
-#[derive(Debug, Default)]
-struct HolderLoad {
-    requests: u64,
-    bytes: usize,
+/// Why a message is not admitted.
+#[derive(Debug)]
+enum Refusal {
+    Error(DeliveryError),
+    NoRoom(Limit),
+}
+
+impl From<DeliveryError> for Refusal {
+    fn from(error: DeliveryError) -> Self {
+        Self::Error(error)
+    }
 }
 
 /// What the log says about a mailbox.
@@ -74,6 +77,8 @@ pub(super) struct Routes {
     /// Indexed by the key of the lock.
     holders: BTreeMap<String, Holder>,
     holder_load: HolderLoad,
+    /// When to check whether each topic that has been full is stalled.
+    stall_checks: BTreeMap<QueueId, Instant>,
 
     /// `None` once the first second is over.
     startup: Option<Startup>,
@@ -94,7 +99,8 @@ impl Routes {
             last_id: QueueId::default(),
             topics: BTreeMap::new(),
             holders: BTreeMap::new(),
-            holder_load: HolderLoad::default(),
+            holder_load: HolderLoad::new(mailbox_bytes),
+            stall_checks: BTreeMap::new(),
             startup: Some(Startup {
                 until: now + SERVE_WITHIN,
                 room: mailbox_bytes,
@@ -118,9 +124,8 @@ impl Routes {
             - self.topics.len()
     }
 
-    /// Returns the byte limit for the mailboxes of all holders together. Queued stream values have a separate
-    /// limit of the same size.
-    pub(super) const fn total_bytes(&self) -> usize {
+    /// Returns the byte limit for the stream values that the driver has not taken yet.
+    pub(super) const fn value_bytes(&self) -> usize {
         self.mailbox_bytes.saturating_mul(MAILBOXES)
     }
 
@@ -137,14 +142,15 @@ impl Routes {
         let queue = self.queues.get_mut(&id)?;
 
         let before = queue.sample(&self.ledger);
-        let bytes_before = queue.bytes();
+        let load_before = queue.load();
         let result = act(queue, &mut self.ledger);
         let after = queue.sample(&self.ledger);
 
-        if !matches!(queue.address(), Address::Topic(_)) {
-            let load = &mut self.holder_load;
-            load.requests = load.requests - before.waiting + after.waiting;
-            load.bytes = load.bytes - bytes_before + queue.bytes();
+        if let Address::Inbox { topic, .. } | Address::Named { topic, .. } = queue.address() {
+            self.holder_load.update(topic, load_before, queue.load());
+        }
+        if let Some(since) = queue.full_since() {
+            self.stall_checks.entry(id).or_insert(since + STALL_PATIENCE);
         }
         if let Address::Named { counts, .. } = queue.address() {
             counts.update(before, after);
@@ -186,6 +192,7 @@ impl Routes {
         match queue.address() {
             Address::Topic(topic) => {
                 self.topics.remove(topic.name());
+                self.stall_checks.remove(&id);
             }
             // The holder keeps the stale id, which tells a closed inbox from one that was never opened.
             Address::Inbox { .. } => {}
@@ -211,17 +218,20 @@ impl Routes {
         id
     }
 
-    fn add_named(&mut self, lock: &LockKey, name: Arc<str>, counts: Arc<NamedCounts>) -> QueueId {
+    /// Creates one of the named mailboxes of this lock's holder.
+    fn add_named(&mut self, lock: &str, name: &str) -> Option<QueueId> {
+        let holder = self.holders.get(lock)?;
+        let named = holder.named()?;
+        let name = Arc::<str>::from(name);
         let id = self.add_queue(Address::Named {
-            lock: lock.clone(),
+            topic: named.topic.clone(),
+            lock: holder.lease.lock_key().clone(),
             name: Arc::clone(&name),
-            counts,
+            counts: Arc::clone(&named.counts),
         });
 
-        if let Some(named) = self.holders.get_mut(&**lock).and_then(Holder::named_mut) {
-            named.by_name.insert(name, id);
-        }
-        id
+        self.holders.get_mut(lock)?.named_mut()?.by_name.insert(name, id);
+        Some(id)
     }
 
     // Delivery and admission.
@@ -235,7 +245,7 @@ impl Routes {
         }
 
         let admitted = if message.key.is_empty() {
-            self.admit_to_topic(members, &message)
+            self.admit_to_topic(members, &message).map_err(Refusal::Error)
         } else {
             self.admit_to_holder(&message)
         };
@@ -244,8 +254,22 @@ impl Routes {
             Ok(id) => {
                 self.with_queue(id, |queue, ledger| queue.push(ledger, now, message));
             }
-            Err(error) => self.ledger.answer(message.reply_to, Err(error)),
+            Err(Refusal::Error(error)) => self.ledger.answer(message.reply_to, Err(error)),
+            Err(Refusal::NoRoom(limit)) => self.refuse_for_lack_of_room(message, limit),
         }
+    }
+
+    fn refuse_for_lack_of_room(&mut self, message: Message, limit: Limit) {
+        self.ledger.answer(message.reply_to, Err(DeliveryError::Full));
+
+        let (lock, name) = split_key(&message.key).unwrap_or_default();
+        let key = if name.is_empty() { lock } else { name };
+        self.ledger.warn(Warning::NoRoom {
+            key: key.into(),
+            limit,
+            largest: self.holder_load.largest().unwrap_or(&message.topic).clone(),
+            topic: message.topic,
+        });
     }
 
     /// Returns the mailbox for a message without a key, if that mailbox may take it.
@@ -278,38 +302,34 @@ impl Routes {
     }
 
     /// Returns the mailbox for a request to the holder of a lock, if that mailbox may take it.
-    fn admit_to_holder(&mut self, message: &Message) -> Result<QueueId, DeliveryError> {
+    fn admit_to_holder(&mut self, message: &Message) -> Result<QueueId, Refusal> {
         let (lock, name) = split_key(&message.key).ok_or_else(invalid_key)?;
         let holder = self.holders.get(lock).ok_or(DeliveryError::NoHolder)?;
         if !holder.lease.is_lock_held() {
-            return Err(DeliveryError::NoHolder);
+            return Err(DeliveryError::NoHolder.into());
         }
 
         match &holder.opened {
             Opened::Inboxes(inboxes) => self.admit_to_inbox(inboxes, message),
             Opened::Named(named) if named.topic == message.topic => {
-                if let Some(id) = self.admit_to_named(named, name, message)? {
-                    return Ok(id);
-                }
-
                 // The first request with a name creates its mailbox.
-                let lock = holder.lease.lock_key().clone();
-                let counts = Arc::clone(&named.counts);
-                Ok(self.add_named(&lock, name.into(), counts))
+                let existing = self.admit_to_named(named, name, message)?;
+                let id = existing.or_else(|| self.add_named(lock, name));
+                Ok(id.ok_or(DeliveryError::NoHolder)?)
             }
-            Opened::Nothing | Opened::Named(_) => Err(DeliveryError::NotServed),
+            Opened::Nothing | Opened::Named(_) => Err(DeliveryError::NotServed.into()),
         }
     }
 
-    fn admit_to_inbox(&self, inboxes: &Inboxes, message: &Message) -> Result<QueueId, DeliveryError> {
+    fn admit_to_inbox(&self, inboxes: &Inboxes, message: &Message) -> Result<QueueId, Refusal> {
         let Some(&id) = inboxes.by_topic.get(&message.topic) else {
-            return Err(DeliveryError::NotServed);
+            return Err(DeliveryError::NotServed.into());
         };
 
         let waiting = self.open_queue(id)?.bytes();
-        if !self.holder_has_room(waiting, cost(message)) {
-            return Err(DeliveryError::Full);
-        }
+        self.holder_load
+            .check_room(&message.topic, waiting, cost(message))
+            .map_err(Refusal::NoRoom)?;
         Ok(id)
     }
 
@@ -319,12 +339,12 @@ impl Routes {
         named: &Named,
         name: &str,
         message: &Message,
-    ) -> Result<Option<QueueId>, DeliveryError> {
+    ) -> Result<Option<QueueId>, Refusal> {
         if named.is_moving {
-            return Err(DeliveryError::NoHolder);
+            return Err(DeliveryError::NoHolder.into());
         }
         if name.is_empty() {
-            return Err(invalid_key());
+            return Err(invalid_key().into());
         }
 
         let existing = named.by_name.get(name).copied();
@@ -333,9 +353,12 @@ impl Routes {
             None => 0,
         };
 
-        if !self.holder_has_room(waiting, cost(message)) {
+        if let Err(limit) = self
+            .holder_load
+            .check_room(&message.topic, waiting, cost(message))
+        {
             named.counts.on_refused();
-            return Err(DeliveryError::Full);
+            return Err(Refusal::NoRoom(limit));
         }
         Ok(existing)
     }
@@ -347,24 +370,6 @@ impl Routes {
             Some(queue) if !queue.is_closed() => Ok(queue),
             _ => Err(DeliveryError::NoHolder),
         }
-    }
-
-    /// Returns whether a holder's mailbox that contains `waiting` bytes may take `cost` more.
-    fn holder_has_room(&self, waiting: usize, cost: usize) -> bool {
-        // An empty mailbox takes even a request that is larger than the mailbox.
-        if waiting > 0 && waiting + cost > self.mailbox_bytes {
-            return false;
-        }
-
-        // Reserve the second half of the total for mailboxes that keep up, so that busy keys cannot lock out
-        // the others.
-        let load = &self.holder_load;
-        let is_half_full = load.bytes >= self.total_bytes() / 2 || load.requests >= MANY_REQUESTS;
-        if is_half_full && waiting >= SHALLOW_BYTES {
-            return false;
-        }
-
-        load.bytes + cost <= self.total_bytes()
     }
 
     /// Answers a [`Query`] with the encoded list of the highest-ranking named mailboxes.
@@ -434,15 +439,27 @@ impl Routes {
         true
     }
 
+    /// Tells the holder that an alarm for the named mailbox with this key has been unanswered since `sent_at`.
+    pub(super) fn remind_of_alarm(&mut self, key: &[u8], sent_at: Instant) {
+        if let Some((lock, name)) = split_key(key)
+            && let Some(named) = self.holders.get_mut(lock).and_then(Holder::named_mut)
+            && named.by_name.contains_key(name)
+        {
+            named.remind_of_alarm(&mut self.ledger, name, sent_at);
+        }
+    }
+
+    /// Returns the mailbox that serves a topic.
+    pub(super) fn topic_queue(&self, topic: &[u8]) -> Option<&Queue> {
+        self.queues.get(self.topics.get(topic)?).map(Box::as_ref)
+    }
+
     /// Returns the topic of a mailbox, and the key of its entity or lock.
     pub(super) fn describe(&self, id: QueueId) -> Option<Description> {
         let (topic, key) = match self.queues.get(&id)?.address() {
             Address::Topic(topic) => (topic.name(), None),
             Address::Inbox { topic, lock } => (topic, Some(lock.to_string())),
-            Address::Named { lock, name, .. } => {
-                let named = self.holders.get(&**lock)?.named()?;
-                (&named.topic, Some(name.to_string()))
-            }
+            Address::Named { topic, name, .. } => (topic, Some(name.to_string())),
         };
 
         Some(Description {
@@ -463,6 +480,7 @@ impl Routes {
         [end_of_startup, self.ledger.timer(), self.lease_timer()]
             .into_iter()
             .flatten()
+            .chain(self.stall_checks.values().copied())
             .min()
     }
 
@@ -481,6 +499,7 @@ impl Routes {
         if self.lease_timer().is_some_and(|at| at <= now) {
             self.check_leases(now);
         }
+        self.check_stalls(now);
 
         for _ in 0..TIMEOUT_BOUND {
             let Some((id, message)) = self.ledger.pop_due(now) else {
@@ -490,6 +509,29 @@ impl Routes {
                 queue.expire_or_reschedule(ledger, now, message)
             });
         }
+    }
+
+    /// Warns about the topics that have long been full without their handlers taking anything.
+    fn check_stalls(&mut self, now: Instant) {
+        self.stall_checks.retain(|id, check_at| {
+            if now < *check_at {
+                return true;
+            }
+            let queue = &self.queues[id];
+            let (Address::Topic(topic), Some(since)) = (queue.address(), queue.full_since()) else {
+                return false;
+            };
+
+            let time = now - since;
+            if time < STALL_PATIENCE {
+                *check_at = since + STALL_PATIENCE;
+            } else {
+                *check_at = now + STALL_REMINDER;
+                let topic = topic.name().clone();
+                self.ledger.warn(Warning::Stalled { topic, time });
+            }
+            true
+        });
     }
 
     /// Refuses the messages that are still waiting for their topics to be served.
@@ -603,7 +645,16 @@ impl Routes {
         lease: &Lease,
         waker: &Waker,
     ) -> Option<MailboxEvent<ReaderId>> {
-        let named = self.holder(lease)?.named_mut()?;
+        // This borrows only the holders, unlike `holder`.
+        let holder = self.holders.get_mut(lease.key())?;
+        if holder.lease.id() != lease.id() {
+            return None;
+        }
+
+        let named = holder.named_mut()?;
+        if let Some((name, sent_at)) = named.open_alarms.pop_first() {
+            return Some(MailboxEvent::OpenAlarm { name, sent_at });
+        }
         if let Some(name) = named.stuck.pop_first() {
             return Some(MailboxEvent::Stuck { name });
         }
@@ -612,7 +663,7 @@ impl Routes {
         }
 
         let Some(id) = named.unread.pop_first() else {
-            named.waker = Some(waker.clone());
+            self.ledger.set_waker(&mut named.waker, waker);
             return None;
         };
 

@@ -10,6 +10,7 @@ use crate::cluster::Cluster;
 use crate::error::LockError;
 use crate::locking::LockRow;
 use crate::shared::Extension;
+use crate::shared::command::Origin;
 use crate::shared::slot::lock;
 use crate::sync::Mutex;
 use crate::topics::{Route, SharedLookup};
@@ -151,7 +152,10 @@ impl ShardSet {
         self.check_shard(shard)?;
 
         let began = self.cluster.instant();
-        let info = self.cluster.lock_info(self.key(shard)).await?;
+        let info = self
+            .cluster
+            .lock_info_as(Origin::Internal, self.key(shard))
+            .await?;
         lock(&self.owners.missing).on_read(self.cluster.instant() - began);
 
         let Some(holder) = info.holders.first() else {
@@ -235,7 +239,9 @@ impl ShardSet {
         }
 
         let key = self.replicas_key();
-        let mut pages = self.cluster.list_locks(LockFilter::new().key(&key));
+        let mut pages = self
+            .cluster
+            .list_locks_as(Origin::Internal, LockFilter::new().key(&key));
         let first_page = pages.next().await.transpose()?.unwrap_or_default();
         let mut replicas = first_page.iter().filter_map(ReplicaInfo::of);
         if replicas.all(|replica| replica.set_id.numbered() == set_id.count) {
@@ -243,7 +249,7 @@ impl ShardSet {
         }
 
         // The oldest replica decides, and it can be on any page.
-        let info = self.cluster.lock_info(key).await?;
+        let info = self.cluster.lock_info_as(Origin::Internal, key).await?;
         self.replicas(&info)?;
         Ok(())
     }

@@ -6,6 +6,7 @@ use super::steps::{ListFacts, Memory, ShardLock, Step};
 use super::{Names, ShardSet, log};
 use crate::error::LockError;
 use crate::locking::LockWatch;
+use crate::shared::command::Origin;
 use crate::shared::concurrent::first_of;
 use futures_util::FutureExt as _;
 use quorate_core::{Backoff, Duration, MemberState};
@@ -58,7 +59,9 @@ impl<'a> Planner<'a> {
     pub(super) async fn run(mut self) -> Result<Infallible, LockError> {
         let cluster = &self.set.cluster;
         let key = self.set.replicas_key();
-        let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
+        let mut watch = cluster
+            .retry(|| cluster.watch_lock_as(Origin::Internal, &key))
+            .await?;
 
         // A watch starts by reporting the current state, which is not a change.
         watch.changed().await?;
@@ -116,7 +119,7 @@ impl<'a> Planner<'a> {
         let set = self.set;
         let info = set
             .cluster
-            .retry(|| set.cluster.lock_info(set.replicas_key()))
+            .retry(|| set.cluster.lock_info_as(Origin::Internal, set.replicas_key()))
             .await?;
         self.are_replicas_stale = false;
 

@@ -9,42 +9,32 @@ use crate::shared::concurrent::{Tasks, first_of, unless};
 use crate::shared::slot::lock;
 use crate::shared::work::{RESTART_PAUSE, Work};
 use crate::shared::{Extension, Shared};
-use crate::sync::{AtomicU64, Event, Mutex, Ordering};
+use crate::sync::{AtomicU64, AtomicUsize, Event, Mutex, Ordering};
 use crate::topics::{HandlerError, SAVE_WITHIN};
 use async_lock::Semaphore;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::{Duration, Stats};
+use quorate_core::{Duration, Stats, fair_share};
 use std::collections::BTreeMap;
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
 
-/// Maximum number of shard lock requests in flight on a node, across all sets. This is half of the node's
-/// limit.
+/// Maximum number of shard lock requests in flight on a node, of which each set gets its [`fair_share`]. This is
+/// half of the node's limit.
 const MAX_REQUESTS: usize = 512;
 
 /// The state that all sets of shards on a node have in common.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct AllShards {
-    requests: Semaphore,
+    /// The number of lock requests in flight. Its mutex also guards each set's [`Running::requests`].
+    requests: Mutex<usize>,
+    /// Notified when a request ends.
+    request_ended: Event,
     running: AtomicU64,
     unowned: AtomicU64,
     moved: AtomicU64,
     stopped: AtomicU64,
     failed: AtomicU64,
-}
-
-impl Default for AllShards {
-    fn default() -> Self {
-        Self {
-            requests: Semaphore::new(MAX_REQUESTS),
-            running: AtomicU64::new(0),
-            unowned: AtomicU64::new(0),
-            moved: AtomicU64::new(0),
-            stopped: AtomicU64::new(0),
-            failed: AtomicU64::new(0),
-        }
-    }
 }
 
 impl Extension for AllShards {
@@ -113,6 +103,26 @@ pub(super) struct Running {
     state: Mutex<State>,
     /// Notified when a shard is added to [`State::new`].
     added: Event,
+    /// This set's part of [`AllShards::requests`].
+    requests: AtomicUsize,
+    /// Held by the shard that is next to make its request, so that the end of a request wakes only one shard of
+    /// each set.
+    next_in_line: Semaphore,
+}
+
+/// Room for one lock request.
+struct RequestPermit<'a>(&'a Running);
+
+impl Drop for RequestPermit<'_> {
+    fn drop(&mut self) {
+        let Running { all, requests, .. } = self.0;
+        let mut total = lock(&all.requests);
+        *total -= 1;
+        requests.fetch_sub(1, Ordering::Relaxed);
+        drop(total);
+
+        all.request_ended.notify(usize::MAX);
+    }
 }
 
 impl Running {
@@ -122,6 +132,8 @@ impl Running {
             shared,
             state: Mutex::default(),
             added: Event::new(),
+            requests: AtomicUsize::new(0),
+            next_in_line: Semaphore::new(1),
         }
     }
 
@@ -281,7 +293,7 @@ impl Running {
     /// Waits for a shard's lock. Returns `None` if the shard is given up first, or the node shuts down.
     async fn acquire(&self, set: &ShardSet, name: &str) -> Result<Option<(Work, LockGuard)>, LockError> {
         let request = async {
-            let _permit = self.all.requests.acquire().await;
+            let _permit = self.wait_for_room().await;
 
             let moves = self.with_entry(name, |entry| entry.moves).unwrap_or(0);
             let count = set.names().id.numbered();
@@ -301,6 +313,33 @@ impl Running {
             Some(Err(LockError::Closed)) => Ok(None),
             begun => begun.transpose(),
         }
+    }
+
+    /// Waits until this set may make another lock request. Cancel safe.
+    async fn wait_for_room(&self) -> RequestPermit<'_> {
+        let _next = self.next_in_line.acquire().await;
+        loop {
+            // Listen first, so that no end of a request is missed.
+            let ended = self.all.request_ended.listen();
+            if let Some(permit) = self.take_room() {
+                return permit;
+            }
+            ended.await;
+        }
+    }
+
+    fn take_room(&self) -> Option<RequestPermit<'_>> {
+        let mut total = lock(&self.all.requests);
+        let own = self.requests.load(Ordering::Relaxed);
+
+        // A request can wait forever, so each set may have one, however many the others have.
+        if own >= fair_share(MAX_REQUESTS, *total - own).max(1) {
+            return None;
+        }
+
+        *total += 1;
+        self.requests.store(own + 1, Ordering::Relaxed);
+        Some(RequestPermit(self))
     }
 
     /// Does a shard's work under its lock.

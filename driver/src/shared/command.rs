@@ -1,20 +1,21 @@
 //! The commands that handles send to the driver, and their results.
 
 use super::Shared;
-use super::slot::Writer;
+use super::slot::{Writer, lock};
 use super::unread::Values;
-use crate::error::{Closed, MessageError};
+use crate::error::MessageError;
 use crate::locking::Hold;
+use crate::sync::Mutex;
 use bytes::Bytes;
 use quorate_core::{
     Duration, FinishedRun, Instant, KeyRing, LockCursor, LockError, LockFilter, LockId, LockKey, LockPage,
-    LockRequest, NewMessage, NodeId, RunRecord, RunState, Stats, Status, Target,
+    LockRequest, NewMessage, NodeId, RisingMap, RunRecord, RunState, Stats, Status, Target,
 };
 use std::fmt;
 use std::sync::Arc;
 use tracing::Span;
 
-/// Maximum number of commands that are queued for the driver.
+/// Maximum number of queued commands that outlive their callers.
 pub(crate) const COMMAND_QUEUE: usize = 256;
 
 /// Commands from handles to the driver.
@@ -23,7 +24,7 @@ pub(crate) enum Command {
     Send(Target, NewMessage, Writer<Outcome>),
     Status(Writer<Status>),
     Stats(Writer<Stats>),
-    RefreshSeeds,
+    RefreshSeeds(Writer<()>),
     SetKeys(KeyRing, Writer<()>),
     Lock(LockCommand),
     /// Completes at this instant. A duration would not do, because a busy driver handles its commands late.
@@ -45,13 +46,27 @@ pub(crate) enum LockCommand {
     /// ended.
     FinishRun(Hold, FinishedRun, Writer<bool>),
     SetTtl(LockId, Duration, Writer<Result<(), LockError>>),
-    List(
-        LockFilter,
-        Option<LockCursor>,
-        Writer<Result<LockPage, LockError>>,
-    ),
+    List(ListQuery, Writer<Result<LockPage, LockError>>),
     Revoke(u64, Writer<Result<bool, LockError>>),
-    Watch(LockKey, Writer<Result<(), LockError>>),
+    Watch(LockKey, Origin, Writer<Result<(), LockError>>),
+}
+
+/// A request for one page of locks.
+#[derive(Clone, Debug)]
+pub(crate) struct ListQuery {
+    pub(crate) filter: LockFilter,
+    pub(crate) after: Option<LockCursor>,
+    pub(crate) origin: Origin,
+}
+
+/// Who makes a query or starts a watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The application, which gets an error at the node's limit.
+    Application,
+    /// One of our own loops or lookups, which the application must not be able to starve. Its queries wait in
+    /// order for room, and its watches don't count towards the limit.
+    Internal,
 }
 
 /// An outcome of a message or request.
@@ -79,10 +94,71 @@ impl Outcome {
     }
 }
 
+/// The commands that the driver has not taken yet, in the order in which they were added.
+///
+/// No caller ever waits for room, because waiting callers would be let in out of order, or hold each other up.
+/// Instead, a command beyond [`COMMAND_QUEUE`] stays only for as long as its caller does, which bounds the queue
+/// just as well.
+#[derive(Debug, Default)]
+pub(crate) struct CommandQueue(Mutex<QueueState>);
+
+#[derive(Debug, Default)]
+struct QueueState {
+    commands: RisingMap<Place, Command>,
+    last: Place,
+    is_closed: bool,
+}
+
+/// A command's place in its queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place(u64);
+
+// Dropping a command wakes its caller and can release a lock, so none is dropped under the mutex.
+impl CommandQueue {
+    /// Appends a command, or drops it if the queue is closed. Returns its place if its caller has to
+    /// [withdraw](Self::withdraw) it when it stops waiting.
+    fn push(&self, command: Command) -> Option<Place> {
+        let mut state = lock(&self.0);
+        if state.is_closed {
+            drop(state);
+            drop(command);
+            return None;
+        }
+
+        state.last.0 += 1;
+        let place = state.last;
+        state.commands.insert(place, command);
+        (state.commands.len() > COMMAND_QUEUE).then_some(place)
+    }
+
+    /// Drops a command, unless the driver has taken it.
+    pub(crate) fn withdraw(&self, place: Place) {
+        let command = lock(&self.0).commands.remove(&place);
+        drop(command);
+    }
+
+    /// Takes the oldest command.
+    pub(crate) fn pop(&self) -> Option<Command> {
+        let mut state = lock(&self.0);
+        let place = state.commands.first_key()?;
+        state.commands.remove(&place)
+    }
+
+    /// Refuses all further commands. Those in the queue can still be taken.
+    pub(crate) fn close(&self) {
+        lock(&self.0).is_closed = true;
+    }
+
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
+        lock(&self.0).commands.len()
+    }
+}
+
 /// The part that all handles of a node share. When the last handle is dropped, the node leaves the cluster.
 pub(crate) struct Handle {
     pub(crate) shared: Arc<Shared>,
-    commands: async_channel::Sender<Command>,
+    pub(crate) commands: Arc<CommandQueue>,
 }
 
 /// Omits the node's state, which would drown out the lock in a guard's debug output.
@@ -93,23 +169,18 @@ impl fmt::Debug for Handle {
 }
 
 impl Handle {
-    pub(crate) fn new(shared: Arc<Shared>, commands: async_channel::Sender<Command>) -> Self {
+    pub(crate) const fn new(shared: Arc<Shared>, commands: Arc<CommandQueue>) -> Self {
         Self { shared, commands }
     }
 
-    /// Sends a command to the driver, and waits while its queue is full. If the future is dropped before it
-    /// completes, the command is not sent.
-    pub(crate) async fn submit(&self, command: Command) -> Result<(), Closed> {
-        match self.commands.try_send(command) {
-            Ok(()) => {}
-            Err(async_channel::TrySendError::Full(command)) => {
-                self.commands.send(command).await.map_err(|_| Closed)?;
-            }
-            Err(async_channel::TrySendError::Closed(_)) => return Err(Closed),
-        }
-
+    /// Queues a command and wakes the driver. If the driver has stopped, the command's slot reports that.
+    ///
+    /// Returns the command's place if it has to be [withdrawn](CommandQueue::withdraw) when its caller stops
+    /// waiting.
+    pub(crate) fn submit(&self, command: Command) -> Option<Place> {
+        let place = self.commands.push(command);
         self.shared.doorbell.ring();
-        Ok(())
+        place
     }
 }
 

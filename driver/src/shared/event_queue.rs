@@ -1,6 +1,6 @@
 //! The queues that deliver cluster events to subscribers.
 
-use super::slot::lock;
+use super::slot::{lock, replace_waker};
 use crate::sync::Mutex;
 use quorate_core::{ClusterEvent, Duration, Instant, Member, NodeId};
 use std::collections::{BTreeMap, VecDeque};
@@ -135,7 +135,10 @@ impl EventQueue {
         if state.closed {
             return Poll::Ready(None);
         }
-        state.waker = Some(cx.waker().clone());
+
+        let stale = replace_waker(&mut state.waker, cx.waker());
+        drop(state);
+        drop(stale);
         Poll::Pending
     }
 }

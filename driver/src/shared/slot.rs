@@ -15,6 +15,18 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Stores a waker, and returns the one that it replaces.
+///
+/// Drop that one only after releasing the mutex around `stored`. A waker can own its task, whose destructor may
+/// need the same mutex.
+#[must_use]
+pub(crate) fn replace_waker(stored: &mut Option<Waker>, waker: &Waker) -> Option<Waker> {
+    if stored.as_ref().is_some_and(|stored| stored.will_wake(waker)) {
+        return None;
+    }
+    stored.replace(waker.clone())
+}
+
 /// Identifies an operation that the node has to cancel, usually because its future or guard was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OpKey {
@@ -171,10 +183,9 @@ impl<T> Reader<T> {
 
         match state.phase {
             Phase::Open | Phase::Dropped => {
-                match &mut state.waker {
-                    Some(waker) => waker.clone_from(cx.waker()),
-                    none => *none = Some(cx.waker().clone()),
-                }
+                let stale = replace_waker(&mut state.waker, cx.waker());
+                drop(state);
+                drop(stale);
                 Poll::Pending
             }
             Phase::Finished => Poll::Ready(None),
@@ -199,7 +210,7 @@ impl<T> Reader<T> {
         }
 
         state.phase = Phase::Dropped;
-        state.waker = None;
+        let waker = state.waker.take();
         let key = state.key;
 
         // An unread item can be a held lock. Dropping it wakes the driver, which must not happen while the
@@ -209,6 +220,7 @@ impl<T> Reader<T> {
         drop(state);
         drop(first);
         drop(rest);
+        drop(waker);
 
         key
     }

@@ -12,11 +12,10 @@ use super::slot::{OpKey, lock};
 use crate::error::MessageError;
 use crate::sync::Mutex;
 use bytes::Bytes;
-use feed::{Effects, Feed, Removed};
+use feed::{Effects, Feed, Removed, Store};
 use quorate_core::{FeedId, MessageId};
 use slab::Slab;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -115,25 +114,36 @@ impl Buffers {
         Some(visited.max(1))
     }
 
-    /// Evicts the readers that keep the most in memory, until at most `limit` bytes remain.
+    /// Evicts readers until at most `limit` bytes remain: always the slowest one of the largest store.
+    ///
+    /// Ranking all readers by what they would free would not do. A stalled crowd shares its backlog, so each of
+    /// its members would weigh less than a prompt reader that is one value behind.
     fn evict_slowest(&mut self, limit: usize, effects: &mut Effects) {
-        let mut by_backlog = Vec::new();
-        for (feed_key, feed) in &self.feeds {
-            for (reader, bytes) in feed.backlogs() {
-                let key = ReaderKey {
-                    feed: feed_key,
-                    reader,
-                };
-                by_backlog.push((Reverse(bytes), key));
+        let mut largest = BinaryHeap::new();
+        for (key, feed) in &self.feeds {
+            for store in [Store::Shared, Store::Private] {
+                largest.push((feed.bytes_in(store), key, store));
             }
         }
-        by_backlog.sort_unstable();
 
-        for (_, key) in by_backlog {
-            if self.bytes <= limit {
-                break;
+        let mut victims = BTreeMap::new();
+        while self.bytes > limit {
+            let Some((listed_bytes, key, store)) = largest.pop() else {
+                return;
+            };
+
+            // Evictions for the feed's other store may have shrunk this one.
+            let feed = &self.feeds[key];
+            if feed.bytes_in(store) == listed_bytes {
+                let readers = victims
+                    .entry((key, store))
+                    .or_insert_with(|| feed.readers_by_backlog(store));
+                let Some(reader) = readers.pop() else {
+                    continue;
+                };
+                self.with_feed(key, |feed| feed.evict(reader, effects));
             }
-            self.with_feed(key.feed, |feed| feed.evict(key.reader, effects));
+            largest.push((self.feeds[key].bytes_in(store), key, store));
         }
     }
 }
@@ -265,7 +275,16 @@ pub(crate) struct Values {
 impl Values {
     /// Returns the next value, or the end of the stream.
     pub(crate) fn poll_next(&self, waker: &Waker) -> Poll<Result<Bytes, MessageError>> {
-        lock(&self.buffers).with_feed(self.key.feed, |feed| feed.poll_next(self.key.reader, waker))
+        let ReaderKey { feed, reader } = self.key;
+        let mut buffers = lock(&self.buffers);
+        if let Some(next) = buffers.with_feed(feed, |feed| feed.next(reader)) {
+            return Poll::Ready(next);
+        }
+
+        let stale = buffers.feeds[feed].park(reader, waker);
+        drop(buffers);
+        drop(stale);
+        Poll::Pending
     }
 }
 

@@ -1,16 +1,20 @@
 //! Routes the node's lock events to the handles that are waiting for them, and maintains each holder's local
 //! lease.
 
+mod pressure;
+mod queries;
+
 use super::Node;
 use crate::locking::{Hold, Lease, RECALL_WAIT, log};
 use crate::shared::Shared;
-use crate::shared::command::{LockCommand, RunPage};
+use crate::shared::command::{LockCommand, Origin, RunPage};
 use crate::shared::slot::{OpKey, Writer as SlotWriter};
+use queries::InternalQuery;
 use quorate_core::{
     ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockError, LockEvent, LockId, LockKey, LockPage,
     LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunState, Stats,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use tracing::Span;
 
@@ -33,16 +37,20 @@ enum Entry {
 /// A lock request that has not been granted yet.
 struct PendingAcquire {
     slot: SlotWriter<Result<Hold, LockError>>,
+    key: LockKey,
     since: Instant,
     /// Ends with the request, not with the lock.
     span: Span,
     is_resumable: bool,
+    is_shared: bool,
 }
 
 /// A lock that was granted to a handle.
 struct HeldLock {
     lease: Lease,
     since: Instant,
+    /// Whether it is a reader's lock.
+    is_shared: bool,
     /// When work under the lock has to stop.
     stop_at: Instant,
     /// Whether subscribers have been told that the lock is lost.
@@ -79,6 +87,10 @@ pub(super) struct LockCalls {
     shared: Arc<Shared>,
     /// Operations that the node runs for handles. The node's own limits bound their number.
     entries: RisingMap<LockId, Entry>,
+    /// The queries that are waiting for room in the node, oldest first. Each has, or recently had, a caller.
+    waiting_queries: VecDeque<InternalQuery>,
+    /// The last entry that has been checked for [waiting on its own node](Self::warn_of_upgrades).
+    last_checked: Option<LockId>,
     /// Callers that are waiting for a release to be confirmed, each for at most `message_timeout`.
     releases: RisingMap<LockId, SlotWriter<bool>>,
     /// When to wake the tasks that work under a lock, so that they stop before its lease expires.
@@ -103,6 +115,8 @@ impl LockCalls {
             node_id,
             shared,
             entries: RisingMap::default(),
+            waiting_queries: VecDeque::new(),
+            last_checked: None,
             releases: RisingMap::default(),
             stop_timers: RisingSet::default(),
             reminders: BTreeSet::new(),
@@ -133,21 +147,22 @@ impl LockCalls {
         match command {
             LockCommand::Acquire(request, span, slot) => self.acquire(node, now, request, span, slot),
             LockCommand::Release(hold, slot) => self.release(node, now, &hold, slot),
-            LockCommand::ReadRun(id, slot) => {
-                self.query(node, now, slot, Entry::ReadRun, |node| node.read_run(now, id))
-            }
+            LockCommand::ReadRun(id, slot) => self.enqueue(node, now, InternalQuery::ReadRun(id, slot)),
             LockCommand::ListRuns(after, slot) => self.query(node, now, slot, Entry::ListRuns, |node| {
                 node.list_runs(now, after)
             }),
             LockCommand::FinishRun(hold, run, slot) => self.finish_run(node, now, &hold, &run, slot),
             LockCommand::SetTtl(id, ttl, slot) => slot.finish(Some(self.set_ttl(node, now, id, ttl))),
-            LockCommand::List(filter, cursor, slot) => self.query(node, now, slot, Entry::List, |node| {
-                node.list_locks(now, filter, cursor)
-            }),
+            LockCommand::List(query, slot) => match query.origin {
+                Origin::Internal => self.enqueue(node, now, InternalQuery::List(query, slot)),
+                Origin::Application => self.query(node, now, slot, Entry::List, |node| {
+                    node.list_locks(now, query.filter, query.after)
+                }),
+            },
             LockCommand::Revoke(token, slot) => self.query(node, now, slot, Entry::Revoke, |node| {
                 node.revoke_lock(now, token)
             }),
-            LockCommand::Watch(key, slot) => self.watch(node, now, &key, slot),
+            LockCommand::Watch(key, origin, slot) => self.watch(node, now, key, origin, slot),
         }
     }
 
@@ -163,10 +178,16 @@ impl LockCalls {
             return;
         }
 
+        let key = LockKey::new(&request.key).ok_or(LockError::Key {
+            len: request.key.len(),
+        });
         let is_resumable = request.is_resumable;
-        let id = match node.lock(now, request) {
-            Ok(id) => id,
+        let is_shared = request.units == 1 && request.capacity == u32::MAX;
+
+        let (id, key) = match node.lock(now, request).and_then(|id| Ok((id, key?))) {
+            Ok(accepted) => accepted,
             Err(error) => {
+                self.warn_of_refused_request(&error);
                 log::lock_refused(self.node_id, &span, &error, Duration::ZERO);
                 slot.finish(Some(Err(error)));
                 return;
@@ -182,9 +203,11 @@ impl LockCalls {
 
         let pending = PendingAcquire {
             slot,
+            key,
             since: now,
             span,
             is_resumable,
+            is_shared,
         };
         self.entries.insert(id, Entry::Acquire(pending));
     }
@@ -208,7 +231,7 @@ impl LockCalls {
     /// Ends the local lease of a lock that the node is about to release. Returns the lock's id.
     fn end_hold(&mut self, now: Instant, hold: &Hold) -> LockId {
         let id = hold.end();
-        if let Some(entry) = self.remove(id) {
+        if let Some(entry) = self.entries.remove(&id) {
             self.end_lease(now, &entry, LostReason::Expired);
         }
         id
@@ -253,73 +276,9 @@ impl LockCalls {
         Ok(())
     }
 
-    /// Starts a query, unless its caller has stopped waiting.
-    fn query<T>(
-        &mut self,
-        node: &mut Node,
-        now: Instant,
-        slot: SlotWriter<Result<T, LockError>>,
-        entry: fn(SlotWriter<Result<T, LockError>>) -> Entry,
-        start: impl FnOnce(&mut Node) -> Result<LockId, LockError>,
-    ) {
-        if slot.is_abandoned() {
-            return;
-        }
-
-        let id = match start(node) {
-            Ok(id) => id,
-            Err(error) => {
-                slot.finish(Some(Err(error)));
-                return;
-            }
-        };
-
-        let is_awaited = slot.set_operation(OpKey::Lock(id));
-        if is_awaited {
-            self.entries.insert(id, entry(slot));
-        } else {
-            cancel(node, now, id);
-        }
-    }
-
-    fn watch(
-        &mut self,
-        node: &mut Node,
-        now: Instant,
-        key: &LockKey,
-        slot: SlotWriter<Result<(), LockError>>,
-    ) {
-        let id = match node.watch_lock(now, key) {
-            Ok(id) => id,
-            Err(error) => {
-                slot.finish(Some(Err(error)));
-                return;
-            }
-        };
-
-        let is_awaited = slot.set_operation(OpKey::Lock(id));
-        if !is_awaited {
-            cancel(node, now, id);
-            return;
-        }
-
-        // The first item tells the caller that the watch has started.
-        slot.push(Ok(()));
-        self.entries.insert(id, Entry::Watch(slot));
-    }
-
-    /// Removes an entry. If it was a query, wakes the calls that are waiting for room in the node.
-    fn remove(&mut self, id: LockId) -> Option<Entry> {
-        let entry = self.entries.remove(&id);
-        if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::ReadRun(_) | Entry::ListRuns(_)) = entry {
-            self.shared.query_ended.notify(usize::MAX);
-        }
-        entry
-    }
-
     /// Releases a lock or cancels an operation that no handle needs any longer.
     pub(super) fn cancel(&mut self, node: &mut Node, now: Instant, id: LockId) {
-        let Some(entry) = self.remove(id) else {
+        let Some(entry) = self.entries.remove(&id) else {
             return;
         };
 
@@ -434,7 +393,7 @@ impl LockCalls {
             },
             LockEvent::Failed { id, error } => self.on_failed(now, id, error),
             LockEvent::Listed { id, page } => {
-                if let Some(Entry::List(slot)) = self.remove(id) {
+                if let Some(Entry::List(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(page)));
                 }
             }
@@ -444,17 +403,17 @@ impl LockCalls {
                 }
             }
             LockEvent::Revoked { id, revoked } => {
-                if let Some(Entry::Revoke(slot)) = self.remove(id) {
+                if let Some(Entry::Revoke(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(revoked)));
                 }
             }
             LockEvent::RunsListed { id, runs } => {
-                if let Some(Entry::ListRuns(slot)) = self.remove(id) {
+                if let Some(Entry::ListRuns(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(runs)));
                 }
             }
             LockEvent::RunRead { id, state } => {
-                if let Some(Entry::ReadRun(slot)) = self.remove(id) {
+                if let Some(Entry::ReadRun(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(state)));
                 }
             }
@@ -463,7 +422,7 @@ impl LockCalls {
             // All other releases were requested by `cancel` or `release`, which have already removed their
             // entries.
             LockEvent::Released { id } => {
-                if let Some(Entry::FinishRun(slot)) = self.remove(id) {
+                if let Some(Entry::FinishRun(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(true));
                 }
             }
@@ -485,6 +444,7 @@ impl LockCalls {
         let held = HeldLock {
             lease,
             since: now,
+            is_shared: pending.is_shared,
             stop_at,
             loss_reported: false,
             reminder: None,
@@ -529,9 +489,10 @@ impl LockCalls {
     }
 
     fn on_failed(&mut self, now: Instant, id: LockId, error: LockError) {
-        match self.remove(id) {
+        match self.entries.remove(&id) {
             Some(Entry::Acquire(pending)) => {
                 let waited = now.saturating_since(pending.since);
+                self.warn_of_refused_request(&error);
                 log::lock_refused(self.node_id, &pending.span, &error, waited);
                 pending.slot.finish(Some(Err(error)));
             }
@@ -577,6 +538,7 @@ impl LockCalls {
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         self.wake_holders(now);
         self.warn_of_overdue_releases(now);
+        self.warn_of_upgrades(now);
     }
 
     /// Wakes the tasks whose work has to stop now.

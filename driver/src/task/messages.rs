@@ -1,5 +1,7 @@
 //! Connects the node's messages to their callers and to the mailboxes.
 
+mod log;
+
 use super::Node;
 use crate::error::MessageError;
 use crate::mailbox::{Mailboxes, Output};
@@ -9,8 +11,8 @@ use crate::shared::slot::{OpKey, Writer as SlotWriter};
 use crate::shared::unread::{Unread, Values};
 use bytes::Bytes;
 use quorate_core::{
-    Config, DeliveryError, Event, FeedId, Instant, Message, MessageId, MessageKind, NewMessage, RisingMap,
-    Stats, Target,
+    Config, DeliveryError, Event, FeedId, Instant, Message, MessageId, MessageKind, NewMessage, Pressure,
+    RisingMap, Stats, Target,
 };
 use std::sync::Arc;
 
@@ -33,11 +35,14 @@ struct PendingSend {
 
 /// The messages that handles have sent, and those on their way to and from handlers.
 pub(super) struct Messages {
+    shared: Arc<Shared>,
     mailboxes: Arc<Mailboxes>,
     callers: RisingMap<MessageId, PendingSend>,
     unread: Unread,
     /// The number of subscriptions that have ended because their values were not read.
     too_slow: u64,
+    /// The number of receivers that broadcasts are skipping, counted once per topic.
+    skipped: u64,
     /// When the mailboxes have to be checked. It is read again at the end of each pass.
     timer: Option<Instant>,
     /// Buffers that are reused to avoid allocations.
@@ -50,8 +55,10 @@ impl Messages {
         Self {
             mailboxes,
             callers: RisingMap::default(),
-            unread: Unread::new(shared, config.tuning.window_bytes.saturating_mul(8)),
+            unread: Unread::new(Arc::clone(&shared), config.tuning.window_bytes.saturating_mul(8)),
+            shared,
             too_slow: 0,
+            skipped: 0,
             timer: None,
             received: Vec::new(),
             outputs: Vec::new(),
@@ -134,6 +141,14 @@ impl Messages {
                 self.finish(id, last);
             }
             Event::Cancelled(request) => self.mailboxes.cancel(request),
+            Event::Pressure(pressure) => {
+                match pressure {
+                    Pressure::SkippingBegan { .. } => self.skipped += 1,
+                    Pressure::SkippingEnded { .. } => self.skipped -= 1,
+                    _ => {}
+                }
+                log::pressure(&self.shared, node, &pressure);
+            }
             event => debug_assert!(false, "the driver does not know {event:?}"),
         }
 
@@ -164,6 +179,7 @@ impl Messages {
     fn cancel_slow_subscriptions(&mut self, node: &mut Node, now: Instant) {
         for id in self.unread.take_too_slow() {
             self.too_slow += 1;
+            log::subscriber_too_slow(&self.shared, node.id());
             node.cancel(now, id);
 
             // The caller may still be waiting for its first value.
@@ -179,6 +195,7 @@ impl Messages {
     pub(super) fn add_to(&self, stats: &mut Stats) {
         self.mailboxes.add_to(stats);
         stats.subscribers_too_slow += self.too_slow;
+        stats.receivers_skipped = self.skipped;
     }
 
     fn finish(&mut self, id: MessageId, last: Option<Outcome>) {

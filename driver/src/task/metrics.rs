@@ -15,6 +15,7 @@ impl<I: Io> Driver<I> {
         set_gauges(&mut stats, &self.node.status(now));
 
         stats.application_blocked = self.shared.watchdog.is_blocked().into();
+        stats.application_overloaded = self.shared.watchdog.is_overloaded().into();
         self.locks.add_to(&mut stats);
         self.messages.add_to(&mut stats);
         for extension in self.shared.extensions() {

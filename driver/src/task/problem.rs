@@ -1,5 +1,5 @@
 //! Logs why the group cannot make decisions, and that lock calls are waiting because of it. Also warns about
-//! unreachable seeds, and about voters that would not survive the loss of a zone.
+//! unreachable seeds, voters that would not survive the loss of a zone, and a lock table that is filling up.
 
 use super::Node;
 use crate::health::obstacle_of;
@@ -14,6 +14,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const REPEAT: Duration = Duration::from_secs(60);
 /// How long a zone risk has to last before each warning. Rollouts and outages cause shorter ones.
 const ZONE_PATIENCE: Duration = Duration::from_secs(300);
+
+/// The coordinator warns once the lock table has reached this percentage of either limit.
+const TABLE_WARNING_PERCENT: u64 = 80;
 
 /// Checks the node's state once a second. It needs no timer of its own, because a node wakes at least that
 /// often while a lock request is in flight, while it is alone and has seeds, or while it coordinates others.
@@ -31,6 +34,8 @@ pub(super) struct ProblemLog {
     seed_warning_at: Option<Instant>,
     /// When to warn about the zones. `None` while there is no risk.
     zone_warning_at: Option<Instant>,
+    /// The earliest time for the next warning about the lock table.
+    table_warning_at: Instant,
 }
 
 impl ProblemLog {
@@ -43,6 +48,7 @@ impl ProblemLog {
             warn_at: None,
             seed_warning_at: None,
             zone_warning_at: None,
+            table_warning_at: now,
         }
     }
 
@@ -79,6 +85,20 @@ impl ProblemLog {
         }
     }
 
+    fn check_table(&mut self, node: &Node, status: &Status, now: Instant) {
+        let is_coordinator = status.consensus.coordinator == Some(status.id);
+        let counts = &status.consensus.locks;
+        let config = node.config();
+
+        let is_high = |used: usize, limit: u32| used as u64 * 100 >= u64::from(limit) * TABLE_WARNING_PERCENT;
+        let is_filling_up =
+            is_high(counts.locks, config.max_locks) || is_high(counts.bytes, config.max_lock_bytes);
+        if is_coordinator && is_filling_up && now >= self.table_warning_at {
+            self.table_warning_at = now + REPEAT;
+            log::table_filling_up(node, counts);
+        }
+    }
+
     pub(super) fn check(&mut self, node: &Node, now: Instant) {
         if now < self.check_at {
             return;
@@ -89,6 +109,7 @@ impl ProblemLog {
         let problem = obstacle_of(&status);
         self.check_seeds(&status, now);
         self.check_zones(&status, now);
+        self.check_table(node, &status, now);
         self.check_problem(&status, problem.as_ref());
         self.check_grace(&status);
         self.check_waiting_calls(&status, problem.as_ref(), now);

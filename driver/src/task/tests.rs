@@ -9,6 +9,7 @@ use crate::MessageError;
 use crate::cluster::Cluster;
 use crate::error::Closed;
 use crate::io::ResolveFuture;
+use crate::shared::command::COMMAND_QUEUE;
 use bytes::Bytes;
 use futures_lite::future::{block_on, poll_once, zip};
 use quorate_core::ClusterEvent;
@@ -343,30 +344,39 @@ fn many_commands_wake_driver_once() {
     assert!(driver.pass(&mut Context::from_waker(&waker)).is_pending());
     let before = wakes.count();
     for _ in 0..10 {
-        block_on(cluster.refresh_seeds()).unwrap();
+        assert_eq!(block_on(poll_once(cluster.refresh_seeds())), None);
     }
     assert_eq!(wakes.count() - before, 1);
     assert!(driver.pass(&mut Context::from_waker(&waker)).is_pending());
-    block_on(cluster.refresh_seeds()).unwrap();
+    assert_eq!(block_on(poll_once(cluster.refresh_seeds())), None);
     assert!(wakes.count() - before >= 2);
 }
 
 #[test]
-fn callers_wait_when_command_queue_is_full() {
+fn command_beyond_the_limit_stays_only_as_long_as_its_caller() {
     let (cluster, mut driver, _io) = node();
     block_on(async {
-        for _ in 0..COMMAND_QUEUE {
-            cluster.refresh_seeds().await.unwrap();
+        for _ in 0..2 * COMMAND_QUEUE {
+            assert!(poll_once(pin!(cluster.status())).await.is_none());
         }
-        let mut one_more = pin!(cluster.refresh_seeds());
+        assert_eq!(driver.commands.len(), COMMAND_QUEUE);
+
+        let mut one_more = pin!(cluster.status());
         assert!(poll_once(&mut one_more).await.is_none());
+        assert_eq!(driver.commands.len(), COMMAND_QUEUE + 1);
+
         let (result, wakes) = pass(&mut driver);
         assert!(
             result.is_pending() && wakes > 0,
             "only some of the commands were processed"
         );
-        assert_eq!(driver.commands.len(), COMMAND_QUEUE - COMMAND_BOUND);
-        assert_eq!(poll_once(&mut one_more).await, Some(Ok(())));
+        assert_eq!(driver.commands.len(), COMMAND_QUEUE + 1 - COMMAND_BOUND);
+
+        // The driver gets to the command without its caller being polled.
+        while driver.commands.len() > 0 {
+            assert!(pass(&mut driver).0.is_pending());
+        }
+        assert!(matches!(poll_once(&mut one_more).await, Some(Ok(_))));
     });
 }
 
@@ -380,7 +390,7 @@ fn call_never_reaches_node_when_cancelled_in_queue() {
     });
     assert_eq!(driver.commands.len(), 1);
     assert!(pass(&mut driver).0.is_pending());
-    assert!(driver.messages.len() == 0 && driver.commands.is_empty());
+    assert!(driver.messages.len() == 0 && driver.commands.len() == 0);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use futures_core::Stream;
 use quorate_core::NodeId;
 use std::fmt;
 use std::future::poll_fn;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -19,6 +20,59 @@ pub struct Answer<R> {
     pub from: NodeId,
     /// The reply, or why there is none.
     pub result: Result<R, MessageError>,
+}
+
+/// Each node's answer to [`Topic::broadcast`](crate::Topic::broadcast) or
+/// [`Topic::request_all`](crate::Topic::request_all), in order of arrival. Dereferences to a slice.
+///
+/// Getting this list only means that the message has departed. It may have failed at any node, or at all of
+/// them, so the compiler warns if you ignore the list:
+///
+/// ```compile_fail
+/// # #![deny(unused_must_use)]
+/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), quorate_driver::MessageError> {
+/// cluster.byte_topic("news").broadcast(&"hello".into()).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the message may have failed at some or all nodes: check `all_ok()`, or use `cast_all`"]
+pub struct AnswerList<R = ()>(Vec<Answer<R>>);
+
+impl<R> AnswerList<R> {
+    /// Returns whether every node has answered without an error. That includes the case of no nodes at all.
+    ///
+    /// A member that does not serve the topic, such as an agent, answers [`MessageError::NotServed`]. If your
+    /// cluster has such members, look at the individual answers instead.
+    pub fn all_ok(&self) -> bool {
+        self.iter().all(|answer| answer.result.is_ok())
+    }
+}
+
+impl<R> Deref for AnswerList<R> {
+    type Target = [Answer<R>];
+
+    fn deref(&self) -> &[Answer<R>] {
+        &self.0
+    }
+}
+
+impl<R> IntoIterator for AnswerList<R> {
+    type Item = Answer<R>;
+    type IntoIter = std::vec::IntoIter<Answer<R>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
+    }
+}
+
+impl<'a, R> IntoIterator for &'a AnswerList<R> {
+    type Item = &'a Answer<R>;
+    type IntoIter = std::slice::Iter<'a, Answer<R>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
 }
 
 /// A stream of the answers to [`Topic::request_each`](crate::Topic::request_each), in order of arrival.
@@ -43,7 +97,7 @@ impl<R> Answers<R> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    pub(super) async fn all(mut self) -> Result<Vec<Answer<R>>, MessageError> {
+    pub(super) async fn all(mut self) -> Result<AnswerList<R>, MessageError> {
         // Decode the replies only at the end, so that this future is `Send` even if `R` is not.
         let mut outcomes = Vec::new();
         while let Some(outcome) = self.call.next().await {
@@ -51,7 +105,7 @@ impl<R> Answers<R> {
         }
 
         let answers = outcomes.into_iter().filter_map(|outcome| self.read(outcome));
-        Ok(answers.collect())
+        Ok(AnswerList(answers.collect()))
     }
 
     fn read(&self, outcome: Outcome) -> Option<Answer<R>> {

@@ -54,8 +54,9 @@ impl<Q, R> Topic<Q, R> {
     /// # Limits
     /// The topic's queue holds `message_queue_size` (256) messages, totalling at most eight times
     /// `window_bytes` (8 MiB). Further senders wait. Requests are bounded by their senders'
-    /// [windows](Topic#limits). Replies that are waiting for the network may total 64 times `window_bytes`.
-    /// Beyond that, callers get [`MessageError::BadReply`].
+    /// [windows](Topic#limits). The replies to one node that are waiting for the network may total 64 times
+    /// `window_bytes`, or less while other nodes have a backlog too. Beyond that, its callers get
+    /// [`MessageError::BadReply`].
     pub fn serve<H, F>(&self, mut handler: H) -> impl Future<Output = Result<(), WorkError>> + use<H, F, Q, R>
     where
         H: FnMut(Q, Caller) -> F,

@@ -22,7 +22,7 @@ use std::task::{Context, Poll, ready};
 /// A replica stores each value once for all its subscriptions to the same key. A subscription that falls about
 /// eight times `window_bytes` (8 MiB) behind loses its unread values and ends with [`MessageError::TooSlow`],
 /// without affecting the others. If all unread values on the replica reach 64 times `window_bytes`, the
-/// subscriptions that take up the most memory end in the same way.
+/// slowest subscriptions of the set with the most unread bytes end in the same way.
 #[must_use = "a subscription is cancelled when it is dropped"]
 pub struct Subscription<R> {
     first: Option<Bytes>,

@@ -47,6 +47,7 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/runs.toml"),
     include_str!("../../mutants/driver.toml"),
     include_str!("../../mutants/live.toml"),
+    include_str!("../../mutants/sharing.toml"),
 ];
 
 /// A deliberate bug.

@@ -258,7 +258,7 @@ impl Messaging {
             Event::Outcome { id, from, result } => return self.on_outcome(world, node, *id, *from, result),
             Event::Value { id, .. } => return self.on_received_value(node, *id),
             Event::Finished { id, result } => return self.on_finished(world, node, *id, result),
-            Event::Cluster(ClusterEvent::MessagesLost { from }) => {
+            Event::Cluster(ClusterEvent::MessagesLost { from, .. }) => {
                 if let Some(from) = world.find(*from) {
                     self.state(from).channel(node).unreported_loss = None;
                 }

@@ -119,7 +119,7 @@ rules! {
         WorkersFitCapacity, WorkStopsWithLease, OldInstanceIsNotPolled, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
         ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
         RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests, StreamHasNoGap, StreamEndsWithError,
-        SubscriberLeavesOnce,
+        EndedStreamIsComplete, SubscriberLeavesOnce,
     }
     ordinary {
         // locks
@@ -137,6 +137,7 @@ rules! {
         RecoveredNodeIsHealthy, WatchIsCurrent, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler,
         ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
         BurstIsAnswered, OpenStreamIsCurrent, PresenceMatchesStreams, AlarmIsNotEarly, DueAlarmFires,
+        HogSparesBystander,
         // deployments
         DeploymentDropsNoInstance, DeploymentLeavesNoDoubt,
     }

@@ -18,6 +18,9 @@ pub struct Link {
     /// Maximum time that a datagram is queued because of the rate limit. A datagram that would wait longer is
     /// lost.
     pub max_wait: Duration,
+    /// Size of the send buffer of each program's socket, in bytes. It empties at `kbit_per_second`, and the
+    /// driver has to wait while it is full. If either field is 0, the buffer is never full.
+    pub send_buffer: u32,
 }
 
 impl Default for Link {
@@ -30,6 +33,7 @@ impl Default for Link {
             duplicate_permille: 0,
             kbit_per_second: 0,
             max_wait: Duration::ZERO,
+            send_buffer: 0,
         }
     }
 }
@@ -63,6 +67,12 @@ impl Link {
         }
     }
 
+    /// Returns this link with a send buffer of this many bytes, which matters only with a [rate](Self::rate).
+    #[must_use]
+    pub const fn send_buffer(self, send_buffer: u32) -> Self {
+        Self { send_buffer, ..self }
+    }
+
     /// Returns this link with a different delay range.
     #[must_use]
     pub const fn delay(self, min_delay: Duration, max_delay: Duration) -> Self {
@@ -71,5 +81,11 @@ impl Link {
             max_delay,
             ..self
         }
+    }
+
+    /// Returns how long it takes to send this many bytes, or `None` if the rate is unlimited.
+    pub(crate) fn time_to_send(&self, bytes: usize) -> Option<Duration> {
+        let nanos = (bytes as u64 * 8_000_000).checked_div(self.kbit_per_second.into())?;
+        Some(Duration::from_nanos(nanos))
     }
 }

@@ -340,15 +340,25 @@ impl Env {
     }
 
     /// Runs a future for at most `limit` on this host's steady clock. Returns `None` on timeout.
+    ///
+    /// The future is polled at least once, but not when the timer fires. A future that is ready without having
+    /// woken its task therefore times out, instead of hiding the lost wake-up.
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         let mut sleep = self.sleep(limit);
+        let mut is_first_poll = true;
 
         poll_fn(|cx| {
-            if let Poll::Ready(output) = future.as_mut().poll(cx) {
-                return Poll::Ready(Some(output));
+            let has_expired = Pin::new(&mut sleep).poll(cx).is_ready();
+            if has_expired && !is_first_poll {
+                return Poll::Ready(None);
             }
-            Pin::new(&mut sleep).poll(cx).map(|()| None)
+            is_first_poll = false;
+
+            match future.as_mut().poll(cx) {
+                Poll::Pending if has_expired => Poll::Ready(None),
+                polled => polled.map(Some),
+            }
         })
         .await
     }

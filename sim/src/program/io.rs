@@ -2,7 +2,7 @@
 
 use super::clock::HostClock;
 use super::hub::lock;
-use crate::network::InFlight;
+use crate::network::{InFlight, Link};
 use quorate_core::{Instant, WallTime};
 use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{Io, Path, ResolveFuture, SendBatch, SteadyClock};
@@ -66,6 +66,27 @@ pub(crate) enum Egress {
     Dropped,
 }
 
+/// A socket's send buffer. It only makes the driver wait: the network models the delay of the datagrams in it.
+#[derive(Debug)]
+struct SendBuffer {
+    link: Link,
+    /// When the buffer will be empty.
+    empty_at: Instant,
+}
+
+impl SendBuffer {
+    /// Returns when the driver may continue, if the buffer is full. As on Linux, that is once it is half empty.
+    fn full_until(&self, now: Instant) -> Option<Instant> {
+        let capacity = self.link.time_to_send(self.link.send_buffer as usize)?;
+        let is_full = !capacity.is_zero() && now + capacity < self.empty_at;
+        is_full.then(|| self.empty_at - capacity / 2)
+    }
+
+    fn push(&mut self, now: Instant, bytes: usize) {
+        self.empty_at = self.empty_at.max(now) + self.link.time_to_send(bytes).unwrap_or_default();
+    }
+}
+
 /// The socket, clock, timer and resolver of a simulated process. The simulator supplies its input and
 /// collects its output.
 #[derive(Debug)]
@@ -73,6 +94,7 @@ pub(crate) struct SimIo {
     clock: HostClock,
     addr: SocketAddr,
     filter: Option<PacketFilter>,
+    send_buffer: SendBuffer,
     /// Datagrams that the driver has not received yet.
     pub(crate) inbox: VecDeque<InFlight>,
     /// The datagram received in this step. There is at most one, so that observers see the effect of each.
@@ -80,23 +102,42 @@ pub(crate) struct SimIo {
     pub(crate) outbox: Vec<Sent>,
     /// The payloads of the datagrams in `outbox`, concatenated.
     pub(crate) sent: Vec<u8>,
-    pub(crate) timer: Option<Instant>,
+    timer: Option<Instant>,
+    /// When the full send buffer will have room again.
+    writable_at: Option<Instant>,
     pub(crate) lookups: Arc<Mutex<Vec<Lookup>>>,
 }
 
 impl SimIo {
-    pub(crate) fn new(clock: HostClock, addr: SocketAddr, filter: Option<PacketFilter>) -> Self {
+    pub(crate) fn new(clock: HostClock, addr: SocketAddr, link: Link, filter: Option<PacketFilter>) -> Self {
         Self {
             clock,
             addr,
             filter,
+            send_buffer: SendBuffer {
+                link,
+                empty_at: Instant::ZERO,
+            },
             inbox: VecDeque::new(),
             received: None,
             outbox: Vec::new(),
             sent: Vec::new(),
             timer: None,
+            writable_at: None,
             lookups: Arc::default(),
         }
+    }
+
+    /// Returns when the driver has to be woken, on the host's clock.
+    pub(crate) fn wakes_at(&self) -> Option<Instant> {
+        [self.timer, self.writable_at].into_iter().flatten().min()
+    }
+
+    /// Clears the timers that are due, and returns whether there were any.
+    pub(crate) fn fire(&mut self, now: Instant) -> bool {
+        let timer = self.timer.take_if(|at| *at <= now);
+        let writable = self.writable_at.take_if(|at| *at <= now);
+        timer.is_some() || writable.is_some()
     }
 
     /// Returns the lookups that were started since the last call.
@@ -138,21 +179,24 @@ impl Io for SimIo {
     }
 
     fn poll_send(&mut self, _: &mut Context<'_>, batch: &mut SendBatch) -> Poll<()> {
-        while let Some(run) = batch.front(usize::MAX) {
-            for datagram in run.datagrams() {
-                let passes = match &mut self.filter {
-                    Some(filter) => filter.passes(run.path.remote, datagram),
-                    None => true,
-                };
-                self.sent.extend_from_slice(datagram);
-                self.outbox.push(Sent {
-                    to: run.path.remote,
-                    len: datagram.len(),
-                    egress: if passes { Egress::Passed } else { Egress::Dropped },
-                });
+        let now = self.now();
+        while let Some(run) = batch.front(1) {
+            self.writable_at = self.send_buffer.full_until(now);
+            if self.writable_at.is_some() {
+                return Poll::Pending;
             }
 
+            let to = run.path.remote;
             let len = run.bytes.len();
+            let passes = match &mut self.filter {
+                Some(filter) => filter.passes(to, run.bytes),
+                None => true,
+            };
+            let egress = if passes { Egress::Passed } else { Egress::Dropped };
+
+            self.sent.extend_from_slice(run.bytes);
+            self.outbox.push(Sent { to, len, egress });
+            self.send_buffer.push(now, len);
             batch.advance(len);
         }
         Poll::Ready(())

@@ -108,7 +108,7 @@ impl<A: App> Sim<A> {
         let app_stream = params.app_stream;
 
         let clock = self.world.program_clock(Some(host));
-        let io = SimIo::new(clock.clone(), params.addr, filter);
+        let io = SimIo::new(clock.clone(), params.addr, self.network.link, filter);
         let mut setup = Setup::new(params.config.clone(), params.seed);
         if params.config.locks.witness_url().is_some() {
             setup = setup.witness(params.mailbox.clone());
@@ -542,12 +542,10 @@ impl<A: App> Sim<A> {
         for turn in tasks.take_postponed() {
             self.hub.push(turn);
         }
-        if let Some(driver) = self.world.processes[index.0].driver_mut() {
-            let timer = &mut driver.io_mut().timer;
-            if timer.is_some_and(|at| at <= local) {
-                *timer = None;
-                tasks.wake_driver();
-            }
+        if let Some(driver) = self.world.processes[index.0].driver_mut()
+            && driver.io_mut().fire(local)
+        {
+            tasks.wake_driver();
         }
 
         tasks.fire(local);
@@ -570,7 +568,7 @@ impl<A: App> Sim<A> {
         }
 
         let host = process.host;
-        let driver_timer = process.driver_mut().and_then(|driver| driver.io_mut().timer);
+        let driver_timer = process.driver_mut().and_then(|driver| driver.io_mut().wakes_at());
         let deadline = [driver_timer, tasks.next_timer()].into_iter().flatten().min();
         if let Some(deadline) = deadline
             && let Some(at) = self.world.hosts[host.0].clock.due(deadline)

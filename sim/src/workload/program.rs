@@ -7,6 +7,7 @@
 mod calm;
 mod counters;
 mod feeds;
+mod hogs;
 mod ledger;
 mod locks;
 mod messages;
@@ -148,18 +149,21 @@ impl Program {
 
         env.spawn(user().serve());
         env.spawn(user().serve_large());
+        env.spawn(user().serve_flood());
 
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
             let (observed, mut loops) = user().subscribe().await;
             loops.extend([env.spawn(user().run_shards()), env.spawn(user().run_schedule())]);
-            let tasks: Vec<_> = (0..TASKS).map(|_| env.spawn(user().load())).collect();
+            let hog = user().draw_hog();
+            let mut tasks: Vec<_> = (0..TASKS).map(|_| env.spawn(user().load())).collect();
+            tasks.extend(hog.map(|hog| env.spawn(user().hog_during_chaos(hog))));
             for task in tasks {
                 task.await;
             }
             self.finish(&env, Phase::Load).await;
 
-            match user().check(&observed).await {
+            match user().check(&observed, hog).await {
                 Ok(()) => env.cover("program checked"),
                 Err(error) => {
                     if let Some(process) = env.process() {

@@ -283,7 +283,7 @@ fn paused_process_is_notified_of_lost_messages() {
 
         let from = sim.id(sender);
         let loss_reports = |node: NodeIndex| {
-            let lost = Event::Cluster(ClusterEvent::MessagesLost { from });
+            let lost = Event::Cluster(ClusterEvent::MessagesLost { from, topic: None });
             sim.events(node)
                 .iter()
                 .filter(|(_, event)| *event == lost)

@@ -1,5 +1,7 @@
 //! The code of `src/locks.md`.
 
+mod semaphores;
+
 use quorate::{Cluster, Lease, LockError, WorkError};
 use std::error::Error;
 use std::io;

@@ -7,7 +7,7 @@ use crate::base::{Backoff, Duration, Instant, RisingMap};
 use crate::locks::call::{Denial, Grant, LockCall, LockReply, LockSpec};
 use crate::locks::error::LockError;
 use crate::locks::key::Key;
-use crate::locks::limits::{MAX_LIST, MAX_OPEN};
+use crate::locks::limits::{MAX_LIST, MAX_OPEN, MAX_OPEN_REQUESTS, MAX_OWN_WAITERS, MAX_REQUESTS_PER_KEY};
 use crate::locks::numbers::{LockId, RequestNumber, SentAt};
 use crate::locks::outcome::LockEvent;
 use crate::locks::request::Deadline;
@@ -44,6 +44,8 @@ struct Acquire {
     /// `None` if the request has no time limit.
     deadline: Option<Deadline>,
     is_resumable: bool,
+    /// Whether the request would wait in the queue if this node had room for another waiter.
+    is_crowded_out: bool,
     /// Whether the leader has queued the request.
     queued: bool,
     /// Number of acquires sent under the current number; saturates at 2.
@@ -63,6 +65,11 @@ impl Acquire {
         } else {
             Some(deadline.queue.max(deadline.answer))
         }
+    }
+
+    /// Returns whether the caller wants to wait out a temporary problem.
+    const fn is_patient(&self) -> bool {
+        self.spec.wait || self.is_crowded_out
     }
 
     fn has_timed_out(&self, now: Instant) -> bool {
@@ -87,10 +94,14 @@ impl Acquires {
         &mut self,
         now: Instant,
         request: RequestNumber,
-        spec: LockSpec,
+        mut spec: LockSpec,
         deadline: Option<Deadline>,
         link: &Link,
     ) {
+        // Without room for another waiter, the request can still get a free lock.
+        let is_crowded_out = spec.wait && self.has_at_least(MAX_OWN_WAITERS, |acquire| acquire.spec.wait);
+        spec.wait &= !is_crowded_out;
+
         // The leader answers a burst in order, and retransmitting all of it would only delay the answers.
         let first_retry = RESEND_AFTER.min(link.resend_after() * (1 + self.open.len() as u32 / BURST));
 
@@ -100,6 +111,7 @@ impl Acquires {
             numbered_at: now,
             deadline,
             is_resumable: false,
+            is_crowded_out,
             queued: false,
             copies: 0,
             send_at: now,
@@ -181,14 +193,19 @@ impl Acquires {
         // A node that is within its limits only has too many open requests until the group learns that some
         // have ended.
         let is_temporary = matches!(denial, Denial::NotOpen | Denial::TooManyRequests);
-        if is_temporary && acquire.spec.wait {
+        if is_temporary && acquire.is_patient() {
             acquire.send_at = now + acquire.backoff.delay();
             return;
         }
 
         // The denial answers one copy of the acquire. Another copy may still be granted.
         acquire.copies = acquire.copies.saturating_sub(1);
-        let error = error_of(denial, &acquire.spec);
+        let error = match denial {
+            Denial::Held { .. } if acquire.is_crowded_out => {
+                LockError::TooManyWaiters(MAX_OWN_WAITERS as u32)
+            }
+            _ => error_of(denial, &acquire.spec),
+        };
         self.fail(now, request, error, link, out);
     }
 
@@ -279,7 +296,7 @@ impl Acquires {
         link: &Link,
         out: &mut Actions,
     ) {
-        let ends = |acquire: &Acquire| (at_once && !acquire.spec.wait) || acquire.has_timed_out(now);
+        let ends = |acquire: &Acquire| (at_once && !acquire.is_patient()) || acquire.has_timed_out(now);
         for request in self.select(|acquire| !acquire.queued && ends(acquire)) {
             self.fail(now, request, error, link, out);
         }
@@ -431,12 +448,20 @@ impl Acquires {
         self.open.len()
     }
 
-    /// Returns the number of open requests for one lock.
-    pub(super) fn count(&self, key: &Key) -> usize {
-        self.open
-            .values()
-            .filter(|acquire| acquire.spec.key == *key)
-            .count()
+    /// Returns an error if there is no room for another request for this lock.
+    pub(super) fn check_room(&self, key: &Key) -> Result<(), LockError> {
+        if self.has_at_least(MAX_OPEN_REQUESTS, |acquire| !acquire.queued) {
+            return Err(LockError::TooManyRequests);
+        }
+        if self.has_at_least(MAX_REQUESTS_PER_KEY, |acquire| acquire.spec.key == *key) {
+            return Err(LockError::TooManyWaiters(MAX_REQUESTS_PER_KEY as u32));
+        }
+        Ok(())
+    }
+
+    fn has_at_least(&self, count: usize, matches: impl Fn(&Acquire) -> bool) -> bool {
+        // Check the total first, which usually avoids counting.
+        self.open.len() >= count && self.open.values().filter(|acquire| matches(acquire)).count() >= count
     }
 
     #[cfg(test)]

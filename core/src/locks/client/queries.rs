@@ -13,13 +13,25 @@ use crate::locks::outcome::LockEvent;
 use crate::locks::runs::RunRecord;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::mem::discriminant;
+
+/// How long a query stays open. Watches can stay forever, so each kind has its own limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum QueryKind {
+    /// Until it is answered, or times out.
+    Once {
+        deadline: Instant,
+    },
+    Watch,
+    /// A watch without a limit. Its caller bounds their number.
+    ExemptWatch,
+}
 
 /// A call that is retransmitted until it is answered, or a watch that is repeated until it is cancelled.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Query {
     call: LockCall,
-    /// When the query times out; `None` for a watch.
-    deadline: Option<Instant>,
+    kind: QueryKind,
     /// When the call was last sent.
     sent_at: Instant,
     /// When to send the call next.
@@ -30,12 +42,19 @@ struct Query {
 }
 
 impl Query {
-    fn is_watch(&self) -> bool {
-        self.deadline.is_none()
+    const fn deadline(&self) -> Option<Instant> {
+        match self.kind {
+            QueryKind::Once { deadline } => Some(deadline),
+            QueryKind::Watch | QueryKind::ExemptWatch => None,
+        }
+    }
+
+    const fn is_watch(&self) -> bool {
+        self.deadline().is_none()
     }
 
     fn has_timed_out(&self, now: Instant) -> bool {
-        self.deadline.is_some_and(|deadline| deadline <= now)
+        self.deadline().is_some_and(|deadline| deadline <= now)
     }
 }
 
@@ -51,19 +70,19 @@ impl Queries {
         &mut self,
         now: Instant,
         last: &mut RequestNumber,
-        deadline: Option<Instant>,
+        kind: QueryKind,
         call: impl FnOnce(RequestNumber) -> LockCall,
     ) -> Result<LockId, LockError> {
-        // Watches stay open, so they have a limit of their own.
-        let is_same_kind = |query: &&Query| query.is_watch() == deadline.is_none();
-        if self.open.values().filter(is_same_kind).count() >= MAX_OPEN_REQUESTS {
+        let is_same_kind = |query: &&Query| discriminant(&query.kind) == discriminant(&kind);
+        let is_limited = kind != QueryKind::ExemptWatch;
+        if is_limited && self.open.values().filter(is_same_kind).count() >= MAX_OPEN_REQUESTS {
             return Err(LockError::TooManyRequests);
         }
 
         let request = last.advance();
         let query = Query {
             call: call(request),
-            deadline,
+            kind,
             sent_at: now,
             send_at: now,
             backoff: RESEND_BACKOFF,
@@ -210,7 +229,7 @@ impl Queries {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        let due_at = |query: &Query| query.send_at.min(query.deadline.unwrap_or(query.send_at));
+        let due_at = |query: &Query| query.send_at.min(query.deadline().unwrap_or(query.send_at));
         self.open.values().map(due_at).min()
     }
 }
@@ -225,7 +244,8 @@ mod tests {
         let (mut queries, mut out) = (Queries::default(), Actions::default());
         let (mut request, token) = (RequestNumber(0), Token(101));
         let read = |request| LockCall::Run(RunCall::Read { request, token });
-        queries.insert(at(0), &mut request, Some(at(5000)), read).unwrap();
+        let kind = QueryKind::Once { deadline: at(5000) };
+        queries.insert(at(0), &mut request, kind, read).unwrap();
         queries.on_revoked(request, true, &mut out);
         queries.on_page(request, &LockPage::default(), &mut out);
         queries.on_runs_listed(request, &[], &mut out);

@@ -1,9 +1,9 @@
 //! The messages of one lane, from their submission until they are acknowledged.
 
-use crate::base::{Instant, RisingMap, RisingSet};
+use crate::base::{FairQueue, Instant, RisingMap, RisingSet, Turn};
 use crate::event::MessageId;
-use crate::messaging::frame::{Begin, EncodedAnswer, Fragment, Head, MAX_FRAGMENT, NoRoom};
-use crate::messaging::numbers::{Epoch, Sequence, Ticket};
+use crate::messaging::frame::{Begin, EncodedAnswer, Fragment, Head, MAX_FRAGMENT, NoRoom, STATUS_OK};
+use crate::messaging::numbers::{Epoch, Flow, Sequence, Ticket};
 use crate::wire::{FrameWriter, Tagged as _};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -17,22 +17,31 @@ pub(in crate::messaging) struct Outgoing {
     pub(in crate::messaging) parts: [Bytes; 3],
     /// Each transmission of a message or request carries the time remaining until this deadline.
     pub(in crate::messaging) deadline: Instant,
+    /// `None` for a message that takes no turns: a notice, which overtakes all flows, or an entry of a stream,
+    /// which has had its turn already.
+    pub(in crate::messaging) flow: Option<Flow>,
 }
 
 impl Outgoing {
-    /// Creates a message without a topic and without a deadline.
+    /// Creates a message that has no topic, deadline or flow.
     pub(in crate::messaging) const fn new(head: Head, payload: Bytes) -> Self {
         Self {
             head,
             parts: [Bytes::new(), Bytes::new(), payload],
             deadline: Instant::FAR_FUTURE,
+            flow: None,
         }
     }
 
-    /// Creates the answer to the call `id`.
-    pub(in crate::messaging) fn response(id: MessageId, answer: EncodedAnswer) -> Self {
+    /// Creates the answer to the call `id`. Only a reply takes turns in its call's flow. Confirmations and
+    /// errors are small, and free room at their caller.
+    pub(in crate::messaging) fn response(id: MessageId, flow: Option<Flow>, answer: EncodedAnswer) -> Self {
         let EncodedAnswer { status, payload } = answer;
-        Self::new(Head::Response { id, status }, payload)
+        let is_reply = status == STATUS_OK && !payload.is_empty();
+        Self {
+            flow: flow.filter(|_| is_reply),
+            ..Self::new(Head::Response { id, status }, payload)
+        }
     }
 
     pub(in crate::messaging) fn len(&self) -> usize {
@@ -87,6 +96,42 @@ pub(super) struct StoredMessage {
     pub(super) message: Outgoing,
     /// The sequence number of its first fragment, once it has started.
     pub(super) first: Option<Sequence>,
+    /// Its place in [`Waiting::flows`], if it has a flow.
+    turn: Option<Turn<Ticket>>,
+}
+
+/// The messages of a lane that have not started.
+#[derive(Debug, Default)]
+struct Waiting {
+    /// The messages without a flow, which go first.
+    urgent: RisingSet<Ticket>,
+    flows: FairQueue<Flow, Ticket>,
+}
+
+impl Waiting {
+    fn len(&self) -> usize {
+        self.urgent.len() + self.flows.len()
+    }
+
+    fn first(&self) -> Option<Ticket> {
+        self.urgent.first().or_else(|| Some(self.flows.first()?.item))
+    }
+
+    fn push(&mut self, ticket: Ticket, message: &Outgoing) -> Option<Turn<Ticket>> {
+        let Some(flow) = message.flow else {
+            self.urgent.insert(ticket);
+            return None;
+        };
+        Some(self.flows.push(flow, ticket, message.len()))
+    }
+
+    fn remove(&mut self, ticket: Ticket, turn: Option<Turn<Ticket>>) {
+        if let Some(turn) = turn {
+            self.flows.remove(turn);
+        } else {
+            self.urgent.remove(&ticket);
+        }
+    }
 }
 
 /// A message that has started, but is not sent yet.
@@ -110,8 +155,7 @@ pub(super) struct NextFragment<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Messages {
     stored: RisingMap<Ticket, StoredMessage>,
-    /// The messages that have not started.
-    waiting: RisingSet<Ticket>,
+    waiting: Waiting,
     sending: Option<Sending>,
     bytes: usize,
     started_bytes: usize,
@@ -138,8 +182,15 @@ impl Messages {
 
     pub(super) fn push(&mut self, ticket: Ticket, message: Outgoing) {
         self.bytes += message.len();
-        self.stored.insert(ticket, StoredMessage { message, first: None });
-        self.waiting.insert(ticket);
+        let turn = self.waiting.push(ticket, &message);
+        self.stored.insert(
+            ticket,
+            StoredMessage {
+                message,
+                first: None,
+                turn,
+            },
+        );
     }
 
     pub(super) fn get(&self, ticket: Ticket) -> Option<&StoredMessage> {
@@ -174,13 +225,13 @@ impl Messages {
     /// Records the transmission of the fragment from `next_fragment`. Returns whether it was the last
     /// fragment.
     pub(super) fn on_fragment_sent(&mut self, ticket: Ticket, sequence: Sequence, end: usize) -> bool {
-        let Some(StoredMessage { message, first }) = self.stored.get_mut(&ticket) else {
+        let Some(StoredMessage { message, first, turn }) = self.stored.get_mut(&ticket) else {
             return false;
         };
 
         if first.is_none() {
             *first = Some(sequence);
-            self.waiting.remove(&ticket);
+            self.waiting.remove(ticket, *turn);
             self.started_bytes += message.len();
         }
 
@@ -199,7 +250,7 @@ impl Messages {
         self.bytes -= stored.message.len();
         match stored.first {
             Some(_) => self.started_bytes -= stored.message.len(),
-            None => self.waiting.remove(&ticket),
+            None => self.waiting.remove(ticket, stored.turn),
         }
         self.sending.take_if(|sending| sending.ticket == ticket);
 

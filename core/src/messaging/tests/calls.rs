@@ -40,7 +40,13 @@ fn received(net: &Net, topic: &str) -> usize {
 }
 
 fn has_loss(net: &Net) -> bool {
-    net.has_event(1, ClusterEvent::MessagesLost { from: id(0) })
+    net.has_event(
+        1,
+        ClusterEvent::MessagesLost {
+            from: id(0),
+            topic: None,
+        },
+    )
 }
 
 #[test]
@@ -259,23 +265,22 @@ fn cancelled_request_is_withdrawn_or_reported_to_its_receiver() {
     }
 }
 
-#[test]
-fn broadcast_waits_only_when_it_cannot_be_kept_for_a_receiver() {
+/// Casts 44 messages more to all three nodes than can be kept for one that confirms nothing.
+fn flood_with_hung(hung: &[usize]) -> Net {
     let mut net = Net::new(3);
-    net.peers[1].confirms = false;
+    for &index in hung {
+        net.peers[index].confirms = false;
+    }
+
     for name in 0..10_300 {
-        net.submit(
-            0,
-            name,
-            Target::All,
-            net.message(MessageKind::Cast, vec![], ms(1_000)),
-        );
+        let message = net.message(MessageKind::Cast, vec![], ms(1_000));
+        net.submit(0, name, Target::All, message);
     }
     net.run(ms(2_000));
+    net
+}
 
-    let counts = Vec::from_iter(net.peers.iter().map(|peer| peer.received.len()));
-    assert_eq!(counts, [10_256, 256, 10_256]);
-
+fn count_refused_broadcasts(net: &Net) -> usize {
     let is_refusal = |event: &&Event| {
         matches!(
             event,
@@ -285,7 +290,24 @@ fn broadcast_waits_only_when_it_cannot_be_kept_for_a_receiver() {
             }
         )
     };
-    assert_eq!(net.peers[0].events.iter().filter(is_refusal).count(), 44);
+    net.peers[0].events.iter().filter(is_refusal).count()
+}
+
+#[test]
+fn broadcast_skips_a_receiver_for_which_it_cannot_be_kept() {
+    let net = flood_with_hung(&[1]);
+
+    let counts = Vec::from_iter(net.peers.iter().map(|peer| peer.received.len()));
+    assert_eq!(counts, [10_300, 256, 10_300]);
+    assert_eq!(count_refused_broadcasts(&net), 0);
+    assert!(has_loss(&net));
+}
+
+#[test]
+fn broadcast_fails_when_it_cannot_be_kept_for_any_receiver() {
+    let net = flood_with_hung(&[0, 1, 2]);
+
+    assert_eq!(count_refused_broadcasts(&net), 44);
     assert!(!has_loss(&net));
 }
 
@@ -360,6 +382,7 @@ fn leave_notice_is_confirmed_when_requests_with_a_key_have_ended() {
     let mut net = connected(Config::default());
     let may_leave = |net: &mut Net| net.act(1, |m, cx| m.prepare_leave(cx, &[id(0)]) <= cx.now);
     net.submit(0, 1, OTHER, request(&net, "t", "k", 0, LONG));
+    net.run(ms(10));
     net.request(0, 2, 1, vec![], LONG);
     net.run(ms(10));
     assert!(!may_leave(&mut net));

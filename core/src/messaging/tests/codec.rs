@@ -4,8 +4,8 @@ use crate::messaging::frame::{
 };
 use crate::messaging::numbers::{FeedKey, ValueNumber};
 use crate::wire::Tagged as _;
-use crate::wire::put_frame;
 use crate::wire::vectors::check;
+use crate::wire::{Reader, put_frame};
 use quickcheck::quickcheck;
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
@@ -94,7 +94,15 @@ quickcheck! {
             && is_exact(Stale { epoch })
             && is_exact(Skip { lane: LaneId::Unordered, epoch, to: sequence })
             && is_exact(Refused { lane: LaneId::Ordered, epoch, sequence })
-            && is_exact(Lost { acknowledged: epoch.0 > number, number: generation })
+    }
+
+    fn lost_round_trips(acknowledged: bool, number: u64, topic: Vec<u8>) -> bool {
+        let topic = (!topic.is_empty()).then(|| topic.into());
+        let lost = Lost { acknowledged, number: Generation(number), topic };
+
+        let mut buf = Vec::new();
+        lost.put(&mut buf);
+        Lost::read(&mut Reader::new(&buf)) == Some(lost)
     }
 }
 
@@ -260,6 +268,11 @@ fn documented_vectors_match_encoded_frames() {
     let lost = Lost {
         acknowledged: false,
         number: Generation(3),
+        topic: None,
+    };
+    let lost_in_topic = Lost {
+        topic: Some("t".into()),
+        ..lost.clone()
     };
 
     check(
@@ -351,6 +364,10 @@ fn documented_vectors_match_encoded_frames() {
             ),
             ("messaging.skip", whole(kind::SKIP, &|buf| skip.put(buf))),
             ("messaging.lost", whole(kind::LOST, &|buf| lost.put(buf))),
+            (
+                "messaging.lost_topic",
+                whole(kind::LOST, &|buf| lost_in_topic.put(buf)),
+            ),
         ],
     );
 }

@@ -32,6 +32,9 @@ fn receiver_is_notified_when_message_expires() {
     net.run(ms(1000));
     assert_eq!(
         net.peers[1].events,
-        [Event::Cluster(ClusterEvent::MessagesLost { from: id(0) })]
+        [Event::Cluster(ClusterEvent::MessagesLost {
+            from: id(0),
+            topic: None
+        })]
     );
 }

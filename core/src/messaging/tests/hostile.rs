@@ -247,8 +247,8 @@ quickcheck! {
                 }
             }
             net.now += ms(40);
-            net.act(0, |m, cx| m.handle_timeout(cx, true, |_| None));
-            net.act(1, |m, cx| m.handle_timeout(cx, true, |_| None));
+            net.act(0, |m, cx| m.handle_timeout(cx, None, |_| None));
+            net.act(1, |m, cx| m.handle_timeout(cx, None, |_| None));
         }
         net.run(ms(10_000));
         net.peers[0].messaging.common.outcomes.len() == 0

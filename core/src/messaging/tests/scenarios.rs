@@ -351,7 +351,10 @@ fn newest_absent_member_replaces_oldest_when_full() {
     assert!(
         net.peers[1]
             .events
-            .contains(&Event::Cluster(ClusterEvent::MessagesLost { from: id(0) }))
+            .contains(&Event::Cluster(ClusterEvent::MessagesLost {
+                from: id(0),
+                topic: None
+            }))
     );
 }
 

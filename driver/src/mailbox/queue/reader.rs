@@ -105,9 +105,9 @@ impl Reader {
         };
     }
 
-    pub(super) fn wait(&mut self, wait: Wait, waker: &Waker) {
+    pub(super) fn wait(&mut self, ledger: &mut Ledger, wait: Wait, waker: &Waker) {
         self.phase = Phase::Waiting(wait);
-        self.waker = Some(waker.clone());
+        ledger.set_waker(&mut self.waker, waker);
     }
 
     /// Wakes a waiting reader, and counts it as busy until it asks again.

@@ -83,8 +83,12 @@ impl Fixture {
     }
 
     fn take_logged_errors(&mut self) -> Vec<DeliveryError> {
-        let failures = self.ledger.take_effects().failures;
-        failures.into_iter().map(|failure| failure.error).collect()
+        let warnings = self.ledger.take_effects().warnings;
+        let error_of = |warning| match warning {
+            Warning::Unhandled { error, .. } => error,
+            other => panic!("unexpected warning: {other:?}"),
+        };
+        warnings.into_iter().map(error_of).collect()
     }
 }
 
@@ -94,6 +98,7 @@ fn topic(messages: usize, bytes: usize) -> Address {
 
 fn named() -> Address {
     Address::Named {
+        topic: TOPIC,
         lock: LockKey::new("lock").unwrap(),
         name: "name".into(),
         counts: Arc::default(),
@@ -274,7 +279,12 @@ fn reader_is_stuck_from_a_futile_wait_until_it_asks_again() {
 fn reader_that_is_held_back_is_not_stuck_even_while_it_is_probed() {
     let mut mailbox = Fixture::new(named());
     mailbox.push_and_take(0);
-    assert!(mailbox.queue.poll_stopped(at(0), Waker::noop()).is_pending());
+    assert!(
+        mailbox
+            .queue
+            .poll_stopped(&mut mailbox.ledger, at(0), Waker::noop())
+            .is_pending()
+    );
 
     let request = mailbox.push_request(0);
     mailbox.queue.cancel(&mut mailbox.ledger, at(2), request);
@@ -327,7 +337,12 @@ fn stop_wakes_the_reader_and_starts_its_last_step() {
     mailbox.push_request(1);
     assert_eq!(mailbox.poll_take(1), Poll::Ready(None));
     assert_eq!(mailbox.queue.busy_since(), Some(at(1)));
-    assert!(mailbox.queue.poll_stopped(at(1), Waker::noop()).is_ready());
+    assert!(
+        mailbox
+            .queue
+            .poll_stopped(&mut mailbox.ledger, at(1), Waker::noop())
+            .is_ready()
+    );
     assert_eq!(mailbox.sent(), []);
 }
 

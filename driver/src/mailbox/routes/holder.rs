@@ -5,6 +5,7 @@ use crate::mailbox::activity::NamedCounts;
 use crate::mailbox::ledger::{Ledger, QueueId};
 use crate::shared::work::Work;
 use bytes::Bytes;
+use quorate_core::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
@@ -105,6 +106,8 @@ pub(super) struct Named {
     pub(super) stuck: BTreeSet<Arc<str>>,
     /// The mailboxes whose readers are to end if they are still idle.
     pub(super) retiring: BTreeSet<Arc<str>>,
+    /// The mailboxes with an unanswered alarm, and when that was sent.
+    pub(super) open_alarms: BTreeMap<Arc<str>, Instant>,
     /// Wakes the holder when one of these sets gets an entry.
     pub(super) waker: Option<Waker>,
 }
@@ -127,11 +130,17 @@ impl Named {
         ledger.wake(&mut self.waker);
     }
 
+    pub(super) fn remind_of_alarm(&mut self, ledger: &mut Ledger, name: &str, sent_at: Instant) {
+        self.open_alarms.insert(name.into(), sent_at);
+        ledger.wake(&mut self.waker);
+    }
+
     /// Forgets a mailbox and its pending events.
     pub(super) fn remove(&mut self, id: QueueId, name: &str) {
         self.by_name.remove(name);
         self.unread.remove(&id);
         self.stuck.remove(name);
         self.retiring.remove(name);
+        self.open_alarms.remove(name);
     }
 }

@@ -2,12 +2,13 @@ use super::*;
 use crate::cluster::tests::TestClock;
 use crate::mailbox::Output;
 use crate::mailbox::holder_key;
+use crate::mailbox::load::{Load, MANY_REQUESTS};
 use crate::mailbox::tests::{Sender, TOPIC, at, confirmed, failed, new_stream, streamed, take_sent};
 use crate::shared::slot::lock;
 use crate::shared::{Shared, View};
 use DeliveryError::{Dropped, Full, NoHolder, NotServed};
-use quorate_core::TopicStats;
 use quorate_core::locks::RequestNumber;
+use quorate_core::{LockKey, TopicStats};
 use std::task::Poll;
 
 const LOCK: &str = "lock";
@@ -318,8 +319,7 @@ fn second_half_of_the_total_is_reserved_for_shallow_mailboxes() {
     assert_eq!(node.fill(&holder_key(LOCK, "one too many")), 0);
 
     node.routes.remove_holder(&lease);
-    assert_eq!(node.routes.holder_load.requests, 0);
-    assert_eq!(node.routes.holder_load.bytes, 0);
+    assert_eq!(node.routes.holder_load.of(&TOPIC), Load::default());
 }
 
 #[test]
@@ -327,7 +327,11 @@ fn only_shallow_mailboxes_admit_more_while_many_requests_wait() {
     let mut node = Fixture::new();
     node.add_named_holder();
 
-    node.routes.holder_load.requests = MANY_REQUESTS;
+    let many = Load {
+        requests: MANY_REQUESTS,
+        bytes: 0,
+    };
+    node.routes.holder_load.update(&TOPIC, Load::default(), many);
     assert_eq!(node.fill(&holder_key(LOCK, "a")), 2);
 }
 

@@ -1,11 +1,12 @@
 //! One feed at the subscribers' replica: its shared values, stored once, and a cursor for each subscription.
 
 use crate::error::MessageError;
+use crate::shared::slot::replace_waker;
 use bytes::Bytes;
 use quorate_core::{FeedId, MessageId, NewMessage};
 use slab::Slab;
 use std::collections::VecDeque;
-use std::task::{Poll, Waker};
+use std::task::Waker;
 
 /// Returns how many bytes a value counts against the limits.
 const fn cost(value: &Bytes) -> usize {
@@ -164,6 +165,13 @@ pub(super) struct Removed {
     _waker: Option<Waker>,
 }
 
+/// One of the two places in which a feed keeps unread values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Store {
+    Shared,
+    Private,
+}
+
 #[derive(Debug)]
 pub(super) struct Feed {
     id: FeedId,
@@ -199,19 +207,24 @@ impl Feed {
         self.log.bytes_from(self.log.start) + self.private_bytes
     }
 
-    /// Returns each reader, and the bytes that its eviction would help to free.
-    ///
-    /// A shared value is freed only with the last reader that needs it, so those readers split its cost. A
-    /// crowd that has yet to read one new value thus weighs less than a single reader that has stalled.
-    pub(super) fn backlogs(&self) -> impl Iterator<Item = (usize, usize)> {
-        let mut lags: Vec<usize> = self.readers.iter().map(|(_, reader)| self.lag(reader)).collect();
-        lags.sort_unstable();
+    pub(super) fn bytes_in(&self, store: Store) -> usize {
+        match store {
+            Store::Shared => self.log.bytes_from(self.log.start),
+            Store::Private => self.private_bytes,
+        }
+    }
 
-        self.readers.iter().map(move |(key, reader)| {
-            let lag = self.lag(reader);
-            let as_far_behind = lags.len() - lags.partition_point(|&other| other < lag);
-            (key, lag.div_ceil(as_far_behind) + reader.private_bytes)
-        })
+    /// Returns the readers that keep anything in a store, with the one that keeps the most last.
+    pub(super) fn readers_by_backlog(&self, store: Store) -> Vec<usize> {
+        let backlog = |key: &usize| match store {
+            Store::Shared => self.lag(&self.readers[*key]),
+            Store::Private => self.readers[*key].private_bytes,
+        };
+
+        let keys = self.readers.iter().map(|(key, _)| key);
+        let mut keys: Vec<_> = keys.filter(|key| backlog(key) > 0).collect();
+        keys.sort_by_key(backlog);
+        keys
     }
 
     fn lag(&self, reader: &Reader) -> usize {
@@ -349,21 +362,22 @@ impl Feed {
         reader.private_values = VecDeque::new();
     }
 
-    /// Returns a reader's next value, or the end of its stream.
-    pub(super) fn poll_next(&mut self, key: usize, waker: &Waker) -> Poll<Result<Bytes, MessageError>> {
+    /// Returns a reader's next value or the end of its stream, if that has arrived.
+    pub(super) fn next(&mut self, key: usize) -> Option<Result<Bytes, MessageError>> {
         if let Some(value) = self.take_value(key) {
             self.release_if_finished(key);
-            return Poll::Ready(Ok(value));
+            return Some(Ok(value));
         }
 
-        let reader = &mut self.readers[key];
-        if let Some(end) = &reader.end {
-            return Poll::Ready(Err(end.error.clone()));
-        }
+        let end = self.readers[key].end.as_ref()?;
+        Some(Err(end.error.clone()))
+    }
 
-        reader.waker = Some(waker.clone());
+    /// Makes a reader wait for its next value. Returns its previous waker, to be dropped outside the mutex.
+    #[must_use]
+    pub(super) fn park(&mut self, key: usize, waker: &Waker) -> Option<Waker> {
         self.parked.insert(key);
-        Poll::Pending
+        replace_waker(&mut self.readers[key].waker, waker)
     }
 
     fn take_value(&mut self, key: usize) -> Option<Bytes> {

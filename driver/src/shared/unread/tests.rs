@@ -1,4 +1,4 @@
-use super::feed::{Effects, Feed};
+use super::feed::{Effects, Feed, Store};
 use crate::error::MessageError;
 use bytes::Bytes;
 use quickcheck::quickcheck;
@@ -30,7 +30,11 @@ fn ids() -> (MessageId, FeedId) {
 }
 
 fn poll(feed: &mut Feed, reader: usize) -> Poll<Result<Bytes, MessageError>> {
-    feed.poll_next(reader, Waker::noop())
+    if let Some(next) = feed.next(reader) {
+        return Poll::Ready(next);
+    }
+    drop(feed.park(reader, Waker::noop()));
+    Poll::Pending
 }
 
 /// A reader with a queue of its own, in which `None` is a private value that has not arrived.
@@ -124,22 +128,21 @@ fn marks_without_values_end_their_reader() {
 }
 
 #[test]
-fn crowd_that_lacks_one_value_weighs_less_than_a_stalled_reader() {
+fn stores_list_only_their_own_readers_with_the_slowest_last() {
     let (id, feed_id) = ids();
     let mut feed = Feed::new(feed_id);
     let mut effects = Effects::default();
 
-    let stalled = feed.add_reader(id);
-    feed.push_mark(stalled, NO_LIMIT, &mut effects);
-    feed.push_private(stalled, vec![0; 1000].into(), NO_LIMIT, &mut effects);
-    for _ in 0..99 {
-        feed.add_reader(id);
+    let [slow, prompt, late] = [(); 3].map(|()| feed.add_reader(id));
+    feed.push_shared("first".into(), NO_LIMIT, &mut effects);
+    feed.push_shared("second".into(), NO_LIMIT, &mut effects);
+    for reader in [prompt, prompt, late] {
+        assert!(poll(&mut feed, reader).is_ready());
     }
-    feed.push_shared(vec![0; 40_000 - 64].into(), NO_LIMIT, &mut effects);
+    feed.push_mark(prompt, NO_LIMIT, &mut effects);
 
-    for (reader, bytes) in feed.backlogs() {
-        assert_eq!(bytes, if reader == stalled { 1528 } else { 400 });
-    }
+    assert_eq!(feed.readers_by_backlog(Store::Shared), [late, slow]);
+    assert_eq!(feed.readers_by_backlog(Store::Private), [prompt]);
 }
 
 #[test]

@@ -243,11 +243,17 @@ fn holder_is_woken_when_lock_is_revoked() {
     assert_eq!(never, Ok(false), "no lock has this token");
 }
 
+fn fill_command_queue(cluster: &Cluster) {
+    for _ in 0..COMMAND_QUEUE {
+        assert_eq!(block_on(poll_once(cluster.refresh_seeds())), None);
+    }
+}
+
 #[test]
 fn dropped_guard_releases_lock_without_running_driver() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
-    block_on(async { while poll_once(node.cluster.refresh_seeds()).await.is_some() {} });
+    fill_command_queue(&node.cluster);
     let lease = guard.view();
     std::thread::spawn(move || drop(guard)).join().unwrap();
     assert_eq!(lease.check(), Err(LockError::Released));
@@ -261,7 +267,7 @@ fn lock_is_released_when_release_is_dropped_before_driver_receives_it() {
         let mut node = TestNode::new();
         let guard = node.acquire("k");
         if is_queue_full {
-            block_on(async { while poll_once(node.cluster.refresh_seeds()).await.is_some() {} });
+            fill_command_queue(&node.cluster);
         }
         let lease = guard.lease();
         let mut release = Box::pin(guard.release());

@@ -1,5 +1,6 @@
 //! Checks what the documentation promises for a cluster that has recovered. All random operations have ended.
 
+use super::hogs::Hog;
 use super::messages::{BURST, LARGE};
 use super::services::{NAMED, SCHEDULED};
 use super::{IN_TIME, User};
@@ -22,7 +23,7 @@ const REST: Duration = Duration::from_secs(30);
 /// Maximum time for which a process watches the shards.
 pub(crate) const SHARD_CHECKS: Duration = EVENS_OUT.saturating_add(REST);
 
-type Checked = Result<(), Box<dyn Error>>;
+pub(super) type Checked = Result<(), Box<dyn Error>>;
 
 /// The latest items from a lock's watch and from an election's stream. A field is `None` before the first
 /// item and after the end of its stream.
@@ -64,7 +65,7 @@ impl User {
         (observed, tasks)
     }
 
-    pub(super) async fn check(mut self, observed: &Observed) -> Checked {
+    pub(super) async fn check(mut self, observed: &Observed, hog: Option<Hog>) -> Checked {
         let key = format!("own {}", self.env);
         let guard = self.cluster.lock(&key).acquire().await?;
         drop(guard);
@@ -76,6 +77,9 @@ impl User {
         self.check_shards_even_out().await?;
         self.check_entity_request().await?;
         self.check_burst().await?;
+        if let Some(hog) = hog {
+            self.check_bystander(hog).await?;
+        }
         self.check_schedule().await?;
         self.check_rest().await?;
         Ok(self.check_feeds().await?)
@@ -296,11 +300,12 @@ impl User {
             stats.shards_unowned,
             stats.entities_running,
             stats.subscribers,
+            stats.receivers_skipped,
             stats.lock_waits.count().abs_diff(stats.lock_holds.count()),
         ];
         self.report(check!(
             GaugesReturnToZero,
-            gauges == [0; 8],
+            gauges == [0; 9],
             "an idle node has the gauges {gauges:?}"
         ));
     }

@@ -92,6 +92,8 @@ struct History {
     values: Vec<Audience>,
     /// The subscribers that were added, and that `left` has not reported yet.
     present: BTreeMap<SubscriberId, StreamNumber>,
+    /// Whether the instance has returned by itself, with a valid lease.
+    has_ended_in_order: bool,
 }
 
 /// A subscription that has yielded a value, and has neither ended nor been dropped.
@@ -208,6 +210,7 @@ impl Instance {
             running_in: env.process(),
             values: Vec::new(),
             present: BTreeMap::new(),
+            has_ended_in_order: false,
         };
         program.feeds.instances.borrow_mut().insert(number, history);
 
@@ -281,6 +284,11 @@ impl Instance {
         self.history().present.insert(id, stream);
     }
 
+    /// Records that the instance is about to return.
+    fn end(self, inbox: &Inbox<Bytes, Bytes>) {
+        self.history().has_ended_in_order = inbox.lease().check().is_ok();
+    }
+
     /// Sends a burst of shared and private values.
     fn publish(&self) {
         let recent = &self.added[self.added.len().saturating_sub(RECENT_SUBSCRIBERS)..];
@@ -331,6 +339,31 @@ impl Reader {
             "{stream:?} yields {received:?} instead of {expected:?}"
         )
     }
+
+    /// Checks that a stream which its instance has ended in order has yielded everything that was sent before.
+    fn on_end(&self, error: &MessageError) -> Result<(), String> {
+        let feeds = &self.program.feeds;
+        let stream = self.stream;
+        let Some(OpenStream { last, .. }) = feeds.streams.borrow().get(&stream).copied() else {
+            return Ok(());
+        };
+
+        // `Dropped` also stands for a lease that was suspended or lost, which cuts the stream off.
+        let history = &feeds.instances.borrow()[&last.instance];
+        let was_present = history.present.values().any(|&other| other == stream);
+        let is_orderly = match error {
+            MessageError::Moved => true,
+            MessageError::Dropped => history.has_ended_in_order && was_present,
+            _ => false,
+        };
+
+        let missing = feeds.next_value(stream, last);
+        check!(
+            EndedStreamIsComplete.unless(!is_orderly),
+            missing.is_none(),
+            "{stream:?} ends with {error:?} after {last:?}, but lacks {missing:?}"
+        )
+    }
 }
 
 impl Drop for Reader {
@@ -358,6 +391,7 @@ impl Program {
         while let Some((request, reply)) = instance.next_request(&mut inbox).await {
             self.take_time(&env, 4, Duration::from_millis(400)).await;
             if one_in(64) {
+                instance.end(&inbox);
                 return Err("on purpose".into());
             }
 
@@ -371,6 +405,8 @@ impl Program {
                 report(&env, self.on_alarm(&key, cluster.system_time()));
             }
         }
+
+        instance.end(&inbox);
         Ok(())
     }
 
@@ -485,6 +521,9 @@ impl User {
         };
 
         let read = async {
+            // A reader that starts late finds a backlog, and sometimes the end of its stream behind that.
+            self.program.take_time(&self.env, 4, Duration::from_secs(3)).await;
+
             let end = loop {
                 match values.next().await {
                     Some(Ok(value)) => self.report(reader.on_value(Position::decode(value))),
@@ -507,6 +546,9 @@ impl User {
                 is_expected,
                 "a stream ends with {end:?}"
             ));
+            if let Some(error) = end {
+                self.report(reader.on_end(&error));
+            }
         };
 
         self.env.timeout(limit, read).await;

@@ -11,8 +11,8 @@ use std::rc::Rc;
 const TOPIC: &str = "echo";
 /// The topic whose replies take up an eighth of the window.
 pub(super) const LARGE: &str = "large";
-/// Maximum number of requests that a process sends at once. It exceeds the capacity of the driver's command
-/// queue.
+/// Maximum number of requests that a process sends at once. It exceeds the number of commands that the driver
+/// keeps for callers that are gone.
 pub(super) const BURST: u64 = 300;
 const SLOW_STEP: Duration = Duration::from_secs(1);
 /// Length of the number and the lane at the start of each payload, in bytes.

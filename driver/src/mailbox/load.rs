@@ -1,0 +1,122 @@
+//! Shares the room for the requests that wait for lock holders: between topics, and between a topic's keys.
+
+use bytes::Bytes;
+use quorate_core::{fair_share, total_for_share};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A topic that has the room to itself gets as much as this many full mailboxes.
+pub(super) const MAILBOXES: usize = 8;
+/// Once this many of a topic's requests are waiting, only its shallow mailboxes admit more. It is below the
+/// number of requests that a sender may have in flight for one topic.
+pub(super) const MANY_REQUESTS: u64 = 32_768;
+/// A mailbox with fewer bytes than this is shallow. Even a key that keeps up gets a few requests at once.
+pub(super) const SHALLOW_BYTES: usize = 2048;
+
+/// A number of waiting requests, and their total [cost](super::queue::cost).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Load {
+    pub(super) requests: u64,
+    pub(super) bytes: usize,
+}
+
+/// The limit that keeps a request out of its mailbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Limit {
+    Mailbox {
+        bytes: usize,
+    },
+    /// The rest of the topic's share is reserved for shallow mailboxes.
+    HalfOfShare {
+        bytes: usize,
+    },
+    Share {
+        bytes: usize,
+    },
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Mailbox { bytes } => write!(f, "{bytes} bytes in one inbox"),
+            Self::HalfOfShare { bytes } => write!(
+                f,
+                "{SHALLOW_BYTES} bytes in one inbox, once its topic has {bytes} bytes or {MANY_REQUESTS} requests"
+            ),
+            Self::Share { bytes } => write!(f, "{bytes} bytes in all inboxes of the topic"),
+        }
+    }
+}
+
+/// The requests that are waiting in the mailboxes of all holders.
+#[derive(Debug)]
+pub(super) struct HolderLoad {
+    /// The size of a full mailbox.
+    mailbox_bytes: usize,
+    /// Only the topics with waiting requests.
+    topics: BTreeMap<Bytes, Load>,
+    bytes: usize,
+}
+
+impl HolderLoad {
+    pub(super) const fn new(mailbox_bytes: usize) -> Self {
+        Self {
+            mailbox_bytes,
+            topics: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Accounts for a change to one of a topic's mailboxes.
+    pub(super) fn update(&mut self, topic: &Bytes, before: Load, after: Load) {
+        if before == after {
+            return;
+        }
+        self.bytes = self.bytes - before.bytes + after.bytes;
+
+        let Some(load) = self.topics.get_mut(topic) else {
+            self.topics.insert(topic.clone(), after);
+            return;
+        };
+        load.requests = load.requests - before.requests + after.requests;
+        load.bytes = load.bytes - before.bytes + after.bytes;
+        if load.requests == 0 {
+            self.topics.remove(topic);
+        }
+    }
+
+    /// Checks whether one of a topic's mailboxes, which contains `waiting` bytes, may take `cost` more.
+    pub(super) fn check_room(&self, topic: &Bytes, waiting: usize, cost: usize) -> Result<(), Limit> {
+        // An empty mailbox takes even a request that is larger than the mailbox.
+        if waiting > 0 && waiting + cost > self.mailbox_bytes {
+            return Err(Limit::Mailbox {
+                bytes: self.mailbox_bytes,
+            });
+        }
+
+        let own = self.of(topic);
+        let total = total_for_share(self.mailbox_bytes.saturating_mul(MAILBOXES));
+        let share = fair_share(total, self.bytes - own.bytes);
+
+        // Reserve the second half of the share for mailboxes that keep up, so that busy keys cannot lock out
+        // the others.
+        let is_half_full = own.bytes >= share / 2 || own.requests >= MANY_REQUESTS;
+        if is_half_full && waiting >= SHALLOW_BYTES {
+            return Err(Limit::HalfOfShare { bytes: share / 2 });
+        }
+        if own.bytes + cost > share {
+            return Err(Limit::Share { bytes: share });
+        }
+        Ok(())
+    }
+
+    pub(super) fn of(&self, topic: &Bytes) -> Load {
+        self.topics.get(topic).copied().unwrap_or_default()
+    }
+
+    /// Returns the topic with the most bytes.
+    pub(super) fn largest(&self) -> Option<&Bytes> {
+        let (topic, _) = self.topics.iter().max_by_key(|(_, load)| load.bytes)?;
+        Some(topic)
+    }
+}
