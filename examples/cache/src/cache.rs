@@ -3,6 +3,7 @@
 use quorate::{Bytes, Closed, Cluster, ClusterEvent, Events, MessageError, Topic, WorkError};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
 
 /// The invalidation that evicts all rows. Any other invalidation carries the key of one row.
 const ALL: Bytes = Bytes::from_static(b"all");
@@ -49,7 +50,16 @@ impl<T: Clone> Cache<T> {
 
         let follower = cache.clone();
         let follow = async move {
-            let (result, ()) = tokio::join!(serve, follower.follow_events(events));
+            let must_reset = Notify::new();
+            let keep_up = async {
+                tokio::select! {
+                    biased;
+                    () = follower.follow_events(events, &must_reset) => {}
+                    () = follower.reset_others(&must_reset) => {}
+                }
+            };
+
+            let (result, ()) = tokio::join!(serve, keep_up);
             result
         };
 
@@ -58,8 +68,8 @@ impl<T: Clone> Cache<T> {
 
     /// Returns a row from the cache, or else from the database through `fetch`.
     ///
-    /// The row can be stale for a few seconds: while an invalidation is in flight, and until this replica
-    /// notices that it was paused or disconnected.
+    /// The row can be stale until [`invalidate`](Self::invalidate) returns. If this replica was paused,
+    /// disconnected or too slow, it can stay so for a few more seconds, until the replica learns what it missed.
     pub async fn get(&self, key: u64, fetch: impl Future<Output = T>) -> T {
         // Without a quorum, other replicas may write without this one.
         if !self.cluster.has_quorum() {
@@ -84,7 +94,10 @@ impl<T: Clone> Cache<T> {
         row
     }
 
-    /// Evicts a row on all replicas, waiting for a quorum if necessary. Call this after each database write.
+    /// Evicts a row on all replicas. Call this after each database write.
+    ///
+    /// This waits for a quorum, and on a new node until that is ready. The others serve the old row meanwhile,
+    /// so await [`Cluster::ready`] before your first write.
     ///
     /// Don't drop the future early, and don't write after the node has left. Either could leave the stale row
     /// on other replicas.
@@ -93,35 +106,58 @@ impl<T: Clone> Cache<T> {
     /// [`Closed`] if the node leaves the cluster. The others then evict all rows.
     pub async fn invalidate(&self, key: u64) -> Result<(), Closed> {
         self.evict(key);
+        self.broadcast(key.to_string().into()).await
+    }
 
+    /// Retries until each member either gets an invalidation, or is told that it has missed one.
+    async fn broadcast(&self, invalidation: Bytes) -> Result<(), Closed> {
         loop {
-            match self.invalidations.broadcast(&key.to_string().into()).await {
-                // A member that missed the message will get a `MessagesLost` event.
+            // A member that falls behind is skipped until its backlog is gone. With `cast_all`, whose messages
+            // never time out, it could keep a stale row for much longer.
+            match self.invalidations.broadcast(&invalidation).await {
+                // The answers don't matter, because a member that missed the message gets `MessagesLost`.
                 Ok(_) => return Ok(()),
                 Err(MessageError::Closed) => return Err(Closed),
+                // Nothing was sent, so nobody is told: there was no quorum or no room, or the node wasn't ready.
                 Err(_) => {}
             }
         }
     }
 
     /// Evicts all rows whenever an invalidation may have been missed.
-    async fn follow_events(&self, mut events: Events) {
+    async fn follow_events(&self, mut events: Events, must_reset: &Notify) {
         while let Some(event) = events.next().await {
-            // A failed cast needs no retry: its receiver has either left, or gets `MessagesLost`.
             match event {
                 ClusterEvent::MemberJoined(member) => {
                     // It may have cached rows that this replica wrote before they met.
-                    let _ = self.invalidations.cast(member.id, &ALL).await;
+                    let sent = self.invalidations.cast(member.id, &ALL).await;
+                    if sent.is_err() {
+                        must_reset.notify_one();
+                    }
                 }
                 // A former member may have written a row and crashed before sending the invalidation.
-                ClusterEvent::MemberLeft { .. } | ClusterEvent::MessagesLost { .. } => self.evict_all(),
+                ClusterEvent::MemberLeft { .. } => self.evict_all(),
+                // A skipped replica gets this when the gap begins, and again after it has ended. The second
+                // report evicts the rows that were cached in between.
+                ClusterEvent::MessagesLost { .. } => self.evict_all(),
                 // The events that were skipped could be any of the above.
                 ClusterEvent::Lagged(_) => {
                     self.evict_all();
-                    let _ = self.invalidations.cast_all(&ALL).await;
+                    must_reset.notify_one();
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Evicts all rows on the other replicas after each notification. That can take long, so it must not hold
+    /// up [`follow_events`](Self::follow_events).
+    async fn reset_others(&self, must_reset: &Notify) {
+        loop {
+            must_reset.notified().await;
+
+            // This fails only if the node leaves, which has the same effect.
+            let _ = self.broadcast(ALL).await;
         }
     }
 

@@ -1,9 +1,12 @@
-//! Runs the cache in the simulator, with every kind of fault.
+//! Runs the cache in the simulator, with every kind of fault, and with a replica that falls behind.
 
 use super::Cache;
-use quorate_sim::{Cluster, Draw, Duration, Env, Host, Schedule, Sim, check};
+use quorate::{ClusterEvent, Events};
+use quorate_sim::{Cluster, Draw, Duration, Env, Host, Schedule, Sim, block_on, check, config};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::future::ready;
+use std::pin::pin;
 use std::rc::Rc;
 
 const CHAOS: Duration = Duration::from_secs(60);
@@ -77,5 +80,77 @@ fn no_cache_keeps_old_rows() {
             }
         }
         Ok(())
+    });
+}
+
+/// Starts three nodes, and waits until they know each other.
+async fn start_nodes(env: &Env) -> [Cluster; 3] {
+    let first = env.start(config()).await.unwrap();
+    let joining = config().seed(first.local_addr().to_string());
+    let second = env.start(joining.clone()).await.unwrap();
+    let third = env.start(joining).await.unwrap();
+
+    let nodes = [first, second, third];
+    while nodes.iter().any(|node| node.members().len() < 2) {
+        env.sleep(DELAY).await;
+    }
+    nodes
+}
+
+/// Polls a future only once per [`DELAY`], as an overloaded runtime would.
+async fn run_slowly(env: Env, future: impl Future) {
+    let mut future = pin!(future);
+    while env.timeout(Duration::ZERO, &mut future).await.is_none() {
+        env.sleep(DELAY).await;
+    }
+}
+
+/// Waits for the next report of lost messages, and returns its topic.
+async fn next_loss(events: &mut Events) -> Option<String> {
+    loop {
+        if let ClusterEvent::MessagesLost { topic, .. } = events.next().await.unwrap() {
+            return topic;
+        }
+    }
+}
+
+#[test]
+fn skipped_replica_evicts_rows_that_it_cached_during_the_gap() {
+    const KEY: u64 = 0;
+    /// More invalidations than a sender buffers for one receiver.
+    const BURST: u64 = 11_000;
+
+    block_on(1, async {
+        let env = Env::current();
+        let [
+            (writer, follow_writer),
+            (prompt, follow_prompt),
+            (slow, follow_slow),
+        ] = start_nodes(&env).await.map(Cache::new);
+        let mut events = slow.cluster.events();
+        env.spawn(follow_writer);
+        env.spawn(follow_prompt);
+
+        // The third replica's handler stalls until the writer begins to skip it.
+        for key in 1..=BURST {
+            let writer = writer.clone();
+            env.spawn(async move { writer.invalidate(key).await });
+        }
+        assert_eq!(next_loss(&mut events).await, None);
+        env.spawn(run_slowly(env.clone(), follow_slow));
+
+        // It acts on that report, and caches a row while it works through its backlog.
+        env.sleep(10 * DELAY).await;
+        slow.get(KEY, ready("old")).await;
+        prompt.get(KEY, ready("old")).await;
+
+        writer.invalidate(KEY).await.unwrap();
+        env.sleep(3 * DELAY).await;
+        assert_eq!(prompt.get(KEY, ready("new")).await, "new");
+        assert_eq!(slow.get(KEY, ready("new")).await, "old", "it was not skipped");
+
+        assert_eq!(next_loss(&mut events).await.as_deref(), Some("invalidations"));
+        env.sleep(2 * DELAY).await;
+        assert_eq!(slow.get(KEY, ready("new")).await, "new");
     });
 }
