@@ -16,7 +16,9 @@ use std::sync::Arc;
 use tracing::Span;
 
 /// Maximum number of queued commands that outlive their callers.
-pub(crate) const COMMAND_QUEUE: usize = 256;
+///
+/// Shuttle's scenarios have only a few callers, so they need a lower limit to exceed it.
+pub(crate) const COMMAND_QUEUE: usize = if cfg!(all(test, shuttle)) { 2 } else { 256 };
 
 /// Commands from handles to the driver.
 #[derive(Debug)]

@@ -5,14 +5,16 @@
 //! rescues it later.
 //!
 //! The first scenarios each aim at one handover between threads, and are short enough to hit a window of a
-//! single step. The others disturb a whole application. All use only the public API.
+//! single step. The others disturb a whole application. All drive the node through its public API.
 
 mod oracle;
 mod runtime;
 mod scheduler;
 mod service;
 
-use crate::{Inbox, Lease, Subscribers};
+use crate::shared::command::COMMAND_QUEUE;
+use crate::{Closed, Inbox, Lease, Subscribers};
+use futures_lite::future::poll_once;
 use futures_util::future::join_all;
 use runtime::{Node, TaskHandle, advance_clock, random, spawn, spin, within};
 use scheduler::explore;
@@ -30,6 +32,97 @@ const AT_ONCE: Duration = Duration::ZERO;
 const PROMPTLY: Duration = Duration::from_millis(100);
 /// The default ttl of an entity's shard. Its lock is renewed after a third of this time.
 const SHARD_TTL: Duration = Duration::from_secs(3);
+/// The number of threads that use the command queue at once.
+const CALLERS: usize = 3;
+/// The number of calls that each of them makes. One caller is enough to exceed the queue's limit.
+const CALLS: usize = COMMAND_QUEUE + 1;
+
+/// Runs [`CALLERS`] threads, and checks that all of them finish without waiting for a timer.
+async fn run_callers<F: Future + Send + 'static>(caller: impl Fn() -> F) {
+    let callers = Vec::from_iter((0..CALLERS).map(|_| spawn(caller())));
+    within(
+        AT_ONCE,
+        "the calls",
+        join_all(callers.iter().map(TaskHandle::join)),
+    )
+    .await;
+}
+
+#[test]
+fn queued_commands_keep_their_order() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let id = cluster.id();
+
+        // Each reply is the position at which its request reached the handler.
+        let topic = cluster.topic::<(), usize>("positions");
+        let mut handled = 0;
+        spawn(topic.serve(move |(), _| {
+            handled += 1;
+            async move { Ok(handled) }
+        }));
+
+        run_callers(|| {
+            let topic = topic.clone();
+            async move {
+                let replies = join_all((0..CALLS).map(|_| topic.request(id, &()))).await;
+                let positions = Vec::from_iter(replies.into_iter().map(Result::unwrap));
+                assert!(positions.is_sorted(), "a request was overtaken: {positions:?}");
+            }
+        })
+        .await;
+
+        let last = topic.request(id, &()).await.unwrap();
+        assert_eq!(last, CALLERS * CALLS + 1, "a request was handled twice");
+        cluster.shutdown().await;
+    });
+}
+
+#[test]
+fn queued_commands_beyond_the_limit_leave_with_their_callers() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+
+        run_callers(|| {
+            let cluster = cluster.clone();
+            async move {
+                for _ in 0..CALLS {
+                    // This queues a command, and drops its call.
+                    poll_once(cluster.stats()).await;
+
+                    // Each of the other callers has at most one call.
+                    let queued = cluster.handle.commands.len();
+                    assert!(queued < COMMAND_QUEUE + CALLERS, "{queued} commands are queued");
+                }
+
+                // No withdrawal may remove a command that is still awaited.
+                cluster.stats().await.unwrap();
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn queued_commands_fail_when_the_driver_stops() {
+    explore(FOCUSED_RUNS, || async {
+        let Node { cluster, driver } = Node::start();
+        spawn(async move {
+            spin(100);
+            driver.abort();
+        });
+
+        run_callers(|| {
+            let cluster = cluster.clone();
+            async move {
+                // No time passes, so a sleep can only end because the driver has stopped.
+                let results = join_all((0..CALLS).map(|_| cluster.sleep(PROMPTLY))).await;
+                assert_eq!(results, [Err(Closed); CALLS]);
+            }
+        })
+        .await;
+    });
+}
 
 #[test]
 fn dropped_guard_hands_its_lock_over() {

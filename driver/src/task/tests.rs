@@ -370,7 +370,7 @@ fn command_beyond_the_limit_stays_only_as_long_as_its_caller() {
             result.is_pending() && wakes > 0,
             "only some of the commands were processed"
         );
-        assert_eq!(driver.commands.len(), COMMAND_QUEUE + 1 - COMMAND_BOUND);
+        assert_eq!(driver.commands.len() + COMMAND_BOUND, COMMAND_QUEUE + 1);
 
         // The driver gets to the command without its caller being polled.
         while driver.commands.len() > 0 {
