@@ -124,9 +124,9 @@ impl<Q, R> Entities<Q, R> {
     /// retries wait for the backlog, and so does a new row whose time is further in the past or is shared by
     /// 1,000 other rows.
     ///
-    /// A query that fails or takes more than 10 s is logged and retried. A key whose length is out of range
-    /// is logged and skipped. [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the
-    /// oldest overdue row.
+    /// A query that fails or takes more than 10 s is logged, and a backlog is then read again from its first row.
+    /// A key whose length is out of range is logged and skipped.
+    /// [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the oldest overdue row.
     ///
     /// If an alarm was more than 1 s overdue when this replica acquired its shard, as after a crash of the
     /// previous owner, its key is logged before it is sent. That applies to the first 8 such alarms of a shard.
