@@ -120,3 +120,45 @@ impl HolderLoad {
         Some(topic)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quickcheck::quickcheck;
+
+    const TOPICS: [Bytes; 2] = [Bytes::from_static(b"a"), Bytes::from_static(b"b")];
+
+    fn load_of(costs: &[usize]) -> Load {
+        Load {
+            requests: costs.len() as u64,
+            bytes: costs.iter().sum(),
+        }
+    }
+
+    quickcheck! {
+        fn accounts_match_the_mailboxes_after_each_step(steps: Vec<(u8, Option<u8>)>) -> bool {
+            let mut load = HolderLoad::new(1024);
+            // For each topic, the costs of the requests in its two mailboxes.
+            let mut model: [[Vec<usize>; 2]; 2] = Default::default();
+
+            for (choice, added) in steps {
+                let topic = usize::from(choice % 2);
+                let mailbox = &mut model[topic][usize::from(choice / 2 % 2)];
+
+                let before = load_of(mailbox);
+                match added {
+                    Some(cost) if choice < 128 => mailbox.push(usize::from(cost) + 1),
+                    Some(_) => mailbox.truncate(mailbox.len().saturating_sub(1)),
+                    None => mailbox.clear(),
+                }
+                load.update(&TOPICS[topic], before, load_of(mailbox));
+
+                let expected = model.each_ref().map(|mailboxes| load_of(&mailboxes.concat()));
+                assert_eq!(TOPICS.each_ref().map(|topic| load.of(topic)), expected);
+                assert_eq!(load.bytes, expected[0].bytes + expected[1].bytes);
+                assert_eq!(load.topics.len(), expected.iter().filter(|load| load.requests > 0).count());
+            }
+            true
+        }
+    }
+}

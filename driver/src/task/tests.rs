@@ -1,6 +1,7 @@
 //! Tests of the driver with a scripted [`Io`], in virtual time.
 
 mod entropy;
+mod failures;
 mod joins;
 mod locks;
 
@@ -13,7 +14,7 @@ use crate::shared::command::COMMAND_QUEUE;
 use bytes::Bytes;
 use futures_lite::future::{block_on, poll_once, zip};
 use quorate_core::ClusterEvent;
-use quorate_core::{Config, NodeId, Path, WallTime};
+use quorate_core::{Config, NodeId, Path, TransmitError, WallTime};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -23,6 +24,13 @@ use std::sync::{Mutex, MutexGuard, Weak};
 use std::task::{Wake, Waker};
 
 const PEER: &str = "127.0.0.1:4000";
+
+/// A way in which the socket or the resolver fails.
+#[derive(Clone, Copy, Debug)]
+enum Failure {
+    Hang,
+    Error,
+}
 
 /// State that the test and the Io share.
 #[derive(Default)]
@@ -45,6 +53,12 @@ struct World {
     stopped: Duration,
     /// The last time that was read from a [`FakeClock`].
     read_at: Option<Instant>,
+    send_failure: Option<Failure>,
+    /// The number of bytes that the socket has accepted.
+    sent_bytes: usize,
+    /// The names that fail to resolve. All others have the address of [`PEER`].
+    failing_names: BTreeMap<String, Failure>,
+    lookups: usize,
 }
 
 #[derive(Clone, Default)]
@@ -128,9 +142,17 @@ impl Io for FakeIo {
     }
 
     fn poll_send(&mut self, _: &mut Context<'_>, batch: &mut SendBatch) -> Poll<()> {
+        let mut world = self.world();
         while let Some(run) = batch.front(usize::MAX) {
             let len = run.bytes.len();
-            batch.advance(len);
+            match world.send_failure {
+                Some(Failure::Hang) => return Poll::Pending,
+                Some(Failure::Error) => batch.refuse(TransmitError::Other),
+                None => {
+                    world.sent_bytes += len;
+                    batch.advance(len);
+                }
+            }
         }
         Poll::Ready(())
     }
@@ -148,8 +170,16 @@ impl Io for FakeIo {
         }
     }
 
-    fn resolve(&self, _: String) -> ResolveFuture {
-        Box::pin(std::future::pending())
+    fn resolve(&self, host: String) -> ResolveFuture {
+        let mut world = self.world();
+        world.lookups += 1;
+
+        let result = match world.failing_names.get(&host) {
+            Some(Failure::Hang) => return Box::pin(std::future::pending()),
+            Some(Failure::Error) => Err(io::ErrorKind::NotFound.into()),
+            None => Ok(vec![PEER.parse::<SocketAddr>().unwrap().ip()]),
+        };
+        Box::pin(std::future::ready(result))
     }
 }
 

@@ -7,6 +7,7 @@ use crate::mailbox::tests::{Sender, TOPIC, at, confirmed, failed, new_stream, st
 use crate::shared::slot::lock;
 use crate::shared::{Shared, View};
 use DeliveryError::{Dropped, Full, NoHolder, NotServed};
+use quickcheck::quickcheck;
 use quorate_core::locks::RequestNumber;
 use quorate_core::{LockKey, TopicStats};
 use std::task::Poll;
@@ -289,8 +290,11 @@ fn full_inbox_refuses_requests_until_one_is_taken() {
     let inbox = node.open_inbox(&lease).unwrap();
     assert_eq!(node.fill(&holder_key(LOCK, "")), 8);
 
-    node.take(inbox);
-    assert_eq!(node.fill(&holder_key(LOCK, "")), 1);
+    // The inbox never runs empty, while several times the room of the whole topic passes through it.
+    for _ in 0..200 {
+        node.take(inbox);
+        assert_eq!(node.fill(&holder_key(LOCK, "")), 1);
+    }
 }
 
 #[test]
@@ -481,4 +485,67 @@ fn streams_end_with_their_lease_without_help_from_the_reader() {
     node.advance_to(LEASE_END);
     assert_eq!(node.sent(), [failed(stream, Dropped)]);
     assert_eq!(node.routes.timer(), None);
+}
+
+quickcheck! {
+    fn topic_is_charged_for_exactly_its_waiting_requests(steps: Vec<(u8, u8)>) -> bool {
+        let mut node = Fixture::new();
+        let mut lease = node.add_named_holder();
+        let mut readers = BTreeMap::new();
+        let mut costs = BTreeMap::new();
+
+        for (action, choice) in steps {
+            let name = (choice % 3).to_string();
+            let reader: Option<ReaderId> = readers.get(&*name).copied();
+            let now = node.now();
+
+            match (action % 16, reader) {
+                (0..=1, Some(reader)) => {
+                    let polled = node.routes.with_queue(reader.queue, |queue, ledger| {
+                        queue.poll_take(ledger, now, Waker::noop())
+                    });
+                    if let Some(Poll::Ready(Some((taken, _)))) = polled {
+                        costs.remove(&taken);
+                    }
+                }
+                (2, Some(reader)) => {
+                    node.routes.with_queue(reader.queue, Queue::release);
+                    readers.remove(&*name);
+                }
+                (3, _) => {
+                    if let Some(&request) = costs.keys().nth(usize::from(choice % 4)) {
+                        node.routes.cancel(now, request);
+                    }
+                }
+                (4, _) => node.advance_to(at(90).min(now + Duration::from_secs(6))),
+                (5, _) if choice < 32 => node.routes.close_for_move(&lease),
+                (5, _) => {
+                    node.routes.remove_holder(&lease);
+                    lease = node.add_named_holder();
+                    readers.clear();
+                }
+                _ => {
+                    let mut request = node.sender.request(now, 16 * usize::from(choice));
+                    request.key = holder_key(LOCK, &name);
+                    costs.insert(request.reply_to, cost(&request));
+                    node.deliver(request);
+                }
+            }
+
+            while let Some(event) = node.next_event(&lease) {
+                if let MailboxEvent::Unread { name, reader } = event {
+                    readers.insert(name, reader);
+                }
+            }
+            for output in node.sent() {
+                if let Output::Answer { to, .. } = output {
+                    costs.remove(&to);
+                }
+            }
+
+            let expected = Load { requests: costs.len() as u64, bytes: costs.values().sum() };
+            assert_eq!(node.routes.holder_load.of(&TOPIC), expected);
+        }
+        true
+    }
 }

@@ -87,3 +87,44 @@ fn initial_joins_survive_an_overflowing_queue() {
     assert_eq!(next_now(&mut events), Some(ClusterEvent::MemberJoined(member)));
     assert_eq!(next_now(&mut events), Some(ClusterEvent::Lagged(1)));
 }
+
+#[test]
+fn late_stream_and_view_have_the_latest_state_of_a_member() {
+    let (cluster, mut driver, _io) = idle_node();
+    let mut early = cluster.events();
+    let mut member = nameless_member();
+    member.name = "replica".into();
+    let join = ClusterEvent::MemberJoined(member.clone());
+    apply(&mut driver, join.clone());
+
+    member.addr.set_port(4001);
+    let update = ClusterEvent::MemberUpdated(member.clone());
+    apply(&mut driver, update.clone());
+
+    assert_eq!(next_now(&mut early), Some(join));
+    assert_eq!(next_now(&mut early), Some(update));
+    assert_eq!(cluster.members(), [member.clone()]);
+
+    let mut late = cluster.events();
+    assert_eq!(next_now(&mut late), Some(ClusterEvent::MemberJoined(member)));
+    assert_eq!(next_now(&mut late), None);
+}
+
+#[test]
+fn updates_change_a_waiting_join_but_not_its_deadline() {
+    let (cluster, mut driver, io) = idle_node();
+    let mut member = nameless_member();
+    apply(&mut driver, ClusterEvent::MemberJoined(member.clone()));
+    let mut events = cluster.events();
+
+    for port in 1..=4 {
+        assert_eq!(next_now(&mut events), None);
+        member.addr.set_port(port);
+        apply(&mut driver, ClusterEvent::MemberUpdated(member.clone()));
+        io.world().now += Duration::from_millis(250);
+        assert!(pass(&mut driver).0.is_pending());
+    }
+
+    assert_eq!(next_now(&mut events), Some(ClusterEvent::MemberJoined(member)));
+    assert_eq!(next_now(&mut events), None);
+}

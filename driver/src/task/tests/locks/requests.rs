@@ -205,6 +205,22 @@ fn cancelled_query_frees_its_slot() {
 }
 
 #[test]
+fn refused_watch_works_when_another_has_been_dropped() {
+    let mut node = TestNode::new();
+    let cluster = node.cluster.clone();
+    let mut watches = Vec::new();
+    for number in 0..1_024 {
+        watches.push(node.run(cluster.watch_lock(number.to_string())).unwrap());
+    }
+    let refused = node.run(cluster.watch_lock("k"));
+    assert_eq!(refused.err(), Some(LockError::TooManyRequests));
+
+    watches.pop();
+    let mut watch = node.run(cluster.watch_lock("k")).unwrap();
+    assert_eq!(node.run(watch.next()), Some(LockInfo::default()));
+}
+
+#[test]
 fn leader_stream_waits_when_node_has_no_room() {
     let mut node = TestNode::member_of(3);
     let cluster = node.cluster.clone();
