@@ -22,6 +22,10 @@ pub(crate) struct Table {
     woken: RefCell<BTreeMap<String, (SystemTime, Vec<Duration>)>>,
     /// What a query takes beyond 2 ms.
     latency: Cell<Duration>,
+    /// Whether each query fails at once.
+    refuses_queries: Cell<bool>,
+    /// Whether each instance fails at once to load its state.
+    refuses_loads: Cell<bool>,
     /// The default is 100.
     page_size: Cell<Option<usize>>,
     /// Whether the column stores whole seconds, so that the query rounds its cursor down.
@@ -55,6 +59,10 @@ impl Table {
     }
 
     async fn page(self: Rc<Self>, mut query: AlarmQuery) -> Result<Vec<Alarm>, String> {
+        if self.refuses_queries.get() {
+            return Err("connection refused".into());
+        }
+
         // A column of UUIDs or numbers would reject any other key.
         if let Some(after) = &mut query.after {
             assert!(self.woken.borrow().contains_key(&after.key), "{after:?}");
@@ -90,6 +98,10 @@ impl Table {
             let table = Rc::clone(&table);
             let node = own.clone();
             async move {
+                if table.refuses_loads.get() {
+                    return Err("connection refused".into());
+                }
+
                 let mut kept = Vec::new();
                 while let Some((request, reply)) = inbox.next().await {
                     if request != "wake" {
@@ -269,6 +281,111 @@ fn alarms_go_on_when_a_query_hangs() {
             (vec![0], 1)
         );
         assert_eq!(replicas.stats(0).await.alarm_queries_failed, 1);
+    });
+}
+
+#[test]
+fn alarms_go_on_when_queries_fail_at_once() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        let now = replicas[0].system_time();
+        table.set("known", now + secs(3));
+        table.set("missed", now + secs(8));
+        replicas.env.sleep(ms(1500)).await;
+
+        // An error takes no time, so only the reader's own pause keeps it from flooding the database.
+        table.refuses_queries.set(true);
+        replicas.env.sleep(secs(20)).await;
+        let failed = replicas.stats(0).await.alarm_queries_failed;
+        assert!((19..=21).contains(&failed), "{failed} queries");
+        assert_eq!(table.delays("known"), [0]);
+        assert!(table.delays("missed").is_empty());
+
+        table.refuses_queries.set(false);
+        replicas.env.sleep(ms(1100)).await;
+        assert_eq!(table.delays("missed").len(), 1);
+    });
+}
+
+#[test]
+fn sweep_is_repeated_when_a_query_fails_between_its_pages() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        table.latency.set(ms(100));
+        let long_ago = replicas[0].system_time() - secs(3600);
+        for number in 0..1000 {
+            table.set(format!("ignores {number}"), long_ago + ms(number));
+        }
+        table.set("last", long_ago + secs(10));
+
+        while table.rows_read.get() == 0 {
+            replicas.env.sleep(ms(10)).await;
+        }
+        table.refuses_queries.set(true);
+        replicas.env.sleep(secs(3)).await;
+        assert_eq!(table.delays("ignores 0").len(), 1);
+        assert!(table.delays("last").is_empty());
+
+        // Only a sweep finds rows this old.
+        table.refuses_queries.set(false);
+        replicas.env.sleep(secs(5)).await;
+        assert_eq!(table.delays("last").len(), 1);
+    });
+}
+
+#[test]
+fn alarm_is_retried_with_pauses_while_its_instance_fails_to_load() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        table.refuses_loads.set(true);
+        table.set("k", replicas[0].system_time() + secs(1));
+
+        // The pauses double from 1 s.
+        replicas.env.sleep(secs(25)).await;
+        assert_eq!(replicas.stats(0).await.entities_failed, 5);
+
+        table.refuses_loads.set(false);
+        replicas.env.sleep(secs(15)).await;
+        assert_eq!(table.delays("k").len(), 1);
+        assert!(table.rows.borrow().is_empty());
+    });
+}
+
+#[test]
+fn alarm_is_on_time_when_it_is_brought_forward_after_it_has_been_read() {
+    run(async {
+        let (replicas, table) = start(1).await;
+        let now = replicas[0].system_time();
+        table.set("k", now + secs(3));
+        replicas.env.sleep(ms(1100)).await;
+
+        table.remove(now + secs(3), "k");
+        table.set("k", now + ms(2300));
+        replicas.env.sleep(ms(1250)).await;
+        assert_eq!(table.delays("k"), [0]);
+    });
+}
+
+#[test]
+fn no_alarm_is_much_overdue_while_replicas_stop() {
+    run(async {
+        let (replicas, table) = start(3).await;
+        let now = replicas[0].system_time();
+        for number in 0..100 {
+            table.set(number.to_string(), now + secs(2) + ms(100 * number));
+        }
+
+        // The first to stop is the coordinator.
+        for number in 0..2 {
+            replicas.env.sleep(secs(4)).await;
+            replicas[number].shutdown_within(secs(20)).await;
+        }
+        replicas.env.sleep(secs(5)).await;
+
+        for (key, (_, delays)) in &*table.woken.borrow() {
+            let first = delays.first();
+            assert!(first.is_some_and(|&delay| delay < ms(500)), "{key}: {delays:?}");
+        }
     });
 }
 

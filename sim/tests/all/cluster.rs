@@ -1,8 +1,9 @@
 //! Whole nodes on the virtual network: membership, quorums, settings and keys.
 
-use crate::secs;
+use crate::replicas::{Replicas, run};
+use crate::{ms, secs};
 use bytes::Bytes;
-use quorate_core::{ClusterEvent, DropReason, Event, KeyRing, Locks, Role, SecretKey, Target};
+use quorate_core::{ClusterEvent, DropReason, Event, KeyRing, Locks, MemberState, Role, SecretKey, Target};
 use quorate_sim::{Crypto, Duration, Link, NodeIndex, Sim, Stage, config};
 
 fn has_member_count(sim: &Sim, node: NodeIndex, count: usize) -> bool {
@@ -251,4 +252,30 @@ fn twenty_nodes_converge_under_loss() {
     for &node in &nodes[1..] {
         assert_eq!(sim.messages(node).len(), 1);
     }
+}
+
+/// No event reports these changes, so the handles' copy of the members has to be refreshed.
+#[test]
+fn late_reader_sees_a_member_become_suspect_and_recover() {
+    run(async {
+        let patient = config().tune(|tuning| tuning.heartbeat_timeout(secs(20)));
+        let replicas = Replicas::start(2, patient).await;
+        let shows = async |state| {
+            let poll = async {
+                while replicas[0].members()[0].state != state {
+                    replicas.env.sleep(ms(100)).await;
+                }
+            };
+            replicas.env.timeout(secs(1), poll).await.is_some()
+        };
+
+        // Nobody reads the members while they change.
+        replicas.cut(1, 0);
+        replicas.env.sleep(secs(5)).await;
+        assert!(shows(MemberState::Suspect).await);
+
+        replicas.heal();
+        replicas.env.sleep(secs(5)).await;
+        assert!(shows(MemberState::Alive).await);
+    });
 }

@@ -1,7 +1,8 @@
 //! Locks pass to the next waiter when their holder has to stop.
 
-use crate::replicas::{Replicas, run, settings};
+use crate::replicas::{Replicas, at_fixed_rate, run, settings};
 use crate::{ms, named, secs};
+use bytes::Bytes;
 use futures_lite::future::zip;
 use quorate_core::Locks;
 use quorate_sim::quorate::{Lease, LockGuard, LostReason};
@@ -9,6 +10,7 @@ use quorate_sim::{
     Cluster, Config, Duration, Env, FaultKind, Host, Instant, PacketFilter, Role, Sim, block_on, config,
 };
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -282,6 +284,199 @@ fn slow_shard_delays_no_other_shard_when_its_replica_stops() {
             }
         });
     }
+}
+
+#[test]
+fn shutdown_keeps_its_limit_when_short_pieces_of_work_add_up() {
+    const LIMIT: Duration = secs(2);
+
+    #[derive(Clone, Copy, Debug)]
+    enum Work {
+        /// Each run starts before the previous one ends, so the node is never idle.
+        Runs,
+        /// The node has accepted these messages before its shutdown.
+        Messages,
+    }
+
+    for work in [Work::Runs, Work::Messages] {
+        run(async {
+            let replicas = Replicas::start(2, settings()).await;
+            let env = &replicas.env;
+            let node = replicas[1].clone();
+
+            match work {
+                Work::Runs => {
+                    at_fixed_rate(200, ms(50), move |number| {
+                        node.lock(number.to_string())
+                            .run(|_| Env::current().sleep(ms(100)))
+                    });
+                }
+                Work::Messages => {
+                    let topic = node.byte_topic("t").concurrency(1);
+                    env.spawn(topic.serve(async |message, _| {
+                        Env::current().sleep(ms(100)).await;
+                        Ok(message)
+                    }));
+                    for _ in 0..100 {
+                        topic.send(node.id(), &Bytes::new()).await.unwrap();
+                    }
+                }
+            }
+            env.sleep(secs(1)).await;
+
+            let began = env.now();
+            replicas[1].shutdown_within(LIMIT).await;
+            let took = env.now() - began;
+            assert!((LIMIT..LIMIT + STEP).contains(&took), "{work:?}: {took:?}");
+        });
+    }
+}
+
+/// The leases of the work that is running, by the key of their lock.
+#[derive(Clone, Default)]
+struct Workers(Rc<RefCell<BTreeMap<String, Vec<Lease>>>>);
+
+impl Workers {
+    /// Works until the lease asks for the end, and then takes one more step.
+    async fn work(self, lease: Lease) {
+        let key = lease.key().to_string();
+        self.0
+            .borrow_mut()
+            .entry(key.clone())
+            .or_default()
+            .push(lease.clone());
+
+        lease.finish_requested().await;
+        Env::current().sleep(STEP).await;
+
+        let mut leases = self.0.borrow_mut();
+        leases
+            .entry(key)
+            .or_default()
+            .retain(|other| other.token() != lease.token());
+    }
+
+    /// Lets a replica run shards, stand for election, and wait for a unit of a semaphore.
+    fn add(&self, node: &Cluster) {
+        let env = Env::current();
+        let workers = self.clone();
+        let work = move |lease| {
+            let workers = workers.clone();
+            async move {
+                workers.work(lease).await;
+                Ok(())
+            }
+        };
+
+        env.spawn(node.elect("leader").lead(work.clone()));
+        env.spawn(node.semaphore("pool", 2).run(work.clone()));
+        env.spawn(node.shards("shards", 12).run(move |_, lease| work(lease)));
+    }
+}
+
+#[test]
+fn work_stays_exclusive_and_replicas_stay_healthy_throughout_a_rollout() {
+    const MAX_GAP: Duration = ms(300);
+
+    run(async {
+        let replicas = Replicas::start(5, settings()).await;
+        let env = &replicas.env;
+        let workers = Workers::default();
+        for number in 0..3 {
+            workers.add(&replicas[number]);
+        }
+        env.sleep(secs(35)).await;
+        assert_eq!(workers.0.borrow().len(), 14);
+
+        // The first replica to stop is the coordinator.
+        let is_done = Cell::new(false);
+        let rollout = async {
+            for number in 0..2 {
+                workers.add(&replicas[3 + number]);
+                env.sleep(secs(2)).await;
+                replicas[number].shutdown_within(secs(20)).await;
+            }
+            env.sleep(secs(35)).await;
+            is_done.set(true);
+        };
+
+        let sample = async {
+            let mut last_full = BTreeMap::new();
+            while !is_done.get() {
+                let now = env.now();
+                for (key, leases) in &*workers.0.borrow() {
+                    let capacity = if key == "pool" { 2 } else { 1 };
+                    assert!(leases.len() <= capacity, "{key} has {} workers", leases.len());
+                    assert!(leases.iter().all(Lease::is_held), "{key} runs without its lock");
+
+                    if leases.len() == capacity {
+                        last_full.insert(key.clone(), now);
+                    }
+                    assert!(now - last_full[key] < MAX_GAP, "{key} lacks a worker");
+                }
+
+                for number in 2..5 {
+                    let health = replicas[number].health().await.unwrap();
+                    assert!(health.is_serving() && replicas[number].has_quorum(), "{health:?}");
+                }
+                env.sleep(ms(20)).await;
+            }
+        };
+        zip(rollout, sample).await;
+    });
+}
+
+#[test]
+fn few_shards_save_at_a_time_while_they_move_to_a_new_replica() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let env = &replicas.env;
+        let rooms = |number: usize| replicas[number].byte_topic("rooms").entities().shards(32);
+
+        // The shard of each instance that is saving.
+        let saving = Rc::new(RefCell::new(BTreeMap::new()));
+        let add_owner = |number| {
+            let saving = Rc::clone(&saving);
+            env.spawn(rooms(number).run(move |key, mut inbox| {
+                let saving = Rc::clone(&saving);
+                async move {
+                    while let Some((request, reply)) = inbox.next().await {
+                        reply.send(request);
+                    }
+
+                    let shard = inbox.lease().key().to_string();
+                    saving.borrow_mut().insert(key.clone(), shard);
+                    Env::current().sleep(STEP).await;
+                    saving.borrow_mut().remove(&key);
+                    Ok(())
+                }
+            }));
+        };
+
+        add_owner(0);
+        for key in 0..200 {
+            rooms(0).request(&key.to_string(), &Bytes::new()).await.unwrap();
+        }
+        add_owner(1);
+
+        let deadline = env.now() + secs(60);
+        let mut most_saving = 0;
+        while replicas.stats(1).await.shards_running < 16 {
+            assert!(env.now() < deadline, "the shards do not even out");
+
+            let shards = BTreeSet::from_iter(saving.borrow().values().cloned());
+            most_saving = most_saving.max(shards.len());
+
+            // A shard keeps serving until it is its turn to save.
+            let owned = replicas.stats(0).await.shards_running + replicas.stats(1).await.shards_running;
+            assert!(owned >= 32 - 4, "only {owned} shards are running");
+            env.sleep(ms(20)).await;
+        }
+        assert!(
+            (1..=4).contains(&most_saving),
+            "{most_saving} shards saved at once"
+        );
+    });
 }
 
 /// A database that refuses tokens lower than the highest one so far.

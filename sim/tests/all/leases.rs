@@ -241,6 +241,35 @@ fn timed_out_job_is_reported_at_once_and_not_retried_while_its_thread_runs() {
 }
 
 #[test]
+fn job_times_out_when_its_short_steps_add_up() {
+    // Longer than the lease, so that renewals happen meanwhile.
+    const TIMEOUT: Duration = secs(5);
+
+    run(async {
+        let (replicas, _) = start().await;
+        let env = &replicas.env;
+        let job = replicas[1].job(KEY).ttl(TTL).timeout(TIMEOUT);
+        let due = replicas[1].system_time();
+        let began = Cell::new(env.now());
+        let work = async |steps: u32| {
+            began.set(env.now());
+            for _ in 0..steps {
+                env.sleep(ms(100)).await;
+            }
+            Ok::<_, &str>(())
+        };
+
+        let slow = job.clone().once(due, |_| work(100)).await;
+        assert_eq!(slow, Err(JobError::TimedOut(TIMEOUT)));
+        let took = env.now() - began.get();
+        assert!((TIMEOUT..TIMEOUT + ms(100)).contains(&took), "{took:?}");
+
+        // The retry has the whole time again.
+        assert_eq!(job.once(due, |_| work(45)).await, Ok(Some(())));
+    });
+}
+
+#[test]
 fn run_that_succeeds_before_its_thread_ends_is_recorded_with_the_release() {
     run(async {
         let (replicas, resource) = start().await;

@@ -3,6 +3,7 @@
 //! At the limit, everything works for several leases and through two crashes of the coordinator. Beyond it, the caller
 //! gets an error, and nothing that is held is lost.
 
+use crate::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
 use bytes::Bytes;
 use quorate_core::{LockFilter, Locks, Role};
@@ -196,6 +197,60 @@ fn table_holds_the_most_bytes() {
 }
 
 #[test]
+fn table_has_the_same_room_however_its_locks_have_ended() {
+    const BYTES: usize = 1 << 16;
+
+    #[derive(Clone, Copy, Debug)]
+    enum End {
+        Release,
+        Revocation,
+        Expiry,
+    }
+
+    run(async {
+        let replicas = Replicas::start(2, settings().max_lock_bytes(BYTES as u32)).await;
+        let node = &replicas[1];
+        let _held = largest_request(node, 0).await.expect("room");
+
+        // Waiters count too, until they give up.
+        for _ in 0..2 * BYTES / 831 {
+            let waiter = largest_request(node, 0).wait(ms(20));
+            assert_eq!(waiter.await.err(), Some(LockError::Timeout));
+        }
+
+        for end in [End::Revocation, End::Expiry, End::Release, End::Release] {
+            replicas.env.sleep(2 * TTL).await;
+            let mut guards = Vec::new();
+            for number in 1..BYTES / 831 {
+                let guard = largest_request(node, number).ttl(TTL).await;
+                guards.push(guard.unwrap_or_else(|error| panic!("lock {number} before {end:?}: {error}")));
+            }
+            let further = largest_request(node, BYTES).await;
+            assert_eq!(further.err(), Some(LockError::TableFull));
+
+            for guard in guards {
+                match end {
+                    End::Release => drop(guard),
+                    End::Revocation => {
+                        let revoker = replicas[0].clone();
+                        let token = guard.token();
+                        replicas.env.spawn(async move { revoker.revoke(token).await });
+                        guard.lost().await;
+                    }
+                    End::Expiry => {
+                        guard.stop_renewing();
+                        replicas.env.spawn(async move {
+                            let _guard = guard;
+                            pending::<()>().await;
+                        });
+                    }
+                }
+            }
+        }
+    });
+}
+
+#[test]
 fn lock_has_the_most_waiters_and_node_the_most_requests() {
     const MOST: usize = 16 * OPEN;
     const OF_NODE: usize = OPEN / 2;
@@ -323,6 +378,26 @@ fn cluster_remembers_the_most_jobs() {
 }
 
 #[test]
+fn runs_of_one_job_evict_no_record_of_another_job() {
+    // The records have room for about 50 such keys.
+    const RUNS: u64 = 200;
+
+    run(async {
+        let replicas = Replicas::start(2, settings().max_lock_bytes(1_u32 << 16)).await;
+        let once = |job: usize, second: u64| {
+            let job = replicas[1].job(long_key(job));
+            job.once(UNIX_EPOCH + secs(second), async |_| Ok::<_, ()>(()))
+        };
+
+        assert_eq!(once(0, 1).await, Ok(Some(())));
+        for second in 2..RUNS {
+            assert_eq!(once(1, second).await, Ok(Some(())));
+        }
+        assert_eq!(once(0, 1).await, Ok(None));
+    });
+}
+
+#[test]
 fn replicas_run_the_most_shards() {
     const MOST: usize = 10_000;
     simulation().block_on(async {
@@ -403,5 +478,21 @@ fn cluster_has_the_most_members() {
         group.endure().await;
         assert!(group.users.iter().all(|node| node.members().len() == OTHERS));
         assert_eq!(count_lost(&guards), 0);
+    });
+}
+
+#[test]
+fn rejected_node_joins_when_a_member_has_left() {
+    run(async {
+        let config = settings().tune(|tuning| tuning.max_members(2_usize));
+        let replicas = Replicas::start(4, config).await;
+        let error = replicas[3].ready().await.expect_err("no room");
+        assert!(error.to_string().contains("max_members"), "{error}");
+
+        replicas[2].shutdown().await;
+        replicas.env.sleep(secs(30)).await;
+        assert_eq!(replicas[3].ready().await, Ok(()));
+        assert_eq!(replicas[3].members().len(), 2);
+        assert!(replicas[3].lock("k").wait(secs(1)).await.is_ok());
     });
 }

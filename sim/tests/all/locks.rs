@@ -1,8 +1,10 @@
 //! Locks from the view of users, on clusters of simulated hosts.
 
-use crate::named;
+use crate::replicas::{Replicas, run, settings};
+use crate::{ms, named, secs};
 use quorate_core::{Config, LockError, LockEvent, LockRequest, Role};
-use quorate_sim::{App, Cx, Duration, Event, Instant, NodeIndex, Schedule, Sim, Stage, config};
+use quorate_sim::quorate::locks::{LockInfo, LockWatch};
+use quorate_sim::{App, Cx, Duration, Env, Event, Instant, NodeIndex, Schedule, Sim, Stage, config, quorate};
 
 /// Releases its lock a millisecond after the grant.
 #[derive(Default)]
@@ -772,4 +774,104 @@ fn leader_keeps_group_when_older_group_has_ended() {
     sim.run_for(Duration::from_secs(10));
     sim.finish();
     assert_eq!(sim.violations(), []);
+}
+
+/// Returns the last report that a watch makes before it falls silent.
+async fn last_report(watch: &mut LockWatch) -> LockInfo {
+    let mut last = None;
+    while let Some(report) = Env::current().timeout(secs(2), watch.next()).await {
+        last = Some(report.expect("the node runs"));
+    }
+    last.expect("a report")
+}
+
+#[test]
+fn early_and_late_watches_report_changes_that_keep_the_number_of_holders() {
+    run(async {
+        let replicas = Replicas::start(3, settings()).await;
+        let watcher = &replicas[2];
+        let mut prompt = watcher.watch_lock("pool").await.unwrap();
+        let mut unread = watcher.watch_lock("pool").await.unwrap();
+
+        let first = replicas[1].semaphore("pool", 3).await.unwrap();
+        assert!(!last_report(&mut prompt).await.holders[0].revoked);
+
+        // The revocation lasts until the holder drops its guard.
+        let revoker = replicas[0].clone();
+        let token = first.token();
+        replicas.env.spawn(async move { revoker.revoke(token).await });
+        assert!(last_report(&mut prompt).await.holders[0].revoked);
+
+        // Another capacity is refused only while the semaphore is in use.
+        let larger = replicas[1].semaphore("pool", 5).units(2).metadata("version", "2");
+        let refused = larger.clone().await.err();
+        assert_eq!(refused, Some(quorate::LockError::OtherCapacity(3)));
+
+        // The watcher misses the notifications of the next changes.
+        replicas.cut(0, 2);
+        replicas.cut(1, 2);
+        drop(first);
+        replicas.env.sleep(ms(100)).await;
+        let second = larger.await.unwrap();
+        replicas.env.sleep(ms(100)).await;
+        replicas.heal();
+
+        let mut late = watcher.watch_lock("pool").await.unwrap();
+        for watch in [&mut prompt, &mut unread, &mut late] {
+            let info = last_report(watch).await;
+            let [holder] = &info.holders[..] else {
+                panic!("{info:?}");
+            };
+            assert_eq!((info.capacity, holder.units), (5, 2));
+            assert_eq!((holder.token, holder.revoked), (Some(second.token()), false));
+            assert_eq!(holder.get("version"), Some("2"));
+        }
+    });
+}
+
+#[test]
+fn observer_sees_a_new_term_of_the_same_leader() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let mut leaders = replicas[1].elect("boss").observe().await.unwrap();
+
+        // The observer does not read between the terms, so it never sees the election without a leader.
+        for value in ["old", "old", "new"] {
+            let leadership = replicas[0].elect("boss").value(value).campaign().await.unwrap();
+            replicas.env.sleep(ms(100)).await;
+
+            let report = replicas.env.timeout(secs(1), leaders.next()).await;
+            let leader = report.flatten().flatten().expect("a leader");
+            assert_eq!((leader.token, &*leader.value), (leadership.token(), value));
+            leadership.step_down().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn wait_for_several_locks_ends_when_the_single_waits_add_up() {
+    const KEYS: [&str; 4] = ["a", "b", "c", "d"];
+    const WAIT: Duration = secs(2);
+
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let env = &replicas.env;
+
+        // Each lock becomes free 800 ms after the previous one.
+        for (number, key) in (1..).zip(KEYS) {
+            env.spawn(
+                replicas[0]
+                    .lock(key)
+                    .run(move |_| Env::current().sleep(ms(800 * number))),
+            );
+        }
+        env.sleep(ms(50)).await;
+
+        let began = env.now();
+        let result = replicas[1].lock_all(KEYS).wait(WAIT).await;
+        assert_eq!(result.err(), Some(quorate::LockError::Timeout));
+        assert!((WAIT..WAIT + ms(100)).contains(&(env.now() - began)));
+
+        assert!(replicas[1].lock_all(KEYS).wait(WAIT).await.is_ok());
+    });
 }

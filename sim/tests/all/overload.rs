@@ -510,3 +510,61 @@ fn messages_arrive_in_order_when_their_bytes_exceed_window_and_mailbox() {
         });
     }
 }
+
+#[test]
+fn requests_and_replies_carry_many_times_their_byte_limits() {
+    const WINDOW: usize = 2048;
+    // A mailbox and a topic's window have room for 8 windows. A topic's inboxes and all replies have room for 64.
+    const COUNT: u32 = 300;
+
+    /// Returns a request after a moment, but keeps an empty one for ever.
+    async fn echo(request: Bytes) -> Bytes {
+        if request.is_empty() {
+            pending::<()>().await;
+        }
+        Env::current().sleep(ms(5)).await;
+        request
+    }
+
+    for caller in [0, 1] {
+        run(async {
+            let config = settings()
+                .max_message_size(WINDOW)
+                .tune(|tuning| tuning.window_bytes(WINDOW));
+            let replicas = Replicas::start(2, config).await;
+            let env = &replicas.env;
+            let owner = replicas[0].id();
+            let topic = |number: usize| replicas[number].byte_topic("t").timeout(secs(60));
+
+            env.spawn(topic(0).serve(async |request, _| Ok(echo(request).await)));
+            env.spawn(topic(0).entities().shards(1).run(async |_, mut inbox| {
+                while let Some((request, reply)) = inbox.next().await {
+                    reply.send(echo(request).await);
+                }
+                Ok(())
+            }));
+            env.sleep(secs(1)).await;
+
+            let topic = topic(caller);
+            let ask_both = move |key: &'static str, request: Bytes| {
+                let topic = topic.clone();
+                async move {
+                    let entities = topic.clone().entities().shards(1);
+                    zip(topic.request(owner, &request), entities.request(key, &request)).await
+                }
+            };
+
+            // An account is forgotten when it is empty, which would hide a leak. These requests keep them open.
+            for _ in 0..2 {
+                env.spawn(ask_both("hangs", Bytes::new()));
+            }
+
+            let payload = |number: u32| Bytes::from(vec![number as u8; 1900]);
+            let results = at_fixed_rate(COUNT, ms(5), move |number| ask_both("k", payload(number)));
+            for (number, timed) in (0..).zip(results.await) {
+                assert_eq!(timed.result, (Ok(payload(number)), Ok(payload(number))));
+                assert!(timed.ended < timed.began + ms(100), "request {number} was late");
+            }
+        });
+    }
+}

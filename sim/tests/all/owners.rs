@@ -1,8 +1,9 @@
 //! How replicas find the owners of shards, and what that costs the coordinator.
 
-use crate::replicas::{Replicas, at_fixed_rate, run, settings};
+use crate::replicas::{Replicas, at_fixed_rate, run, settings, to_bytes};
 use crate::{ms, secs};
 use bytes::Bytes;
+use futures_lite::future::zip;
 use quorate_core::LockFilter;
 use quorate_core::locks::{LockCall, LockMessage};
 use quorate_core::tap::Content;
@@ -322,7 +323,7 @@ fn no_request_runs_in_wrong_shard_when_count_changes() {
         replicas.env.sleep(secs(1)).await;
         old.shutdown_within(secs(1)).await;
         replicas.env.sleep(secs(2)).await;
-        replicas.env.spawn(check_keys(new, NEW));
+        replicas.env.spawn(check_keys(new.clone(), NEW));
 
         let other_count = MessageError::Lookup(LockError::OtherShardCount {
             own: OLD,
@@ -333,6 +334,91 @@ fn no_request_runs_in_wrong_shard_when_count_changes() {
         assert_eq!(requests[99].result, Err(other_count.clone()));
         for key in 0..20 {
             assert_eq!(send_key(idle.clone(), OLD, key).await, Err(other_count.clone()));
+        }
+
+        // After a rollback, the caller does not remember the refusals.
+        new.shutdown_within(secs(1)).await;
+        replicas.env.spawn(check_keys(replicas[0].clone(), OLD));
+        for key in 0..20 {
+            assert_eq!(send_key(idle.clone(), OLD, key).await, Ok(()));
+        }
+    });
+}
+
+#[test]
+fn retries_of_a_request_share_its_timeout() {
+    const TIMEOUT: Duration = secs(2);
+
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let env = &replicas.env;
+        let shards = replicas[1].shards("s", 1);
+        let topic = replicas[1].byte_topic("t").timeout(TIMEOUT);
+        let request = async || {
+            let began = env.now();
+            let result = shards.request(0, &topic, &Bytes::new()).await;
+            let took = env.now() - began;
+            assert!(took <= TIMEOUT + ms(10), "{result:?} after {took:?}");
+            assert!(
+                result.is_ok() || took > TIMEOUT - ms(250),
+                "{result:?} after {took:?}"
+            );
+            result.map(drop).map_err(|error| error.cause)
+        };
+
+        // Each attempt is refused at once: first for lack of an owner, and then for lack of an inbox.
+        assert_eq!(request().await, Err(MessageError::NoHolder));
+
+        let served = replicas[0].byte_topic("t");
+        env.spawn(replicas[0].shards("s", 1).run(move |_, lease| {
+            let served = served.clone();
+            async move {
+                Env::current().sleep(secs(3)).await;
+                let mut inbox = served.inbox(&lease);
+                let _unanswered = inbox.next().await;
+                while let Some((request, reply)) = inbox.next().await {
+                    reply.send(request);
+                }
+                Ok(())
+            }
+        }));
+        assert_eq!(request().await, Err(MessageError::NotServed));
+
+        // The inbox opens halfway through this request, and its last attempt gets only the remaining time.
+        assert_eq!(request().await, Err(MessageError::Timeout));
+        assert_eq!(request().await, Ok(()));
+    });
+}
+
+#[test]
+fn idle_caller_follows_a_shard_that_has_moved_between_live_replicas() {
+    run(async {
+        let replicas = Replicas::start(3, settings()).await;
+        let shards = replicas[2].shards("s", 1);
+        let topic = replicas[2].byte_topic("t");
+
+        // The last owner is the first one again.
+        for number in [0, 1, 0] {
+            let served = replicas[number].byte_topic("t");
+            let own = replicas[number].shards("s", 1).run(move |_, lease| {
+                let mut inbox = served.inbox(&lease);
+                async move {
+                    while let Some((_, reply)) = inbox.next().await {
+                        reply.send(to_bytes(number as u64));
+                    }
+                    Ok(())
+                }
+            });
+
+            let ask = async {
+                replicas.env.sleep(secs(10)).await;
+                let began = replicas.env.now();
+                let reply = shards.request(0, &topic, &Bytes::new()).await;
+                assert_eq!(reply, Ok(to_bytes(number as u64)));
+                assert!(replicas.env.now() - began < ms(50));
+                assert_eq!(shards.owner(0).await, Ok(Some(replicas[number].id())));
+            };
+            zip(replicas.env.timeout(secs(11), own), ask).await;
         }
     });
 }

@@ -423,6 +423,118 @@ fn stuck_instance_is_listed_counted_and_dropped() {
     });
 }
 
+/// A way in which a call to a database fails.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Outage {
+    Error,
+    Hang,
+    /// The client retries every 10 ms, for ever.
+    Retries,
+}
+
+impl Outage {
+    const ALL: [Self; 3] = [Self::Error, Self::Hang, Self::Retries];
+
+    async fn call(self) -> Result<(), HandlerError> {
+        match self {
+            Self::Error => Err("connection refused".into()),
+            Self::Hang => std::future::pending().await,
+            Self::Retries => loop {
+                Env::current().sleep(ms(10)).await;
+            },
+        }
+    }
+}
+
+#[test]
+fn key_is_served_again_after_its_load_has_failed() {
+    const STUCK_AFTER: Duration = secs(10);
+
+    for outage in Outage::ALL {
+        run(async {
+            let replicas = Replicas::start(2, settings()).await;
+            let is_down = Rc::new(Cell::new(true));
+
+            // A failed instance has to give the only place back.
+            let owner = sleepers(&replicas[0]).stuck_after(STUCK_AFTER).max_instances(1);
+            let database_is_down = Rc::clone(&is_down);
+            replicas.env.spawn(owner.run(move |key, inbox| {
+                let fails = database_is_down.get();
+                async move {
+                    if fails {
+                        outage.call().await?;
+                    }
+                    sleep_and_count(key, inbox).await
+                }
+            }));
+
+            let expected = match outage {
+                Outage::Error => MessageError::StartFailed("connection refused".into()),
+                Outage::Hang | Outage::Retries => MessageError::Full,
+            };
+            for _ in 0..2 {
+                assert_eq!(ask(&replicas[1], "k", 0).await, Err(expected.clone()));
+            }
+
+            is_down.set(false);
+            if outage != Outage::Error {
+                replicas.env.sleep(STUCK_AFTER).await;
+            }
+            assert_eq!(ask(&replicas[1], "k", 0).await, Ok(1), "{outage:?}");
+            assert_eq!(ask(&replicas[1], "other", 0).await, Ok(1), "{outage:?}");
+        });
+    }
+}
+
+#[test]
+fn failing_save_delays_a_move_by_at_most_its_limit_and_costs_no_other_save() {
+    const SAVE_WITHIN: Duration = secs(2);
+
+    for outage in Outage::ALL {
+        run(async {
+            let replicas = Replicas::start(2, settings()).await;
+            let env = &replicas.env;
+            let saved = Rc::new(RefCell::new(Vec::new()));
+
+            for number in [1, 0] {
+                let saved = Rc::clone(&saved);
+                let owner = sleepers(&replicas[number]).save_within(SAVE_WITHIN);
+                env.spawn(owner.run(move |key, inbox| {
+                    let saved = Rc::clone(&saved);
+                    async move {
+                        sleep_and_count(key.clone(), inbox).await?;
+                        if key == "fails" {
+                            outage.call().await?;
+                        }
+                        Env::current().sleep(ms(100)).await;
+                        saved.borrow_mut().push(key);
+                        Ok(())
+                    }
+                }));
+                env.sleep(secs(1)).await;
+            }
+            for key in ["fails", "neighbour"] {
+                assert_eq!(ask(&replicas[0], key, 0).await, Ok(1));
+            }
+
+            let ask_next_owner = async {
+                env.sleep(ms(50)).await;
+                let began = env.now();
+                assert_eq!(ask(&replicas[0], "fails", 0).await, Ok(1), "{outage:?}");
+                env.now() - began
+            };
+            let ((), waited) = zip(replicas[1].shutdown_within(secs(60)), ask_next_owner).await;
+
+            let expected = match outage {
+                Outage::Error => ms(50)..ms(300),
+                Outage::Hang | Outage::Retries => SAVE_WITHIN - ms(50)..SAVE_WITHIN + ms(300),
+            };
+            assert!(expected.contains(&waited), "{outage:?}: {waited:?}");
+            assert_eq!(*saved.borrow(), ["neighbour"], "{outage:?}");
+        });
+    }
+}
+
 #[test]
 fn slow_instance_fails_no_request_for_its_neighbours_at_a_handover() {
     // With a limit of 20 s, the shard has to hurry just when its wait for the instance ends.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_lite::future::{poll_once, zip};
 use quorate_sim::quorate::messages::HandlerError;
 use quorate_sim::quorate::{Entities, Inbox, MessageError, Reply, SubscriberId, Subscribers, Subscription};
-use quorate_sim::{Cluster, Duration, Env, Idle, Link, Sim, Task};
+use quorate_sim::{Cluster, Config, Duration, Env, Idle, Link, Sim, Task};
 use std::collections::BTreeSet;
 use std::mem;
 use std::pin::pin;
@@ -112,7 +112,11 @@ struct Guest {
 
 impl Room {
     async fn start() -> Self {
-        let replicas = Replicas::start(3, settings()).await;
+        Self::start_with(settings()).await
+    }
+
+    async fn start_with(config: Config) -> Self {
+        let replicas = Replicas::start(3, config).await;
         let (sender, replies) = async_channel::bounded(1);
         replicas.env.spawn(rooms(&replicas[2]).run(move |_, mut inbox| {
             let sender = sender.clone();
@@ -334,6 +338,11 @@ fn subscriber_that_never_reads_ends_alone() {
                 end_within(ms(10), &mut sleeper.values).await,
                 MessageError::TooSlow
             );
+
+            // It can join the same feed again, even while it still has the stream that has ended.
+            let mut awake = room.join(replica).await;
+            room.subscribers.send(&to_bytes(100));
+            assert_eq!(awake.read(1).await, [100]);
         });
     }
 }
@@ -357,6 +366,62 @@ fn unread_private_values_end_only_their_subscriber() {
             end_within(ms(10), &mut sleeper.values).await,
             MessageError::TooSlow
         );
+    });
+}
+
+#[test]
+fn stream_carries_many_times_the_limits_for_its_values() {
+    const WINDOW: usize = 2048;
+    // A stream has room for 8 windows, and a replica for 64. Shared and private values each add up to about 300.
+    const ROUNDS: u64 = 300;
+
+    for replica in [0, 2] {
+        run(async {
+            let config = settings()
+                .max_message_size(WINDOW)
+                .tune(|tuning| tuning.window_bytes(WINDOW));
+            let mut room = Room::start_with(config).await;
+            let mut guest = room.join(replica).await;
+
+            // The guest stays a round behind, so that its buffers are never empty.
+            for round in 0..ROUNDS {
+                room.subscribers.send(&padded(2 * round, 2000));
+                room.subscribers.send_to(guest.id, &padded(2 * round + 1, 2000));
+                room.replicas.env.sleep(ms(10)).await;
+
+                if round > 0 {
+                    assert_eq!(guest.read(2).await, [2 * round - 2, 2 * round - 1]);
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn subscribers_that_end_as_too_slow_leave_their_room_to_later_ones() {
+    const WINDOW: usize = 2048;
+
+    run(async {
+        let config = settings()
+            .max_message_size(WINDOW)
+            .tune(|tuning| tuning.window_bytes(WINDOW));
+        let mut room = Room::start_with(config).await;
+        let mut reader = room.join(0).await;
+
+        // Each sleeper takes an eighth of the replica's room before it ends. None is dropped.
+        let mut sleepers = Vec::new();
+        for _ in 0..24 {
+            let mut sleeper = room.join(0).await;
+            for number in 0..12 {
+                room.subscribers.send_to(sleeper.id, &padded(number, 2000));
+                room.subscribers.send(&padded(number, 1000));
+                room.replicas.env.sleep(ms(10)).await;
+                assert_eq!(reader.read(1).await, [number]);
+            }
+
+            assert_eq!(next(&mut sleeper.values).await, Some(Err(MessageError::TooSlow)));
+            sleepers.push(sleeper);
+        }
     });
 }
 
@@ -392,6 +457,16 @@ fn full_replica_ends_the_subscribers_that_are_furthest_behind() {
             (1..=10).contains(&survivors),
             "{survivors} streams have kept 6 MiB each"
         );
+
+        // Dropping the streams frees their room, so the first key can fall as far behind as before.
+        drop(sleepers);
+        let mut values = watch(&replicas[2], "k0").await;
+        for _ in 0..13 {
+            boards.request("k0", &value).await.unwrap();
+        }
+        for _ in 0..13 {
+            assert!(next(&mut values).await.expect("an item").is_ok());
+        }
     });
 }
 
