@@ -291,6 +291,14 @@ async fn requests_beyond_limits_are_refused(rt: Runtime) {
         drop(finish(rt, "the waiter's grant", wait).await.expect("granted"));
     }
 
+    // The node that was refused can wait for the same lock now.
+    let held = acquire(rt, &nodes[0], "a").await;
+    let mut wait = pin!(nodes[2].lock("a").acquire());
+    assert!(poll_once(wait.as_mut()).await.is_pending());
+    wait_for_counts(rt, &nodes[2], "a", (1, 1)).await;
+    drop(held);
+    drop(finish(rt, "the waiter's grant", wait).await.expect("granted"));
+
     shutdown(rt, nodes).await;
 }
 
@@ -336,7 +344,17 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
     let retry = node.lock("k").wait(Duration::from_millis(200));
     assert_eq!(refused(rt, retry).await, no_quorum);
 
-    shutdown(rt, vec![node]).await;
+    // Once the other voters have joined, none of the failed requests is in the way.
+    let seed = node.local_addr().to_string();
+    let mut nodes = vec![node];
+    for _ in 0..2 {
+        nodes.push(crate::start(rt, fixed_config().seed(seed.clone())).await);
+    }
+    for key in ["k", "busy", "free"] {
+        drop(acquire(rt, &nodes[0], key).await);
+    }
+
+    shutdown(rt, nodes).await;
 }
 
 /// `health` shows whether a node serves and can take locks, also without a quorum, while it is cut off,

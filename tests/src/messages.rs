@@ -141,8 +141,17 @@ async fn calls_for_all_fail_without_quorum(rt: Runtime) {
     assert_eq!(within(rt, SHORT, &mut waiting).await, None);
     assert_eq!(patient.send(node.id(), &6).await, Ok(()));
     assert_eq!(messages.recv().await, Ok(6));
-    drop(waiting);
-    shutdown(rt, vec![node]).await;
+
+    // With a quorum, the broadcast that still waits is sent, but none of those that have failed.
+    let seed = node.local_addr().to_string();
+    let second = start(rt, config().locks(Locks::cluster_size(3)).seed(seed)).await;
+    let _at_second = read(rt, numbers(&second));
+    assert!(finish(rt, "the broadcast", waiting).await.is_ok());
+    assert_eq!(messages.recv().await, Ok(5));
+    assert_eq!(patient.cast_all(&7).await, Ok(()));
+    assert_eq!(messages.recv().await, Ok(7));
+
+    shutdown(rt, vec![node, second]).await;
 }
 
 /// `request_each` returns each answer when it arrives. Dropping it does not wait for the others.

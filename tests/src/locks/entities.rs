@@ -421,6 +421,11 @@ async fn idle_instance_makes_room_for_new_key(rt: Runtime) {
     };
     assert_eq!(zip(cause(&single, "a", 1), meanwhile).await.0, Ok(9));
 
+    // The instance is idle now, so the key that was refused can replace it.
+    let answer = async { held.recv().await.expect("a request").send(10) };
+    let (reply, ()) = finish(rt, "a reply", zip(cause(&single, "b", 1), answer)).await;
+    assert_eq!(reply, Ok(10));
+
     shutdown(rt, nodes).await;
 }
 
