@@ -123,9 +123,14 @@ impl Driver {
     fn handle_outputs(&mut self) {
         // A slow lookup would delay heartbeats, so a production driver resolves names on another thread.
         while let Some(name) = self.node.poll_resolve() {
-            let found = (&*name.host, name.port).to_socket_addrs();
-            let addrs: Vec<_> = found.unwrap_or_default().collect();
-            self.node.handle_resolved(self.now(), name.id, &addrs);
+            match (&*name.host, name.port).to_socket_addrs() {
+                Ok(addrs) => self
+                    .node
+                    .handle_resolved(self.now(), name.id, Ok(addrs.as_slice())),
+                Err(error) => self
+                    .node
+                    .handle_resolved(self.now(), name.id, Err(&error.to_string())),
+            }
         }
 
         while let Some(message) = self.node.poll_message(self.now()) {

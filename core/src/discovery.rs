@@ -16,6 +16,8 @@ use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
 use crate::outbox::Context;
 use alloc::collections::{BTreeMap, VecDeque, btree_map::Entry};
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 use virtual_seeds::VirtualSeeds;
@@ -26,8 +28,8 @@ const MAX_ANSWER: usize = 256;
 const READY_DELAY: Duration = Duration::from_millis(200);
 /// Time from startup after which the node becomes ready even if a full exchange with a peer is still running.
 const READY_LIMIT: Duration = Duration::from_secs(10);
-/// Timeout for a DNS lookup.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time after which an unanswered DNS lookup is reported, and may be repeated. Its answer is still accepted.
+const SLOW_LOOKUP: Duration = Duration::from_secs(10);
 /// While the node has no members, the interval between dials and the initial interval between DNS lookups.
 /// The lookup interval doubles from there.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,10 +44,12 @@ struct Source {
     seed: Seed,
     /// Addresses from the latest non-empty answer. A failed lookup leaves them unchanged.
     addrs: Vec<SocketAddr>,
-    /// The lookup in flight, if any.
+    /// The lookup that produced `addrs`. Answers to earlier lookups are out of date.
+    answered: Option<ResolveId>,
+    /// The newest lookup, until it is answered or reported as slow.
     pending: Option<Lookup>,
-    /// Whether the first lookup has finished, successfully or not.
-    tried: bool,
+    /// Why the most recent failed lookup failed.
+    failure: Option<String>,
 }
 
 impl Source {
@@ -57,11 +61,28 @@ impl Source {
         };
 
         Self {
-            tried: !addrs.is_empty(),
             seed,
             addrs,
+            answered: None,
             pending: None,
+            failure: None,
         }
+    }
+
+    /// Returns whether the first lookup is still holding up readiness.
+    const fn is_untried(&self) -> bool {
+        self.addrs.is_empty() && self.failure.is_none()
+    }
+
+    /// Records and reports a lookup that has produced no address.
+    fn fail(&mut self, cx: &mut Context<'_>, reason: String) {
+        if let Seed::Name { host, .. } = &self.seed {
+            cx.emit(ClusterEvent::ResolveFailed {
+                host: host.clone(),
+                reason: reason.clone(),
+            });
+        }
+        self.failure = Some(reason);
     }
 }
 
@@ -159,24 +180,31 @@ impl Discovery {
 
     /// Resolves every name again and dials new addresses.
     pub(crate) fn refresh(&mut self, config: &Config, now: Instant) {
-        for source in &mut self.sources {
+        for (index, source) in self.sources.iter_mut().enumerate() {
             let Seed::Name { host, port } = &source.seed else {
                 continue;
             };
 
-            if source.pending.is_none() {
-                let id = ResolveId(self.next_resolve);
-                self.next_resolve += 1;
-                source.pending = Some(Lookup {
-                    id,
-                    deadline: now + RESOLVE_TIMEOUT,
-                });
-                self.requests.push_back(ResolveRequest {
-                    id,
-                    host: host.clone(),
-                    port: *port,
-                });
+            // A request that the adapter has not taken yet keeps its place in the queue.
+            let is_queued = self.requests.iter().any(|request| request.id.seed == index);
+            if source.pending.is_some() || is_queued {
+                continue;
             }
+
+            let id = ResolveId {
+                number: self.next_resolve,
+                seed: index,
+            };
+            self.next_resolve += 1;
+            source.pending = Some(Lookup {
+                id,
+                deadline: now + SLOW_LOOKUP,
+            });
+            self.requests.push_back(ResolveRequest {
+                id,
+                host: host.clone(),
+                port: *port,
+            });
         }
 
         self.refresh_at = config
@@ -186,24 +214,32 @@ impl Discovery {
         self.dial_new(config, now);
     }
 
-    /// Handles the answer to a lookup. An answer without usable addresses counts as a failure.
-    pub(crate) fn resolved(&mut self, cx: &mut Context<'_>, id: ResolveId, addrs: &[SocketAddr]) {
-        let is_waiting = |source: &&mut Source| source.pending.is_some_and(|lookup| lookup.id == id);
-        let Some(source) = self.sources.iter_mut().find(is_waiting) else {
+    /// Handles the answer to a lookup, however late. An answer without usable addresses counts as a failure.
+    pub(crate) fn resolved(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: ResolveId,
+        answer: Result<&[SocketAddr], &str>,
+    ) {
+        let Some(source) = self.sources.get_mut(id.seed) else {
             return;
         };
-        source.pending = None;
-        source.tried = true;
+        let Seed::Name { port, .. } = source.seed else {
+            return;
+        };
+        if Some(id) <= source.answered {
+            return;
+        }
+        source.pending.take_if(|lookup| lookup.id == id);
 
-        let Seed::Name { host, port } = &source.seed else {
-            return;
-        };
-        let usable = usable_addrs(addrs, *port);
-        if usable.is_empty() {
-            cx.emit(ClusterEvent::ResolveFailed { host: host.clone() });
-        } else {
-            source.addrs = usable;
-            self.dial_new(cx.config, cx.now);
+        match answer.map(|addrs| usable_addrs(addrs, port)) {
+            Err(error) => source.fail(cx, error.into()),
+            Ok(addrs) if addrs.is_empty() => source.fail(cx, "the name has no usable address".into()),
+            Ok(addrs) => {
+                source.addrs = addrs;
+                source.answered = Some(id);
+                self.dial_new(cx.config, cx.now);
+            }
         }
     }
 
@@ -303,7 +339,7 @@ impl Discovery {
         is_live: impl Fn(Option<NodeId>, SocketAddr) -> bool,
     ) {
         self.ready_at = self.ready_at.filter(|&at| at > cx.now);
-        self.expire_resolutions(cx);
+        self.report_slow_lookups(cx);
 
         // Frequent lookups are only needed while the node is looking for its first member.
         if !alone {
@@ -344,14 +380,11 @@ impl Discovery {
         (self.lookup_interval * 2).min(max)
     }
 
-    fn expire_resolutions(&mut self, cx: &mut Context<'_>) {
+    fn report_slow_lookups(&mut self, cx: &mut Context<'_>) {
         for source in &mut self.sources {
-            if source.pending.is_some_and(|lookup| lookup.deadline <= cx.now) {
-                source.pending = None;
-                source.tried = true;
-                if let Seed::Name { host, .. } = &source.seed {
-                    cx.emit(ClusterEvent::ResolveFailed { host: host.clone() });
-                }
+            let slow = source.pending.take_if(|lookup| lookup.deadline <= cx.now);
+            if slow.is_some() {
+                source.fail(cx, format!("no answer after {SLOW_LOOKUP:?}, still waiting"));
             }
         }
     }
@@ -399,7 +432,7 @@ impl Discovery {
             return false;
         }
 
-        let is_resolving = self.sources.iter().any(|source| !source.tried);
+        let is_resolving = self.sources.iter().any(Source::is_untried);
         let is_dialing = self
             .contacts
             .values()
@@ -446,10 +479,13 @@ impl Discovery {
 
         for source in &self.sources {
             if let Seed::Name { host, .. } = &source.seed
-                && source.tried
+                && let Some(reason) = &source.failure
                 && source.addrs.is_empty()
             {
-                return Some(NotReady::NotResolved { host: host.clone() });
+                return Some(NotReady::NotResolved {
+                    host: host.clone(),
+                    reason: reason.clone(),
+                });
             }
         }
 

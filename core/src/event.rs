@@ -14,7 +14,12 @@ pub use pressure::Pressure;
 
 /// Identifies a name lookup from [`Node::poll_resolve`](crate::Node::poll_resolve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ResolveId(pub(crate) u64);
+pub struct ResolveId {
+    /// Counts the node's lookups. It comes first, so that later lookups have greater ids.
+    pub(crate) number: u64,
+    /// Index of the seed whose name is looked up.
+    pub(crate) seed: usize,
+}
 
 /// A host name that the adapter has to resolve.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -309,6 +309,11 @@ impl Membership {
             .map(|member| member.addr)
     }
 
+    /// Returns whether the adapter may send several datagrams as one batch.
+    pub(crate) fn may_batch(&self, config: &Config) -> bool {
+        self.full_size.may_batch(config)
+    }
+
     /// Probes a member immediately and asks the `helpers` to do the same. The member is not penalised if it
     /// does not answer.
     pub(crate) fn probe_now(&mut self, cx: &mut Context<'_>, id: NodeId, helpers: &[NodeId]) {

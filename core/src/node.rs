@@ -412,11 +412,15 @@ impl Node {
         self.participant.set_wall(now, wall);
     }
 
-    /// Handles the answer to a request from [`Node::poll_resolve`]. An empty `addrs` means that resolution
-    /// failed. Port 0 stands for the port in the request. At most 256 addresses of an answer are used.
-    pub fn handle_resolved(&mut self, now: Instant, id: ResolveId, addrs: &[SocketAddr]) {
+    /// Handles the answer to a request from [`Node::poll_resolve`]: the name's addresses, or the resolver's
+    /// error message.
+    ///
+    /// Port 0 stands for the port in the request, and at most 256 addresses are used. The node reports a lookup
+    /// that takes more than 10 s, and may then request another. It still accepts the late answer, unless a
+    /// newer lookup has succeeded.
+    pub fn handle_resolved(&mut self, now: Instant, id: ResolveId, answer: Result<&[SocketAddr], &str>) {
         if self.state == State::Running {
-            self.discovery.resolved(context!(self, now), id, addrs);
+            self.discovery.resolved(context!(self, now), id, answer);
             self.settle(now);
         }
     }

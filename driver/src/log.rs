@@ -124,8 +124,8 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             warn!(target: MESSAGES, %node, %from, topic, "messages from a member were lost, or may have been");
         }
 
-        ClusterEvent::ResolveFailed { host } => {
-            log!(warn, host = host.as_str(), "the name of a seed was not resolved");
+        ClusterEvent::ResolveFailed { host, reason } => {
+            log!(warn, host = host.as_str(), %reason, "failed to resolve a seed");
         }
         ClusterEvent::VirtualSeed { addr } => {
             log!(
@@ -193,6 +193,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
                  raise the MTU of the network or VPN to 1280"
             );
         }
+        ClusterEvent::OffloadDisabled => log!(warn, "{event}"),
         ClusterEvent::MemberUnreachable { id, addr } => {
             log!(
                 warn, member = %id, %addr,

@@ -102,13 +102,33 @@ pub fn spawn_thread(run: impl FnOnce() + Send + 'static) -> Result<(), StartErro
     }
 }
 
-/// Resolves a host name with the system resolver. This can block for many seconds, so call it on a thread
-/// that may block.
+/// Resolves a host name with the system resolver, on a new thread. The future works on any executor.
+///
+/// A runtime's blocking pool would not do: the application can fill it, and tokio's panics if the system
+/// refuses a thread.
 ///
 /// # Errors
-/// The resolver's error.
-pub fn resolve_blocking(host: &str) -> io::Result<Vec<IpAddr>> {
-    Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
+/// The resolver's error, or the system's if it refuses the thread.
+///
+/// # Cancel safety
+/// If the future is dropped, the thread finishes its lookup and discards the result.
+pub async fn resolve(host: String) -> io::Result<Vec<IpAddr>> {
+    let (sender, receiver) = async_channel::bounded(1);
+    let look_up = move || {
+        // This fails only if the caller has stopped waiting.
+        let _ = sender.try_send((host.as_str(), 0).to_socket_addrs());
+    };
+
+    let spawned = std::thread::Builder::new()
+        .name("quorate-dns".into())
+        .spawn(look_up);
+    if let Err(error) = spawned {
+        let message = format!("failed to start a thread for the lookup: {error}");
+        return Err(io::Error::new(error.kind(), message));
+    }
+
+    let addrs = receiver.recv().await.map_err(io::Error::other)??;
+    Ok(addrs.map(|addr| addr.ip()).collect())
 }
 
 /// Returns this machine's addresses, for a socket that is bound to the wildcard address `any`.
@@ -116,20 +136,58 @@ pub fn resolve_blocking(host: &str) -> io::Result<Vec<IpAddr>> {
 /// The source address of the route to the witness comes first, followed by one address for each other
 /// interface and family. Other replicas may be on any of these networks.
 pub(crate) fn local_ips(any: IpAddr, witness: Option<IpAddr>) -> Vec<IpAddr> {
-    let first = source_ip(any, witness);
+    let mut addrs = Vec::new();
+    for interface in if_addrs::get_if_addrs().unwrap_or_default() {
+        let is_usable = interface.is_oper_up() && !interface.is_loopback() && !interface.is_link_local();
+        if is_usable && (any.is_ipv6() || interface.ip().is_ipv4()) {
+            addrs.push(InterfaceAddr {
+                ip: interface.ip(),
+                interface: interface.name,
+            });
+        }
+    }
+    rank_ips(source_ip(any, witness), addrs)
+}
 
-    let mut addrs = if_addrs::get_if_addrs().unwrap_or_default();
-    addrs.retain(|addr| addr.is_oper_up() && !addr.is_loopback() && !addr.is_link_local());
-    addrs.retain(|addr| any.is_ipv6() || addr.ip().is_ipv4());
+/// One address of a network interface.
+struct InterfaceAddr {
+    interface: String,
+    ip: IpAddr,
+}
+
+impl InterfaceAddr {
+    /// Returns whether this looks like the gateway of a network of containers or virtual machines, which other
+    /// hosts rarely reach. No system marks those, so this goes by the default names and addresses.
+    fn is_local_bridge(&self) -> bool {
+        const PREFIXES: [&str; 9] = [
+            "br-",
+            "cni",
+            "docker",
+            "incusbr",
+            "lxcbr",
+            "lxdbr",
+            "podman",
+            "vEthernet",
+            "virbr",
+        ];
+
+        // Docker hands out the networks 172.17.0.0/16 to 172.31.0.0/16, whatever their bridges are called.
+        let is_docker_gateway =
+            matches!(self.ip, IpAddr::V4(ip) if matches!(ip.octets(), [172, 17..=31, 0, 1]));
+        is_docker_gateway || PREFIXES.iter().any(|prefix| self.interface.starts_with(prefix))
+    }
+}
+
+/// Returns `first`, and then one address for each other interface and family. Local bridges come last, because
+/// the witness record has room for only a few addresses.
+fn rank_ips(first: IpAddr, mut addrs: Vec<InterfaceAddr>) -> Vec<IpAddr> {
     // Move `first` to the front, so that it is the one that represents its interface.
-    addrs.sort_by_key(|addr| addr.ip() != first);
+    addrs.sort_by_key(|addr| (addr.ip != first, addr.is_local_bridge()));
 
-    // An interface can have many IPv6 addresses, but the witness record has room for only a few.
     let mut ips = vec![first];
     let mut networks = BTreeSet::new();
-    for addr in &addrs {
-        let ip = addr.ip();
-        let is_new_network = networks.insert((addr.name.clone(), ip.is_ipv4()));
+    for InterfaceAddr { interface, ip } in addrs {
+        let is_new_network = networks.insert((interface, ip.is_ipv4()));
         if is_new_network && ip != first {
             ips.push(ip);
         }
@@ -170,4 +228,54 @@ fn route_source(to: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((unspecified, 0)).ok()?;
     socket.connect((to, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ranked(first: &str, addrs: &[(&str, &str)]) -> Vec<String> {
+        let addrs = addrs.iter().map(|(interface, ip)| InterfaceAddr {
+            interface: interface.to_string(),
+            ip: ip.parse().unwrap(),
+        });
+        let ips = rank_ips(first.parse().unwrap(), addrs.collect());
+        ips.iter().map(IpAddr::to_string).collect()
+    }
+
+    #[test]
+    fn container_bridges_come_after_other_interfaces() {
+        let addrs = [
+            ("virbr0", "192.168.122.1"),
+            ("eth0", "198.51.100.7"),
+            ("backend", "172.18.0.1"),
+            ("wg0", "10.8.0.1"),
+            ("eth1", "172.18.3.9"),
+        ];
+        assert_eq!(
+            ranked("198.51.100.7", &addrs),
+            [
+                "198.51.100.7",
+                "10.8.0.1",
+                "172.18.3.9",
+                "192.168.122.1",
+                "172.18.0.1"
+            ]
+        );
+    }
+
+    #[test]
+    fn each_interface_is_listed_once_for_each_family() {
+        let addrs = [
+            ("docker0", "172.17.0.1"),
+            ("eth0", "2001:db8::1"),
+            ("eth0", "2001:db8::2"),
+            ("docker0", "172.17.0.2"),
+            ("eth0", "10.0.0.1"),
+        ];
+        assert_eq!(
+            ranked("172.17.0.2", &addrs),
+            ["172.17.0.2", "2001:db8::1", "10.0.0.1"]
+        );
+    }
 }

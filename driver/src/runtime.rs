@@ -8,8 +8,7 @@ pub use crate::io::{Io, ResolveFuture, Run, SendBatch, SteadyClock};
 pub use crate::os::RingAead;
 #[cfg(feature = "os")]
 pub use crate::os::{
-    Clock, LazyTimer, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, spawn_thread,
-    start_test_nodes,
+    Clock, LazyTimer, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve, spawn_thread, start_test_nodes,
 };
 pub use crate::task::{Driver, Setup};
 pub use quorate_core::{

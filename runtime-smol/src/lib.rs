@@ -6,7 +6,7 @@
 use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{
     Clock, Driver, Instant, Io, LazyTimer, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
-    prepare, resolve_blocking, spawn_thread,
+    prepare, resolve, spawn_thread,
 };
 use quorate_driver::witness::Witness;
 use quorate_driver::{Cluster, Config, StartError};
@@ -247,7 +247,7 @@ impl Io for SmolIo {
     }
 
     fn resolve(&self, host: String) -> ResolveFuture {
-        Box::pin(smol::unblock(move || resolve_blocking(&host)))
+        Box::pin(resolve(host))
     }
 }
 

@@ -228,7 +228,7 @@ async fn unresolved_seed_is_reported(rt: Runtime) {
     let failed_host = finish(rt, "a warning", async {
         loop {
             match events.next().await {
-                Some(ClusterEvent::ResolveFailed { host }) => return host,
+                Some(ClusterEvent::ResolveFailed { host, .. }) => return host,
                 Some(_) => {}
                 None => panic!("the events ended"),
             }

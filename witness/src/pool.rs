@@ -357,7 +357,7 @@ impl<C: Connector> Worker<C> {
                 self.keep(open);
                 result
             }
-            Err(_) => Err(Error::new("the client of the witness has panicked")),
+            Err(error) => Err(Error::new(format_args!("the witness client failed: {error}"))),
         };
 
         if is_awaited {

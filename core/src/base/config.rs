@@ -216,6 +216,13 @@ config! {
     /// Otherwise it runs as a task on the application's runtime, which saves a few microseconds per call.
     /// Only the runtime uses this setting.
     own_thread: bool = true,
+    /// Whether to hand the system several datagrams at once, for it or the network card to split (UDP
+    /// segmentation offload, or GSO). This makes large messages much cheaper to send. Default `true`.
+    ///
+    /// Some virtual network cards silently drop such batches, so that only small messages arrive. If that
+    /// happens on the path to a voter, the node turns offload off by itself after about 15 s, and reports
+    /// [`OffloadDisabled`](crate::ClusterEvent::OffloadDisabled). Set this to `false` on such hosts.
+    segmentation_offload: bool = true,
 
     /// Maximum number of replicas that vote on locks, with a witness or in best-effort mode. 1 to 13, default
     /// 5. The coordinator's value applies.

@@ -184,10 +184,12 @@ pub struct KeyUsage {
 #[non_exhaustive]
 pub enum NotReady {
     /// A seed's name could not be resolved, or has no addresses.
-    #[error("the seed {host} was not resolved")]
+    #[error("failed to resolve the seed {host}: {reason}")]
     NotResolved {
         /// Host name, without the port.
         host: String,
+        /// What went wrong, usually in the resolver's own words.
+        reason: String,
     },
     /// Nothing answers at a seed's address.
     #[error(
@@ -554,11 +556,11 @@ pub enum ConsensusProblem {
     /// network.
     #[error(
         "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the \
-         same key, let UDP pass in both directions, and behind NAT set advertise or seeds. \
-         If it belongs to another service, give each service a record of its own"
+         same key, allow UDP in both directions, and set advertise or seeds if none of these addresses is \
+         the right one. If it belongs to another service, give each service a record of its own"
     )]
     CoordinatorUnreachable {
-        /// The coordinator's `name` and address, from the record.
+        /// The coordinator's `name`, and the addresses in the record that this node has tried.
         coordinator: String,
     },
     /// A coordinator with a different `cluster_name` keeps rewriting the witness record.

@@ -69,25 +69,26 @@ fn name_is_resolved_and_each_address_dialled_once() {
         "[::ffff:10.0.0.2]:0".parse().unwrap(),
         "0.0.0.0:1".parse().unwrap(),
     ];
-    rig.with(at(1), |d, cx| d.resolved(cx, request.id, &answer));
+    rig.with(at(1), |d, cx| d.resolved(cx, request.id, Ok(&answer)));
     assert_eq!(rig.dials(), [addr(1), addr(2)]);
-    rig.with(at(2), |d, cx| d.resolved(cx, request.id, &[addr(9)]));
-    assert_eq!(rig.dials(), [], "an answer without an open request is ignored");
+    rig.with(at(2), |d, cx| d.resolved(cx, request.id, Ok(&[addr(9)])));
+    assert_eq!(rig.dials(), [], "a second answer to the same request is ignored");
 }
 
 #[test]
 fn empty_answers_keep_earlier_addresses() {
     let mut rig = Rig::new(Config::new("db.local"));
     let first = rig.discovery.poll_resolve().unwrap();
-    rig.with(at(1), |d, cx| d.resolved(cx, first.id, &[addr(1)]));
+    rig.with(at(1), |d, cx| d.resolved(cx, first.id, Ok(&[addr(1)])));
     rig.dials();
     rig.with(at(1_500), |d, cx| d.handle_timeout(cx, true, |_, _| false));
     let second = rig.discovery.poll_resolve().unwrap();
-    rig.with(at(1_501), |d, cx| d.resolved(cx, second.id, &[]));
+    rig.with(at(1_501), |d, cx| d.resolved(cx, second.id, Ok(&[])));
     assert_eq!(
         rig.events.pop_front(),
         Some(Event::Cluster(ClusterEvent::ResolveFailed {
-            host: "db.local".into()
+            host: "db.local".into(),
+            reason: "the name has no usable address".into(),
         }))
     );
     assert!(rig.discovery.is_seed(addr(1)));
@@ -104,6 +105,37 @@ fn resolution_fails_after_timeout_and_is_repeated() {
     let config = rig.config.clone();
     rig.discovery.refresh(&config, at(16_000));
     assert!(rig.discovery.poll_resolve().is_some());
+}
+
+#[test]
+fn late_answer_is_used_unless_a_newer_lookup_has_succeeded() {
+    let mut rig = Rig::new(Config::new("db.local"));
+    let [first, second, third] = [10_000, 20_000, 30_000].map(|now| {
+        let request = rig.discovery.poll_resolve().unwrap();
+        rig.with(at(now), |d, cx| d.handle_timeout(cx, true, |_, _| false));
+        request.id
+    });
+    assert_eq!(rig.events.len(), 3);
+    assert!(rig.discovery.check_ready(at(30_000), false));
+
+    // A newer lookup that fails says nothing against an older answer.
+    rig.with(at(30_001), |d, cx| d.resolved(cx, third, Err("refused")));
+    rig.with(at(30_002), |d, cx| d.resolved(cx, second, Ok(&[addr(2)])));
+    rig.with(at(30_003), |d, cx| d.resolved(cx, first, Ok(&[addr(1)])));
+
+    assert_eq!(rig.dials(), [addr(2)]);
+}
+
+#[test]
+fn requests_do_not_pile_up_while_the_adapter_is_busy() {
+    let mut rig = Rig::new(Config::new("a.local").seed("b.local"));
+    for now in (0..300_000).step_by(1_000) {
+        rig.with(at(now), |d, cx| d.handle_timeout(cx, true, |_, _| false));
+    }
+
+    let requests = core::iter::from_fn(|| rig.discovery.poll_resolve());
+    let hosts: Vec<_> = requests.map(|request| request.host).collect();
+    assert_eq!(hosts, ["a.local", "b.local"]);
 }
 
 #[test]
@@ -204,9 +236,13 @@ fn own_and_unresolved_seeds_are_reported() {
     let mut rig = Rig::new(Config::new("db.local"));
     assert_eq!(rig.discovery.problem(), None);
     let request = rig.discovery.poll_resolve().unwrap();
-    rig.with(at(1), |d, cx| d.resolved(cx, request.id, &[]));
+    rig.with(at(1), |d, cx| d.resolved(cx, request.id, Err("no such host")));
     let host = "db.local".into();
-    assert_eq!(rig.discovery.problem(), Some(NotReady::NotResolved { host }));
+    let reason = "no such host".into();
+    assert_eq!(
+        rig.discovery.problem(),
+        Some(NotReady::NotResolved { host, reason })
+    );
 }
 
 #[test]

@@ -58,10 +58,13 @@ pub enum ClusterEvent {
         /// no progress for 10 s, it reports the loss without a topic in the meantime.
         topic: Option<String>,
     },
-    /// A seed name could not be resolved, or has no addresses. The node retries after `refresh_interval`.
+    /// A seed name could not be resolved, has no addresses, or is taking more than 10 s to resolve. The node
+    /// retries after `refresh_interval`, and still accepts a late answer.
     ResolveFailed {
         /// The host name, without the port.
         host: String,
+        /// What went wrong, usually in the resolver's own words.
+        reason: String,
     },
     /// A seed address leads to a different node from one time to the next, as the ClusterIP of a Kubernetes
     /// Service does. Each node reaches only one other node through it, so the replicas may form several
@@ -190,6 +193,9 @@ pub enum ClusterEvent {
         /// The voter's address.
         addr: SocketAddr,
     },
+    /// Batches of datagrams from this node were being lost while single datagrams arrived, so the node has
+    /// stopped using [segmentation offload](crate::Config::segmentation_offload). Reported once per node.
+    OffloadDisabled,
     /// A member is alive, but has not acknowledged this node's messages for 5 s. Messages and requests
     /// between the two nodes fail, because they are not relayed. Reported again only if the path recovers and
     /// then breaks again.
@@ -331,12 +337,10 @@ impl fmt::Display for ClusterEvent {
                 }
                 f.write_str(" may have been lost; reload any state that depends on them")
             }
-            Self::ResolveFailed { host } => {
-                write!(
-                    f,
-                    "the seed {host} was not resolved: correct the name, or repair the DNS server"
-                )
-            }
+            Self::ResolveFailed { host, reason } => write!(
+                f,
+                "failed to resolve the seed {host} ({reason}); check the name and the DNS servers"
+            ),
             Self::VirtualSeed { addr } => write!(
                 f,
                 "the seed {addr} leads to changing nodes, as a ClusterIP does: use a name with the address \
@@ -409,6 +413,10 @@ impl fmt::Display for ClusterEvent {
                 f,
                 "datagrams of 1200 bytes are lost between this node and {addr}, although small ones arrive: \
                  raise the MTU of the network or VPN to 1280"
+            ),
+            Self::OffloadDisabled => f.write_str(
+                "turned off segmentation offload, because batched datagrams were being lost; \
+                 set segmentation_offload to false on this host",
             ),
             Self::MemberUnreachable { id, addr } => write!(
                 f,

@@ -79,9 +79,11 @@ impl Watch {
     /// Requests indirect probes of a member that is not answering.
     fn request_help(&mut self, cx: &mut Scope<'_>, peers: &mut Peers, prober: &mut Prober, id: NodeId) {
         // If only one side still has the session, the side that receives nothing must dial. The other side
-        // must not dial for every lost echo.
-        if self.contact.may_have_lost_session(cx.now, cx.config)
-            && let Some(member) = cx.table.member(id)
+        // must not dial for every lost echo. But if the member has moved, it may still be sending from its old
+        // address without being able to receive there.
+        let may_have_lost_session = self.contact.may_have_lost_session(cx.now, cx.config);
+        if let Some(member) = cx.table.member(id)
+            && (may_have_lost_session || peers.is_elsewhere(id, member.addr))
         {
             cx.dial(member.addr, Some(id));
         }
@@ -336,7 +338,7 @@ impl Detector {
 
     /// Probes a member, unless it is a direct partner or a probe is already in flight. Returns whether a
     /// probe was sent.
-    fn probe(&mut self, cx: &mut Scope<'_>, id: NodeId) -> bool {
+    pub(super) fn probe(&mut self, cx: &mut Scope<'_>, id: NodeId) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else {
             return false;
         };

@@ -3,10 +3,15 @@
 //! Such a path looks healthy until the first large message or snapshot, so each node probes with the full
 //! size, as in RFC 8899, section 4.1. It can only report the result, because the protocol has no smaller size
 //! to fall back to.
+//!
+//! The same probes find segmentation offload that silently drops what it is given, as some virtual network
+//! cards do. The first request is followed by a second datagram, so that the adapter sends both as one batch.
+//! If it gets no answer, the next request is sent with batching suspended, and so on in turn. Random loss hits
+//! both kinds alike, but broken offload hits only the batches.
 
 use super::contact::ProbeNumber;
 use super::scope::Scope;
-use crate::base::{Duration, Instant, NodeId, SMALL_CLUSTER};
+use crate::base::{Config, Duration, Instant, NodeId, SMALL_CLUSTER};
 use crate::event::ClusterEvent;
 use crate::wire::{MAX_FRAME_BODY, Wire as _, kind};
 use alloc::collections::BTreeMap;
@@ -17,6 +22,9 @@ const FLAG_REQUEST: u8 = 2;
 const FLAG_ANSWER: u8 = 4;
 /// Number of consecutive unanswered requests after which a path is reported.
 const MAX_MISSES: u8 = 8;
+/// Number of times in a row that only a single datagram must get through before batching is turned off. At 5 %
+/// packet loss, that happens by chance in fewer than one check in a million.
+const MAX_LOST_BATCHES: u8 = 6;
 /// Time until the next request after an unanswered one.
 const RETRY: Duration = Duration::from_secs(1);
 /// Time between requests on a path that has been reported.
@@ -29,6 +37,15 @@ struct Path {
     next_at: Instant,
     /// Number of requests since the last answer.
     requests: u8,
+    /// Number of times in a row that a batch was lost and a single datagram was answered.
+    lost_batches: u8,
+}
+
+impl Path {
+    /// Returns whether the request in flight was sent as a single datagram, because a batch got no answer.
+    const fn is_trying_single(&self) -> bool {
+        self.requests != 0 && self.requests <= MAX_MISSES && self.requests.is_multiple_of(2)
+    }
 }
 
 /// The paths to the first voters, which carry the log and most lock calls.
@@ -36,9 +53,20 @@ struct Path {
 pub(super) struct FullSize {
     paths: BTreeMap<NodeId, Path>,
     next_pass: Instant,
+    /// Whether batches were found to vanish. This is final, because the cause is a device or its driver.
+    is_offload_broken: bool,
 }
 
 impl FullSize {
+    /// Returns whether the adapter may send several datagrams as one batch.
+    pub(super) fn may_batch(&self, config: &Config) -> bool {
+        self.uses_offload(config) && !self.paths.values().any(Path::is_trying_single)
+    }
+
+    const fn uses_offload(&self, config: &Config) -> bool {
+        config.segmentation_offload && !self.is_offload_broken
+    }
+
     /// Returns the members whose path drops full-size datagrams.
     pub(super) fn narrow_paths(&self) -> impl Iterator<Item = NodeId> {
         self.paths
@@ -61,9 +89,11 @@ impl FullSize {
             self.paths.entry(id).or_insert(Path {
                 next_at: self.next_pass,
                 requests: 0,
+                lost_batches: 0,
             });
         }
 
+        let uses_offload = self.uses_offload(cx.config);
         for (&id, path) in &mut self.paths {
             // A miss says nothing about the size unless small probes get through.
             if path.next_at > cx.now || !answers(id) {
@@ -84,6 +114,13 @@ impl FullSize {
             };
             path.next_at = cx.now + wait;
             send(cx, id, FLAG_REQUEST);
+
+            if uses_offload && !path.is_trying_single() {
+                // The request fills its datagram, so this empty heartbeat needs a second one.
+                cx.send(id, kind::HEARTBEAT, |buf| {
+                    (ProbeNumber::NONE, ProbeNumber::NONE, 0_u8).put(buf)
+                });
+            }
         }
     }
 
@@ -92,15 +129,33 @@ impl FullSize {
         match <(ProbeNumber, ProbeNumber, u8)>::decode(body) {
             // The answer must not be larger than the request.
             Some((_, _, FLAG_REQUEST)) if body.len() == MAX_FRAME_BODY => send(cx, from, FLAG_ANSWER),
-            Some((_, _, FLAG_ANSWER)) => {
-                if let Some(path) = self.paths.get_mut(&from) {
-                    path.requests = 0;
-                    path.next_at = cx.now + INTERVAL;
-                }
-            }
+            Some((_, _, FLAG_ANSWER)) => self.handle_answer(cx, from),
             _ => return false,
         }
         true
+    }
+
+    fn handle_answer(&mut self, cx: &mut Scope<'_>, from: NodeId) {
+        let uses_offload = self.uses_offload(cx.config);
+        let Some(path) = self.paths.get_mut(&from) else {
+            return;
+        };
+
+        // A slow answer to the batch can be mistaken for the single datagram's. But then a second answer
+        // follows, and resets the count.
+        if uses_offload && path.is_trying_single() {
+            path.lost_batches += 1;
+            path.next_at = cx.now;
+        } else {
+            path.lost_batches = 0;
+            path.next_at = cx.now + INTERVAL;
+        }
+        path.requests = 0;
+
+        if path.lost_batches >= MAX_LOST_BATCHES {
+            self.is_offload_broken = true;
+            cx.emit(ClusterEvent::OffloadDisabled);
+        }
     }
 }
 

@@ -99,6 +99,7 @@ impl Membership {
                 if !was_added {
                     return None;
                 }
+                self.probe_old_path(cx, record);
 
                 let cx = lend!(self, cx);
                 self.detector.update_suspicion(cx, id);
@@ -228,10 +229,19 @@ impl Membership {
         if record.state == State::Alive && self.get(id).is_some_and(|member| member.addr != record.addr) {
             self.table.set_addr(id, record.addr);
             self.emit_update(cx, id);
+            self.probe_old_path(cx, record);
         }
 
         if source.is_news() {
             self.spread(cx, id);
+        }
+    }
+
+    /// Probes a member whose session uses a different address from its record. If that path is dead, the
+    /// detector dials the new address. In a large cluster, it would otherwise never probe most members.
+    fn probe_old_path(&mut self, cx: &mut Context<'_>, record: &Record) {
+        if self.peers.is_elsewhere(record.id, record.addr) {
+            self.detector.probe(lend!(self, cx), record.id);
         }
     }
 

@@ -96,6 +96,11 @@ impl Peers {
         self.by_id.get(&id).map(|peer| peer.addr)
     }
 
+    /// Returns whether there is a session with this peer, at an address other than `addr`.
+    pub(super) fn is_elsewhere(&self, id: NodeId, addr: SocketAddr) -> bool {
+        self.addr(id).is_some_and(|connected| connected != addr)
+    }
+
     pub(super) fn at(&self, addr: SocketAddr) -> Option<NodeId> {
         let (&id, _) = self.by_id.iter().find(|(_, peer)| peer.addr == addr)?;
         Some(id)

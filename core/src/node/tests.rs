@@ -1,4 +1,5 @@
 mod cluster;
+mod paths;
 #[cfg(feature = "simulation")]
 mod usage;
 

@@ -24,6 +24,8 @@ pub struct SendBatch {
     front: usize,
     /// The number of datagrams added since the batch was last cleared.
     datagrams: usize,
+    /// Whether [`SendBatch::front`] returns only one datagram at a time.
+    is_offload_forbidden: bool,
     failures: Vec<(SocketAddr, TransmitError)>,
 }
 
@@ -65,10 +67,14 @@ impl SendBatch {
 
     /// Returns the next datagrams, all on one path: at most `max`, but at least one. Returns `None` if the
     /// batch is empty.
+    ///
+    /// While the node [avoids segmentation offload](quorate_core::Node::may_batch), this returns one datagram
+    /// at a time.
     pub fn front(&self, max: usize) -> Option<Run<'_>> {
+        let max = if self.is_offload_forbidden { 1 } else { max.max(1) };
         let run = self.runs[..self.len].get(self.front)?;
         let rest = &run.bytes[run.sent..];
-        let take = run.segment.saturating_mul(max.max(1)).min(rest.len());
+        let take = run.segment.saturating_mul(max).min(rest.len());
         Some(Run {
             path: run.path,
             bytes: &rest[..take],
@@ -136,6 +142,11 @@ impl SendBatch {
         debug_assert!(self.front < self.len && self.len <= self.runs.len());
     }
 
+    /// Makes the socket send each datagram separately, until the batch is cleared.
+    pub(crate) fn forbid_offload(&mut self) {
+        self.is_offload_forbidden = true;
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.datagrams >= MAX_DATAGRAMS || self.len >= MAX_RUNS
     }
@@ -145,6 +156,7 @@ impl SendBatch {
         self.len = 0;
         self.front = 0;
         self.datagrams = 0;
+        self.is_offload_forbidden = false;
     }
 
     /// Returns the destination of a refused run, and the reason.

@@ -60,6 +60,37 @@ pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
+/// A future from outside the driver, such as a resolver's or a witness's. A panic while it is created, polled or
+/// dropped does not reach the driver.
+pub(crate) struct CatchPanic<T>(Result<Pin<Box<dyn Future<Output = T> + Send>>, String>);
+
+impl<T> CatchPanic<T> {
+    pub(crate) fn new(create: impl FnOnce() -> Pin<Box<dyn Future<Output = T> + Send>>) -> Self {
+        Self(catch_panic(create))
+    }
+
+    /// Polls for the future's output. If it panics, the error is the panic message.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, String>> {
+        let polled = match &mut self.0 {
+            Ok(future) => catch_panic(|| future.as_mut().poll(cx)),
+            Err(panic) => Err(mem::take(panic)),
+        };
+        match polled {
+            Ok(poll) => poll.map(Ok),
+            Err(panic) => Poll::Ready(Err(panic)),
+        }
+    }
+}
+
+impl<T> Drop for CatchPanic<T> {
+    fn drop(&mut self) {
+        let future = mem::replace(&mut self.0, Err(String::new()));
+
+        // The panic hook has printed the message, and nobody is waiting for the output any more.
+        let _ = catch_panic(|| drop(future));
+    }
+}
+
 /// A set of futures that run application code. They are polled in the order in which they were added or
 /// woken.
 pub(crate) struct Tasks<F>(pub(crate) FuturesUnordered<Pin<Box<F>>>);

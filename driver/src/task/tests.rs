@@ -59,6 +59,8 @@ struct World {
     /// The names that fail to resolve. All others have the address of [`PEER`].
     failing_names: BTreeMap<String, Failure>,
     lookups: usize,
+    /// Replaces the resolver.
+    resolver: Option<Arc<dyn Fn() -> ResolveFuture + Send + Sync>>,
 }
 
 #[derive(Clone, Default)]
@@ -173,6 +175,11 @@ impl Io for FakeIo {
     fn resolve(&self, host: String) -> ResolveFuture {
         let mut world = self.world();
         world.lookups += 1;
+
+        if let Some(resolver) = world.resolver.clone() {
+            drop(world);
+            return resolver();
+        }
 
         let result = match world.failing_names.get(&host) {
             Some(Failure::Hang) => return Box::pin(std::future::pending()),

@@ -1,18 +1,16 @@
 //! Makes the node's calls to its witness, one at a time.
 
 use super::Node;
+use crate::shared::concurrent::CatchPanic;
 use quorate_core::{Instant, WitnessAnswer, WitnessCall, WitnessCallId};
 use quorate_witness::{AnyWitness, Witness as _};
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::task::{Context, Poll};
-
-type WitnessFuture = Pin<Box<dyn Future<Output = WitnessAnswer> + Send>>;
 
 /// A call to the witness that has not been answered yet.
 struct InFlight {
     id: WitnessCallId,
-    future: WitnessFuture,
+    future: CatchPanic<WitnessAnswer>,
 }
 
 /// Passes a node's calls to its witness. There is no timeout here, because the node itself gives up on a slow
@@ -38,16 +36,17 @@ impl WitnessCaller {
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Instant, node: &mut Node) -> bool {
         // A new call replaces the one in flight.
         if let Some((id, call)) = node.poll_witness() {
-            let future = Box::pin(call_witness(self.witness.clone(), call));
+            let future = CatchPanic::new(|| Box::pin(call_witness(self.witness.clone(), call)));
             self.in_flight = Some(InFlight { id, future });
         }
 
         let Some(InFlight { id, future }) = &mut self.in_flight else {
             return false;
         };
-        let Poll::Ready(answer) = future.as_mut().poll(cx) else {
+        let Poll::Ready(answer) = future.poll(cx) else {
             return false;
         };
+        let answer = answer.unwrap_or_else(|panic| WitnessAnswer::Failed(format!("it panicked: {panic}")));
 
         // Every write follows an answer, so refreshing the addresses here keeps them current in each write.
         node.set_local_addrs(&reachable_addrs(self.bound, &self.witness));
@@ -68,7 +67,10 @@ fn reachable_addrs(bound: SocketAddr, witness: &AnyWitness) -> Vec<SocketAddr> {
     }
 
     #[cfg(feature = "os")]
-    let ips = crate::os::local_ips(bound.ip(), witness.server());
+    let ips = {
+        let server = crate::shared::concurrent::catch_panic(|| witness.server());
+        crate::os::local_ips(bound.ip(), server.unwrap_or(None))
+    };
     #[cfg(not(feature = "os"))]
     let ips = [];
     ips.into_iter()

@@ -165,7 +165,7 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> Descr
         ClusterEvent::Ready => {
             Description::new(Class::Process, "ready".into(), "all seeds were tried".into())
         }
-        ClusterEvent::ResolveFailed { host } => {
+        ClusterEvent::ResolveFailed { host, .. } => {
             Description::new(Class::Trouble, "name not resolved".into(), host.clone())
         }
         ClusterEvent::Quarantined { id, addr, reasons } => {

@@ -226,7 +226,7 @@ impl<A: App> Sim<A> {
         if let Some(request) = node.poll_resolve() {
             let Resolution { addrs, delay } = self.dns.resolve(&request.host);
             if delay.is_zero() {
-                node.handle_resolved(local, request.id, &addrs);
+                node.handle_resolved(local, request.id, Ok(&addrs));
             } else {
                 self.agenda
                     .resolved(self.world.now + delay, index, request.id, addrs);
@@ -304,7 +304,7 @@ impl<A: App> Sim<A> {
         let process = &mut self.world.processes[index.0];
         let local = self.world.hosts[process.host.0].clock.read(self.world.now);
         if let Some(node) = process.node_mut() {
-            node.handle_resolved(local, id, addrs);
+            node.handle_resolved(local, id, Ok(addrs));
             self.flush(index);
         }
     }

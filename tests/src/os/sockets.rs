@@ -69,7 +69,6 @@ async fn node_reports_why_it_is_not_ready(rt: Runtime) {
     let own = addr_of(&UdpSocket::bind("127.0.0.1:0").expect("a port"));
 
     let addr = addr_of(&silent);
-    let host = String::from("does-not-exist.invalid");
     let other_family = NotReady::AddressFamily {
         addr: "[::1]:9".parse().expect("an address"),
     };
@@ -82,7 +81,6 @@ async fn node_reports_why_it_is_not_ready(rt: Runtime) {
             config().bind(own.to_string()).seed(own.to_string()),
             NotReady::OnlyItself { addr: own },
         ),
-        (config().seed(host.clone()), NotReady::NotResolved { host }),
         (config().seed("[::1]:9"), other_family.clone()),
     ];
 
@@ -106,10 +104,20 @@ async fn node_reports_why_it_is_not_ready(rt: Runtime) {
     })
     .await;
 
-    let ready = finish(rt, "readiness fails", nodes[3].0.ready()).await;
+    let ready = finish(rt, "readiness fails", nodes[2].0.ready()).await;
     assert_eq!(ready, Err(ReadyError::Misconfigured(other_family)));
 
     shutdown(rt, nodes.into_iter().map(|(node, ..)| node).collect()).await;
+
+    // The reason is the system resolver's own text.
+    let unresolved = config().seed("does-not-exist.invalid");
+    let node = start(rt, unresolved.locks(Locks::cluster_size(3))).await;
+    wait_until_async(rt, "a failed lookup", async || {
+        let not_ready = node.health().await.expect("running").not_ready;
+        matches!(not_ready, Some(NotReady::NotResolved { host, .. }) if host == "does-not-exist.invalid")
+    })
+    .await;
+    shutdown(rt, vec![node]).await;
 }
 
 /// If an address cannot be bound, the error contains it.

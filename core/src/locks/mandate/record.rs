@@ -96,12 +96,19 @@ impl WitnessRecord {
         text::parse(&self.runs)
     }
 
-    /// Returns the name and the first address of the node that wrote the record, for human readers.
+    /// Returns the name and the addresses of the node that wrote the record, for human readers.
     pub fn writer(&self) -> String {
-        match self.seats.first() {
-            Some((_, addr)) => format!("{:?} at {addr}", self.leader),
-            None => format!("{:?}", self.leader),
+        let mut text = format!("{:?}", self.leader);
+        let Some(&(writer, _)) = self.seats.first() else {
+            return text;
+        };
+
+        let own_seats = self.seats.iter().filter(|&&(node, _)| node == writer);
+        for (index, (_, addr)) in own_seats.enumerate() {
+            let separator = if index == 0 { "at" } else { "or" };
+            text += &format!(" {separator} {addr}");
         }
+        text
     }
 
     pub(crate) fn version(&self) -> RecordVersion {
@@ -212,7 +219,10 @@ mod tests {
         let known = format!("{TEXT} cluster=orders number=7 seats={id}@[2001:db8::1]:5000,{id}@10.0.0.1:1");
         let record = WitnessRecord::parse(&known).unwrap();
         assert_eq!((record.to_string(), record.number), (known.clone(), 7));
-        assert_eq!(record.writer(), "\"orders-0\" at [2001:db8::1]:5000");
+        assert_eq!(
+            record.writer(),
+            "\"orders-0\" at [2001:db8::1]:5000 or 10.0.0.1:1"
+        );
         let padded = known.replace(" seats", &format!(" later={} seats", "x".repeat(7800)));
         assert_eq!(WitnessRecord::parse(&padded), Some(record));
         for addr in ["", "db:5000", "0.0.0.0:5000", "224.0.0.1:5000", "10.0.0.1:0"] {

@@ -42,7 +42,8 @@ fn nodes_are_members_again_after_partition() {
 #[test]
 fn members_stay_when_dns_answer_lacks_them() {
     let mut nodes = cluster(2, &config().seed("nodes.local"));
-    nodes[0].1.handle_resolved(at(3_000), ResolveId(0), &[addr(9)]);
+    let request = nodes[0].1.poll_resolve().unwrap();
+    nodes[0].1.handle_resolved(at(3_000), request.id, Ok(&[addr(9)]));
     assert_eq!(nodes[0].1.members().count(), 1);
 }
 
