@@ -416,7 +416,7 @@ pub enum MessageError {
     /// The message [waited too long](crate::Topic#overload) in a queue because its receiver is too slow, or
     /// the receiver has no room in its inbox or for another entity instance. It is also the answer of a receiver
     /// that a broadcast has [skipped](crate::Topic#slow-receivers).
-    #[error("there was no room for the message: a receiver handles its messages too slowly")]
+    #[error("there was no room for the message: the receiver or the network is not keeping up")]
     Full,
     /// The receiver is not responding to this node, or is no longer a member. The message was not sent.
     #[error("the receiver does not answer this node, so the message was not sent")]
