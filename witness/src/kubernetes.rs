@@ -1,10 +1,12 @@
 //! A witness in a Kubernetes Lease. `docs/guide/witnesses.md` describes it for users.
 
+mod client;
+
 use crate::pool::{Connection, Connector, Pool, Reason, with_causes};
-use crate::{AnyWitness, Error, Witness};
+use crate::{AnyWitness, Error, Witness, provider};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Api, PostParams};
-use kube::{Client, Config, ResourceExt as _};
+use kube::{Config, ResourceExt as _};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -32,6 +34,8 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
              a-z, 0-9, - and .",
         ));
     }
+
+    provider::get()?;
 
     let kubernetes = Kubernetes {
         namespace: namespace.map(str::to_owned),
@@ -140,7 +144,7 @@ impl LeaseClient {
         }
 
         Ok(Self {
-            api: Api::namespaced(Client::try_from(config).map_err(describe)?, &namespace),
+            api: Api::namespaced(client::new(config)?, &namespace),
             name,
             server: server.map(|addr| addr.ip()),
             last: Mutex::new(Cached::Unknown),

@@ -15,6 +15,10 @@
 //!
 //! Each of these runs on a dedicated thread, so it works with any executor. They are described in the
 //! repository's `docs/guide/witnesses.md`.
+//!
+//! For TLS, the Kubernetes and Postgres witnesses use the process's default rustls `CryptoProvider`. If none
+//! is installed, they use the one that the `tls-ring` or `tls-aws-lc-rs` feature selects, and prefer aws-lc-rs
+//! if both are enabled.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "file")]
@@ -26,6 +30,8 @@ mod memory;
 mod pool;
 #[cfg(feature = "postgres")]
 mod postgres;
+#[cfg(any(feature = "kubernetes", feature = "postgres"))]
+mod provider;
 #[cfg(feature = "suite")]
 pub mod suite;
 
@@ -193,8 +199,8 @@ impl AnyWitness {
     /// connect or read anything until the first call.
     ///
     /// # Errors
-    /// Fails if the URL is invalid. The message is written to follow the words "must be", and never includes
-    /// the URL.
+    /// Fails if the URL is invalid, or if the witness may need TLS and there is no provider. The message is
+    /// written to follow the words "must be", and never includes the URL.
     pub fn open(url: &str) -> Result<Self, Error> {
         match url.split_once(':') {
             #[cfg(feature = "file")]

@@ -12,7 +12,7 @@ mod tls;
 mod url;
 
 use crate::pool::{Connection, Pool, STALLED, with_causes};
-use crate::{AnyWitness, Error, Finding, Witness};
+use crate::{AnyWitness, Error, Finding, Witness, provider};
 use connect::{Postgres, Session};
 use origin::PROBE;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -39,6 +39,12 @@ const DURABLY: &str = "set local client_min_messages = warning; \
 
 pub(crate) fn open(url: &str) -> Result<AnyWitness, Error> {
     let url = Url::parse(url, |name| std::env::var(name).ok())?;
+
+    // This includes `prefer`, which must not settle for plaintext just because we lack a provider.
+    if url.hosts.iter().any(|host| tls::may_be_used(&url, host)) {
+        provider::get()?;
+    }
+
     let name = url.normal_form();
     Ok(AnyWitness::named(Pool::start(Postgres::new(url))?, name))
 }

@@ -36,6 +36,9 @@ fn main() -> ExitCode {
         std::process::exit(if error.use_stderr() { USAGE } else { 0 })
     });
 
+    #[cfg(feature = "kubernetes")]
+    install_tls_provider();
+
     let result = match cli.command {
         #[cfg(unix)]
         Command::Agent(args) => match agent::run(args) {
@@ -67,6 +70,20 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Makes ring the default provider. Without a default, the Kubernetes witness cannot use a client certificate
+/// from a credential plugin.
+#[cfg(feature = "kubernetes")]
+fn install_tls_provider() {
+    #[allow(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but the command already depends on it"
+    )]
+    let provider = rustls::crypto::ring::default_provider();
+
+    // This only fails if there already is a default.
+    let _ = provider.install_default();
 }
 
 fn completions(shell: clap_complete::Shell) -> anyhow::Result<()> {

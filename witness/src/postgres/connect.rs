@@ -12,14 +12,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::config::SslMode as Encryption;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::tls::MakeTlsConnect;
-use tokio_postgres::{AsyncMessage, Client, SimpleQueryMessage};
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::{AsyncMessage, Client, NoTls, SimpleQueryMessage};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::either::Either;
 use tokio_util::io::InspectReader;
@@ -199,7 +200,8 @@ struct Attempt<'a> {
     /// The earlier session that lost its connection, as a condition on `pg_stat_activity`.
     earlier: Option<&'a str>,
     password: Option<String>,
-    tls: MakeRustlsConnect,
+    /// `None` if the connection is never encrypted.
+    tls: Option<MakeRustlsConnect>,
     /// Notified whenever the server sends something.
     progress: Arc<Notify>,
     has_logged_in: AtomicBool,
@@ -253,17 +255,30 @@ impl Attempt<'_> {
         progress.notify_one();
         let stream = InspectReader::new(stream, move |_| progress.notify_one());
 
+        let Some(mut tls) = self.tls.clone() else {
+            return Ok(self.start_session(stream, NoTls, encryption).await);
+        };
+        let Ok(tls) = MakeTlsConnect::<Socket>::make_tls_connect(&mut tls, &self.host.name);
+        Ok(self.start_session(stream, tls, encryption).await)
+    }
+
+    async fn start_session<S, T>(
+        &self,
+        stream: S,
+        tls: T,
+        encryption: Encryption,
+    ) -> Result<Session, tokio_postgres::Error>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        T: TlsConnect<S, Stream: Send + 'static>,
+    {
         let mut config = self.postgres.url.login.clone();
         config.ssl_mode(encryption);
         if let Some(password) = &self.password {
             config.password(password);
         }
 
-        let Ok(tls) = MakeTlsConnect::<Socket>::make_tls_connect(&mut self.tls.clone(), &self.host.name);
-        let (client, mut connection) = match config.connect_raw(stream, tls).await {
-            Ok(connected) => connected,
-            Err(error) => return Ok(Err(error)),
-        };
+        let (client, mut connection) = config.connect_raw(stream, tls).await?;
 
         // Drive the connection, and watch for the warning that a wait for a standby was cancelled.
         let has_cancelled_wait = Arc::new(AtomicBool::new(false));
@@ -288,7 +303,7 @@ impl Attempt<'_> {
             }
         });
 
-        Ok(Ok(Session {
+        Ok(Session {
             client,
             server: self.addr.map(|addr| addr.ip()),
             identity: None,
@@ -296,7 +311,7 @@ impl Attempt<'_> {
             has_cancelled_wait,
             is_read_only: AtomicBool::new(false),
             _open: open,
-        }))
+        })
     }
 
     async fn open_socket(&self) -> io::Result<Socket> {

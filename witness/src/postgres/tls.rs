@@ -4,11 +4,11 @@
 //! rules reject: servers that are their own authority, X.509 version 1 certificates, and names that appear
 //! only in the common name.
 
-#[cfg(test)]
+#[cfg(all(test, any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
 mod tests;
 
 use super::url::{Host, Roots, SslMode, Url};
-use crate::Error;
+use crate::{Error, provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
@@ -29,17 +29,21 @@ use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
-/// Builds a connector from the certificates and the key that the URL names. This blocks.
-pub(super) fn connector(url: &Url, host: &Host) -> Result<MakeRustlsConnect, Error> {
-    #[allow(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but quorate already depends on it"
-    )]
-    let provider = Arc::new(crypto::ring::default_provider());
+/// Returns whether a connection to this host can end up encrypted.
+pub(super) fn may_be_used(url: &Url, host: &Host) -> bool {
+    url.ssl_mode != SslMode::Disable && !host.is_socket()
+}
 
-    let is_used = url.ssl_mode != SslMode::Disable && !host.is_socket();
+/// Builds a connector from the certificates and the key that the URL names, or returns `None` if the
+/// connection is never encrypted. This blocks.
+pub(super) fn connector(url: &Url, host: &Host) -> Result<Option<MakeRustlsConnect>, Error> {
+    if !may_be_used(url, host) {
+        return Ok(None);
+    }
+
+    let provider = provider::get()?;
     let verifier = Verifier {
-        roots: if is_used { read_roots(url)? } else { None },
+        roots: read_roots(url)?,
         checks_name: url.ssl_mode == SslMode::VerifyFull,
         algorithms: provider.signature_verification_algorithms,
     };
@@ -62,8 +66,7 @@ pub(super) fn connector(url: &Url, host: &Host) -> Result<MakeRustlsConnect, Err
         .with_custom_certificate_verifier(Arc::new(verifier));
 
     // Like `psql`, go on without a client certificate if its file does not exist.
-    let mut config = if is_used
-        && let Some(path) = &url.ssl_cert
+    let mut config = if let Some(path) = &url.ssl_cert
         && path.exists()
     {
         let chain = read_certificates("sslcert", path)?;
@@ -73,7 +76,7 @@ pub(super) fn connector(url: &Url, host: &Host) -> Result<MakeRustlsConnect, Err
         builder.with_no_client_auth()
     };
     config.alpn_protocols = vec![b"postgresql".to_vec()];
-    Ok(MakeRustlsConnect::new(config))
+    Ok(Some(MakeRustlsConnect::new(config)))
 }
 
 /// Reads the private key for the client certificate.

@@ -2,7 +2,7 @@
 
 use crate::server::Folder;
 use crate::{
-    RELEASED, behind_proxy, doctor, kubectl, lock_without_tokio, reported_error, run_service,
+    RELEASED, behind_proxy, doctor, kubectl, lock_without_tokio, reported_error, run, run_service,
     run_suite_through, variable,
 };
 use quorate_proxy::Proxy;
@@ -130,4 +130,95 @@ async fn missing_rights_for_lease_are_reported() {
         assert!(error.contains("forbidden"), "{error}");
         assert!(doctor(url, &[]).contains("forbidden"));
     }
+}
+
+/// This process has no default TLS provider, so the witness assembles its own client. The command installs
+/// one, and uses kube's.
+#[tokio::test]
+async fn tls_settings_of_the_kubeconfig_apply_with_and_without_a_default_provider() {
+    let test = "tls_settings_of_the_kubeconfig_apply_with_and_without_a_default_provider";
+    let Some(proxy) = proxy_in_own_process(test) else {
+        return;
+    };
+    let port = proxy.addr().port();
+    let use_kubeconfig = |cluster: &str, user: &str| {
+        let text = format!(
+            "current-context: test\n\
+             contexts: [{{name: test, context: {{cluster: test, user: test}}}}]\n\
+             clusters: [{{name: test, cluster: {{{cluster}}}}}]\n\
+             users: [{{name: test, user: {{{user}}}}}]\n"
+        );
+        fs::write(variable("KUBECONFIG"), text).unwrap();
+    };
+
+    // The server's certificate is valid for its address, but not for its name.
+    let by_addr = format!("server: 'https://127.0.0.1:{port}'");
+    let by_name = format!("server: 'https://localhost:{port}'");
+    let authority = format!("certificate-authority: {}", variable("SERVER_CERTIFICATE"));
+    let trusted = format!("{by_addr}, {authority}");
+
+    let admin = variable("ADMIN_CERTIFICATE");
+    let pem = fs::read_to_string(&admin).unwrap();
+    let encoded = run(Command::new("openssl").args(["base64", "-A"]), &pem);
+    let files = format!("client-certificate: {admin}, client-key: {admin}");
+    let inline = format!("client-certificate-data: {encoded}, client-key-data: {encoded}");
+    let impersonating = format!("{files}, as: nobody");
+
+    for (cluster, user, refusal) in [
+        (trusted.clone(), &files, None),
+        (trusted.clone(), &inline, None),
+        (trusted.clone(), &impersonating, Some("forbidden")),
+        (by_addr.clone(), &files, Some("peer certificate")),
+        (
+            format!("{by_addr}, certificate-authority: {admin}"),
+            &files,
+            Some("peer certificate"),
+        ),
+        (
+            format!("{by_name}, {authority}"),
+            &files,
+            Some("not valid for name"),
+        ),
+        (
+            format!("{by_name}, {authority}, tls-server-name: 127.0.0.1"),
+            &files,
+            None,
+        ),
+        (format!("{by_name}, insecure-skip-tls-verify: true"), &files, None),
+        (
+            format!("{trusted}, proxy-url: 'http://127.0.0.1:1'"),
+            &files,
+            Some("http-proxy"),
+        ),
+    ] {
+        use_kubeconfig(&cluster, user);
+        let result = AnyWitness::open("kubernetes:tls").unwrap().read().await;
+        let report = doctor("kubernetes:tls", &[]);
+
+        match (result, refusal) {
+            (Ok(_), None) => assert!(report.starts_with("ok"), "{cluster}: {report}"),
+            (Err(error), Some(refusal)) => {
+                assert!(error.to_string().contains(refusal), "{cluster}: {error}");
+                assert!(report.contains(refusal), "{cluster}: {report}");
+            }
+            (result, _) => panic!("{cluster}: {result:?}"),
+        }
+    }
+
+    // Only kube's client can use a certificate from a credential plugin.
+    let folder = Folder::new();
+    let credential = serde_json::json!({"status": {"clientCertificateData": pem, "clientKeyData": pem}});
+    let path = folder.path("credential");
+    fs::write(&path, credential.to_string()).unwrap();
+    let plugin = format!("apiVersion: client.authentication.k8s.io/v1, command: cat, args: [{path}]");
+    use_kubeconfig(&trusted, &format!("exec: {{{plugin}}}"));
+
+    let error = AnyWitness::open("kubernetes:tls")
+        .unwrap()
+        .read()
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("install_default"), "{error}");
+    let report = doctor("kubernetes:tls", &[]);
+    assert!(report.starts_with("ok"), "{report}");
 }

@@ -28,8 +28,7 @@ fn made_at() -> Duration {
 }
 
 fn provider() -> Arc<crypto::CryptoProvider> {
-    #[allow(deprecated, reason = "the same provider as in `connector`")]
-    Arc::new(crypto::ring::default_provider())
+    provider::get().unwrap()
 }
 
 fn verifier(roots: Option<&str>, checks_name: bool) -> Verifier {
