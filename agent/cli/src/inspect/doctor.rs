@@ -4,7 +4,7 @@ use super::table::Table;
 use super::{check, summary, unix_ms};
 use crate::agent::settings::{ConfigFile, NEEDS_LOCK_SETTING, Settings, describe_fault, read_keys};
 use crate::client::Client;
-use crate::client::answers::Status;
+use crate::client::answers::{Status, Text};
 use clap::Args;
 use quorate::config::{LockMode, Security};
 use quorate::{Config, ConfigError, KeyRing};
@@ -45,7 +45,9 @@ struct Report {
 
 impl Report {
     fn add(&mut self, state: &str, subject: &str, text: impl Into<String>) {
-        self.table.row(vec![state.into(), subject.into(), text.into()]);
+        // The text can quote a server.
+        let text = Text::from(text.into()).to_string();
+        self.table.row(vec![state.into(), subject.into(), text]);
     }
 
     fn good(&mut self, subject: &str, text: impl Into<String>) {

@@ -528,3 +528,13 @@ async fn failures_of_postgres_are_reported_without_password() {
         assert!(doctor(&url, &[]).contains(expected), "{}", doctor(&url, &[]));
     }
 }
+
+#[tokio::test]
+async fn error_from_the_server_cannot_forge_a_line() {
+    // The server quotes the user's name when it refuses the login.
+    let url = format!("{}&user=one%0Atwo%1B%5B2J", variable("POSTGRES_URL"));
+    for text in [reported_error(&url).await, doctor(&url, &[])] {
+        assert!(text.contains("one") && text.contains("two"), "{text:?}");
+        assert!(!text.contains(char::is_control), "{text:?}");
+    }
+}
