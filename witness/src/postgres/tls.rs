@@ -4,13 +4,15 @@
 //! rules reject: servers that are their own authority, X.509 version 1 certificates, and names that appear
 //! only in the common name.
 
+mod chain;
 #[cfg(all(test, any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
 mod tests;
 
 use super::url::{Host, Roots, SslMode, Url};
 use crate::{Error, provider};
+use chain::{Chain, Claim};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{
@@ -19,14 +21,15 @@ use rustls::pki_types::{
 };
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use std::path::Path;
+use std::str::Utf8Error;
 use std::sync::Arc;
 use tokio_postgres_rustls::MakeRustlsConnect;
-use x509_cert::der::oid::db::{rfc4519::CN, rfc5280};
+use x509_cert::der::oid::db::rfc4519::CN;
 use x509_cert::der::{Decode as _, Encode as _};
+use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
 /// Returns whether a connection to this host can end up encrypted.
@@ -141,53 +144,6 @@ fn parse_v1(der: &[u8]) -> Option<Certificate> {
         .filter(|certificate| certificate.tbs_certificate.version == Version::V1)
 }
 
-/// Returns whether a trusted certificate is an authority, as opposed to the certificate of a single server.
-fn may_sign(certificate: &Certificate) -> bool {
-    let fields = &certificate.tbs_certificate;
-    if fields.version == Version::V1 {
-        // Version 1 has no extensions that could mark an authority.
-        return fields.subject == fields.issuer;
-    }
-
-    let Ok(usage) = fields.get::<KeyUsage>() else {
-        return false;
-    };
-    if usage.is_some_and(|(_, usage)| !usage.key_cert_sign()) {
-        return false;
-    }
-
-    match fields.get::<BasicConstraints>() {
-        Ok(Some((_, constraints))) => constraints.ca,
-        // `psql` also accepts a root that is marked only by its key usage.
-        Ok(None) => usage.is_some(),
-        Err(_) => false,
-    }
-}
-
-fn verify_validity(certificate: &Certificate, now: UnixTime) -> Result<(), rustls::Error> {
-    let validity = certificate.tbs_certificate.validity;
-    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
-        return Err(CertificateError::NotValidYet.into());
-    }
-    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
-        return Err(CertificateError::Expired.into());
-    }
-    Ok(())
-}
-
-/// Returns whether an authority has name constraints.
-fn limits_names(der: &[u8]) -> bool {
-    let Ok(certificate) = parse(der) else {
-        return false;
-    };
-    let Some(extensions) = certificate.tbs_certificate.extensions else {
-        return false;
-    };
-    extensions
-        .iter()
-        .any(|extension| extension.extn_id == rfc5280::ID_CE_NAME_CONSTRAINTS)
-}
-
 fn public_key(certificate: &Certificate) -> SubjectPublicKeyInfoDer<'static> {
     let key = &certificate.tbs_certificate.subject_public_key_info;
     key.to_der().unwrap_or_default().into()
@@ -217,111 +173,59 @@ fn matches_host(name: &str, host: &str) -> bool {
     }
 }
 
-impl Verifier {
-    fn verify_issuer(
-        &self,
-        roots: &[CertificateDer<'_>],
-        server: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), rustls::Error> {
-        if roots.contains(server) {
-            return verify_validity(&parse(server)?, now);
-        }
-
-        // rustls checks neither a root's validity period nor whether it may sign.
-        let mut current = Vec::new();
-        let mut unusable = Vec::new();
-        for root in roots {
-            let validity = match parse(root) {
-                Ok(authority) if may_sign(&authority) => verify_validity(&authority, now),
-                Ok(_) => continue,
-                Err(error) => Err(error),
-            };
-            match validity {
-                Ok(()) => current.push(root.clone()),
-                Err(error) => unusable.push((root.clone(), error)),
-            }
-        }
-
-        let unknown_issuer = Err(CertificateError::UnknownIssuer.into());
-        let result = self.verify_chain(&current, server, intermediates, now);
-        if result == unknown_issuer {
-            // "Unknown issuer" would mislead an operator whose root has expired or cannot be parsed.
-            for (root, error) in unusable {
-                if self.verify_chain(&[root], server, intermediates, now) != unknown_issuer {
-                    return Err(error);
-                }
-            }
-        }
-        result
+/// Applies the authorities' name constraints to the subject. rustls only applies them to alternative names.
+fn verify_subject(server: &Certificate, authorities: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+    let mut claims = Vec::new();
+    if server.tbs_certificate.version == Version::V1 {
+        claims.push(Claim::Subject(&server.tbs_certificate.subject));
+    }
+    if lacks_alt_name(server, is_dns_name) {
+        let names = common_names(server).flatten();
+        claims.extend(names.filter(|name| is_domain(name)).map(Claim::CommonName));
     }
 
-    /// Verifies that the server's certificate leads to one of these authorities.
-    fn verify_chain(
-        &self,
-        authorities: &[CertificateDer<'_>],
-        server: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), rustls::Error> {
-        if let Some(certificate) = parse_v1(server) {
-            if !self.is_signed_by_root(authorities, &certificate) {
-                return Err(CertificateError::UnknownIssuer.into());
-            }
-            return verify_validity(&certificate, now);
-        }
+    claims.into_iter().try_for_each(|claim| claim.verify(authorities))
+}
 
-        let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(authorities.iter().cloned());
-        let server = ParsedCertificate::try_from(server)?;
-        verify_server_cert_signed_by_trust_anchor(&server, &store, intermediates, now, self.algorithms.all)
-    }
-
-    /// Returns whether one of the roots signed this certificate directly.
-    fn is_signed_by_root(&self, roots: &[CertificateDer<'_>], certificate: &Certificate) -> bool {
-        let Ok(signed) = certificate.tbs_certificate.to_der() else {
-            return false;
-        };
-
-        roots.iter().filter_map(|root| parse(root).ok()).any(|root| {
-            root.tbs_certificate.subject == certificate.tbs_certificate.issuer
-                && has_signed(
-                    &root,
-                    self.algorithms.all,
-                    &signed,
-                    certificate.signature.raw_bytes(),
-                )
-        })
-    }
+/// Returns whether OpenSSL takes a common name for a domain name, as opposed to a description.
+fn is_domain(name: &str) -> bool {
+    let is_label = |label: &str| {
+        let is_allowed = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
+        !label.is_empty() && label.trim_matches('-') == label && label.chars().all(is_allowed)
+    };
+    name.contains('.') && name.split('.').all(is_label)
 }
 
 /// Checks that the certificate is valid for the host.
 ///
-/// If it has no alternative name of the host's kind, the common name counts instead. That does not apply if
-/// an authority `has_limits`, because rustls enforces name constraints only on alternative names.
+/// If it has no alternative name of the host's kind, the common name counts instead.
 fn verify_name(
     server: &CertificateDer<'_>,
     host: &ServerName<'_>,
-    has_limits: bool,
+    authorities: &[CertificateDer<'_>],
 ) -> Result<(), rustls::Error> {
-    if !has_limits
-        && let Ok(certificate) = parse(server)
-        && lacks_alt_name(&certificate, host)
+    let is_of_kind = |name: &GeneralName| match host {
+        ServerName::IpAddress(_) => matches!(name, GeneralName::IpAddress(_)),
+        _ => is_dns_name(name),
+    };
+    if let Ok(certificate) = parse(server)
+        && lacks_alt_name(&certificate, is_of_kind)
     {
-        return verify_common_name(&certificate, host);
+        verify_common_name(&certificate, host)?;
+
+        // OpenSSL skips this, so a wildcard or an IP address in the common name escapes the constraints.
+        return Claim::Host(host).verify(authorities);
     }
 
     verify_server_name(&ParsedCertificate::try_from(server)?, host)
 }
 
-/// Returns whether the certificate is known to have no alternative name of the host's kind.
-fn lacks_alt_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
-    let is_of_kind = |name: &GeneralName| match host {
-        ServerName::IpAddress(_) => matches!(name, GeneralName::IpAddress(_)),
-        _ => matches!(name, GeneralName::DnsName(_)),
-    };
+fn is_dns_name(name: &GeneralName) -> bool {
+    matches!(name, GeneralName::DnsName(_))
+}
 
+/// Returns whether the certificate is known to have no alternative name of a kind.
+fn lacks_alt_name(certificate: &Certificate, is_of_kind: impl Fn(&GeneralName) -> bool) -> bool {
     match certificate.tbs_certificate.get::<SubjectAltName>() {
         Ok(Some((_, names))) => !names.0.iter().any(is_of_kind),
         Ok(None) => true,
@@ -329,16 +233,16 @@ fn lacks_alt_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     }
 }
 
-fn verify_common_name(certificate: &Certificate, host: &ServerName<'_>) -> Result<(), rustls::Error> {
-    let common_name = certificate
-        .tbs_certificate
-        .subject
-        .0
-        .iter()
+fn common_names(certificate: &Certificate) -> impl Iterator<Item = Result<&str, Utf8Error>> {
+    let parts = certificate.tbs_certificate.subject.0.iter();
+    parts
         .flat_map(|part| part.0.iter())
-        .find(|attribute| attribute.oid == CN);
+        .filter(|attribute| attribute.oid == CN)
+        .map(|attribute| str::from_utf8(attribute.value.value()))
+}
 
-    match common_name.map(|name| str::from_utf8(name.value.value())) {
+fn verify_common_name(certificate: &Certificate, host: &ServerName<'_>) -> Result<(), rustls::Error> {
+    match common_names(certificate).next() {
         Some(Ok(name)) if matches_host(name, &host.to_str()) => Ok(()),
         _ => Err(CertificateError::NotValidForName.into()),
     }
@@ -353,13 +257,23 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let mut authorities = Vec::new();
         if let Some(roots) = &self.roots {
-            self.verify_issuer(roots, server, intermediates, now)?;
+            let chain = Chain {
+                server,
+                intermediates,
+                roots,
+                algorithms: self.algorithms.all,
+                now,
+            };
+            authorities = chain.verify()?;
         }
 
+        if let Ok(certificate) = parse(server) {
+            verify_subject(&certificate, &authorities)?;
+        }
         if self.checks_name {
-            let mut authorities = self.roots.iter().flatten().chain(intermediates);
-            verify_name(server, host, authorities.any(|authority| limits_names(authority)))?;
+            verify_name(server, host, &authorities)?;
         }
 
         Ok(ServerCertVerified::assertion())

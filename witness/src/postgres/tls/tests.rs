@@ -40,12 +40,28 @@ fn verifier(roots: Option<&str>, checks_name: bool) -> Verifier {
 }
 
 /// Verifies a chain that begins with the certificate of the server.
-fn verify(verifier: &Verifier, chain: &str, host: &str, now: Duration) -> Result<(), CertificateError> {
+fn examine(verifier: &Verifier, chain: &str, host: &str, now: Duration) -> Result<(), rustls::Error> {
     let chain = certificates(chain);
     let host = ServerName::try_from(host).unwrap();
     let now = UnixTime::since_unix_epoch(now);
-    let result = verifier.verify_server_cert(&chain[0], &chain[1..], &host, &[], now);
-    result.map(drop).map_err(reason)
+    verifier.verify_server_cert(&chain[0], &chain[1..], &host, &[], now)?;
+    Ok(())
+}
+
+fn verify(verifier: &Verifier, chain: &str, host: &str, now: Duration) -> Result<(), CertificateError> {
+    examine(verifier, chain, host, now).map_err(reason)
+}
+
+/// Asserts that a chain is accepted, or refused with this text. Without a host, its name is not checked.
+#[track_caller]
+fn assert_verdict(roots: &str, chain: &str, host: Option<&str>, expected: Result<(), &str>) {
+    let verifier = verifier(Some(roots), host.is_some());
+    let result = examine(&verifier, chain, host.unwrap_or("any.host"), made_at() + DAY);
+    match (result, expected) {
+        (Ok(()), Ok(())) => {}
+        (Err(error), Err(text)) if error.to_string().contains(text) => {}
+        (result, _) => panic!("{roots}: {chain}: expected {expected:?}, got {result:?}"),
+    }
 }
 
 /// Returns why a certificate was refused, without the details that rustls adds.
@@ -74,16 +90,11 @@ fn certificate_is_accepted_only_when_a_trusted_authority_has_signed_it() {
         ("own", "v1 root", Err(UnknownIssuer)),
         ("root", "by-intermediate intermediate", Ok(())),
         ("root", "by-intermediate", Err(UnknownIssuer)),
-        // A trusted certificate of a server is valid for that server, and signs nothing.
+        // A trusted certificate of a server is valid for that server.
         ("own", "own", Ok(())),
         ("server", "server", Ok(())),
-        ("server", "by-server", Err(UnknownIssuer)),
-        ("server", "v1-by-server", Err(UnknownIssuer)),
-        ("root", "v1-by-server server", Err(UnknownIssuer)),
         ("unmarked", "unmarked", Ok(())),
-        ("unmarked", "by-unmarked", Err(UnknownIssuer)),
-        ("wrong-usage", "by-wrong-usage", Err(UnknownIssuer)),
-        ("v1", "by-v1", Err(UnknownIssuer)),
+        ("root", "v1-by-server server", Err(UnknownIssuer)),
         // These roots are authorities even without basic constraints.
         ("usage-only", "by-usage-only", Ok(())),
         ("v1-root", "by-v1-root", Ok(())),
@@ -112,19 +123,106 @@ fn name_is_accepted_only_when_the_certificate_has_it() {
     }
 }
 
-/// rustls has no variants for most of these reasons.
 #[test]
 fn certificate_is_refused_when_its_issuer_may_not_sign_it() {
-    for (roots, chain, host, is_accepted) in [
-        ("own", "own-forged", "db.shop", false),
-        ("root", "by-server server", "db.shop", false),
-        ("limited", "within-limit", "db.shop", true),
-        ("limited", "beyond-limit", "db.bank", false),
-        ("limited", "common-name-beyond-limit", "db.bank", false),
-        ("limited", "v1-beyond-limit", "db.bank", false),
+    for (roots, chain, reason) in [
+        ("own", "own-forged", "CaUsedAsEndEntity"),
+        ("root", "by-server server", "EndEntityUsedAsCa"),
+        ("server", "by-server", "not a certificate authority"),
+        ("server", "v1-by-server", "not a certificate authority"),
+        ("unmarked", "by-unmarked", "not a certificate authority"),
+        ("v1", "by-v1", "not a certificate authority"),
+        ("wrong-usage", "by-wrong-usage", "keyCertSign"),
+        (
+            "root",
+            "by-not-signing not-signing",
+            "\"CN=not-signing\" lacks keyCertSign",
+        ),
     ] {
-        let result = verify(&verifier(Some(roots), true), chain, host, made_at() + DAY);
-        assert_eq!(result.is_ok(), is_accepted, "{roots}: {chain}: {result:?}");
+        assert_verdict(roots, chain, None, Err(reason));
+    }
+}
+
+#[test]
+fn extensions_of_a_trusted_certificate_apply() {
+    for (roots, chain, expected) in [
+        ("for-clients", "by-for-clients", Err("serverAuth")),
+        ("for-clients", "v1-by-for-clients", Err("serverAuth")),
+        ("for-clients", "for-clients", Err("serverAuth")),
+        ("for-any", "by-for-any", Err("serverAuth")),
+        ("for-both", "by-for-both", Ok(())),
+        (
+            "unknown-critical",
+            "by-unknown-critical",
+            Err("extension 1.2.3.4"),
+        ),
+        ("unknown-critical", "unknown-critical", Err("extension 1.2.3.4")),
+        ("unknown-optional", "by-unknown-optional", Ok(())),
+        ("known-critical", "by-known-critical", Ok(())),
+        // Certificates that are not on the path don't matter.
+        ("for-clients unknown-critical root", "server not-signing", Ok(())),
+    ] {
+        assert_verdict(roots, chain, None, expected);
+    }
+}
+
+#[test]
+fn root_limits_the_number_of_intermediates() {
+    for (roots, chain, expected) in [
+        ("length-0", "by-length-0", Ok(())),
+        ("length-0", "by-length-0 below-length-0 length-0", Ok(())),
+        ("length-0", "by-new-key new-key", Ok(())),
+        (
+            "length-0",
+            "too-deep below-length-0",
+            Err("path length limit of 0"),
+        ),
+        ("length-1", "too-deep below-length-0", Ok(())),
+        ("length-0 length-1", "too-deep below-length-0", Ok(())),
+    ] {
+        assert_verdict(roots, chain, None, expected);
+    }
+}
+
+#[test]
+fn key_of_the_server_must_be_meant_for_tls() {
+    for (roots, chain, expected) in [
+        ("root", "only-enciphering", Ok(())),
+        ("root", "only-signing", Err("digitalSignature")),
+        ("own-only-signing", "own-only-signing", Err("digitalSignature")),
+        ("root", "netscape-server", Ok(())),
+        ("root", "netscape-client", Err("nsCertType")),
+    ] {
+        assert_verdict(roots, chain, None, expected);
+    }
+}
+
+#[test]
+fn name_constraints_apply_to_every_name_of_the_server() {
+    let ruled_out = Err("name constraints");
+    for (roots, chain, host, expected) in [
+        ("limited", "within-limit", Some("db.shop"), Ok(())),
+        ("limited", "beyond-limit", None, Err("NameConstraintViolation")),
+        ("limited", "common-name-within-limit", Some("db.shop"), Ok(())),
+        ("limited", "common-name-beyond-limit", None, ruled_out),
+        ("limited", "v1-beyond-limit", None, ruled_out),
+        ("limited", "description", None, Ok(())),
+        ("limited", "star-beyond-limit", Some("db.bank"), ruled_out),
+        ("excluding", "by-excluding", None, ruled_out),
+        (
+            "root",
+            "by-limited-intermediate limited-intermediate",
+            None,
+            ruled_out,
+        ),
+        ("network", "within-network", Some("10.0.0.1"), Ok(())),
+        ("network", "beyond-network", Some("11.0.0.1"), ruled_out),
+        ("directory", "v1-within-directory", Some("db.shop"), Ok(())),
+        ("directory", "v1-beyond-directory", None, ruled_out),
+        // The constraints of an unrelated root don't matter.
+        ("excluding root", "v1", Some("db.shop"), Ok(())),
+    ] {
+        assert_verdict(roots, chain, host, expected);
     }
 }
 
@@ -234,5 +332,19 @@ fn star_stands_for_exactly_one_label() {
         ("db", "db.shop", false),
     ] {
         assert_eq!(matches_host(name, host), expected, "{name} {host}");
+    }
+}
+
+#[test]
+fn domain_covers_whole_labels() {
+    for (name, domain, expected) in [
+        ("shop", "shop", true),
+        ("DB.Shop.", "shop", true),
+        ("workshop", "shop", false),
+        ("db.shop", ".shop", true),
+        ("shop", ".shop", false),
+        ("db.shop", "", true),
+    ] {
+        assert_eq!(chain::is_in_domain(name, domain), expected, "{name} {domain}");
     }
 }
