@@ -3,6 +3,7 @@
 mod alarms;
 mod blocking;
 mod busy;
+#[cfg(unix)]
 mod children;
 mod leaks;
 mod replicas;

@@ -1,4 +1,4 @@
-//! Nodes in child processes, which are stopped and killed.
+//! Nodes in child processes, which are stopped and killed with Unix signals.
 
 use crate::suite::{SCENARIO, test_command};
 use crate::{Runtime, config, start, wait_until};
