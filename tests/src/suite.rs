@@ -103,7 +103,27 @@ pub(crate) fn witness() -> Locks {
 
 /// Runs a scenario on real sockets.
 pub(crate) fn run(rt: Runtime, scenario: Scenario) {
+    #[cfg(unix)]
+    raise_open_file_limit();
     rt.block_on(scenario(rt));
+}
+
+/// Raises the soft limit on open files, because concurrent scenarios need more than macOS's default of 256.
+#[cfg(unix)]
+fn raise_open_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    // The hard limit may be infinite, but macOS rejects a soft limit above 10,240.
+    const ENOUGH: u64 = 4096;
+
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current.is_none_or(|current| current >= ENOUGH) {
+        return;
+    }
+
+    let current = Some(maximum.map_or(ENOUGH, |maximum| maximum.min(ENOUGH)));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum })
+        .expect("the soft limit is within the hard limit");
 }
 
 /// Runs a scenario in the simulator, with as many seeds as `SIM_SEEDS` names, at most eight.
