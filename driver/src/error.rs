@@ -38,6 +38,12 @@ pub enum StartError {
         /// The operating system's error.
         error: io::Error,
     },
+    /// The operating system refused a socket option that the node cannot do without.
+    #[error(
+        "failed to set a required option on the UDP socket: {0}. If this process runs in a sandbox or an \
+         emulator, check that it supports IP_PKTINFO and the options that disable fragmentation"
+    )]
+    SocketOption(io::Error),
     /// The operating system refused another resource that the node needs.
     #[error("{what}: {error}")]
     System {

@@ -41,7 +41,7 @@ pub fn host_name() -> String {
 /// A node without a `name` gets the host name.
 ///
 /// # Errors
-/// Invalid settings, an address that cannot be bound, or a failure of the system's random number generator.
+/// Invalid settings, a socket that cannot be set up, or a failure of the system's random number generator.
 pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), StartError> {
     if config.name.is_empty() {
         config.name = host_name();
@@ -49,14 +49,11 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
     config.validate()?;
 
     // A node that is alone has no peers, so it ignores `bind` and accepts datagrams from nobody else.
-    let (addr, udp) = if config.locks.mode() == LockMode::Alone {
-        let addr = (Ipv4Addr::LOCALHOST, 0).into();
-        (addr, Udp::bind(addr).and_then(Udp::close_to_others))
+    let udp = if config.locks.mode() == LockMode::Alone {
+        Udp::bind((Ipv4Addr::LOCALHOST, 0).into())?.close_to_others()?
     } else {
-        let addr = config.bind_addr()?;
-        (addr, Udp::bind(addr))
+        Udp::bind(config.bind_addr()?)?
     };
-    let udp = udp.map_err(|error| StartError::Bind { addr, error })?;
 
     let mut seed = Zeroizing::new([0; 32]);
     fill_random(&mut *seed).map_err(|error| StartError::System {

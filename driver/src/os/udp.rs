@@ -1,6 +1,7 @@
 //! A UDP socket that sends and receives many datagrams with one system call (GSO and GRO, if the system has
 //! them).
 
+use crate::error::StartError;
 use crate::io::SendBatch;
 use quinn_udp::{RecvMeta, UdpSockRef, UdpSocketState};
 use quorate_core::{Path, TransmitError};
@@ -50,32 +51,43 @@ impl Udp {
     /// Binds a socket. `[::]` also accepts IPv4, and becomes `0.0.0.0` if the system has no IPv6.
     ///
     /// # Errors
-    /// The system's error if the address is in use, does not belong to this machine, or is not permitted.
-    pub fn bind(addr: SocketAddr) -> io::Result<Self> {
+    /// - [`StartError::Bind`] if the address is in use, does not belong to this machine, or is not permitted.
+    /// - [`StartError::SocketOption`] if the system refuses a required option.
+    /// - [`StartError::System`] if it refuses the socket itself.
+    pub fn bind(addr: SocketAddr) -> Result<Self, StartError> {
         bind_or_ipv4(addr, Self::bind_exactly)
     }
 
-    fn bind_exactly(addr: SocketAddr) -> io::Result<Self> {
-        let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
+    fn bind_exactly(addr: SocketAddr) -> Result<Self, StartError> {
+        let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP));
+        let socket = socket.map_err(|error| StartError::System {
+            what: if addr.is_ipv6() { "IPv6 socket" } else { "socket" },
+            error,
+        })?;
         if addr.is_ipv6() && addr.ip().is_unspecified() {
-            socket.set_only_v6(false)?;
+            socket.set_only_v6(false).map_err(StartError::SocketOption)?;
         }
-        socket.set_nonblocking(true)?;
+        socket.set_nonblocking(true).map_err(StartError::SocketOption)?;
 
         // Ignore errors, because the system may cap the sizes.
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
         let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
 
-        socket.bind(&addr.into())?;
-        let socket = UdpSocket::from(socket);
-        let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
+        let bound = socket.bind(&addr.into());
+        bound.map_err(|error| StartError::Bind { addr, error })?;
+        Self::from_bound(socket.into())
+    }
+
+    /// Sets the remaining options of a bound socket, and allocates the buffers.
+    fn from_bound(socket: UdpSocket) -> Result<Self, StartError> {
+        let state = UdpSocketState::new(UdpSockRef::from(&socket)).map_err(StartError::SocketOption)?;
 
         // Ignore errors here too: without ICMP reports, a failover only takes longer.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         let _ = state.enable_transport_errors(UdpSockRef::from(&socket));
 
         Ok(Self {
-            local_addr: socket.local_addr()?,
+            local_addr: socket.local_addr().map_err(socket_error)?,
             socket,
             state,
             buffers: vec![0; BUFFERS * BUFFER_LEN].into_boxed_slice(),
@@ -86,8 +98,8 @@ impl Udp {
     }
 
     /// Connects the socket to itself, so that the system refuses datagrams from any other socket.
-    pub(super) fn close_to_others(self) -> io::Result<Self> {
-        self.socket.connect(self.local_addr)?;
+    pub(super) fn close_to_others(self) -> Result<Self, StartError> {
+        self.socket.connect(self.local_addr).map_err(socket_error)?;
         Ok(self)
     }
 
@@ -187,7 +199,7 @@ impl Udp {
             ecn: None,
             contents: run.bytes,
             segment_size: (len > run.segment).then_some(run.segment),
-            src_ip: run.path.local.and_then(|ip| self.in_family(ip)),
+            src_ip: run.path.local.and_then(|ip| self.source_ip(ip)),
         };
 
         let mut sent = self.try_send(&transmit);
@@ -259,6 +271,22 @@ impl Udp {
             _ => Some(ip),
         }
     }
+
+    /// Converts a local address to the form in which the system accepts it as a datagram's source.
+    fn source_ip(&self, ip: IpAddr) -> Option<IpAddr> {
+        // Windows expects an IPv4 source in `IP_PKTINFO` even on a dual-stack socket, and rejects a mapped one.
+        if cfg!(windows) && ip.is_ipv4() {
+            return Some(ip);
+        }
+        self.in_family(ip)
+    }
+}
+
+fn socket_error(error: io::Error) -> StartError {
+    StartError::System {
+        what: "socket",
+        error,
+    }
 }
 
 /// Converts an IPv4-mapped IPv6 address back to IPv4.
@@ -299,14 +327,21 @@ fn is_dropped_by_device(error: &io::Error) -> bool {
 }
 
 /// Binds an address. If binding `[::]` fails for any reason but a port in use, falls back to `0.0.0.0`.
-fn bind_or_ipv4<T>(addr: SocketAddr, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+fn bind_or_ipv4<T>(
+    addr: SocketAddr,
+    bind: impl Fn(SocketAddr) -> Result<T, StartError>,
+) -> Result<T, StartError> {
     let is_ipv6_wildcard = addr.is_ipv6() && addr.ip().is_unspecified();
     match bind(addr) {
-        Err(error) if is_ipv6_wildcard && error.kind() != io::ErrorKind::AddrInUse => {
+        Err(error) if is_ipv6_wildcard && !is_port_in_use(&error) => {
             bind((Ipv4Addr::UNSPECIFIED, addr.port()).into())
         }
         result => result,
     }
+}
+
+fn is_port_in_use(error: &StartError) -> bool {
+    matches!(error, StartError::Bind { error, .. } if error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// Returns whether an error reports the fate of an earlier datagram (ICMP). The system reports each only
@@ -349,6 +384,13 @@ fn may_come_from_icmp(error: &io::Error) -> bool {
             return true;
         }
     }
+
+    // This is how Windows reports "time to live exceeded" on a UDP socket. std has no `ErrorKind` for it.
+    const WSAENETRESET: i32 = 10052;
+    if cfg!(windows) && error.raw_os_error() == Some(WSAENETRESET) {
+        return true;
+    }
+
     is_delayed_error(error)
 }
 
@@ -465,6 +507,24 @@ mod tests {
     }
 
     #[test]
+    #[cfg(windows)]
+    fn icmp_errors_are_not_socket_failures_on_windows() {
+        let is_icmp = |code| may_come_from_icmp(&io::Error::from_raw_os_error(code));
+        assert!(is_icmp(10052), "WSAENETRESET: time to live exceeded");
+        assert!(is_icmp(10054), "WSAECONNRESET: port unreachable");
+        assert!(!is_icmp(10035), "WSAEWOULDBLOCK");
+        assert!(!is_icmp(10038), "WSAENOTSOCK");
+    }
+
+    #[test]
+    #[cfg(windows)]
+    fn ipv4_source_is_not_mapped_on_windows() {
+        let dual_stack = Udp::bind("[::]:0".parse().unwrap()).unwrap();
+        let source = IpAddr::from(Ipv4Addr::LOCALHOST);
+        assert_eq!(dual_stack.source_ip(source), Some(source));
+    }
+
+    #[test]
     fn dual_stack_socket_reports_ipv4_addresses() {
         // Skips the test if the machine can bind neither `[::]` nor `0.0.0.0`.
         let Ok(mut dual_stack) = Udp::bind("[::]:0".parse().unwrap()) else {
@@ -548,9 +608,13 @@ mod tests {
         let bind = |addr: &str, refused: io::ErrorKind| {
             let bound = bind_or_ipv4(addr.parse().unwrap(), |addr| {
                 let bound = addr.is_ipv4().then_some(addr.to_string());
-                bound.ok_or(refused.into())
+                let error = refused.into();
+                bound.ok_or(StartError::Bind { addr, error })
             });
-            bound.map_err(|error| error.kind())
+            bound.map_err(|error| match error {
+                StartError::Bind { error, .. } => error.kind(),
+                other => panic!("{other}"),
+            })
         };
         assert_eq!(bind("[::]:5000", Unsupported), Ok("0.0.0.0:5000".into()));
         assert_eq!(bind("[::]:5000", AddrInUse), Err(AddrInUse));
@@ -561,6 +625,15 @@ mod tests {
     fn bind_fails_when_port_is_in_use() {
         let first = loopback();
         let error = Udp::bind(first.local_addr()).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+        assert!(is_port_in_use(&error), "{error}");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn refused_option_is_not_blamed_on_the_address() {
+        // A Unix socket refuses all IP options.
+        let socket = Socket::new(Domain::UNIX, Type::DGRAM, None).unwrap();
+        let error = Udp::from_bound(socket.into()).unwrap_err();
+        assert!(matches!(error, StartError::SocketOption(_)), "{error}");
     }
 }

@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::client::answers::{Status, Text};
 use clap::Args;
 use quorate::config::{LockMode, Security};
-use quorate::{Config, ConfigError, KeyRing};
+use quorate::{Config, ConfigError, KeyRing, StartError};
 use quorate_core::Seed;
 use quorate_core::WitnessRecord;
 use quorate_driver::runtime::{MAX_DATAGRAM, Udp};
@@ -310,10 +310,10 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
 
     match Udp::bind(addr) {
         Ok(socket) => report.good("port", format!("UDP {} is free", socket.local_addr())),
-        Err(error) if error.kind() != ErrorKind::AddrInUse => {
+        Err(StartError::Bind { error, .. }) if error.kind() != ErrorKind::AddrInUse => {
             report.wrong("port", format!("UDP {addr}: {error}. Choose another --bind"));
         }
-        Err(_) => match agent.filter(|agent| agent.local_addr.port() == addr.port()) {
+        Err(StartError::Bind { .. }) => match agent.filter(|agent| agent.local_addr.port() == addr.port()) {
             Some(agent) => report.good("port", format!("the agent uses UDP {}", agent.local_addr)),
             None => report.wrong(
                 "port",
@@ -322,6 +322,7 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
                 ),
             ),
         },
+        Err(error) => report.wrong("port", error.to_string()),
     }
 }
 
