@@ -5,6 +5,7 @@ mod blocking;
 mod busy;
 #[cfg(unix)]
 mod children;
+#[cfg(target_os = "linux")]
 mod leaks;
 mod replicas;
 mod sockets;

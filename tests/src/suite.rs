@@ -7,6 +7,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 use quorate::{Locks, SecretKey};
 use std::fs;
 use std::path::PathBuf;
+#[cfg(unix)]
 use std::process::{Command, Stdio};
 
 /// Defines the test `SCENARIO::RUNTIME` for each of these scenarios and runtimes.
@@ -176,6 +177,7 @@ pub(crate) fn with_low_priority(simulation: impl FnOnce() + Send) {
 }
 
 /// Returns the command that starts this program again, with only one scenario. `scenario` includes its modules.
+#[cfg(unix)]
 pub(crate) fn test_command(scenario: &str, rt: Runtime) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     let test = format!("{scenario}::{}", rt.name());

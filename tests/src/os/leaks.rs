@@ -1,4 +1,5 @@
-//! Checks for resource leaks after shutdowns, cancelled requests and failures.
+//! Checks for resource leaks after shutdowns, cancelled requests and failures. The measurements come from
+//! Linux's `/proc`.
 
 use crate::suite::test_command;
 use crate::{
@@ -56,23 +57,25 @@ async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
     }
 }
 
-/// Returns the number of open files of this process, or 0 if the system does not provide it.
+/// Returns the number of open files of this process.
 fn open_files() -> usize {
-    std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count)
+    std::fs::read_dir("/proc/self/fd")
+        .expect("/proc is mounted")
+        .count()
 }
 
-/// Returns a number from `/proc/self/status`, or 0 if the system does not provide it. `VmData:` is the size of the
-/// writable memory in KiB, including unused pages.
+/// Returns a number from `/proc/self/status`. `VmData:` is the size of the writable memory in KiB, including
+/// unused pages.
 fn read_status(name: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let status = std::fs::read_to_string("/proc/self/status").expect("/proc is mounted");
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok())
-        .unwrap_or(0)
+        .expect("the field is a number")
 }
 
-/// Returns the CPU time of this process in ticks of 10 ms, or 0 if the system does not provide it.
+/// Returns the CPU time of this process in ticks of 10 ms.
 fn cpu_ticks() -> u64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let stat = std::fs::read_to_string("/proc/self/stat").expect("/proc is mounted");
     // The process name can contain spaces and parentheses, so this counts from the last parenthesis. User and system
     // time are the 12th and 13th field after it.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
