@@ -42,7 +42,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}
 
-  # The tests of the library. Those of the command and of several real processes need Linux.
+  # Runs the README's `cargo test` on a default checkout, as a new user would. The command's tests need Linux.
   other-systems:
     name: tests on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
@@ -52,12 +52,8 @@ jobs:
       matrix:
         os: [macos-latest, windows-latest]
     steps:
-      # The tests compare documents byte by byte.
-      - run: git config --global core.autocrlf false
       - uses: actions/checkout@v5
-      - run: >-
-          cargo test --locked -p quorate -p quorate-core -p quorate-driver -p quorate-tokio -p quorate-smol
-          -p quorate-witness
+      - run: cargo test
       - run: cargo lab
       - run: cargo check --locked -p quorate-cli --all-features
 
