@@ -1,11 +1,13 @@
-# Any number of replicas of examples/rooms, with a Lease as their witness. Build the example with the feature
-# `kubernetes`, and first create the key that the replicas share, beside a file with the URL of their database:
+# Any number of replicas of examples/rooms, with a Lease as their witness. First create the key that they share,
+# beside a file with the URL of their database:
 #
 #     kubectl create secret generic rooms --from-literal=key="$(openssl rand -hex 32)" --from-file=database-url
 #     kubectl apply -f deploy/kubernetes-autoscaled.yaml
 #
 # The replicas create the Lease, and find each other through it. Never put it into a manifest:
 # resetting it loses all locks.
+#
+# docs/guide/kubernetes.md explains how to build the image and run the service.
 
 # The HTTP service, with all replicas that are ready.
 apiVersion: v1
@@ -99,6 +101,19 @@ spec:
           type: Utilization
           averageUtilization: 70
 ---
+# Drains evict one replica at a time, because losing half of the voters at once would lose all locks.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: rooms
+spec:
+  maxUnavailable: 1
+  # Otherwise, pods that are not ready could block a drain forever.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app: rooms
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -115,18 +130,23 @@ spec:
       serviceAccountName: rooms
       # 5 s for `preStop`, 10 s for the last requests, 20 s for the saves, and up to 12 s to leave the cluster.
       terminationGracePeriodSeconds: 50
+      # Spread over hosts. A spread constraint would not do: the scheduler skips all of them on nodes without a zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                # Count only the pods of one version, so that a rollout ends evenly spread.
+                matchLabelKeys: [pod-template-hash]
+                labelSelector:
+                  matchLabels:
+                    app: rooms
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
-          # Count only the pods of one version, so that a rollout ends evenly spread.
           matchLabelKeys: [pod-template-hash]
-          labelSelector:
-            matchLabels:
-              app: rooms
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
               app: rooms

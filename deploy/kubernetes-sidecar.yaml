@@ -4,7 +4,7 @@
 #     kubectl create secret generic worker --from-literal=key="$(openssl rand -hex 32)"
 #     kubectl apply -f deploy/kubernetes-sidecar.yaml
 #
-# It needs Kubernetes 1.29 or later. The agents create the Lease, and find each other through it.
+# The agents create the Lease, and find each other through it. docs/guide/kubernetes.md has the details.
 
 apiVersion: v1
 kind: ServiceAccount
@@ -37,6 +37,19 @@ subjects:
   - kind: ServiceAccount
     name: worker
 ---
+# Drains evict one replica at a time, because losing half of the voters at once would lose all locks.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: worker
+spec:
+  maxUnavailable: 1
+  # Otherwise, pods that are not ready could block a drain forever.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app: worker
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -52,13 +65,25 @@ spec:
         app: worker
     spec:
       serviceAccountName: worker
-      # The application stops first. It has 30 s, and the agent then needs up to 50 s for its locks and its handover.
+      # The application and the agent share this time, and the agent gets SIGTERM only after the application has
+      # exited. It can need 50 s for its locks and its handover, so raise this if the application takes over 30 s.
       terminationGracePeriodSeconds: 80
+      # Spread over hosts. A spread constraint would not do: the scheduler skips all of them on nodes without a zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                # Count only the pods of one version, so that a rollout ends evenly spread.
+                matchLabelKeys: [pod-template-hash]
+                labelSelector:
+                  matchLabels:
+                    app: worker
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
-          # Count only the pods of one version, so that a rollout ends evenly spread.
           matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
@@ -67,13 +92,15 @@ spec:
         runAsNonRoot: true
         # All containers get this group, and so may open the socket.
         fsGroup: 1000
+        seccompProfile:
+          type: RuntimeDefault
       initContainers:
         - name: quorate
           # A sidecar starts before the application, and stops after it.
           restartPolicy: Always
           image: registry.example.com/quorate:0.1.0
-          # Without a token, this address serves only the probes.
-          args: [agent, --socket-group=1000, "--http=[::]:5080"]
+          # Without a token, this address serves only the probes and the metrics.
+          args: [agent, --socket-group=1000, "--http=[::]:5080", --http-public-metrics]
           env:
             - name: QUORATE_BIND
               value: "[::]:5000"
@@ -93,25 +120,25 @@ spec:
             - name: quorate
               containerPort: 5000
               protocol: UDP
-            - name: quorate-probes
+            - name: quorate-http
               containerPort: 5080
           # The application starts when the socket exists.
           startupProbe:
             httpGet:
               path: /livez
-              port: quorate-probes
+              port: quorate-http
             periodSeconds: 1
             failureThreshold: 30
           livenessProbe:
             httpGet:
               path: /livez
-              port: quorate-probes
+              port: quorate-http
             failureThreshold: 6
           # A rollout goes on when locks work. Remove this probe if the application is of use without locks.
           readinessProbe:
             httpGet:
               path: /readyz
-              port: quorate-probes
+              port: quorate-http
             periodSeconds: 2
             timeoutSeconds: 5
           securityContext:

@@ -3,6 +3,8 @@
 #
 #     kubectl create secret generic rooms --from-literal=key="$(openssl rand -hex 32)" --from-file=database-url
 #     kubectl apply -f deploy/kubernetes.yaml
+#
+# docs/guide/kubernetes.md explains how to build the image and run the service.
 
 # The HTTP service, with all replicas that are ready.
 apiVersion: v1
@@ -45,7 +47,7 @@ spec:
       ports:
         - port: 9090
 ---
-# The name by which the replicas find each other, also before they are ready.
+# The name by which the replicas find each other, even before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -60,13 +62,15 @@ spec:
       protocol: UDP
       port: 5000
 ---
-# Two of the three voters are a quorum.
+# Drains evict one replica at a time, because losing half of the voters at once would lose all locks.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: rooms
 spec:
   maxUnavailable: 1
+  # Otherwise, pods that are not ready could block a drain forever.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app: rooms
@@ -79,10 +83,8 @@ spec:
   # Scale it freely, but keep the pods in QUORATE_VOTERS: locks need two of the three.
   replicas: 3
   serviceName: rooms-nodes
-  # A new cluster grants no locks before a quorum of its voters runs.
+  # No voter is ready until a quorum of them is running.
   podManagementPolicy: Parallel
-  # Readiness does not depend on locks. In this time, a new voter joins the others before a rollout stops the next voter.
-  minReadySeconds: 10
   selector:
     matchLabels:
       app: rooms
@@ -94,15 +96,19 @@ spec:
       automountServiceAccountToken: false
       # 5 s for `preStop`, 10 s for the last requests, 20 s for the saves, and up to 12 s to leave the cluster.
       terminationGracePeriodSeconds: 50
+      # Spread over hosts. A spread constraint would not do: the scheduler skips all of them on nodes without a zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app: rooms
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app: rooms
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
@@ -140,6 +146,9 @@ spec:
             # Never delete one of these pods by force: two live processes with one name can grant a lock twice.
             - name: QUORATE_VOTERS
               value: rooms-0,rooms-1,rooms-2
+            # Locks wait this long after each full start. The default is 30 s. Changing it takes a full shutdown.
+            - name: QUORATE_MAX_TTL
+              value: 15s
             - name: QUORATE_NAME
               valueFrom:
                 fieldRef:

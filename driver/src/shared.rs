@@ -42,6 +42,8 @@ pub(crate) struct View {
     pub(crate) ready: bool,
     /// Whether the node takes part in consensus, or does not have to.
     pub(crate) settled: bool,
+    /// Whether the node has ever been ready while it had a quorum.
+    pub(crate) was_ready_with_quorum: bool,
     /// The configuration error that will keep this node from ever finding a member.
     pub(crate) misconfigured: Option<NotReady>,
     /// The driver's result, once it has stopped.

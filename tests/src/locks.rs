@@ -31,6 +31,7 @@ scenarios! {
     requests_beyond_limits_are_refused,
     no_lock_is_granted_without_quorum,
     health_shows_whether_locks_are_available,
+    fixed_voters_serve_from_their_first_quorum_on,
     lock_error_names_missing_setting,
     best_effort_locks_survive_leader_change,
 }
@@ -409,7 +410,6 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
 
     let last_health = health(&last).await;
     assert!(last_health.problem.is_some(), "{last_health:?}");
-    assert!(!last_health.is_serving(), "{last_health:?}");
     shutdown(rt, vec![last]).await;
 
     let alone = crate::start(rt, fixed_config().role(Role::Observer)).await;
@@ -417,6 +417,47 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
     assert!(!seen.can_lock(), "{seen:?}");
     finish(rt, "a shutdown", alone.shutdown()).await;
     assert_eq!(alone.health().await, Err(Closed));
+}
+
+/// A node that has never seen a quorum has to halt its rollout, but one that loses it stays in service.
+async fn fixed_voters_serve_from_their_first_quorum_on(rt: Runtime) {
+    let health = async |node: &Cluster| {
+        finish(rt, "an answer", node.health())
+            .await
+            .expect("the node runs")
+    };
+
+    for locks in [Locks::cluster_size(3), Locks::voters(["a", "b", "c"])] {
+        let config = |name| fixed_config().locks(locks.clone()).name(name);
+        let voter = crate::start(rt, config("a")).await;
+        let seed = voter.local_addr().to_string();
+        let observer = crate::start(rt, config("d").role(Role::Observer).seed(seed.clone())).await;
+
+        // An observer is ready without a quorum, which is not enough.
+        finish(rt, "readiness", observer.ready()).await.expect("ready");
+        for node in [&voter, &observer] {
+            let seen = health(node).await;
+            assert!(!seen.is_serving(), "{seen:?}");
+        }
+
+        // Nobody asks for the health while the quorum lasts, as with a probe that comes late.
+        let second = FaultyNode::start(rt, config("b").seed(seed)).await;
+        finish(rt, "readiness", voter.ready()).await.expect("ready");
+        wait_until(rt, "a quorum", || voter.has_quorum() && observer.has_quorum()).await;
+        second.crash(rt).await;
+
+        wait_until_async(rt, "the voter is no longer ready", async || {
+            !health(&voter).await.ready
+        })
+        .await;
+        for node in [&voter, &observer] {
+            wait_until(rt, "the quorum is lost", || !node.has_quorum()).await;
+            let seen = health(node).await;
+            assert!(seen.is_serving() && !seen.can_lock(), "{seen:?}");
+        }
+
+        shutdown(rt, vec![voter, observer]).await;
+    }
 }
 
 /// Without a setting for locks, lock requests name the settings that would help.

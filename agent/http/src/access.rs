@@ -14,12 +14,13 @@ use subtle::ConstantTimeEq as _;
 /// `Host` must also be an IP address, `localhost` or [one of this server's names](Access::host), so that a
 /// page cannot reach the service through a DNS name of its own (DNS rebinding).
 ///
-/// These rules also apply to the probes and metrics. Only the page at `/` needs no token, because it contains
-/// no data.
+/// These rules also apply to the probes and metrics. The page at `/` needs no token, because it contains no
+/// data.
 #[derive(Clone)]
 pub struct Access {
     scope: Scope,
     hosts: Vec<String>,
+    has_public_metrics: bool,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -67,6 +68,7 @@ impl Access {
         Self {
             scope,
             hosts: Vec::new(),
+            has_public_metrics: false,
         }
     }
 
@@ -75,6 +77,21 @@ impl Access {
     pub fn host(mut self, name: impl Into<String>) -> Self {
         self.hosts.push(name.into());
         self
+    }
+
+    /// Serves `/metrics` without the [token](Access::token), so that a monitoring system does not need full
+    /// access.
+    ///
+    /// A client without the token does not get the gauge of each job's last success, because its label is the
+    /// job's key. The other metrics name no locks and no members.
+    #[must_use]
+    pub const fn public_metrics(mut self) -> Self {
+        self.has_public_metrics = true;
+        self
+    }
+
+    pub(crate) const fn has_public_metrics(&self) -> bool {
+        self.has_public_metrics
     }
 
     pub(crate) fn has_only_probes(&self) -> bool {
@@ -169,6 +186,7 @@ impl fmt::Debug for Access {
         f.debug_struct("Access")
             .field("scope", &scope)
             .field("hosts", &self.hosts)
+            .field("has_public_metrics", &self.has_public_metrics)
             .finish()
     }
 }

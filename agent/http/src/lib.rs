@@ -62,6 +62,7 @@ use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use leases::{ClientClock, Leases, OnClose, ReleaseReport};
+use node::JobKeys;
 use percent_encoding::percent_decode_str;
 use problem::Problem;
 use quorate_driver::Cluster;
@@ -183,15 +184,22 @@ impl Api {
             return Ok(body::text(status, node::TEXT, ""));
         }
 
+        if is_get && path == "/metrics" {
+            let job_keys = match rights {
+                Ok(()) if self.access.has_only_probes() => JobKeys::Hidden,
+                Ok(()) => JobKeys::Shown,
+                Err(_) if self.access.has_public_metrics() => JobKeys::Hidden,
+                Err(problem) => return Err(problem),
+            };
+            return node::metrics(&self.cluster, job_keys).await;
+        }
+
         // The page contains no data. It fetches that with requests of its own, which carry the token.
         let is_page = is_get && path == "/";
         if !is_page {
             rights?;
         }
 
-        if is_get && path == "/metrics" {
-            return node::metrics(&self.cluster, &self.access).await;
-        }
         if self.access.has_only_probes() {
             return Err(Problem::not_found("there are only probes here"));
         }

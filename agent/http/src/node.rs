@@ -1,6 +1,5 @@
 //! Requests about the node and its members.
 
-use crate::Access;
 use crate::body::{self, Body};
 use crate::problem::Problem;
 use bytes::Bytes;
@@ -24,12 +23,17 @@ pub(crate) async fn live(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     Ok(body::text(StatusCode::OK, TEXT, "the node runs\n"))
 }
 
-/// Returns the metrics that clients with this `access` may see.
-pub(crate) async fn metrics(cluster: &Cluster, access: &Access) -> Result<Response<Body>, Problem> {
-    let mut stats = cluster.stats().await?;
+/// Whether the metrics include the gauge that is labelled with job keys. It is hidden from anonymous clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JobKeys {
+    Shown,
+    Hidden,
+}
 
-    // The probes are open to every client, so they must not reveal the keys of jobs.
-    if access.has_only_probes() {
+/// Returns the metrics in the Prometheus text format.
+pub(crate) async fn metrics(cluster: &Cluster, job_keys: JobKeys) -> Result<Response<Body>, Problem> {
+    let mut stats = cluster.stats().await?;
+    if job_keys == JobKeys::Hidden {
         stats.job_successes.clear();
     }
 

@@ -69,7 +69,7 @@ impl State {
 async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
     let state = State::read(&api.cluster).await?;
     if api.access.has_only_probes() {
-        let reason = why_not_serving(&state);
+        let reason = (!state.health.is_serving()).then(|| describe_not_ready(&state));
         return Ok((state, reason));
     }
 
@@ -101,8 +101,9 @@ fn why_no_locks(api: &Api, state: &State) -> Option<String> {
     if api.is_draining() && !health.leaving {
         return Some(drain::REASON.to_owned());
     }
-    if let Some(reason) = why_not_serving(state) {
-        return Some(reason);
+    // With fixed voters, a node that is no longer ready still counts as serving.
+    if !health.is_serving() || !health.ready {
+        return Some(describe_not_ready(state));
     }
     if let Some(reason) = locks::wrong_setting(&api.cluster) {
         return Some(format!("this node takes no locks: {reason}"));
@@ -115,22 +116,16 @@ fn why_no_locks(api: &Api, state: &State) -> Option<String> {
     }
 }
 
-fn why_not_serving(state: &State) -> Option<String> {
+fn describe_not_ready(state: &State) -> String {
     let health = &state.health;
-    if health.is_serving() {
-        return None;
-    }
     if health.leaving {
-        return Some("this node is leaving the cluster".to_owned());
+        return "this node is leaving the cluster".to_owned();
+    }
+    if let Some(reason) = &health.not_ready {
+        return reason.to_string();
     }
 
-    if let Some(reason) = &health.not_ready {
-        return Some(reason.to_string());
-    }
-    if let Some(problem) = describe_problem(state) {
-        return Some(problem);
-    }
-    Some("this node is looking for the other members".to_owned())
+    describe_problem(state).unwrap_or_else(|| "this node is looking for the other members".to_owned())
 }
 
 fn describe_problem(State { health, status }: &State) -> Option<String> {

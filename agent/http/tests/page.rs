@@ -219,3 +219,30 @@ async fn entities_are_listed_with_their_replicas() {
         "{problem}"
     );
 }
+
+#[tokio::test]
+async fn only_probes_of_application_stay_ready_without_quorum() {
+    let key = SecretKey::generate().expect("random bytes");
+    let config = Config::default().key(key).bind("127.0.0.1:0").local();
+    let config = config.locks(Locks::cluster_size(3));
+
+    let first = quorate::start(config.clone()).await.expect("a free port");
+    let mut probes = quorate_http::health(&first);
+    assert_eq!(get(&mut probes, "/readyz").await.status(), 503);
+
+    let config = config.seed(first.local_addr().to_string());
+    let second = quorate::start(config).await.expect("a free port");
+    let gain_and_lose_quorum = async {
+        first.ready().await.expect("the node runs");
+        second.shutdown().await;
+        while first.has_quorum() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let result = timeout(Duration::from_secs(60), gain_and_lose_quorum).await;
+    result.expect("the quorum comes and goes");
+
+    assert_eq!(get(&mut probes, "/readyz").await.status(), 200);
+    let mut api = quorate_http::api(&first, Access::unix_socket());
+    assert_eq!(get(&mut api, "/readyz").await.status(), 503);
+}

@@ -79,7 +79,10 @@ impl ViewUpdater {
     fn set_quorum(&mut self, shared: &Shared, has_quorum: bool) {
         if self.has_quorum != has_quorum {
             self.has_quorum = has_quorum;
-            shared.update(|view| view.has_quorum = has_quorum);
+            shared.update(|view| {
+                view.has_quorum = has_quorum;
+                view.latch_readiness();
+            });
         }
     }
 
@@ -107,6 +110,7 @@ impl ViewUpdater {
             view.ready = ready;
             view.settled = settled;
             view.misconfigured = misconfigured;
+            view.latch_readiness();
         });
     }
 }

@@ -12,7 +12,6 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use quorate::Cluster;
-use quorate::config::LockMode;
 
 pub fn router(cluster: Cluster) -> Router {
     Router::new()
@@ -28,14 +27,11 @@ async fn live(State(cluster): State<Cluster>) -> StatusCode {
     status(health.is_ok_and(|health| !health.blocked))
 }
 
-/// The readiness probe. It does not depend on locks, because all replicas lose their locks together. But a
-/// new replica that cannot use the witness has to halt its rollout.
+/// The readiness probe. A new replica that cannot join the cluster fails it, which halts the rollout. Losing
+/// locks later does not, because all replicas lose them together.
 async fn ready_to_serve(State(cluster): State<Cluster>) -> StatusCode {
     let health = cluster.health().await;
-    status(health.is_ok_and(|health| match health.lock_mode {
-        LockMode::Witness => health.is_serving(),
-        _ => !health.blocked,
-    }))
+    status(health.is_ok_and(|health| health.is_serving()))
 }
 
 async fn metrics(State(cluster): State<Cluster>) -> Result<String, StatusCode> {

@@ -63,6 +63,10 @@ async fn serve(text: &str) {
                 socket.with_access(Access::token(TOKEN)),
                 is_trusted && (has_token || matches!(path, "/" | "/livez" | "/readyz")),
             ),
+            (
+                socket.with_access(Access::token(TOKEN).public_metrics()),
+                is_trusted && (has_token || reads && (is_probe || path == "/")),
+            ),
             (socket.clone(), is_trusted),
         ] {
             let Some((response, first)) = send(&env, api, request.clone()).await else {

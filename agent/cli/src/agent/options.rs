@@ -45,6 +45,9 @@ pub(crate) struct Options {
     /// File with the token that HTTP clients have to send.
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
+    /// Serve /metrics without the token, except for the gauge that names jobs.
+    #[arg(long)]
+    http_public_metrics: bool,
     /// A name under which HTTP clients reach this machine. Can be repeated.
     #[arg(long, value_name = "NAME")]
     http_host: Vec<String>,
@@ -110,6 +113,7 @@ impl Options {
             socket_group: self.socket_group.or(file.socket_group),
             http: self.http.or(file.http),
             http_token_file: self.http_token_file.or(file.http_token_file),
+            http_public_metrics: self.http_public_metrics || file.http_public_metrics,
             http_host: if self.http_host.is_empty() {
                 file.http_host
             } else {
@@ -138,8 +142,8 @@ impl Options {
     pub(crate) fn http(&self) -> anyhow::Result<Option<(SocketAddr, Access)>> {
         let Some(addr) = self.http else {
             ensure!(
-                self.http_token_file.is_none() && self.http_host.is_empty(),
-                "--http-token-file and --http-host need --http"
+                self.http_token_file.is_none() && !self.http_public_metrics && self.http_host.is_empty(),
+                "--http-token-file, --http-public-metrics and --http-host need --http"
             );
             return Ok(None);
         };
@@ -158,6 +162,9 @@ impl Options {
             // No client can know this token, and the probes need none.
             None => Access::token(String::from_utf8_lossy(SecretKey::generate()?.to_text().as_ref())),
         };
+        if self.http_public_metrics {
+            access = access.public_metrics();
+        }
         for name in &self.http_host {
             access = access.host(name);
         }

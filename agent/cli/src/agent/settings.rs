@@ -423,6 +423,7 @@ mod tests {
             socket_group = 'cron'
             http = '127.0.0.1:8080'
             http_token_file = '/token'
+            http_public_metrics = true
             http_host = ['a.example']";
 
         let agent = crate::agent::Agent::augment_args(clap::Command::new("agent"));

@@ -103,6 +103,107 @@ fn public_address_without_token_serves_only_status_of_probes() {
     }
 }
 
+/// Starts an agent with a token and public metrics, and returns it with its TCP address.
+fn agent_with_public_metrics(folder: &Folder) -> (Agent, String) {
+    let token = folder.path("token");
+    fs::write(&token, "s3cret").expect("a token file");
+    let token = format!("--http-token-file={}", token.display());
+
+    let args = ["--dev", "--http=127.0.0.1:0", &token, "--http-public-metrics"];
+    let agent = Agent::start(folder.path("agent.sock"), &args);
+    agent.wait_until_ready();
+    let addr = agent.addr_after("http://");
+    (agent, addr)
+}
+
+#[test]
+fn public_metrics_open_nothing_else() {
+    let folder = Folder::new();
+    let (_agent, addr) = agent_with_public_metrics(&folder);
+    let ask = |request| status(tcp(&addr), request, "localhost", "");
+
+    for request in ["GET /metrics", "HEAD /metrics", "GET /metrics?a=/v1/status"] {
+        assert_eq!(ask(request), 200, "{request}");
+    }
+
+    for request in [
+        "POST /metrics",
+        "DELETE /metrics",
+        "GET /metrics/",
+        "GET /metricsx",
+        "GET /Metrics",
+        "GET //metrics",
+        "GET /%6detrics",
+        "GET /metrics/../v1",
+        "GET /metrics/../v1/status",
+        "GET /metrics/%2e%2e/v1/status",
+        "GET /metrics%2f..%2fv1/status",
+        "GET /metrics;/../v1/status",
+        "GET http://metrics/v1/status",
+        "GET /v1/status?/metrics",
+        "GET /v1/status#/metrics",
+        "GET /v1/locks/metrics",
+        "GET /v1/locks/../../metrics",
+        "POST /v1/locks/metrics",
+        "DELETE /v1/locks/metrics",
+        "GET /v1/leases/1",
+        "DELETE /v1/jobs/metrics",
+        "GET /v1/status",
+        "GET /v1/members",
+        "GET /v1/locks",
+        "GET /v1/jobs",
+        "GET /v1/shards",
+        "GET /v1/entities",
+        "GET /v1/events",
+    ] {
+        assert_eq!(ask(request), 401, "{request}");
+    }
+
+    // A scrape earns its connection no rights.
+    let mut stream = tcp(&addr);
+    let mut answers = String::new();
+    let scrape = "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let second = "GET /v1/status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    write!(stream, "{scrape}{second}").expect("two requests");
+    stream.read_to_string(&mut answers).expect("two answers");
+    assert!(answers.starts_with("HTTP/1.1 200"), "{answers}");
+    assert_eq!(answers.matches("HTTP/1.1 200").count(), 1, "{answers}");
+
+    // Web pages are still refused.
+    let origin = "Origin: http://evil.example\r\n";
+    assert_eq!(status(tcp(&addr), "GET /metrics", "localhost", origin), 403);
+    assert_eq!(status(tcp(&addr), "GET /metrics", "evil.example", ""), 403);
+}
+
+#[test]
+fn public_metrics_name_jobs_only_with_token() {
+    let folder = Folder::new();
+    let (agent, addr) = agent_with_public_metrics(&folder);
+    let mut job = quorate();
+    job.args(["once", "payroll", "--", "true"]);
+    job.env("QUORATE_SOCKET", &agent.socket);
+    assert!(job.status().expect("a command").success());
+
+    let scrape = |headers| {
+        let mut stream = tcp(&addr);
+        let mut answer = String::new();
+        write!(
+            stream,
+            "GET /metrics HTTP/1.0\r\nHost: localhost\r\n{headers}\r\n"
+        )
+        .expect("a request");
+        stream.read_to_string(&mut answer).expect("an answer");
+        answer
+    };
+    wait_until("the metrics name the job", || scrape(TOKEN).contains("payroll"));
+
+    for headers in ["", "Authorization: Bearer wrong\r\n"] {
+        let answer = scrape(headers);
+        assert!(answer.contains("quorate_can_lock 1"), "{answer}");
+        assert!(!answer.contains("payroll"), "{answer}");
+    }
+}
+
 #[test]
 fn locks_work_when_idle_connections_exceed_limit_for_files() {
     let folder = Folder::new();

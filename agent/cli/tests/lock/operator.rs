@@ -202,6 +202,7 @@ fn errors_of_agent_name_flags() {
         ("--key-file=key --bind=192.0.2.1:1", "--bind"),
         ("--dev --socket-group=no-such-group", "--socket-group"),
         ("--dev --http-host=a", "need --http"),
+        ("--dev --http-public-metrics", "need --http"),
         ("--config=dev.toml --voters=a", "--dev"),
     ] {
         let mut command = quorate();

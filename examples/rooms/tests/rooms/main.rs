@@ -310,8 +310,10 @@ async fn start_and_stop(deployment: &Deployment, database: &str) {
     let start = |index, seed| Replica::start(deployment, index, &secrets.0, &database, seed);
 
     let mut first = start(0, None);
-    // One of three replicas has no quorum, but it is ready.
-    until_ok(&first.admin, &format!("GET {}", deployment.ready));
+    // A replica that has never had a quorum is alive, but not ready.
+    until_ok(&first.admin, &format!("GET {}", deployment.live));
+    let response = read(send(&first.admin, &format!("GET {}", deployment.ready)));
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
 
     let seed = first.node.clone();
     let mut others = [1, 2].map(|index| start(index, Some(&seed)));
