@@ -8,6 +8,8 @@ mod test_nodes;
 mod udp;
 
 use crate::error::StartError;
+use crate::shared::slot::lock;
+use crate::sync::Mutex;
 #[cfg(feature = "ring")]
 pub use aead::RingAead;
 pub use clock::Clock;
@@ -105,15 +107,20 @@ pub fn spawn_thread(run: impl FnOnce() + Send + 'static) -> Result<(), StartErro
 /// refuses a thread.
 ///
 /// # Errors
-/// The resolver's error, or the system's if it refuses the thread.
+/// The resolver's error, or the system's if it refuses the thread. Also fails if this process already has 32
+/// unfinished lookups of the same name.
 ///
 /// # Cancel safety
 /// If the future is dropped, the thread finishes its lookup and discards the result.
 pub async fn resolve(host: String) -> io::Result<Vec<IpAddr>> {
+    let pending = PendingLookup::register(host)?;
     let (sender, receiver) = async_channel::bounded(1);
     let look_up = move || {
+        let answer = (pending.host.as_str(), 0).to_socket_addrs();
+        drop(pending);
+
         // This fails only if the caller has stopped waiting.
-        let _ = sender.try_send((host.as_str(), 0).to_socket_addrs());
+        let _ = sender.try_send(answer);
     };
 
     let spawned = std::thread::Builder::new()
@@ -126,6 +133,41 @@ pub async fn resolve(host: String) -> io::Result<Vec<IpAddr>> {
 
     let addrs = receiver.recv().await.map_err(io::Error::other)??;
     Ok(addrs.map(|addr| addr.ip()).collect())
+}
+
+/// Maximum number of threads that look up the same name. A thread cannot be cancelled, so without a limit, a
+/// resolver that hangs would use up the process's threads.
+const MAX_PENDING_LOOKUPS: usize = 32;
+
+/// The name of each lookup in this process whose thread is still running.
+static PENDING_LOOKUPS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// An entry in [`PENDING_LOOKUPS`], which is removed when this value is dropped.
+struct PendingLookup {
+    host: String,
+}
+
+impl PendingLookup {
+    fn register(host: String) -> io::Result<Self> {
+        let mut hosts = lock(&PENDING_LOOKUPS);
+        if hosts.iter().filter(|other| **other == host).count() >= MAX_PENDING_LOOKUPS {
+            return Err(io::Error::other(format!(
+                "{MAX_PENDING_LOOKUPS} earlier lookups of this name are still waiting for the system resolver"
+            )));
+        }
+
+        hosts.push(host.clone());
+        Ok(Self { host })
+    }
+}
+
+impl Drop for PendingLookup {
+    fn drop(&mut self) {
+        let mut hosts = lock(&PENDING_LOOKUPS);
+        if let Some(index) = hosts.iter().position(|host| *host == self.host) {
+            hosts.swap_remove(index);
+        }
+    }
 }
 
 /// Returns this machine's addresses, for a socket that is bound to the wildcard address `any`.
@@ -238,6 +280,20 @@ mod tests {
         });
         let ips = rank_ips(first.parse().unwrap(), addrs.collect());
         ips.iter().map(IpAddr::to_string).collect()
+    }
+
+    #[test]
+    fn hanging_name_takes_a_bounded_number_of_threads() {
+        let register = |host: &str| PendingLookup::register(host.to_owned());
+        let mut hanging: Vec<_> = (0..MAX_PENDING_LOOKUPS)
+            .map(|_| register("hangs.test").unwrap())
+            .collect();
+
+        assert!(register("hangs.test").is_err());
+        assert!(register("bystander.test").is_ok());
+
+        hanging.pop();
+        assert!(register("hangs.test").is_ok());
     }
 
     #[test]

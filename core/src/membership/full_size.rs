@@ -22,9 +22,9 @@ const FLAG_REQUEST: u8 = 2;
 const FLAG_ANSWER: u8 = 4;
 /// Number of consecutive unanswered requests after which a path is reported.
 const MAX_MISSES: u8 = 8;
-/// Number of times in a row that only a single datagram must get through before batching is turned off. At 5 %
-/// packet loss, that happens by chance in fewer than one check in a million.
-const MAX_LOST_BATCHES: u8 = 6;
+/// Number of times in a row that only a single datagram must get through before batching is turned off. Even at
+/// 20 % packet loss, that happens by chance in only one check in 45 million.
+const MAX_LOST_BATCHES: u8 = 12;
 /// Time until the next request after an unanswered one.
 const RETRY: Duration = Duration::from_secs(1);
 /// Time between requests on a path that has been reported.
@@ -95,8 +95,17 @@ impl FullSize {
 
         let uses_offload = self.uses_offload(cx.config);
         for (&id, path) in &mut self.paths {
+            if path.next_at > cx.now {
+                continue;
+            }
+
             // A miss says nothing about the size unless small probes get through.
-            if path.next_at > cx.now || !answers(id) {
+            if !answers(id) {
+                // Start over, so that a silent member does not keep batching suspended for all others.
+                if path.is_trying_single() {
+                    path.requests = 0;
+                    path.lost_batches = 0;
+                }
                 continue;
             }
 

@@ -148,15 +148,15 @@ fn offload_is_turned_off_only_on_the_node_whose_batches_vanish() {
     let mut nodes = pair(&config());
     let mut network = Network::new(Some(0), 0);
 
-    network.run(&mut nodes, 0, 25_000);
+    network.run(&mut nodes, 0, 35_000);
     assert!(!nodes[0].1.may_batch());
     assert!(nodes[1].1.may_batch());
 
-    send(&mut nodes, at(25_000), 0, 1, 100_000);
-    network.run(&mut nodes, 25_000, 26_000);
-    assert_eq!(received(&mut nodes[1].1, at(26_000)), 1);
+    send(&mut nodes, at(35_000), 0, 1, 100_000);
+    network.run(&mut nodes, 35_000, 36_000);
+    assert_eq!(received(&mut nodes[1].1, at(36_000)), 1);
 
-    network.run(&mut nodes, 26_000, 200_000);
+    network.run(&mut nodes, 36_000, 200_000);
     assert_eq!(offload_reports(&mut nodes[0].1), 1);
     assert_eq!(offload_reports(&mut nodes[1].1), 0);
 }
@@ -165,10 +165,30 @@ fn offload_is_turned_off_only_on_the_node_whose_batches_vanish() {
 fn random_loss_does_not_turn_offload_off() {
     let mut nodes = pair(&config());
 
-    Network::new(None, 10).run(&mut nodes, 0, 1_800_000);
+    Network::new(None, 20).run(&mut nodes, 0, 1_800_000);
 
     assert_eq!(offload_reports(&mut nodes[0].1), 0);
     assert_eq!(offload_reports(&mut nodes[1].1), 0);
+}
+
+#[test]
+fn silent_voter_does_not_keep_batching_suspended() {
+    for cut_ms in (3_000..6_000).step_by(250) {
+        let mut nodes = pair(&config());
+        Network::new(Some(0), 0).run(&mut nodes, 0, cut_ms);
+
+        // A single probe suspends batching until the next one is due, a second later.
+        let mut suspended_ms = 0;
+        for now_ms in (cut_ms..cut_ms + 10_000).step_by(100) {
+            Network::new(None, 100).run(&mut nodes, now_ms, now_ms + 100);
+            suspended_ms = if nodes[0].1.may_batch() {
+                0
+            } else {
+                suspended_ms + 100
+            };
+            assert!(suspended_ms < 1_500, "cut at {cut_ms} ms");
+        }
+    }
 }
 
 #[test]

@@ -148,9 +148,7 @@ impl Chain<'_> {
         );
         let path = path.map_err(|error| refusal.take().unwrap_or_else(|| from_webpki(error)))?;
 
-        if let Ok(server) = parse(self.server) {
-            verify_server_usage(&server)?;
-        }
+        verify_server_usage(&parse(self.server)?)?;
 
         let intermediates = path.intermediate_certificates();
         let mut authorities: Vec<_> = intermediates.map(|issuer| issuer.der().into_owned()).collect();
@@ -165,10 +163,7 @@ impl Chain<'_> {
     ) -> Result<(), rustls::Error> {
         let mut path_len = 0;
         for intermediate in path.intermediate_certificates() {
-            // x509-cert cannot read every valid certificate. webpki has checked all but the key usage.
-            if let Ok(intermediate) = parse(&intermediate.der()) {
-                verify_authority(&intermediate)?;
-            }
+            verify_authority(&parse(&intermediate.der())?)?;
 
             // A certificate with which an authority introduces its own new key does not count.
             if intermediate.subject() != intermediate.issuer() {

@@ -138,6 +138,7 @@ fn certificate_is_refused_when_its_issuer_may_not_sign_it() {
             "by-not-signing not-signing",
             "\"CN=not-signing\" lacks keyCertSign",
         ),
+        ("root", "by-long-serial long-serial", "BadEncoding"),
     ] {
         assert_verdict(roots, chain, None, Err(reason));
     }
