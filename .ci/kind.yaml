@@ -1,4 +1,4 @@
-# A kind cluster for .ci/pods. Its control plane takes no pods, so it needs three workers.
+# A kind cluster for .ci/pods. Pods aren't scheduled on the control plane, so it needs three workers.
 kind: Cluster
 apiVersion: kind.x-k8s.io/v1alpha4
 nodes:

@@ -4,7 +4,7 @@
 
     ok         a request succeeded, or a worker held its lock
     failed     a request failed, or a worker lost its lock
-    rewound    a room's count of visits went back, so its owner crashed or it has two owners
+    rewound    a room's visit count went backwards, so its owner crashed or it has two owners
     violation  a lock had two holders, or a room lost or repeated a confirmed message
 """
 
@@ -54,7 +54,7 @@ def request(room, method, path):
 
 
 def use_room(room):
-    """Posts and visits in turn. The room has no other client, so both numbers are predictable."""
+    """Alternates posts and visits. The room has no other client, so both numbers are predictable."""
     messages = 0
     visits = 0
     while True:
@@ -107,7 +107,7 @@ def tell_referee(key, outcome, holder, detail=""):
 
 
 def worker():
-    """Takes turns with one lock, and keeps another until SIGTERM."""
+    """Repeatedly takes and releases one lock, and holds another until SIGTERM."""
     import quorate_client
 
     stop = threading.Event()

@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # New advisories appear without a commit.
+  # New advisories can appear even when nothing is pushed.
   schedule:
     - cron: "17 4 * * 1"
 
@@ -20,7 +20,7 @@ jobs:
     name: ${{ matrix.command }}
     runs-on: ubuntu-latest
     timeout-minutes: 60
-    # The scripts install Debian's packages, and the tests create network namespaces.
+    # The scripts install Debian packages, and the tests create network namespaces.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
@@ -42,7 +42,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}
 
-  # Runs the README's `cargo test` on a default checkout, as a new user would. The command's tests need Linux.
+  # Runs the README's `cargo test` on a default checkout, as a new user would. The CLI's tests need Linux.
   other-systems:
     name: tests on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}

@@ -1,4 +1,4 @@
-# The checks that are too long for each commit, and the comparison with other systems.
+# Runs the checks that are too slow for every commit, and the comparison with other systems.
 name: Nightly
 
 on:
@@ -13,7 +13,7 @@ jobs:
   nightly:
     runs-on: ubuntu-latest
     timeout-minutes: 300
-    # The script installs Debian's packages, and the chaos test creates network namespaces.
+    # The script installs Debian packages, and the chaos test creates network namespaces.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init

@@ -1,10 +1,10 @@
-# Builds the files of a release, and attaches them to a draft. CONTRIBUTING.md has the steps that follow.
+# Builds the release artifacts and attaches them to a draft release. See CONTRIBUTING.md for the next steps.
 name: Release
 
 on:
   push:
     tags: ["v*"]
-  # A rehearsal, which builds the files and makes no draft.
+  # A dry run, which builds the artifacts without creating a draft.
   workflow_dispatch:
 
 permissions:

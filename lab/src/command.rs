@@ -21,11 +21,11 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 use tracing_subscriber::fmt::format::Writer;
 
-/// Result of a command that did its work.
+/// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Clean,
-    /// A violation, or a deliberate bug that no checker caught.
+    /// A violation, or a mutant that no checker caught.
     Bad,
 }
 
@@ -35,10 +35,11 @@ impl Verdict {
     }
 }
 
-/// Exit code for wrong usage, an unreadable file or a closed output.
+/// Exit code for a usage error, an unreadable file or a closed stdout.
 const EXIT_ERROR: u8 = 2;
 
-/// Runs the command. The exit code is 0 without a violation, 1 after a violation, and 2 if the command could not run.
+/// Runs the command. Exits with 0 if there was no violation, 1 if there was, and 2 if the command could not
+/// run.
 pub(crate) fn main() -> ExitCode {
     let cli = Cli::parse();
     if let Some(level) = cli.log {
@@ -46,7 +47,7 @@ pub(crate) fn main() -> ExitCode {
     }
 
     run(&cli.command).unwrap_or_else(|error| {
-        // The reader of the output has closed it, for example `head`.
+        // Stay quiet if a reader such as `head` closed the pipe.
         if !is_broken_pipe(&error) {
             eprintln!("quorate-sim: {error:#}");
         }
@@ -74,7 +75,7 @@ fn run(command: &Command) -> anyhow::Result<ExitCode> {
     }
 
     if !cfg!(debug_assertions) {
-        eprintln!("quorate-sim: this build runs without assertions, so it finds fewer bugs: use `cargo sim`");
+        eprintln!("quorate-sim: built without assertions, which finds fewer bugs; use `cargo sim` instead");
     }
     crate::panics::install_hook();
 

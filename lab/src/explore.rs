@@ -1,30 +1,31 @@
-//! Exhaustive search of all states that a few replicas can reach within bounds. It runs the real code of replicas
-//! and lock clients.
+//! Exhaustive search of the states that a few replicas can reach within fixed bounds. It runs the real
+//! replica and lock client code.
 //!
-//! **A state** consists of the clock, one process on each host, the messages that each process can read, and the
-//! history that is needed to check the next steps. A process has a [`Replica`](quorate_core::raft::Replica), a
-//! [`Client`](quorate_core::locks::Client) and its local leases. Each part is stored once and named by a number, so
-//! a state is eleven numbers. States are compared exactly, not by hashes.
+//! **A state** consists of the clock, one process per host, the messages that each process can read, and the
+//! history needed to check later steps. A process has a [`Replica`](quorate_core::raft::Replica), a
+//! [`Client`](quorate_core::locks::Client) and its local leases. Each part is interned, so a state is just
+//! eleven indexes. States are compared exactly, not by hash.
 //!
-//! **A step** is one of these:
-//! - An act of a process, at any moment: it reads a message, becomes a bootstrap candidate, creates or opens a
-//!   group, campaigns, begins a round, requests a lock, changes seats or abandons its group.
-//! - A crash. A new process starts on the host.
-//! - A tick of the clock.
-//! - With a witness: a process reads the record, sends a write or receives its confirmation; a write lands; the record
-//!   is deleted; the witness fails over to any record that it has ever stored.
+//! **A step** is one of the following:
+//! - An action by a process, at any moment: it reads a message, becomes a bootstrap candidate, creates or
+//!   opens a group, campaigns, starts a round, requests a lock, changes seats or abandons its group.
+//! - A crash, after which a new process starts on the host.
+//! - A clock tick.
+//! - With a witness: a process reads the record, sends a write or receives its confirmation; a write lands;
+//!   the record is deleted; the witness fails over to any record that it has ever stored.
 //!
-//! Only the grace, the witness and the leases depend on time. Leaders' clocks are as fast as the drift bound allows, and
-//! holders' clocks are as slow. A process may do what is due at any later moment.
+//! Only the grace period, the witness and the leases depend on time. Leaders' clocks run as fast as the drift
+//! bound allows, and holders' clocks as slowly. A process may handle a deadline at any time after it is due.
 //!
-//! **The network** is a set of messages. Each may be read later, again, or never. Three reductions keep the search
-//! small:
-//! - A message that can never matter to its reader is dropped (`Process::can_drop`).
-//! - A message that does not change its reader is read at once, and the replies are sent (`Space::echo`). This only
-//!   adds messages, so every other order of steps remains possible.
-//! - Some messages are dropped after that. `Process::can_drop_answered` describes what the search loses by this.
+//! **The network** is a set of messages, each of which may be read late, repeatedly or never. Three
+//! reductions keep the search small:
+//! - A message that can never affect its recipient is dropped (`Process::can_drop`).
+//! - A message that leaves its recipient unchanged is read immediately, and the replies are sent
+//!   (`Space::echo`). This only adds messages, so every other ordering remains possible.
+//! - Some messages are dropped once they are answered. `Process::can_drop_answered` describes what the search
+//!   loses as a result.
 //!
-//! Stale messages are among the dropped ones. `stale.rs` checks for each state of a process that they do not matter.
+//! Stale messages are dropped too. `stale.rs` checks that they have no effect in any process state.
 //!
 //! The search is breadth-first, so it finds a shortest path to a violation.
 
@@ -48,9 +49,9 @@ use state::{Space, State, Step};
 /// Result of a search.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
-    /// Number of different states.
+    /// Number of distinct states.
     pub(crate) states: usize,
-    /// Number of steps to the most distant state.
+    /// Number of steps to the deepest state.
     pub(crate) depth: usize,
     /// Whether all states within the bounds were visited.
     pub(crate) exhausted: bool,
@@ -60,8 +61,8 @@ pub(crate) struct Report {
     pub(crate) trace: Vec<String>,
 }
 
-/// Visits all states within the bounds, and ends at the first violation. Calls `stop` after each level of the
-/// search, and ends if it returns true.
+/// Visits all states within the bounds, stopping at the first violation. Calls `stop` after each level of the
+/// search, and returns early if it returns true.
 pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report {
     let mut space = Space::new(config);
     let mut report = Report::default();
@@ -77,7 +78,7 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
         }
     };
 
-    // The pool numbers states in the order of their discovery, so it doubles as the breadth-first queue.
+    // The pool numbers states in discovery order, so it doubles as the breadth-first queue.
     states.intern(initial);
     let mut parents = vec![0_u32];
     let mut steps: Vec<Step> = Vec::new();
@@ -132,13 +133,13 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
     report
 }
 
-/// Takes steps. A panic, such as a failed assertion, counts as a violation.
+/// Runs `steps`, and turns a panic, such as a failed assertion, into a violation.
 fn or_panic<T>(steps: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     panics::catch(steps)?
 }
 
-/// Returns the steps to a state. Only the predecessors of states are stored, so each step between two states is
-/// searched again.
+/// Returns the steps that lead to a state. Only each state's predecessor is stored, so the step between the
+/// two has to be rediscovered.
 fn trace(space: &mut Space, states: &Pool<State>, parents: &[u32], mut index: u32) -> Vec<String> {
     let mut trace = Vec::new();
     let mut steps = Vec::new();

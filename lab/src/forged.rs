@@ -1,8 +1,8 @@
 //! Copies of real frames with one number replaced, as a faulty member could send them.
 //!
-//! The number is replaced when a decoder reads it. So every number that a decoder reads can be forged, and no list of
-//! fields is needed. The product has no such hooks: in the copy of the source, this module is a part of the core, and
-//! the edits in `mutants/forged.toml` call it.
+//! The number is replaced as a decoder reads it, so every decoded number can be forged without maintaining a
+//! list of fields. The shipped code has no such hooks. In the mutated copy of the source, this module is part
+//! of the core, and the edits in `mutants/forged.toml` call it.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -16,41 +16,41 @@ use std::vec::Vec;
 /// A frame that a node received from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedFrame {
-    /// The node.
+    /// The receiving node.
     pub by: NodeId,
-    /// The peer.
+    /// The sending peer.
     pub from: NodeId,
-    /// Type of the frame.
+    /// The frame type.
     pub kind: u8,
     /// All numbers and ids that were read from the frame, in order.
     pub numbers: Vec<Vec<u8>>,
 }
 
-/// A copy of a frame with one number replaced. The node receives it directly before the original frame.
+/// A copy of a frame with one number replaced. The node receives it just before the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForgedFrame {
-    /// Position of the original frame among all frames that the nodes of this thread receive.
+    /// The original frame's position among all frames that this thread's nodes receive.
     pub place: usize,
-    /// The peer that seems to send the copy.
+    /// The apparent sender of the copy.
     pub from: NodeId,
-    /// Position of the number among those that are read from the frame, and the new value. A shorter number takes
-    /// only the last bytes of the value, and an id repeats the value. `None` makes no copy: only [`is_forged`]
-    /// shows whether the position was reached.
+    /// The number's position among those read from the frame, and its new value. A narrower number takes the
+    /// value's low bytes, and an id repeats the value. With `None`, no copy is made, but [`is_forged`] still
+    /// reports whether the position was reached.
     pub change: Option<(usize, u64)>,
 }
 
 std::thread_local! {
     static PLAN: Cell<Option<ForgedFrame>> = const { Cell::new(None) };
-    /// Number of frames that were received.
+    /// Number of frames received so far.
     static RECEIVED: Cell<usize> = const { Cell::new(0) };
     /// How many numbers to read before the one that is replaced, and the new value.
     static REPLACE: Cell<Option<(usize, u64)>> = const { Cell::new(None) };
-    /// Whether the frame that is being read is recorded.
+    /// Whether the current frame is being recorded.
     static RECORDS: Cell<bool> = const { Cell::new(false) };
     static RECORD: RefCell<Option<Vec<ReceivedFrame>>> = const { RefCell::new(None) };
 }
 
-/// Plans the forged frame, and counts the received frames from zero.
+/// Sets the frame to forge, and resets the count of received frames.
 pub fn forge(frame: Option<ForgedFrame>) {
     RECEIVED.set(0);
     REPLACE.set(None);
@@ -62,17 +62,17 @@ pub fn is_forged() -> bool {
     PLAN.get().is_some_and(|plan| plan.place < RECEIVED.get())
 }
 
-/// Starts to record all frames that the nodes of this thread receive.
+/// Starts recording all frames that this thread's nodes receive.
 pub fn record_frames() {
     RECORD.set(Some(Vec::new()));
 }
 
-/// Stops the recording, and returns the recorded frames.
+/// Stops recording, and returns the recorded frames.
 pub fn recorded_frames() -> Vec<ReceivedFrame> {
     RECORD.take().unwrap_or_default()
 }
 
-/// Counts and records a frame before it is read. If it is the planned one, returns the peer that seems to send
+/// Counts and records a frame before it is decoded. If it is the one to forge, returns the apparent sender of
 /// the copy.
 pub(crate) fn forger(by: NodeId, from: NodeId, kind: u8) -> Option<NodeId> {
     let place = RECEIVED.replace(RECEIVED.get() + 1);
@@ -92,7 +92,7 @@ pub(crate) fn forger(by: NodeId, from: NodeId, kind: u8) -> Option<NodeId> {
     Some(plan.from)
 }
 
-/// Ends the replacement and the recording after a frame was read.
+/// Stops replacing and recording once a frame has been decoded.
 pub(crate) fn end_frame() {
     REPLACE.set(None);
     RECORDS.set(false);

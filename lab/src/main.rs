@@ -7,7 +7,7 @@ mod forged;
 mod mutant;
 mod panics;
 
-// `forged.rs` is also compiled as a part of the core, so it needs this name in the root of both crates.
+// `forged.rs` is also compiled as part of the core, so it needs this name at the root of both crates.
 #[allow(unused_imports, reason = "unused in the copy")]
 use quorate_core::NodeId;
 use std::process::ExitCode;

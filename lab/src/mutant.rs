@@ -1,7 +1,7 @@
-//! The switch for deliberate bugs, which measure whether the simulator finds them.
+//! The run-time switch for mutants, the bugs that we inject to measure whether the simulator finds them.
 //!
-//! The product does not contain the bugs. The command `quorate-sim` puts them into a copy of the source, in which this
-//! module is a part of the core. See "Deliberate bugs" in lab/README.md.
+//! The shipped code contains no mutants. `quorate-sim` applies them to a copy of the source, in which this
+//! module is part of the core. See "Mutants" in lab/README.md.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -13,20 +13,20 @@ use std::marker::PhantomData;
 use std::string::String;
 use std::sync::LazyLock;
 
-/// The bug with which each thread starts. With this variable, any test can run with a bug.
+/// The mutant that every thread starts with. This variable lets any test run against a mutant.
 static FROM_ENV: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("QUORATE_MUTANT").ok());
 
 std::thread_local! {
     static PLANTED: Cell<Option<&'static str>> = Cell::new(FROM_ENV.as_deref());
 }
 
-/// Returns whether the bug with this name is planted on this thread.
+/// Returns whether the named mutant is enabled on this thread.
 #[inline]
 pub fn mutant(name: &str) -> bool {
     PLANTED.get() == Some(name)
 }
 
-/// Plants a bug on this thread, or none, until the guard is dropped. Then the previous state is restored.
+/// Enables a mutant, or none, on this thread. Dropping the guard restores the previous state.
 pub fn plant(name: Option<&'static str>) -> Planted {
     Planted {
         before: PLANTED.replace(name),
@@ -34,12 +34,12 @@ pub fn plant(name: Option<&'static str>) -> Planted {
     }
 }
 
-/// Keeps a bug planted; see [`plant`].
+/// Keeps a mutant enabled; see [`plant`].
 #[derive(Debug)]
-#[must_use = "the bug is planted only while this value exists"]
+#[must_use = "the mutant is disabled when this guard is dropped"]
 pub struct Planted {
     before: Option<&'static str>,
-    /// Keeps the guard on its thread. On another thread, it would restore the wrong state.
+    /// Makes the guard `!Send`. Dropped on another thread, it would restore the wrong state.
     this_thread: PhantomData<*const ()>,
 }
 

@@ -11,7 +11,7 @@ thread_local! {
     static LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Installs a panic hook. It stores the location of a panic inside a run, and prints all other panics.
+/// Installs a panic hook that records the location of panics inside a run, and prints all other panics.
 pub(crate) fn install_hook() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -38,12 +38,12 @@ pub(crate) fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
         let message = payload.downcast_ref::<String>().map(String::as_str);
         let message = message.or_else(|| payload.downcast_ref().copied());
         let location = location.map(|at| format!(" ({at})")).unwrap_or_default();
-        format!("panic: {}{location}", message.unwrap_or("something panicked"))
+        format!("panic: {}{location}", message.unwrap_or("non-string payload"))
     })
 }
 
-/// Returns whether a violation names a location at which the source has a `debug_assert`. An assertion can have any
-/// message, so only the source distinguishes it from other panics.
+/// Returns whether a violation's location is a `debug_assert` in the source. An assertion can have any
+/// message, so only the source can tell it apart from other panics.
 pub(crate) fn is_assertion(violation: &str) -> bool {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let has_assertion = |location: &str| {

@@ -1,17 +1,17 @@
-//! Checks that the program of the random runs calls each public method that waits, because a fault can meet such a
-//! method at any point.
+//! Checks that the random workload calls every public async method, because a fault can hit such a method at
+//! any await point.
 //!
-//! The test reads text. A name that several types have must occur at least once for each of them.
+//! This is a text search. If several types share a method name, it must appear at least once per type.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// Methods that the program does not call, and the reason.
+/// Methods that the workload doesn't call, each with the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
     (
         "Cluster::set_keys",
-        "the fault `rotate` changes the keys of all nodes",
+        "the `rotate` fault changes every node's keys",
     ),
     (
         "witness::Witness",
@@ -19,8 +19,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Returns each method in `src/api.txt` that returns a future, with its type. The functions are left out, because they
-/// start real runtimes.
+/// Returns each method in `src/api.txt` that returns a future, along with its type. Skips free functions,
+/// because they start real runtimes.
 fn methods(list: &str) -> Vec<(&str, &str)> {
     let name = |text| str::split(text, ['<', '(', ':']).next().unwrap_or_default();
     let (mut owner, mut is_function, mut methods) = ("", false, Vec::new());
@@ -54,7 +54,7 @@ fn random_program_calls_each_async_method() {
             owners.entry(method).or_default().push(owner);
         }
     }
-    assert!(owners.len() > 40, "the list has another format");
+    assert!(owners.len() > 40, "the format of api.txt has changed");
     owners.retain(|method, owners| {
         let calls =
             [".{}(", ".{}::<", "::{}("].map(|call| source.matches(&call.replace("{}", method)).count());

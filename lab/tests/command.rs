@@ -1,4 +1,4 @@
-//! The command `quorate-sim`, as people and programs use it. All runs are short.
+//! Tests the `quorate-sim` command as users and scripts invoke it. All runs are short.
 
 use serde_json::Value;
 use std::fs;
@@ -16,7 +16,7 @@ fn quorate_sim(line: &str) -> Output {
     output.expect("the command starts")
 }
 
-/// Runs a command that must end with this exit code. Returns its last line, which is JSON.
+/// Runs a command, asserts its exit code, and returns its last line as JSON.
 fn json(line: &str, code: i32) -> Value {
     let output = quorate_sim(line);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
@@ -46,7 +46,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("UTF-8")
 }
 
-/// Returns the path of a file for one test, after removing an old file there.
+/// Returns a file path for one test, removing any file left there by an earlier run.
 fn temp_path(name: &str) -> PathBuf {
     let path = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
     if path.exists() {
@@ -208,9 +208,9 @@ fn coverage_lists_counters() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
+#[ignore = "needs the mutated copy, see lab/README.md"]
 fn bugs_are_reported_when_not_caught() {
-    // A single node without faults shows no bug.
+    // A single node without faults cannot expose this mutant.
     let line = "plant suspicion-never-refuted --nodes 1 --minutes 0 --faults none --budget 1 --json";
     let report = json(line, 1);
     assert_eq!(report["event"], "planted");
@@ -224,11 +224,11 @@ fn bugs_are_reported_when_not_caught() {
     }
 }
 
-/// A deliberate bug that a short run shows.
+/// Arguments for a short run that exposes a mutant.
 const BUGGY_RUN: &str = "--nodes 4 --minutes 0.5 --plant suspicion-never-refuted";
 
 #[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
+#[ignore = "needs the mutated copy, see lab/README.md"]
 fn violation_is_reported_and_reproduced() {
     let summary = json(&format!("run --seeds 1 {BUGGY_RUN} --json"), 1);
     assert_eq!(
@@ -261,7 +261,7 @@ fn violation_is_reported_and_reproduced() {
         (&finding["what"], &finding["at_s"])
     );
 
-    // The output for people has the same command, and a schedule to copy.
+    // The human-readable output has the same command, plus a schedule to copy.
     let output = quorate_sim(&format!("run --seeds 1 {BUGGY_RUN}"));
     assert_eq!(output.status.code(), Some(1));
     let stdout = text(&output.stdout);
@@ -272,16 +272,19 @@ fn violation_is_reported_and_reproduced() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
+#[ignore = "needs the mutated copy, see lab/README.md"]
 fn coverage_names_the_seed_of_a_violation() {
     let output = quorate_sim(&format!("coverage --seeds 1 {BUGGY_RUN}"));
     assert_eq!(output.status.code(), Some(1));
     let printed = text(&output.stdout);
-    assert!(printed.contains("again: cargo sim repro 0x0 "), "{printed}");
+    assert!(
+        printed.contains("reproduce with: cargo sim repro 0x0 "),
+        "{printed}"
+    );
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
+#[ignore = "needs the mutated copy, see lab/README.md"]
 fn shrunk_schedule_fails_only_with_bug() {
     let file = temp_path("shrunk.txt");
     let name = file.display();
@@ -312,7 +315,7 @@ fn explore_reports_documented_fields() {
         "explore --config no-such",
         "expected ci, large, locks, witness, failover, pair, resume, or one of",
     );
-    expect_error("explore --break no-such", "there is no deliberate bug");
+    expect_error("explore --break no-such", "unknown mutant");
 }
 
 /// Runs a command that must fail with exit code 2 and this text.
@@ -325,9 +328,9 @@ fn expect_error(line: &str, hint: &str) {
     );
 }
 
-/// With a rule left out, a violation is the expected result, and no violation is an error.
+/// With a rule disabled, the search is expected to find a violation, and fails if it doesn't.
 #[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
+#[ignore = "needs the mutated copy, see lab/README.md"]
 fn search_finds_violation_when_rule_is_left_out() {
     let rule = "majority-of-filled-seats";
     let broken = json(&format!("explore --break {rule} --json"), 0);

@@ -1,4 +1,4 @@
-//! `quorate-bench locks --against` gives quorate and other systems the same work, in turns.
+//! `quorate-bench locks --against`, which runs the same workload on quorate and other systems in turn.
 
 pub(crate) mod agent;
 pub(crate) mod etcd;
@@ -21,9 +21,9 @@ use sandbox::Sandbox;
 use serde::Serialize;
 use servers::Program;
 
-/// Factor for the warm-up of ZooKeeper. Java compiles its code while it runs.
+/// How much longer ZooKeeper's warm-up is, to give the JIT compiler time.
 const JAVA_WARM_UP: u32 = 12;
-/// Maximum length of a slice of the warm-up.
+/// The maximum length of a warm-up slice.
 const MAX_WARM_UP_MILLIS: u64 = 1_000;
 
 /// A value of `--against`.
@@ -54,7 +54,7 @@ impl Product {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum System {
     Quorate,
-    /// quorate with clients that drop their guards, and so do not wait for the confirmation of a release.
+    /// quorate with clients that drop their guards instead of waiting for each release to be confirmed.
     DroppedGuard,
     Agent,
     Etcd,
@@ -78,7 +78,7 @@ impl System {
         }
     }
 
-    /// Returns whether the system has a failover of its own.
+    /// Returns whether the system has its own failover mechanism.
     const fn has_failover(self) -> bool {
         matches!(self, Self::Quorate | Self::Etcd | Self::Zookeeper)
     }
@@ -104,7 +104,8 @@ pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
                 for &system in product.systems() {
                     progress("starting", system.name());
                     let deployment = Deployment::other(args, system, &program, &sandbox);
-                    deployments.push(deployment.with_context(|| format!("cannot start {}", system.name()))?);
+                    deployments
+                        .push(deployment.with_context(|| format!("failed to start {}", system.name()))?);
                 }
             }
             Err(reason) => results.skip(product, reason)?,
@@ -171,7 +172,7 @@ fn measure_rates(
 ) -> anyhow::Result<Vec<Option<Figures>>> {
     let mut totals = Vec::new();
     for deployment in &mut *deployments {
-        // Exclusion can only be checked where the clients contend for one key.
+        // Mutual exclusion can only be checked when the clients contend for one key.
         let checked = if spec.distinct {
             None
         } else {

@@ -1,4 +1,4 @@
-//! Arguments of the command. Their doc comments are the help texts.
+//! Command-line arguments. Their doc comments are the help text.
 
 use crate::against::Product;
 use crate::runtime::Runtime;
@@ -7,7 +7,8 @@ use core::fmt::Display;
 use core::str::FromStr;
 use std::ffi::OsString;
 
-/// Number of slices of a case. Compared slices alternate, because the speed of a machine varies.
+/// The number of slices per case. The things being compared alternate slices, because a machine's speed
+/// varies.
 pub(crate) const SLICES: u32 = 5;
 
 /// Returns the length of a slice in milliseconds, for a case of this length.
@@ -15,7 +16,7 @@ pub(crate) fn slice_millis(seconds: u32) -> u64 {
     u64::from(seconds) * 1000 / u64::from(SLICES)
 }
 
-/// Returns the arguments of this process. If they have `--against` but no subcommand, adds `locks`.
+/// Returns the process's arguments, inserting `locks` if there is `--against` but no subcommand.
 pub(crate) fn expanded() -> Vec<OsString> {
     let mut args: Vec<_> = std::env::args_os().collect();
     let begins = |arg: &OsString, prefix| arg.to_string_lossy().starts_with(prefix);
@@ -26,24 +27,24 @@ pub(crate) fn expanded() -> Vec<OsString> {
     args
 }
 
-/// Measure the messages and locks of quorate on this machine.
+/// Benchmark quorate's messaging and locks on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-bench", version, max_term_width = 100)]
 pub(crate) enum Command {
     /// Measure requests and broadcasts over loopback. Compares requests with plain sockets (the baseline).
     Messages(Messages),
-    /// Measure the rates of locks and the failover, over loopback. Compares rates with plain sockets (the
+    /// Measure lock throughput and failover time over loopback. Compares throughput with plain sockets (the
     /// baseline), or with other systems: `quorate-bench --against etcd,postgres,redis,zookeeper`.
     Locks(Locks),
-    /// Measure requests to entities, beside a plain topic and beside one `update` for each request in Postgres, if that is
-    /// installed. Also measures the memory of idle entities.
+    /// Measure requests to entities, compared with a plain topic and, if Postgres is installed, with one
+    /// `update` per request. Also measures the memory use of idle entities.
     Entities(EntityArgs),
-    /// Measure entities with group commit beside plain Postgres with fsync.
+    /// Measure entities with group commit, compared with plain Postgres with fsync.
     Live(EntityArgs),
-    /// Measure how long a value takes to reach 10,000 and 100,000 subscribers of one key, beside one subscription
-    /// per replica that feeds a local channel. Also measures the memory of a subscriber.
+    /// Measure how long a value takes to reach 10,000 and 100,000 subscribers of one key, compared with one
+    /// subscription per replica that feeds a local channel. Also measures memory use per subscriber.
     Fanout(EntityArgs),
-    /// Run one process of a benchmark, which takes orders on standard input.
+    /// Run a worker process, which takes orders on standard input.
     #[command(hide = true)]
     Worker(ProcessSettings),
 }
@@ -57,7 +58,7 @@ pub(crate) struct ProcessSettings {
     /// Use this many worker threads per process. With 0, everything runs on one thread (0 to 64).
     #[arg(long, value_name = "N", default_value = "0", value_parser = ranged::<u8>(0, 64))]
     pub(crate) workers: u8,
-    /// Run each node in the runtime of its application, and not on a thread of its own.
+    /// Run each node on the application's runtime instead of its own thread.
     #[arg(long)]
     pub(crate) no_own_thread: bool,
 }
@@ -77,7 +78,7 @@ pub(crate) struct Messages {
     /// Run only this case. Repeat the option for several cases. Default: all.
     #[arg(long = "case", value_enum, value_name = "CASE")]
     pub(crate) cases: Vec<MessageCase>,
-    /// Print JSON: one object per line for each case, and a summary as the last line.
+    /// Print one line of JSON per case, followed by a summary line.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -91,7 +92,7 @@ pub(crate) struct EntityArgs {
     /// Use this many worker threads per process. With 0, everything runs on one thread (0 to 64).
     #[arg(long, value_name = "N", default_value = "0", value_parser = ranged::<u8>(0, 64))]
     pub(crate) workers: u8,
-    /// Run each node in the runtime of its application, and not on a thread of its own.
+    /// Run each node on the application's runtime instead of its own thread.
     #[arg(long)]
     pub(crate) no_own_thread: bool,
 }
@@ -122,7 +123,7 @@ pub(crate) enum MessageCase {
 #[derive(Clone, Debug, Args)]
 #[command(allow_negative_numbers = true)]
 pub(crate) struct Locks {
-    /// Start this many nodes, each in its own process (3 to 15, because smaller groups do not survive a failure).
+    /// Start this many nodes, each in its own process (3 to 15; smaller clusters can't survive a failure).
     #[arg(long, value_name = "N", default_value = "3", value_parser = ranged::<u8>(3, 15))]
     pub(crate) nodes: u8,
     /// Measure each rate for this many seconds, plus the time for the baseline (1 to 600).
@@ -133,14 +134,15 @@ pub(crate) struct Locks {
     pub(crate) repeats: u16,
     #[command(flatten)]
     pub(crate) settings: ProcessSettings,
-    /// Compare with these systems, separated by commas. Starts their installed servers, and prints Markdown.
+    /// Compare with these systems (comma-separated). Starts their locally installed servers, and prints
+    /// Markdown.
     #[arg(long, value_enum, value_name = "SYSTEMS", value_delimiter = ',')]
     #[arg(conflicts_with = "runtime")]
     pub(crate) against: Vec<Product>,
     /// Run only this case. Repeat the option for several cases. Default: all.
     #[arg(long = "case", value_enum, value_name = "CASE")]
     pub(crate) cases: Vec<LockCase>,
-    /// Print JSON: one object per line for each case, and a summary as the last line.
+    /// Print one line of JSON per case, followed by a summary line.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -167,7 +169,7 @@ pub(crate) enum LockCase {
 }
 
 impl LockCase {
-    /// Returns the name that the command line and the reports use.
+    /// Returns the name used on the command line and in reports.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::PairLeader => "pair_leader",
@@ -181,7 +183,7 @@ impl LockCase {
     }
 }
 
-/// Parses a whole number in a range. Unlike the parser of clap, it also names the range if the text is not a number.
+/// Parses an integer in a range. Unlike clap's parser, it reports the range even if the text is not a number.
 fn ranged<T>(min: T, max: T) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static
 where
     T: FromStr + PartialOrd + Display + Copy + Send + Sync + 'static,

@@ -13,7 +13,7 @@ use std::io;
 use std::time::Instant;
 use tokio::net::UdpSocket;
 
-/// Size of the receive buffer, enough for any datagram of the baseline.
+/// The receive buffer size, which is enough for any baseline datagram.
 const BUFFER: usize = 64 << 10;
 
 /// Two processes with one socket each.
@@ -24,7 +24,7 @@ pub(crate) struct Baseline {
 }
 
 impl Baseline {
-    /// Starts both processes, with the settings of the measured ones but always on tokio.
+    /// Starts both processes with the same settings as the measured ones, except that they always use tokio.
     pub(crate) fn start(settings: ProcessSettings) -> anyhow::Result<Self> {
         let runtime = Runtime::Tokio;
         let settings = ProcessSettings { runtime, ..settings };
@@ -45,14 +45,14 @@ impl Baseline {
     }
 }
 
-/// Opens a socket that sends all datagrams back until the process ends.
+/// Opens a socket that echoes all datagrams until the process exits.
 pub(crate) async fn echo() -> io::Result<SocketAddr> {
     let socket = UdpSocket::bind(("127.0.0.1", 0)).await?;
     let addr = socket.local_addr()?;
     tokio::spawn(async move {
         let mut buffer = vec![0; BUFFER];
         loop {
-            // An error affects only one datagram, for example because its sender has ended.
+            // An error only affects one datagram, for example because its sender has exited.
             if let Ok((len, from)) = socket.recv_from(&mut buffer).await {
                 let _ = socket.send_to(&buffer[..len], from).await;
             }
@@ -61,7 +61,7 @@ pub(crate) async fn echo() -> io::Result<SocketAddr> {
     Ok(addr)
 }
 
-/// Sends datagrams to an echo socket, and keeps `in_flight` of them on the way.
+/// Sends datagrams to an echo socket, keeping `in_flight` of them outstanding.
 ///
 /// Lost datagrams are not retransmitted. There should be none, because the socket buffers on loopback are much larger
 /// than the datagrams in flight. If all are lost, the parent reports a timeout.

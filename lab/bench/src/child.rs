@@ -1,4 +1,4 @@
-//! The parent's side of the processes of a benchmark.
+//! How the parent controls the benchmark's child processes.
 
 use crate::args::ProcessSettings;
 use crate::protocol::{Counters, Group, Order, Report, Slice};
@@ -12,14 +12,14 @@ use std::process::{self, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Instant;
 
-/// Time limit for an order, in addition to its measured time. It is long because the machine may be busy.
+/// The timeout for an order, on top of its measured time. It is long because the machine may be busy.
 pub(crate) const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval between two checks of the group.
+/// How often to poll the cluster's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A process of a benchmark. It is killed when this value is dropped. It also ends with its standard input, so it
-/// does not outlive a parent that is killed.
+/// A child process, which is killed on drop. It also exits when its stdin closes, so it doesn't outlive a
+/// killed parent.
 #[derive(Debug)]
 pub(crate) struct Child {
     name: String,
@@ -29,7 +29,7 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// Starts this executable again, as a process that takes orders.
+    /// Re-executes this binary as a worker that takes orders.
     pub(crate) fn spawn(name: impl Into<String>, settings: ProcessSettings) -> anyhow::Result<Self> {
         let name = name.into();
         let ProcessSettings {
@@ -38,21 +38,21 @@ impl Child {
             no_own_thread,
         } = settings;
 
-        let program = std::env::current_exe().context("cannot find this executable to start it again")?;
+        let program = std::env::current_exe().context("failed to locate the current executable")?;
         let mut process = Command::new(program)
             .args(["worker", "--runtime", runtime.name()])
             .args(["--workers", &workers.to_string()])
             .args(no_own_thread.then_some("--no-own-thread"))
-            // smol reads the number of its threads here. It needs at least one.
+            // smol takes its thread count from this variable, and needs at least one.
             .env("SMOL_THREADS", workers.max(1).to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .with_context(|| format!("cannot start process {name}"))?;
+            .with_context(|| format!("failed to start process {name}"))?;
         let orders = process.stdin.take().expect("both pipes were configured");
         let output = process.stdout.take().expect("both pipes were configured");
 
-        // A pipe has no read timeout, but a channel has one. This thread ends with the process.
+        // Unlike a pipe, a channel can be read with a timeout. This thread exits along with the child.
         let (sender, reports) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines() {
@@ -75,26 +75,26 @@ impl Child {
         let line = serde_json::to_string(order)?;
         match writeln!(self.orders, "{line}") {
             Ok(()) => Ok(()),
-            // The error becomes text. Otherwise `main` would treat this broken pipe as that of standard output.
-            Err(error) => bail!("{}: cannot receive commands: {error}", self.describe()),
+            // Flatten the error to text, or `main` would mistake it for a broken pipe on stdout.
+            Err(error) => bail!("{}: failed to send it an order: {error}", self.describe()),
         }
     }
 
-    /// Returns the name of the process, with its exit status if it has ended.
+    /// Returns the process's name, along with its exit status if it has exited.
     fn describe(&mut self) -> String {
         match self.process.try_wait() {
-            Ok(Some(status)) => format!("process {} (ended: {status})", self.name),
+            Ok(Some(status)) => format!("process {} (exited: {status})", self.name),
             Ok(None) | Err(_) => format!("process {}", self.name),
         }
     }
 
-    /// Waits for the report on an order. If the order has failed, returns its error.
+    /// Waits for an order's report, and returns its error if it failed.
     pub(crate) fn receive(&mut self, order: &Order) -> anyhow::Result<Report> {
-        // The limit is longer than that of the lock clients, so that their own error arrives first.
+        // This is longer than the lock clients' timeout, so that their own error arrives first.
         let timeout = 2 * ORDER_TIMEOUT + order.measured_time();
         let line = match self.reports.recv_timeout(timeout) {
             Ok(Ok(line)) => line,
-            Ok(Err(error)) => bail!("{}: cannot read from it: {error}", self.describe()),
+            Ok(Err(error)) => bail!("{}: failed to read its report: {error}", self.describe()),
             Err(RecvTimeoutError::Timeout) => {
                 bail!("{} did not report within {timeout:?}", self.describe())
             }
@@ -135,7 +135,7 @@ impl Child {
         }
     }
 
-    /// Returns the memory of the process. Only Linux reports it here.
+    /// Returns the process's resident memory. Only supported on Linux.
     pub(crate) fn resident_bytes(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -202,7 +202,7 @@ impl Peers {
         Ok(cluster)
     }
 
-    /// Starts a process with a node. Its seeds are all other nodes, as from a DNS name.
+    /// Starts a node in a new process, seeded with all other nodes as if by a DNS name.
     fn spawn(&mut self, bind: Option<SocketAddr>) -> anyhow::Result<Peer> {
         self.spawned += 1;
         let mut child = Child::spawn(format!("node-{}", self.spawned), self.settings)?;
@@ -218,7 +218,7 @@ impl Peers {
         }
     }
 
-    /// Replaces a process by a new one with a new node at the same address, as a supervisor does after a crash.
+    /// Replaces a process with a new one at the same address, as a supervisor does after a crash.
     pub(crate) fn replace(&mut self, index: usize) -> anyhow::Result<()> {
         let addr = self.peers.remove(index).addr;
         let peer = self.spawn(Some(addr))?;
@@ -226,8 +226,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Waits until exactly these nodes have the seats of a group that grants locks, and agree on its leader.
-    /// Returns the index of the leader.
+    /// Waits until exactly these nodes are voters, locks are available, and all agree on the leader. Returns
+    /// the leader's index.
     pub(crate) fn await_group(&mut self) -> anyhow::Result<usize> {
         let deadline = Instant::now() + Config::default().max_ttl + ORDER_TIMEOUT;
         loop {

@@ -1,4 +1,4 @@
-//! `quorate-bench entities`: requests to entities, beside a plain topic and beside Postgres.
+//! `quorate-bench entities`: requests to entities, compared with a plain topic and with Postgres.
 
 use crate::against::Product;
 use crate::against::sandbox::Sandbox;
@@ -15,7 +15,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorate::{Bytes, Cluster, Entities};
 use std::io::{self, Write as _};
 
-/// Number of keys, and of rows in Postgres, among which each request chooses.
+/// The number of keys (or Postgres rows) that requests are spread over.
 pub(crate) const KEYS: u32 = 1_000;
 /// Number of idle instances whose memory is measured.
 const IDLE: u32 = 100_000;
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
             Some(servers)
         }
         Err(reason) => {
-            note(format_args!("skips Postgres: {reason}"));
+            note(format_args!("skipping Postgres: {reason}"));
             None
         }
     };
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
     let out = &mut io::stdout();
     table(
         out,
-        &["case", "requests a second", "of the topic", "errors"],
+        &["case", "requests per second", "relative to topic", "errors"],
         &rows,
     )?;
 
@@ -104,7 +104,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the entities of a node. Each instance answers a request with its payload.
+/// Returns a node's entities. Each instance echoes its requests.
 pub(crate) fn of(cluster: &Cluster) -> Entities<Bytes, Bytes> {
     let entities = cluster.byte_topic(ECHO).entities();
     entities.idle_after(core::time::Duration::MAX)
@@ -120,7 +120,7 @@ pub(crate) async fn own(entities: Entities<Bytes, Bytes>) -> Result<(), quorate:
     entities.run(echo).await
 }
 
-/// Sends one request to each of this number of keys.
+/// Sends one request to each of `count` keys.
 pub(crate) async fn start(entities: &Entities<Bytes, Bytes>, count: u32) -> anyhow::Result<()> {
     let request = |key| entities.request(&format!("key {key}"), &Bytes::new());
     let replies = stream::iter(0..count).map(request).buffer_unordered(64);

@@ -20,7 +20,7 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use tokio::sync::{Notify, broadcast};
 
-/// The numbers of subscribers that are measured.
+/// The subscriber counts to measure.
 const AUDIENCES: [usize; 2] = [10_000, 100_000];
 /// The sizes of the values, in bytes.
 const SIZES: [usize; 2] = [128, 1024];
@@ -29,7 +29,7 @@ const MAX_STREAMS: usize = 65_536;
 /// The number of subscriptions that a replica opens at once.
 const OPENING: usize = 64;
 
-/// The request that subscribes.
+/// The payload of a subscription request.
 const SUBSCRIBE: &[u8] = b"subscribe";
 /// The request that reports the end of a round on one replica. Any other request is a value.
 const RECEIVED: &[u8] = b"received";
@@ -93,7 +93,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
         )?;
         writeln!(
             out,
-            "bytes for each direct subscriber, including the task that reads it"
+            "bytes per direct subscriber, including the task that reads it"
         )?;
     }
     Ok(())
@@ -126,7 +126,7 @@ impl Memory {
     }
 }
 
-/// The time of a round on each route, in milliseconds.
+/// The round times for each route, in milliseconds.
 struct Comparison {
     direct: Spread,
     relayed: Spread,
@@ -136,10 +136,10 @@ fn compare(owner: &mut Peer, load: Load) -> anyhow::Result<Comparison> {
     let mut measure = |route: Route| -> anyhow::Result<f64> {
         let slice = owner.child.slice(&Order::Publish { route, load })?;
 
-        // A late report would count for the next round, so the times after a failure mean nothing.
+        // A late report would count towards the next round, so the times after a failure are meaningless.
         anyhow::ensure!(
             slice.errors == 0,
-            "{} rounds failed on the route {route:?}",
+            "{} rounds failed on the {route:?} route",
             slice.errors
         );
         Ok(slice.median_us / 1000.0)
@@ -170,7 +170,7 @@ const fn key_of(route: Route) -> &'static str {
     }
 }
 
-/// Runs the entities, whose readers are on this number of replicas.
+/// Runs the entities, with readers on `replicas` replicas.
 pub(crate) fn own(runtime: Runtime, cluster: &Cluster, replicas: usize) {
     let owner = boards(cluster).run(move |_, inbox| board(inbox, replicas));
     runtime.spawn(owner).forget();
@@ -206,7 +206,7 @@ async fn board(mut inbox: Inbox<Bytes, Bytes>, replicas: usize) -> Result<(), Ha
     Ok(())
 }
 
-/// Measures the time of a round.
+/// Measures how long a round takes.
 pub(crate) async fn publish(
     runtime: Runtime,
     cluster: &Cluster,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// With this precision, the middle of a bucket differs from each of its values by at most 0.4 %.
 const SIGNIFICANT_DIGITS: u8 = 2;
 
-/// Nanoseconds and count of each bucket that is not empty.
+/// The value in nanoseconds and the count of each non-empty bucket.
 type Buckets = Vec<(u64, u64)>;
 
 /// A histogram of nanoseconds.
@@ -37,7 +37,7 @@ impl Latencies {
         self.0.is_empty()
     }
 
-    /// Returns the microseconds at a quantile from 0 to 1, or `None` if nothing was recorded.
+    /// Returns the given quantile (0 to 1) in microseconds, or `None` if nothing was recorded.
     pub(crate) fn micros_at(&self, quantile: f64) -> Option<f64> {
         if self.is_empty() {
             return None;

@@ -1,4 +1,4 @@
-//! `quorate-bench live`: counters that save each change, beside plain Postgres.
+//! `quorate-bench live`: counters that save every change, compared with plain Postgres.
 
 use crate::against::sandbox::Sandbox;
 use crate::against::servers::{Program, Servers};
@@ -66,7 +66,7 @@ pub(crate) fn run(args: &EntityArgs) -> anyhow::Result<()> {
     table(out, &["keys", "entities", "Postgres", "ratio", "errors"], &rows)?;
     writeln!(
         out,
-        "requests a second of {CLIENTS} clients; one fsync takes {:.2?}",
+        "requests per second with {CLIENTS} clients; one fsync takes {:.2?}",
         sandbox.time_of_fsync()?
     )?;
     Ok(())
@@ -85,7 +85,7 @@ impl Live {
         }
     }
 
-    /// Runs the counters. They have as many connections as the clients of plain Postgres.
+    /// Runs the counters, with as many connections as the plain Postgres clients get.
     pub(crate) async fn own(&self, runtime: Runtime, addr: SocketAddr) -> anyhow::Result<()> {
         let save = "UPDATE counters SET value = $2 WHERE key = $1 AND version = 0";
         let clients = Arc::new(postgres::counter_clients(addr, CLIENTS, save).await?);
@@ -101,7 +101,7 @@ impl Live {
                 while let Some(batch) = batches.next().await {
                     value += batch.len() as i64;
                     if client.execute(save, &[&key, &value]).await? != 1 {
-                        return Err("the row has a later instance".into());
+                        return Err("the row belongs to a newer instance".into());
                     }
 
                     for (_, reply) in batch {

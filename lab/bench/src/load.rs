@@ -10,20 +10,20 @@ use quorate::{Bytes, Cluster, MessageError, NodeId};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Timeout of a request. A request without an answer counts as an error.
+/// The request timeout. Unanswered requests count as errors.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The topic of requests, whose handler returns the payload.
+/// The topic for requests. Its handler echoes the payload.
 pub(crate) const ECHO: &str = "echo";
-/// The topic of broadcasts.
+/// The topic for broadcasts.
 pub(crate) const NEWS: &str = "news";
 /// Number of concurrent broadcasts at full speed.
 const BROADCAST_TASKS: usize = 64;
 /// Maximum number of concurrent broadcasts at a fixed pace. At this limit, the measured rate falls below the pace.
 const MAX_OUTSTANDING: usize = 1024;
-/// Interval at which a paced sender wakes up. Tokio's timers are not more precise.
+/// How often a paced sender wakes up. This is the resolution of tokio's timers.
 const TICK: Duration = Duration::from_millis(1);
 
-/// The measured time. It begins after a warm-up of a tenth of its length, from 20 to 200 ms.
+/// The measurement window. It starts after a warm-up of a tenth of its length, clamped to 20 to 200 ms.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window {
     begin: Instant,
@@ -52,10 +52,10 @@ impl Window {
 #[derive(Debug)]
 pub(crate) struct Tally {
     window: Window,
-    /// Durations of operations that began after the warm-up. If there was none before the end, of the
+    /// The durations of operations that started after the warm-up. If the window has none, this holds the
     /// first one after it.
     pub(crate) times: Latencies,
-    /// Number of operations that ended in the window.
+    /// The number of operations that completed within the window.
     pub(crate) finished: u64,
     errors: u64,
 }
@@ -108,7 +108,7 @@ impl Tally {
     pub(crate) fn slice(&self) -> anyhow::Result<Slice> {
         anyhow::ensure!(
             !self.times.is_empty(),
-            "no answer in the measured time, and {} errors",
+            "no replies during the measurement ({} errors)",
             self.errors
         );
         Ok(Slice {
@@ -137,10 +137,10 @@ pub(crate) async fn requests(
     .await
 }
 
-/// One operation of a client, which returns whether it has succeeded.
+/// A single client operation, which returns whether it succeeded.
 type Operation<C> = fn(&C) -> BoxFuture<'_, bool>;
 
-/// Lets each client repeat an operation in a task of its own.
+/// Repeats an operation in a separate task for each client.
 pub(crate) async fn repeat<C: Send + Sync + 'static>(
     runtime: Runtime,
     load: Load,
@@ -279,7 +279,7 @@ async fn broadcast_at_rate(
         runtime.sleep(TICK).await;
     }
 
-    // Each broadcast ends within `message_timeout` and returns its permit.
+    // Each broadcast completes within `message_timeout` and returns its permit.
     let deadline = Instant::now() + 2 * cluster.config().message_timeout;
     while available.len() < MAX_OUTSTANDING && Instant::now() < deadline {
         runtime.sleep(TICK).await;

@@ -27,7 +27,7 @@ use clap::Parser as _;
 use std::io;
 use std::process::ExitCode;
 
-/// The exit code for wrong arguments, as in sysexits.h.
+/// The exit code for invalid arguments, from sysexits.h.
 const USAGE: i32 = 64;
 
 fn main() -> ExitCode {
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
 
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader of the output has closed the pipe, as `head` does. This needs no error message.
+        // The reader closed the pipe, as `head` does. That needs no error message.
         Err(error) if is_broken_pipe(&error) => ExitCode::FAILURE,
         Err(error) => {
             output::note(format_args!("quorate-bench: {error:#}"));

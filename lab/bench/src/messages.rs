@@ -12,7 +12,7 @@ use core::time::Duration;
 use std::io;
 use std::time::Instant;
 
-/// Parameters of a case of requests.
+/// The parameters of a request case.
 struct Spec {
     size: usize,
     in_flight: usize,
@@ -72,8 +72,8 @@ fn requests(args: &Messages, peers: &mut Peers, reporter: &mut Reporter<'_>) -> 
     Ok(())
 }
 
-/// Measures a case. Each slice has the baseline and the requests. A case with loss also has requests
-/// without loss in between.
+/// Measures a case. Each slice runs the baseline and then the requests. Cases with packet loss also
+/// interleave loss-free requests.
 fn request(
     args: &Messages,
     peers: &mut Peers,
@@ -171,7 +171,7 @@ fn received(peers: &mut Peers) -> anyhow::Result<u64> {
     Ok(sum)
 }
 
-/// Like `received`, but waits until the applications have received `expected` messages, at most 5 s.
+/// Like `received`, but waits up to 5 s for the applications to receive `expected` messages.
 fn await_received(peers: &mut Peers, expected: u64) -> anyhow::Result<u64> {
     let deadline = Instant::now() + Duration::from_secs(5);
     loop {

@@ -1,17 +1,17 @@
-//! Output for people and for programs.
+//! Human-readable and machine-readable output.
 
 use anyhow::Context as _;
 use serde::Serialize;
 use std::io::{self, IsTerminal as _, Write};
 
-/// Writes a JSON object as one line, and flushes it, so that a reader gets each line at once.
+/// Writes a JSON object as one line, and flushes it so that the reader sees it immediately.
 pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::Result<()> {
-    let line = serde_json::to_string(value).context("cannot write the report as JSON")?;
+    let line = serde_json::to_string(value).context("failed to write the report as JSON")?;
     writeln!(out, "{line}")?;
     Ok(out.flush()?)
 }
 
-/// Writes a line to standard error. Unlike `eprintln!`, it does not panic after the reader has ended.
+/// Writes a line to standard error. Unlike `eprintln!`, it doesn't panic if the reader has gone away.
 pub(crate) fn note(line: impl core::fmt::Display) {
     let _ = writeln!(io::stderr(), "{line}");
 }
@@ -23,7 +23,7 @@ pub(crate) fn progress(action: &str, subject: &str) {
     }
 }
 
-/// Writes rows with aligned columns: the first column to the left, the others to the right.
+/// Writes a table with the first column left-aligned and the others right-aligned.
 pub(crate) fn table(out: &mut dyn Write, header: &[&str], rows: &[Vec<String>]) -> io::Result<()> {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let all_rows = || core::iter::once(&header).chain(rows);

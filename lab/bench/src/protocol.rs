@@ -7,7 +7,7 @@ use core::ops::Range;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// An order for a process. It answers each order with exactly one report, in the same sequence.
+/// An order for a worker, which answers each one with exactly one report, in sequence.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "order", rename_all = "snake_case")]
 pub(crate) enum Order {
@@ -20,25 +20,25 @@ pub(crate) enum Order {
         seeds: Vec<SocketAddr>,
         cluster_size: u8,
     },
-    /// Drop this share of all outgoing datagrams from now on, in thousandths. Answered by `Done`.
+    /// Drop this many of every thousand outgoing datagrams from now on. Answered by `Done`.
     Loss { permille: u32 },
     /// Send requests to a member. Answered by `Slice`.
     Request { to: String, load: Load },
     /// Run entities. Answered by `Done`.
     OwnEntities,
-    /// Send one request to each of this number of entities. Answered by `Done`.
+    /// Send one request to each of `count` entities. Answered by `Done`.
     StartEntities { count: u32 },
     /// Send requests to entities. Answered by `Slice`.
     Entities { load: Load },
     /// Update rows in Postgres. Answered by `Slice`.
     Updates { to: SocketAddr, keys: u32, load: Load },
-    /// Run entities that save in Postgres. Answered by `Done`.
+    /// Run entities that save to Postgres. Answered by `Done`.
     OwnLive { postgres: SocketAddr },
-    /// Send requests to this number of the entities that save. Answered by `Slice`.
+    /// Send requests to `keys` of those entities. Answered by `Slice`.
     Additions { keys: u32, load: Load },
-    /// Run entities whose subscribers are on this number of replicas. Answered by `Done`.
+    /// Run entities with subscribers on `replicas` replicas. Answered by `Done`.
     OwnBoards { replicas: usize },
-    /// Start this number of tasks that read one of those entities. Answered by `Done`.
+    /// Start `count` tasks that read one of those entities. Answered by `Done`.
     Subscribe { route: Route, count: usize },
     /// Send values to those readers. Answered by `Slice`.
     Publish { route: Route, load: Load },
@@ -49,9 +49,9 @@ pub(crate) enum Order {
         paced: u32,
         millis: u64,
     },
-    /// Report the counters of the node. Answered by `Counters`.
+    /// Report the node's counters. Answered by `Counters`.
     Counters,
-    /// Open a plain socket that sends all datagrams back. Answered by `Echo`.
+    /// Open a plain socket that echoes all datagrams. Answered by `Echo`.
     Echo,
     /// Send datagrams to such a socket. Answered by `Slice`.
     Ping { to: SocketAddr, load: Load },
@@ -62,7 +62,7 @@ pub(crate) enum Order {
 }
 
 impl Order {
-    /// Returns the time for which the order measures.
+    /// Returns how long the order's measurement runs.
     pub(crate) const fn measured_time(&self) -> Duration {
         match self {
             Self::Request { load, .. }
@@ -95,7 +95,7 @@ pub(crate) enum Route {
 pub(crate) struct Load {
     /// Size of each request and of each answer, in bytes.
     pub(crate) size: usize,
-    /// Number of open requests at any time.
+    /// The number of requests to keep in flight.
     pub(crate) in_flight: usize,
     /// Measured time, after a short warm-up.
     pub(crate) millis: u64,
@@ -117,7 +117,7 @@ pub(crate) enum Report {
     Failed { error: String },
 }
 
-/// Results of operations in one measured time.
+/// The results of one measurement window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Slice {
     pub(crate) per_second: f64,
@@ -127,12 +127,12 @@ pub(crate) struct Slice {
     pub(crate) errors: u64,
 }
 
-/// Results of all lock clients of a node in one measured time.
+/// The results of all of a node's lock clients in one measurement window.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PairsDone {
-    /// Times from the request of a lock until its release. The parent merges the times of all nodes.
+    /// The times from requesting a lock to releasing it. The parent merges them across nodes.
     pub(crate) times: Latencies,
-    /// Number of pairs of acquire and release in the measured time, by client.
+    /// The number of acquire/release pairs that each client completed in the window.
     pub(crate) finished: Vec<u64>,
 }
 
@@ -145,7 +145,7 @@ pub(crate) struct Group {
     pub(crate) open: bool,
 }
 
-/// Results of broadcasts in one measured time.
+/// The results of the broadcasts in one measurement window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Broadcasts {
     /// Number of messages, one for each broadcast and receiver.
@@ -156,11 +156,11 @@ pub(crate) struct Broadcasts {
     pub(crate) slice: Slice,
 }
 
-/// Counters of a node since its start.
+/// A node's counters since it started.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Counters {
     pub(crate) retransmits: u64,
-    /// Number of messages that the application has received, without requests.
+    /// The number of messages that the application has received, excluding requests.
     pub(crate) messages: u64,
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct Rate {
 }
 
 impl Rate {
-    /// Summarises the slices. `None` without slices.
+    /// Summarises the slices, or returns `None` if there are none.
     pub(crate) fn new(slices: &[Slice], baseline: &[Slice]) -> Option<Self> {
         let spread =
             |slices: &[Slice], field: fn(&Slice) -> f64, digits| Spread::of(slices.iter().map(field), digits);
@@ -95,11 +95,11 @@ impl Rate {
 pub(crate) struct Request {
     size: usize,
     in_flight: usize,
-    /// Simulated loss of the outgoing datagrams of each node, in percent.
+    /// Simulated loss of each node's outgoing datagrams, in percent.
     loss: f64,
     #[serde(flatten)]
     rate: Rate,
-    /// Rate of the same requests without loss, measured alternately.
+    /// The rate of the same requests without loss, measured in alternating slices.
     #[serde(skip_serializing_if = "Option::is_none")]
     loss_free_per_second: Option<f64>,
     /// `per_second / loss_free_per_second`.
@@ -136,7 +136,7 @@ pub(crate) struct Broadcast {
     pub(crate) lost: u64,
     /// Number of messages that the receiving applications have read.
     pub(crate) received: u64,
-    /// Number of retransmitted pieces of messages.
+    /// Number of retransmitted fragments.
     pub(crate) retransmits: u64,
     /// Completed broadcasts per second.
     pub(crate) per_second: f64,
@@ -154,12 +154,12 @@ pub(crate) struct Pairs {
     pub(crate) clients: usize,
     #[serde(flatten)]
     pub(crate) rate: Rate,
-    /// Pairs of the busiest client, relative to an even share. Only if all clients use one lock.
+    /// The busiest client's pairs relative to an even share. Only set if all clients use one lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) max_share: Option<f64>,
 }
 
-/// Time from a failure of the leader until the next grant.
+/// The time from a leader failure until the next grant.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Failover {
     case: &'static str,
@@ -172,11 +172,11 @@ pub(crate) struct Failover {
 }
 
 impl Failover {
-    /// Summarises the times. `None` without times.
+    /// Summarises the times, or returns `None` if there are none.
     pub(crate) fn new(case: &'static str, times: &[Duration]) -> Option<Self> {
         let mut sorted: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e6).collect();
         sorted.sort_by(f64::total_cmp);
-        // By nearest rank.
+        // Use the nearest-rank method.
         let p99_us = *sorted.get((sorted.len() * 99).div_ceil(100).checked_sub(1)?)?;
         let spread = Spread::of(sorted, 0)?;
         let millis = |micros: f64| round(micros / 1000.0, 2);
@@ -283,7 +283,7 @@ struct Summary<'a> {
     cases: &'a [CaseLine<'a>],
 }
 
-/// Collects the results of a run. Prints them as JSON at once, or as tables at the end.
+/// Collects a run's results, and prints them either as JSON as they arrive or as tables at the end.
 pub(crate) struct Reporter<'a> {
     setup: Setup,
     json: bool,
@@ -339,7 +339,7 @@ impl<'a> Reporter<'a> {
 
         writeln!(
             self.out,
-            "quorate {version}, bench {bench}: {nodes} nodes, {runtime}, {seconds} s a case, {cpus} processors"
+            "quorate {version}, bench {bench}: {nodes} nodes, {runtime}, {seconds} s per case, {cpus} CPUs"
         )?;
 
         for cases in self.cases.chunk_by(|a, b| discriminant(a) == discriminant(b)) {

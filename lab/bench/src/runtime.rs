@@ -1,4 +1,4 @@
-//! The functions that a process of a benchmark needs from its runtime.
+//! What a benchmark process needs from its async runtime.
 
 use clap::ValueEnum;
 use core::sync::atomic::{AtomicU32, Ordering};
@@ -17,7 +17,7 @@ pub(crate) enum Runtime {
 }
 
 impl Runtime {
-    /// Returns the name that the command line and the reports use.
+    /// Returns the name used on the command line and in reports.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Tokio => "tokio",
@@ -37,7 +37,7 @@ impl Runtime {
     ) -> anyhow::Result<()> {
         match (self, workers) {
             (Self::Smol, _) => {
-                // Runs on a thread of the executor, like the node, and not on this one.
+                // Run on an executor thread, like the node, rather than on this one.
                 smol::block_on(smol::spawn(main))
             }
             (Self::Tokio, 0) => {
@@ -81,7 +81,7 @@ impl Runtime {
         }
     }
 
-    /// Returns the output of a future. After `duration`, drops it and returns `None`.
+    /// Awaits a future, or drops it and returns `None` after `duration`.
     pub(crate) async fn timeout<T>(self, duration: Duration, future: impl Future<Output = T>) -> Option<T> {
         let late = async {
             self.sleep(duration).await;

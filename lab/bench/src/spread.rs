@@ -12,7 +12,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Summarises values, rounded to this number of decimal places. `None` without values.
+    /// Summarises values, rounded to `digits` decimal places. Returns `None` if there are none.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>, digits: i32) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
         values.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! A process of a benchmark. It takes orders on standard input, reports on standard output, and ends with its input.
+//! A worker process. It takes orders on stdin, reports on stdout, and exits when stdin closes.
 
 use crate::args::ProcessSettings;
 use crate::live::Live;
@@ -34,15 +34,15 @@ pub(crate) fn run(settings: ProcessSettings) -> anyhow::Result<()> {
             }
         }
 
-        // The parent has ended or closed the pipe, so the current work has no purpose.
+        // The parent has exited or closed the pipe, so there is no point in continuing.
         std::process::exit(0);
     });
 
     runtime.block_on(workers, serve(runtime, !no_own_thread, orders))
 }
 
-/// Makes the system kill this process when its parent ends. A process also notices the end of its standard
-/// input, but not while it is stopped.
+/// Has the kernel kill this process when its parent exits. Watching stdin is not enough, because a stopped
+/// process can't notice it closing.
 #[cfg(target_os = "linux")]
 fn die_with_parent() -> anyhow::Result<()> {
     use rustix::process::{Signal, set_parent_process_death_signal};
@@ -86,7 +86,7 @@ struct Worker {
     live: Option<Live>,
     entities: Option<Entities<Bytes, Bytes>>,
     loss: Loss,
-    /// Number of messages that this application has received, without requests.
+    /// The number of messages that this application has received, excluding requests.
     messages: Arc<AtomicU64>,
     clients: Clients,
 }
@@ -105,7 +105,7 @@ impl Worker {
                     .bind(bind.map_or("127.0.0.1:0".into(), |addr| addr.to_string()))
                     .cluster_name("quorate-bench")
                     .locks(Locks::cluster_size(cluster_size))
-                    // The first lock waits for this time.
+                    // The first lock has to wait this long.
                     .max_ttl(core::time::Duration::from_secs(3))
                     .own_thread(self.own_thread)
                     .key(key.parse()?);
@@ -197,7 +197,7 @@ impl Worker {
     }
 }
 
-/// Answers each request with its own payload, and counts the broadcasts. Ends with the node.
+/// Echoes each request and counts the broadcasts, until the node stops.
 async fn answer(cluster: Cluster, received: Arc<AtomicU64>) -> Result<((), ()), WorkError> {
     let echo = cluster
         .byte_topic(load::ECHO)

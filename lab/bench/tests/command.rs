@@ -1,4 +1,4 @@
-//! Runs the benchmarks as a command. Checks the form of their reports, not the measured values.
+//! Runs the benchmark binary, and checks the shape of its reports but not the measured values.
 
 use serde_json::Value;
 use std::process::Command;
@@ -25,7 +25,7 @@ fn number(case: &Value, field: &str) -> f64 {
         .unwrap_or_else(|| panic!("no {field}: {case}"))
 }
 
-/// Checks the form of a report and returns its cases.
+/// Checks the shape of a report and returns its cases.
 fn cases<'a>(lines: &'a [Value], bench: &str) -> &'a [Value] {
     let (summary, cases) = lines.split_last().expect("a summary");
     assert_eq!(
@@ -63,7 +63,7 @@ fn locks_are_measured_on_both_runtimes() {
     let all = ["pair_follower", "distinct_64", "contended_8_spread"];
     // The cases are the same code on both runtimes, so a single one is enough for smol.
     for (runtime, names) in [("tokio", &all[..]), ("smol", &all[..1])] {
-        // Long enough for some answers in each slice, also on a busy machine.
+        // Long enough to get some replies in every slice, even on a busy machine.
         let mut args = vec!["locks", "--seconds", "4", "--json", "--runtime", runtime];
         args.extend(names.iter().flat_map(|&name| ["--case", name]));
         let lines = lines(&args);
@@ -137,7 +137,7 @@ fn invalid_arguments_are_reported() {
     assert_eq!(run(&[]).status.code(), Some(64));
 }
 
-/// This also holds for a stopped process, which cannot notice the end of its standard input.
+/// This holds even for a stopped process, which can't notice its stdin closing.
 #[test]
 #[cfg(target_os = "linux")]
 fn no_process_outlives_killed_command() {
@@ -183,13 +183,13 @@ fn no_process_outlives_killed_command() {
     command.kill().expect("it runs");
     command.wait().expect("a child");
 
-    // The processes have a new parent now, so this finds them by their ids. The system does not reuse an id at once.
+    // The processes have been reparented, so look them up by PID. PIDs are not reused immediately.
     let is_running = |pid: &str| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         text.contains("Name:\tquorate") && !text.contains("State:\tZ")
     };
 
-    // Much longer than necessary, so that the test fails instead of hanging.
+    // Wait much longer than necessary, but fail rather than hang.
     for _ in 0..6000 {
         seen.retain(|(pid, _)| is_running(pid));
         if seen.is_empty() {
@@ -198,5 +198,5 @@ fn no_process_outlives_killed_command() {
         std::thread::sleep(core::time::Duration::from_millis(5));
     }
     let pids: Vec<_> = seen.iter().map(|(pid, _)| pid).collect();
-    panic!("these live on: {pids:?}");
+    panic!("still running: {pids:?}");
 }

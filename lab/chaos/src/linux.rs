@@ -1,4 +1,4 @@
-//! The options, and the course of a run.
+//! Command-line options and the main loop.
 
 mod agent;
 mod check;
@@ -27,14 +27,14 @@ use std::{fmt, fs, thread};
 use summary::Summary;
 
 const HOSTS: usize = 5;
-/// Limit of each wait for the cluster. It is generous, so that a busy machine causes no violation.
+/// The timeout for every wait on the cluster. It is generous so that a busy machine doesn't cause violations.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Time without faults at the start.
+/// How long to run before the first fault.
 const WARM_UP: Duration = Duration::from_secs(3);
 const ERROR: u8 = 2;
 const INTERRUPTED: u8 = 130;
 
-/// Runs a cluster of five hosts in network namespaces under faults, and checks its locks.
+/// Inject faults into a five-host cluster in network namespaces, and check its locks.
 #[derive(Debug, Parser)]
 #[command(
     name = "chaos",
@@ -42,17 +42,18 @@ const INTERRUPTED: u8 = 130;
     after_help = "Exit codes: 0 passed, 1 violation, 2 error, 77 skipped, 130 interrupted."
 )]
 struct Args {
-    /// Time in which faults begin (0.1 to 240).
+    /// How many minutes to inject faults for (0.1 to 240).
     #[arg(long, default_value = "10", value_parser = minutes)]
     minutes: f64,
-    /// Chooses the faults, their order and their lengths. Default: random.
+    /// Seed that determines the faults, their order and their durations. Default: random.
     #[arg(long, default_value_t = fastrand::u32(..).into(), hide_default_value = true)]
     seed: u64,
-    /// Only these kinds of faults, separated by commas.
+    /// Inject only these kinds of faults (comma-separated).
     #[arg(long, value_name = "KINDS", value_delimiter = ',', default_values_t = faults::Kind::value_variants().to_vec(), hide_default_value = true)]
     faults: Vec<faults::Kind>,
-    /// Use a witness in Postgres instead of `cluster_size`, and scale the service. The folder has `initdb`, `psql`
-    /// and `postgres`. This program and the command need the feature `postgres`.
+    /// Use a Postgres witness instead of `cluster_size`, and scale the service. The directory must contain
+    /// `initdb`, `psql` and `postgres`. Both this program and `quorate` must be built with the `postgres`
+    /// feature.
     #[arg(long, value_name = "FOLDER")]
     postgres: Option<PathBuf>,
     /// With --postgres: only hosts 0 and 1 vote, and faults hit them first. The other hosts are observers.
@@ -61,28 +62,28 @@ struct Args {
     /// With --postgres: at most this many replicas vote (2 to 13). With 3, followers take their locks from the log.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(2..=13), requires = "postgres")]
     max_voters: u8,
-    /// With --postgres: no replica has seeds, so all find each other through the witness.
+    /// With --postgres: configure no seeds, so replicas find each other through the witness.
     #[arg(long, requires = "postgres")]
     no_seeds: bool,
     /// Print the summary as one line of JSON.
     #[arg(long)]
     json: bool,
-    /// Self-test: holders continue after the loss of their lock. The run must fail.
+    /// Self-test: holders keep working after losing their lock, so the run must fail.
     #[arg(long)]
     ignore_loss: bool,
-    /// The `quorate` command for the agents. Default: built with cargo.
+    /// The `quorate` binary to run the agents with. Default: build it with cargo.
     #[arg(long, value_name = "FILE")]
     quorate: Option<PathBuf>,
-    /// Another version of the command. An agent changes between the two at each restart of its host.
+    /// Another version of the `quorate` binary. Agents switch between the two on every restart.
     #[arg(long, value_name = "FILE")]
     other_quorate: Option<PathBuf>,
-    /// Folder for the history, the database and the logs. Those of an earlier run are replaced.
+    /// Directory for the history, the database and the logs. Overwrites those of an earlier run.
     #[arg(long, value_name = "FOLDER", default_value = "target/chaos")]
     output: PathBuf,
-    /// Be the first process in the sandbox.
+    /// Run as the sandbox's init process.
     #[arg(long, hide = true)]
     inside: bool,
-    /// Be the process with this number, and use the library.
+    /// Run as the library-based replica with this process number.
     #[arg(long, hide = true)]
     replica: Option<usize>,
 }
@@ -92,11 +93,11 @@ fn minutes(text: &str) -> Result<f64, &'static str> {
         .parse()
         .ok()
         .filter(|minutes| (0.1..=240.0).contains(minutes));
-    minutes.ok_or("it must be a number from 0.1 to 240")
+    minutes.ok_or("expected a number from 0.1 to 240")
 }
 
 pub(crate) fn main() -> ExitCode {
-    // A run must not continue without one of its threads or tasks.
+    // A panic in any thread or task must abort the run.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
@@ -155,7 +156,7 @@ fn run(args: &Args) -> anyhow::Result<u8> {
     Ok(code)
 }
 
-/// Starts the cluster, injects the faults, and waits for the recovery.
+/// Starts the cluster, injects the faults, and waits for it to recover.
 fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyhow::Result<()> {
     note(format_args!(
         "seed {}, faults for {} min",
@@ -179,7 +180,7 @@ fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyho
 
     let mut kinds = args.faults.clone();
     kinds.retain(|kind| args.postgres.is_some() || !kind.needs_witness());
-    anyhow::ensure!(!kinds.is_empty(), "these --faults need --postgres");
+    anyhow::ensure!(!kinds.is_empty(), "these --faults require --postgres");
 
     for mut fault in faults::draw(args.seed, &kinds) {
         if !is_due() || sandbox::is_interrupted() || hosts.has_failed()? {
@@ -204,7 +205,7 @@ fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyho
     Ok(())
 }
 
-/// Ends the process after an error of the test itself.
+/// Exits the process if the test harness itself failed.
 fn or_exit<T>(result: anyhow::Result<T>) -> T {
     result.unwrap_or_else(|error| {
         note(format_args!("{error:#}"));
@@ -212,7 +213,7 @@ fn or_exit<T>(result: anyhow::Result<T>) -> T {
     })
 }
 
-/// Runs a part of the test in a thread. Its failure ends the process.
+/// Runs part of the test on a new thread, and exits the process if it fails.
 fn spawn(
     name: &'static str,
     part: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
@@ -229,5 +230,5 @@ fn note(text: impl fmt::Display) {
 }
 
 fn write(path: &Path, contents: impl AsRef<[u8]>) -> anyhow::Result<()> {
-    fs::write(path, contents).with_context(|| format!("cannot write {}", path.display()))
+    fs::write(path, contents).with_context(|| format!("failed to write {}", path.display()))
 }

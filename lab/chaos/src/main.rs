@@ -1,4 +1,4 @@
-//! Runs a cluster on real hosts under faults, and checks its locks. See `lab/chaos/README.md`.
+//! Injects faults into a cluster of real processes, and checks its locks. See `lab/chaos/README.md`.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 #[cfg(target_os = "linux")]
 mod linux;
 
-/// Exit code if the test cannot run on this machine, as in Automake and Meson.
+/// The exit code when the test can't run on this machine, following Automake and Meson.
 const SKIPPED: u8 = 77;
 
 #[cfg(target_os = "linux")]
@@ -16,6 +16,6 @@ fn main() -> ExitCode {
 
 #[cfg(not(target_os = "linux"))]
 fn main() -> ExitCode {
-    eprintln!("chaos: skipped: network namespaces exist only on Linux");
+    eprintln!("chaos: skipped: network namespaces require Linux");
     ExitCode::from(SKIPPED)
 }

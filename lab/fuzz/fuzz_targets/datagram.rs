@@ -1,4 +1,5 @@
-//! Passes arbitrary datagrams to a node. Its answers must not be larger, and it must not get a member.
+//! Feeds arbitrary datagrams to a node. Its replies must be no larger than the input, and it must not gain a
+//! member.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -19,7 +20,7 @@ fuzz_target!(|data: &[u8]| {
         while let Some(path) = node.poll_transmit(Instant::from_millis(1), &mut buf) {
             assert!(
                 buf.len() <= datagram.len(),
-                "an answer to {} larger than its cause",
+                "the reply to {} is larger than the datagram that caused it",
                 path.remote
             );
         }

@@ -1,6 +1,8 @@
-//! Passes forged frames to the voters of a group that has locks, elections and streams, as if another voter had sent them.
+//! Feeds forged frames to the voters of a group with active locks, elections and streams, as if another voter
+//! had sent them.
 //!
-//! Random bytes rarely have the right group and term. So an input can also change a frame that a voter has just sent.
+//! Random bytes rarely have the right group and term, so an input can also mutate a frame that a voter has
+//! just sent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -8,11 +10,11 @@ use quorate_core::{LockRequest, Locks, MessageKind, NewMessage, SecretKey, Subsc
 use quorate_sim::{Config, Duration, NodeIndex, Sim, Stage};
 
 const MAX_STEPS: usize = 24;
-/// Number of recent datagrams whose frames an input can change.
+/// Number of recent datagrams whose frames an input can mutate.
 const RECENT: usize = 32;
 
 fuzz_target!(|data: &[u8]| {
-    // Without checkers, because they would treat the forged frames as real events.
+    // Disable the checkers, which would treat the forged frames as real events.
     let mut stage = Stage::from(Sim::builder().seed(1).checkers(false));
     stage.capture(RECENT);
     let config = Config::default()
@@ -58,7 +60,7 @@ fuzz_target!(|data: &[u8]| {
         stage.run_for(Duration::from_millis(u64::from(action / 8).pow(2)));
     }
 
-    // The nodes must continue to run, and their state must stay within its limits.
+    // The nodes must keep running, and their state must stay within its limits.
     stage.heal();
     stage.run_for(Duration::from_secs(2));
     for voter in voters {
@@ -66,13 +68,13 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// Opens a stream, and leaves its marks and values in flight, so that a changed copy can overtake them.
+/// Opens a stream, and leaves its marks and values in flight so that a mutated copy can overtake them.
 fn open_stream(stage: &mut Stage, subscriber: NodeIndex, owner: NodeIndex) {
     let to = Target::Node(stage.id(owner));
     let subscription = NewMessage::new(MessageKind::Subscription, "topic", "");
 
     stage.set_reading(owner, false);
-    // A forged frame may have removed the owner from the members.
+    // A forged frame may have removed the owner from the member list.
     let _ = stage.with(subscriber, |cx| {
         cx.node_mut(|node, now| node.send(now, to, subscription))
     });
@@ -103,7 +105,8 @@ fn deliver(stage: &mut Stage, from: NodeIndex, to: NodeIndex, frames: &[u8]) {
     });
 }
 
-/// Repeats a recent frame. Each pair in `changes` is a position in the frame's body, and a number to add there.
+/// Replays a recent frame. Each pair in `changes` is an offset into the frame's body and a number to add
+/// there.
 fn change_recent_frame(stage: &mut Stage, choice: usize, changes: &[u8]) {
     let recent = stage.captured().iter().rev();
     let mut frames = recent.flat_map(|sent| tap::frames(&sent.payload).map(|frame| (sent.datagram, frame)));
@@ -127,7 +130,8 @@ fn change_recent_frame(stage: &mut Stage, choice: usize, changes: &[u8]) {
     }
 }
 
-/// Cuts the leader off, and runs until another voter has a new term. So the next step meets the election.
+/// Partitions the leader and runs until another voter starts a new term, so that the next step hits the
+/// election.
 fn begin_election(stage: &mut Stage, voters: &[NodeIndex]) {
     let Ok(leader) = stage.leader() else { return };
     let term = stage.replica(leader).term();

@@ -1,4 +1,4 @@
-//! Two nodes find each other while the fuzzer drops, repeats, changes and delays their datagrams.
+//! Two nodes find each other while the fuzzer drops, duplicates, corrupts and delays their datagrams.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

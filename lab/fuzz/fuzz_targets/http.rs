@@ -1,7 +1,8 @@
-//! Sends arbitrary requests to the HTTP interface of a node, under each kind of access. No request may exceed its
-//! rights, and each error must be a problem document.
+//! Sends arbitrary requests to a node's HTTP API, at each access level. No request may exceed its
+//! permissions, and every error must be a problem document.
 //!
-//! Lines of `---` separate the requests. `$token` and `$secret` stand for these fields of the last granted lock.
+//! Requests are separated by `---` lines. `$token` and `$secret` expand to those fields of the last granted
+//! lock.
 #![no_main]
 
 use http::header::{AUTHORIZATION, ORIGIN};
@@ -16,11 +17,11 @@ use tower_service::Service as _;
 
 const MAX_REQUESTS: usize = 8;
 const TOKEN: &str = "s3cret";
-/// Time after which a client stops waiting.
+/// How long a client waits for a response.
 const PATIENCE: Duration = Duration::from_millis(300);
 
 fuzz_target!(|data: &[u8]| {
-    // Most changes of an input make it no HTTP at all. Such inputs need no node.
+    // Most mutated inputs aren't valid HTTP at all, so don't start a node for them.
     let text = String::from_utf8_lossy(data);
     if parse(&text).is_some() {
         let mut sim = Sim::builder().seed(1).checkers(false).build_with(|_| Idle);
@@ -99,7 +100,7 @@ async fn send(env: &Env, mut api: Api, request: Request<String>) -> Option<(Resp
     Some((response, first))
 }
 
-/// Reads a request with the parser of hyper. All text after the headers is the body.
+/// Parses a request with hyper's parser. Everything after the headers is the body.
 fn parse(text: &str) -> Option<Request<String>> {
     let mut headers = [httparse::EMPTY_HEADER; 16];
     let mut head = httparse::Request::new(&mut headers);

@@ -1,5 +1,5 @@
-//! Reads arbitrary text as a file of settings and as a key file. Errors must not show a key, and a node must run with
-//! all settings that are accepted.
+//! Parses arbitrary text as a settings file and as a key file. Errors must not leak a key, and any settings
+//! that are accepted must produce a working node.
 #![no_main]
 
 #[path = "../../../agent/cli/src/agent/secrets.rs"]

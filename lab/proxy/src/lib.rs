@@ -1,5 +1,5 @@
-//! A TCP proxy that delays, freezes, resets and refuses connections. The tests of the witnesses and the chaos test put it
-//! in front of real servers.
+//! A TCP proxy that delays, freezes, resets and refuses connections. The witness tests and the chaos test put
+//! it in front of real servers.
 
 use socket2::SockRef;
 use std::io::{self, Read as _, Write as _};
@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 /// What the proxy does with new connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Admission {
-    /// Passes them on.
+    /// Forwards them.
     #[default]
     Pass,
-    /// Resets them at once.
+    /// Resets them immediately.
     Refuse,
-    /// Accepts them, and never answers.
+    /// Accepts them but never responds.
     Ignore,
 }
 
@@ -28,14 +28,14 @@ enum Direction {
     ToClient,
 }
 
-/// One connection of a client.
+/// A client connection.
 #[derive(Debug)]
 struct Link {
     client: TcpStream,
     /// `None` if the connection is ignored.
     server: Option<TcpStream>,
     is_frozen: AtomicBool,
-    /// Whether the client has not closed the connection.
+    /// Whether the client still has the connection open.
     is_open: AtomicBool,
 }
 
@@ -48,7 +48,7 @@ struct State {
     most_open: usize,
 }
 
-/// A running proxy. Its threads end with the process.
+/// A running proxy. Its threads run until the process exits.
 #[derive(Clone, Debug)]
 pub struct Proxy {
     addr: SocketAddr,
@@ -56,10 +56,10 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Listens at `addr`, and passes each connection to `server`.
+    /// Listens on `addr`, and forwards each connection to `server`.
     ///
     /// # Errors
-    /// The address cannot be bound.
+    /// Fails if `addr` cannot be bound.
     pub fn start(addr: SocketAddr, server: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind(addr)?;
         let proxy = Self {
@@ -69,53 +69,54 @@ impl Proxy {
         let this = proxy.clone();
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                // If the server is away, the client sees that its connection ends.
+                // If the server is down, the client just sees its connection close.
                 let _ = this.admit(client, server);
             }
         });
         Ok(proxy)
     }
 
-    /// Returns the address at which the proxy listens.
+    /// Returns the address that the proxy is listening on.
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Delays all that clients send from now on. It arrives even if its client has gone.
+    /// Delays everything that clients send from now on. The data is still delivered if the client
+    /// disconnects.
     pub fn delay(&self, delay: Duration) {
         self.state().delay = delay;
     }
 
-    /// Chooses what happens to new connections.
+    /// Sets how new connections are handled.
     pub fn admit_new(&self, admission: Admission) {
         self.state().admission = admission;
     }
 
-    /// Lets nothing more pass on the present connections, not even their end.
+    /// Stops forwarding anything on the existing connections, even EOF.
     pub fn freeze(&self) {
         for link in &self.state().links {
             link.is_frozen.store(true, SeqCst);
         }
     }
 
-    /// Resets the present connections.
+    /// Resets the existing connections.
     pub fn reset(&self) {
         for link in std::mem::take(&mut self.state().links) {
             for stream in [&link.client].into_iter().chain(&link.server) {
                 let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
-                // This ends the threads of the connection, and closing the socket then sends the reset.
+                // This stops the connection's threads. Closing the socket then sends the reset.
                 let _ = stream.shutdown(Shutdown::Read);
             }
             link.is_frozen.store(true, SeqCst);
         }
     }
 
-    /// Returns the number of connections so far, the refused ones included.
+    /// Returns the number of connections so far, including refused ones.
     pub fn accepted(&self) -> usize {
         self.state().accepted
     }
 
-    /// Returns the highest number of connections that clients have had open at once.
+    /// Returns the peak number of concurrently open client connections.
     pub fn most_open(&self) -> usize {
         self.state().most_open
     }
@@ -140,7 +141,7 @@ impl Proxy {
             is_open: AtomicBool::new(true),
         });
 
-        // A frozen connection stays open at the server. The others are closed when their threads end.
+        // A frozen connection stays open on the server side. The others close when their threads exit.
         let is_kept = |link: &Arc<Link>| Arc::strong_count(link) > 1 || link.is_frozen.load(SeqCst);
         self.state().links.retain(is_kept);
         self.state().links.push(Arc::clone(&link));
@@ -151,7 +152,7 @@ impl Proxy {
             thread::spawn(move || proxy.copy(&link, direction));
         }
 
-        // A client may have closed another connection just before, and its thread needs a moment to notice that.
+        // The client may have just closed another connection, so give that thread a moment to notice.
         let proxy = self.clone();
         thread::spawn(move || {
             thread::sleep(Duration::from_millis(500));
@@ -212,7 +213,7 @@ impl Proxy {
             if direction == Direction::ToServer {
                 link.is_open.store(false, SeqCst);
             }
-            // Closing the channel ends the writing thread, which the scope waits for.
+            // Closing the channel stops the writer thread, which the scope then joins.
             drop(chunks);
         });
     }

@@ -1,4 +1,4 @@
-//! Command-line arguments. The doc comments of options and commands are the texts of `--help`.
+//! Command-line arguments. The doc comments on options and commands double as the `--help` text.
 
 #[cfg(test)]
 mod tests;
@@ -10,9 +10,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// Test the core of quorate under every kind of fault, in virtual time.
+/// Test quorate's core under fault injection, in virtual time.
 ///
-/// Exit code: 0 if nothing was violated, 1 after a violation, 2 if the command could not do its work.
+/// Exits with 0 if no violation was found, 1 if one was, and 2 if the command could not run.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -27,31 +27,31 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 #[command(allow_negative_numbers = true)]
 pub(crate) enum Command {
-    /// Run many seeds, each with its own random faults, and check everything.
+    /// Run many seeds, each with its own random faults, under all checkers.
     #[command(
         after_help = "Example:\n  quorate-sim run --seeds 1000 --nodes 3-7 --minutes 2",
         allow_negative_numbers = true
     )]
     Run(Run),
-    /// Run one seed or schedule again, and print its result.
+    /// Rerun one seed or schedule and print the result.
     #[command(
         after_help = "Examples:\n  quorate-sim repro 0x2a --nodes 3-7 --minutes 2\n  quorate-sim repro found.txt",
         allow_negative_numbers = true
     )]
     Repro(Repro),
-    /// Search for the shortest schedule with the same violation.
+    /// Find the shortest schedule that reproduces a violation.
     #[command(
         after_help = "Example:\n  quorate-sim shrink 0x2a -o found.txt",
         allow_negative_numbers = true
     )]
     Shrink(Shrink),
-    /// Draw one run as an HTML page.
+    /// Render one run as an HTML page.
     #[command(
         after_help = "Example:\n  quorate-sim show 0x2a -o run.html",
         allow_negative_numbers = true
     )]
     Show(Show),
-    /// Count rare situations over many seeds. From 500 seeds on, fail if one never occurred.
+    /// Count rare situations over many seeds. With 500 seeds or more, fail if any never occurred.
     #[command(
         after_help = "Example:\n  quorate-sim coverage --seeds 500",
         allow_negative_numbers = true
@@ -62,13 +62,13 @@ pub(crate) enum Command {
         after_help = "Examples:\n  quorate-sim scenario all\n  quorate-sim scenario split-halves --text > mine.txt"
     )]
     Scenario(Scenario),
-    /// Plant a bug in the core, and count the seeds until a checker detects it.
+    /// Enable a mutant and count the seeds it takes for a checker to catch it.
     #[command(
         after_help = "Example:\n  quorate-sim plant all --budget 200 --repetitions 5",
         allow_negative_numbers = true
     )]
     Plant(Plant),
-    /// Visit and check every state that a few replicas can reach within bounds.
+    /// Exhaustively check every state that a few replicas can reach within fixed bounds.
     #[command(
         after_help = "Examples:\n  quorate-sim explore\n  quorate-sim explore --config election\n  quorate-sim explore --break refill-without-round"
     )]
@@ -79,7 +79,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns whether the command needs the copy of the source, because it plants a bug or forges frames.
+    /// Returns whether the command must run in the mutated copy of the source, because it enables a mutant or
+    /// forges frames.
     pub(crate) const fn needs_copy(&self) -> bool {
         match self {
             Self::Plant(_) | Self::Hostile(_) => true,
@@ -94,22 +95,22 @@ impl Command {
     }
 }
 
-/// Options from which the schedule of a seed is drawn.
+/// Options that control how a schedule is generated from a seed.
 #[derive(Clone, Debug, PartialEq, Args)]
 pub(crate) struct DrawArgs {
-    /// Run N members, or draw the number from A to B (1 to 64).
+    /// Run N members, or a random number from A to B (1 to 64).
     #[arg(long, value_name = "N|A-B", default_value = "2-7", value_parser = Nodes::from_str)]
     pub(crate) nodes: Nodes,
-    /// Inject faults and run users for M simulated minutes (0 to 1440, fractions allowed).
+    /// Inject faults and run the workload for M simulated minutes (0 to 1440, fractions allowed).
     #[arg(long, value_name = "M", default_value = "2", value_parser = Minutes::from_str)]
     pub(crate) minutes: Minutes,
-    /// Allow these kinds of faults: all, none, or names separated by commas.
+    /// Allow these fault kinds: all, none, or a comma-separated list.
     #[arg(long, value_name = "KINDS", default_value = "all", value_parser = Kinds::from_str)]
     pub(crate) faults: Kinds,
     /// Drop P percent of all datagrams in addition to the other faults (0 to 100, in steps of 0.1).
     #[arg(long, value_name = "P", value_parser = Loss::from_str)]
     pub(crate) loss: Option<Loss>,
-    /// Give each run more voters than the settings allow. Two groups may then exist at once, without guarantees between them.
+    /// Run more voters than the settings allow. Two groups may then coexist, with no guarantees between them.
     #[arg(long)]
     pub(crate) beyond: bool,
 }
@@ -138,7 +139,7 @@ impl Default for DrawArgs {
     }
 }
 
-/// Formats the options for a command line. Defaults are left out, except for `--nodes` and `--minutes`.
+/// Formats the options as command-line arguments. Omits defaults, except for `--nodes` and `--minutes`.
 impl fmt::Display for DrawArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--nodes {} --minutes {}", self.nodes, self.minutes.0)?;
@@ -158,12 +159,12 @@ impl fmt::Display for DrawArgs {
 /// Arguments that select many runs.
 #[derive(Debug, Args)]
 pub(crate) struct Batch {
-    /// Run the first N seeds, or those from A to B inclusive, decimal or 0x (1 to 10,000,000 seeds).
+    /// Run the first N seeds, or seeds A to B inclusive, in decimal or 0x hex (1 to 10,000,000 seeds).
     #[arg(long, value_name = "N|A-B", default_value = "1000", value_parser = Seeds::from_str)]
     pub(crate) seeds: Seeds,
     #[command(flatten)]
     pub(crate) draw: DrawArgs,
-    /// Plant this deliberate bug. A wrong name prints all names.
+    /// Enable this mutant. An unknown name lists all mutants.
     #[arg(long, value_name = "BUG", value_parser = mutants::parse_name)]
     pub(crate) plant: Option<&'static str>,
     #[command(flatten)]
@@ -174,14 +175,14 @@ pub(crate) struct Batch {
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) batch: Batch,
-    /// Print JSON only: one line per violation, and a summary as the last line.
+    /// Print only JSON: one line per violation, then a summary line.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct Jobs {
-    /// Use J threads (1 to 256, by default the number of cores). The results do not depend on it.
+    /// Use J threads (1 to 256, default: one per core). Does not affect the results.
     #[arg(long, value_name = "J", value_parser = ranged::<u16>(1, 256))]
     jobs: Option<u16>,
 }
@@ -196,12 +197,12 @@ impl Jobs {
 /// Arguments that select one run.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Single {
-    /// Run this seed (decimal or 0x), schedule file or scenario.
+    /// Run this seed (decimal or 0x hex), schedule file or scenario.
     #[arg(value_name = "SEED|FILE")]
     pub(crate) subject: Subject,
     #[command(flatten)]
     pub(crate) draw: DrawArgs,
-    /// Plant this deliberate bug. A wrong name prints all names.
+    /// Enable this mutant. An unknown name lists all mutants.
     #[arg(long, value_name = "BUG", value_parser = mutants::parse_name)]
     pub(crate) plant: Option<&'static str>,
 }
@@ -210,7 +211,7 @@ pub(crate) struct Single {
 pub(crate) struct Repro {
     #[command(flatten)]
     pub(crate) single: Single,
-    /// Print one line of JSON only.
+    /// Print only a single line of JSON.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -234,14 +235,14 @@ pub(crate) struct Show {
     /// Write the page to this file.
     #[arg(short, long, value_name = "FILE", default_value = "run.html")]
     pub(crate) output: PathBuf,
-    /// Keep N datagrams around faults and violations and the last N events (100 to 1,000,000).
+    /// Keep N datagrams around faults and violations, plus the last N events (100 to 1,000,000).
     #[arg(long, value_name = "N", default_value = "20000", value_parser = ranged::<u32>(100, 1_000_000))]
     pub(crate) events: u32,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Scenario {
-    /// Plant this deliberate bug. A wrong name prints all names.
+    /// Enable this mutant. An unknown name lists all mutants.
     #[arg(long, value_name = "BUG", value_parser = mutants::parse_name)]
     pub(crate) plant: Option<&'static str>,
     /// Run this scenario, or `all`.
@@ -253,46 +254,46 @@ pub(crate) struct Scenario {
 
 #[derive(Debug, Args)]
 pub(crate) struct Plant {
-    /// Plant this bug, or `all` one after another. A wrong name prints all names.
+    /// Enable this mutant, or `all` to try each in turn. An unknown name lists all mutants.
     #[arg(value_name = "NAME|all", value_parser = Bugs::from_str)]
     pub(crate) bugs: Bugs,
-    /// Give up on a bug after this many seeds (1 to 1,000,000).
+    /// Give up on a mutant after this many seeds (1 to 1,000,000).
     #[arg(long, value_name = "SEEDS", default_value = "200", value_parser = ranged::<u32>(1, 1_000_000))]
     pub(crate) budget: u32,
-    /// Skip the random runs for each bug that has a search, a scenario or a test of its own.
+    /// Skip the random runs for mutants that have a dedicated search, scenario or test.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Begin with this seed.
+    /// Start from this seed.
     #[arg(long, value_name = "SEED", default_value = "0")]
     pub(crate) first: u32,
-    /// Search for each bug R times, with other seeds each time, and report the median (1 to 1000).
+    /// Search for each mutant R times with different seeds, and report the median (1 to 1000).
     #[arg(long, value_name = "R", default_value = "1", value_parser = ranged::<u32>(1, 1000))]
     pub(crate) repetitions: u32,
     #[command(flatten)]
     pub(crate) draw: DrawArgs,
     #[command(flatten)]
     pub(crate) jobs: Jobs,
-    /// Print one line of JSON only.
+    /// Print only a single line of JSON.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Explore {
-    /// End each search after about N states.
+    /// Stop each search after about N states.
     #[arg(long, value_name = "N")]
     pub(crate) max_states: Option<usize>,
-    /// Search one config by its name, `locks` (all configs about leases), `ci` (all configs, the default) or
-    /// `large` (all, with wider bounds). See lab/README.md.
+    /// Search the named config, `locks` (all lease configs), `ci` (all configs, the default) or `large` (all
+    /// configs, with wider bounds). See lab/README.md.
     #[arg(long, value_name = "NAME")]
     pub(crate) config: Option<String>,
-    /// Leave out one rule, named after its deliberate bug, or `all` rules one after another. The search must then find
-    /// a violation.
+    /// Disable the rule that this mutant breaks, or `all` to try each in turn. The search must then find a
+    /// violation.
     #[arg(long = "break", value_name = "RULE|all")]
     pub(crate) rules: Option<Bugs>,
     #[command(flatten)]
     pub(crate) jobs: Jobs,
-    /// Print JSON only: the steps to a violation, and a summary as the last line.
+    /// Print only JSON: the steps that lead to a violation, then a summary line.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -302,13 +303,13 @@ pub(crate) struct Hostile {
     /// Forge only frame types whose names contain TEXT.
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub(crate) frame: String,
-    /// Record the frames in a run of this schedule file.
+    /// Record the frames to forge from a run of this schedule file.
     #[arg(long, value_name = "FILE")]
     pub(crate) story: Option<PathBuf>,
-    /// Try only every N-th forged frame (1 to 10,000).
+    /// Try only every Nth forged frame (1 to 10,000).
     #[arg(long, value_name = "N", default_value = "1", value_parser = ranged::<u16>(1, 10_000))]
     pub(crate) every: u16,
-    /// Plant this deliberate bug. A wrong name prints all names.
+    /// Enable this mutant. An unknown name lists all mutants.
     #[arg(long, value_name = "BUG", value_parser = mutants::parse_name)]
     pub(crate) plant: Option<&'static str>,
     #[command(flatten)]
@@ -325,7 +326,7 @@ pub(crate) struct Seeds {
 const MAX_SEEDS: u64 = 10_000_000;
 
 impl Seeds {
-    /// Returns `count` seeds from `first` on. `count` must not be 0.
+    /// Returns `count` seeds starting at `first`. `count` must not be 0.
     pub(crate) const fn from(first: u64, count: u64) -> Self {
         let last = first.saturating_add(count - 1);
         Self { first, last }
@@ -344,8 +345,7 @@ impl FromStr for Seeds {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected =
-            || format!("expected a number from 1 to {MAX_SEEDS}, or A-B with at most as many seeds");
+        let expected = || format!("expected a number from 1 to {MAX_SEEDS}, or a range A-B of that size");
         let (first, last) = match text.split_once('-') {
             Some((first, last)) => (parse_seed(first), parse_seed(last)),
             None => (Some(0), parse_seed(text).and_then(|count| count.checked_sub(1))),
@@ -359,7 +359,7 @@ impl FromStr for Seeds {
     }
 }
 
-/// Parses a 64-bit number, decimal or hexadecimal after `0x`.
+/// Parses a 64-bit number, in decimal or in hex with a `0x` prefix.
 pub(crate) fn parse_seed(text: &str) -> Option<u64> {
     let (digits, radix) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
         Some(digits) => (digits, 16),
@@ -425,7 +425,7 @@ impl FromStr for Minutes {
     }
 }
 
-/// Share of lost datagrams.
+/// The fraction of datagrams to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
     pub(crate) permille: u16,
@@ -482,20 +482,20 @@ impl FromStr for Bugs {
             "all" => Ok(Self(mutants::all().iter().collect())),
             name => match mutants::named(name) {
                 Ok(mutant) => Ok(Self(vec![mutant])),
-                Err(error) => Err(format!("{error} all")),
+                Err(error) => Err(format!("{error}, or `all`")),
             },
         }
     }
 }
 
-/// Returns a parser for whole numbers from `min` to `max`. Unlike clap's own range, it also names the bounds if the
-/// text is not a number.
+/// Returns a parser for integers from `min` to `max`. Unlike clap's range parser, it reports the bounds even
+/// if the input is not a number.
 fn ranged<T>(min: T, max: T) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static
 where
     T: FromStr + PartialOrd + fmt::Display + Copy + Send + Sync + 'static,
 {
     move |text| match text.parse::<T>() {
         Ok(value) if value >= min && value <= max => Ok(value),
-        _ => Err(format!("expected a whole number from {min} to {max}")),
+        _ => Err(format!("expected an integer from {min} to {max}")),
     }
 }

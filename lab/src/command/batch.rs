@@ -1,4 +1,4 @@
-//! Runs many seeds in parallel and returns their results in the order of the seeds.
+//! Runs many seeds in parallel and returns the results in seed order.
 
 #[cfg(test)]
 mod tests;
@@ -15,8 +15,8 @@ const QUEUE: usize = 64;
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Installs a handler for Ctrl-C. The first Ctrl-C lets running simulations finish and starts no others. The second
-/// ends the process at once.
+/// Installs a Ctrl-C handler. The first Ctrl-C lets running simulations finish but starts no new ones. The
+/// second exits immediately.
 pub(crate) fn stop_on_interrupt() -> anyhow::Result<()> {
     ctrlc::set_handler(|| {
         if INTERRUPTED.swap(true, Ordering::Relaxed) {
@@ -24,15 +24,15 @@ pub(crate) fn stop_on_interrupt() -> anyhow::Result<()> {
             std::process::exit(130);
         }
     })
-    .context("cannot listen for Ctrl-C")
+    .context("failed to install the Ctrl-C handler")
 }
 
 pub(crate) fn interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Calls `work` for each seed on `jobs` threads. Passes the results to `each` in the order of the seeds, until
-/// `each` breaks. Ctrl-C ends this early, without gaps between the seeds passed so far.
+/// Calls `work` for each seed on `jobs` threads, and passes the results to `each` in seed order until it
+/// breaks. Ctrl-C stops early, but never leaves gaps in the sequence of seeds.
 pub(crate) fn in_order<T: Send>(
     seeds: Seeds,
     jobs: usize,
@@ -40,8 +40,8 @@ pub(crate) fn in_order<T: Send>(
     mut each: impl FnMut(u64, T) -> anyhow::Result<ControlFlow<()>>,
 ) -> anyhow::Result<()> {
     thread::scope(|scope| {
-        // Each worker runs every `jobs`-th seed. So the queue that has the next result is known, and no result has
-        // to be stored.
+        // Each worker runs every `jobs`-th seed, so we always know which queue holds the next result and need
+        // no reorder buffer.
         let mut queues = Vec::new();
         for worker in 0..jobs {
             let (results, queue) = sync_channel(QUEUE);

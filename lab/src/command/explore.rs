@@ -21,9 +21,9 @@ struct Summary {
     config: String,
     #[serde(rename = "break")]
     broken: Option<&'static str>,
-    /// Number of different states, summed over all searches.
+    /// Number of distinct states, summed over all searches.
     states: u64,
-    /// Number of steps to the most distant state, without the script of the config.
+    /// Number of steps to the deepest state, not counting the config's script.
     depth: u64,
     /// Whether every state within the bounds was visited.
     exhausted: bool,
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &args::Explore, out: &mut dyn Write) -> anyhow::Result<V
 
     anyhow::ensure!(
         args.config.is_none(),
-        "--config: with --break all each rule has its own"
+        "--config cannot be used with --break all, because each rule has its own config"
     );
 
     let mut verdict = Verdict::Clean;
@@ -91,7 +91,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
     match name {
         "ci" => Ok(configs().cloned().collect()),
         "large" => Ok(configs().cloned().map(Config::larger).collect()),
-        // Each of these subjects is split into several configs, whose names begin with it.
+        // Each of these topics is split into several configs that share its name as a prefix.
         "locks" | "witness" | "failover" | "pair" | "resume" => Ok(configs()
             .filter(|config| config.name.starts_with(name))
             .cloned()
@@ -100,8 +100,9 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
             let names: Vec<_> = configs().map(|config| config.name).collect();
             let config = configs().find(|config| config.name == name).with_context(|| {
                 format!(
-                    "--config: there is no {name:?}; expected ci, large, locks, witness, failover, pair, resume, or one of {}",
-                    names.join(" ")
+                    "unknown config {name:?}; expected ci, large, locks, witness, failover, pair, resume, \
+                     or one of {}",
+                    names.join(", ")
                 )
             })?;
             Ok(vec![config.clone()])
@@ -109,7 +110,7 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
     }
 }
 
-/// Searches the configs in parallel. Prints their results in order, up to the first violation.
+/// Searches the configs in parallel, and prints the results in order up to the first violation.
 fn search(
     args: &args::Explore,
     name: &str,
@@ -171,15 +172,15 @@ fn search(
         json_line(out, &summary)?;
     } else {
         if let Some(rule) = rule {
-            writeln!(out, "without the rule: {} {}", rule.name, rule.about)?;
+            writeln!(out, "with mutant {}: {}", rule.name, rule.about)?;
         }
         table.print(out)?;
-        writeln!(out, "{} states in all", grouped(summary.states as f64))?;
+        writeln!(out, "{} states in total", grouped(summary.states as f64))?;
     }
 
     let is_expected = match rule {
         Some(_) => summary.violation.is_some(),
-        // `large` may end at its limit of states.
+        // `large` is allowed to hit its state limit.
         None => summary.violation.is_none() && (summary.exhausted || name == "large") && !interrupted(),
     };
     Ok(Verdict::bad_if(!is_expected))
@@ -189,7 +190,7 @@ fn outcome(report: &Report) -> String {
     match (&report.violation, report.exhausted) {
         (Some(violation), _) => format!("VIOLATION: {violation}"),
         (None, true) => "exhausted".to_owned(),
-        (None, false) => "stopped at the limit of states".to_owned(),
+        (None, false) => "stopped at the state limit".to_owned(),
     }
 }
 

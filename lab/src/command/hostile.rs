@@ -1,7 +1,7 @@
 //! `hostile`: a member sends one frame with one absurd number. The damage must not outlast the sender.
 //!
-//! The frames come from recorded runs, and every number that their decoders read is forged. So new frames are
-//! covered without a list of fields.
+//! The frames come from recorded runs, and every number that their decoders read gets forged. New frame types
+//! are therefore covered without maintaining a list of fields.
 
 mod recovery;
 
@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::ops::ControlFlow;
 
-/// A schedule in which members send frames of every type. Splits come before restarts, while all processes run:
-/// when a group loses its quorum, the damage in that group ends with it.
+/// A schedule that makes members send every type of frame. Partitions come before restarts, while all
+/// processes are still up, because a group that loses its quorum takes any damage with it.
 const STORY: &str = "
     seed 1
     hosts 3
@@ -48,22 +48,22 @@ const STORY: &str = "
     44s +4s one-way from=0 to=1
     44s +4s one-way from=1 to=0
 ";
-/// First frame type of the session layer. Members need not send these types in the story: they only affect their
-/// own session.
+/// The first session-layer frame type. The story doesn't have to cover these types, because they only affect
+/// their own session.
 const FIRST_SESSION_KIND: u8 = 0x60;
-/// Two frames have the same shape if their first `SHAPE_NUMBERS` numbers have equal lengths. Numbers of one byte must
-/// also have equal values.
+/// Two frames have the same shape if their first `SHAPE_NUMBERS` numbers have the same widths, and the
+/// single-byte ones among them also have the same values.
 const SHAPE_NUMBERS: usize = 12;
 /// Maximum number of forged numbers in one frame.
 const MAX_NUMBERS: usize = 24;
-/// Position of the last number that is forged in APPEND and SNAPSHOT. Later numbers are the content of the log.
-/// There, a follower cannot distinguish a forged owner or request from the real one.
+/// Position of the last number to forge in APPEND and SNAPSHOT. The rest is log content, where a follower
+/// cannot tell a forged owner or request from a real one.
 const LAST_CHECKED: usize = 11;
-/// How much longer the recovery may take than in the same run without the forged number. Election timeouts are
-/// random.
+/// How much longer recovery may take than in the same run without the forgery. This allows for randomised
+/// election timeouts.
 const MARGIN: Duration = Duration::from_secs(4);
 
-/// The setting for locks in a run of the story.
+/// The lock mode to run the story in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Setting {
     ClusterSize,
@@ -78,7 +78,7 @@ struct Case {
     frame: ForgedFrame,
     receiver: NodeId,
     kind: &'static str,
-    /// Whether the sender leaves after the frame. Otherwise it crashes.
+    /// Whether the sender leaves gracefully after the frame, rather than crashing.
     leaves: bool,
 }
 
@@ -109,10 +109,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
 
     cases.retain(|case| case.kind.contains(&args.frame));
     let cases: Vec<_> = cases.into_iter().step_by(args.every.into()).collect();
-    anyhow::ensure!(
-        !cases.is_empty(),
-        "--frame: no recorded frame type has this text in its name"
-    );
+    anyhow::ensure!(!cases.is_empty(), "--frame matches no recorded frame type");
 
     let mut progress = Progress::new("frames", cases.len() as u64);
     let mut failed = Vec::new();
@@ -136,7 +133,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         writeln!(out, "{damage}")?;
     }
     for name in &never_sent {
-        writeln!(out, "{name} is never sent: extend the story of `hostile`")?;
+        writeln!(out, "{name} was never sent; extend the `hostile` story")?;
     }
     let interrupted = if interrupted() { ", interrupted" } else { "" };
     writeln!(
@@ -147,7 +144,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
     Ok(Verdict::bad_if(!failed.is_empty() || !never_sent.is_empty()))
 }
 
-/// Returns the first lasting damage that a frame of this type does only with the bug.
+/// Returns the first lasting damage that a frame of this type causes only when the mutant is enabled.
 pub(super) fn detect(frame: &str, bug: &'static str) -> anyhow::Result<Option<String>> {
     let story: Schedule = STORY.parse()?;
     let mut cases = cases_of(Setting::ClusterSize, &record(&story, Setting::ClusterSize)?);
@@ -165,7 +162,7 @@ pub(super) fn detect(frame: &str, bug: &'static str) -> anyhow::Result<Option<St
 /// Returns all frames that nodes receive in a run of the story.
 fn record(story: &Schedule, setting: Setting) -> anyhow::Result<Vec<ReceivedFrame>> {
     let frames = panics::catch(|| frames_of(&with_setting(story, setting)));
-    frames.map_err(|panic| anyhow::anyhow!("the story fails without a forged frame: {panic}"))
+    frames.map_err(|panic| anyhow::anyhow!("the story failed even without a forged frame: {panic}"))
 }
 
 fn with_setting(story: &Schedule, setting: Setting) -> Schedule {
@@ -228,7 +225,7 @@ fn cases_of(setting: Setting, frames: &[ReceivedFrame]) -> Vec<Case> {
     cases
 }
 
-/// Returns values that no honest member sends in a number of this length.
+/// Returns values that no honest member would send in a field of this width.
 fn absurd_values(old: &[u8]) -> Vec<u64> {
     let values: &[u64] = match old.len() {
         1 => &[0, 1, 255],
@@ -241,8 +238,8 @@ fn absurd_values(old: &[u8]) -> Vec<u64> {
     values.iter().copied().filter(|value| !same(value)).collect()
 }
 
-/// Runs a case, and the same run without the forged number. Returns a violation, or a recovery that took longer
-/// than without the forged number.
+/// Runs a case with and without the forged number. Reports a violation, or a recovery that the forgery slowed
+/// down.
 fn run_case(story: &Schedule, case: &Case) -> Option<String> {
     let schedule = with_setting(story, case.setting);
     let run = |frame| {
@@ -256,7 +253,7 @@ fn run_case(story: &Schedule, case: &Case) -> Option<String> {
     };
     let baseline = match run(baseline) {
         Ok(recovery) => recovery,
-        Err(violation) => return Some(format!("also without the forged frame: {violation}")),
+        Err(violation) => return Some(format!("failed even without the forged frame: {violation}")),
     };
     let forged = match run(case.frame) {
         Ok(recovery) => recovery,
@@ -269,7 +266,7 @@ fn run_case(story: &Schedule, case: &Case) -> Option<String> {
         .any(|(&elapsed, baseline)| elapsed > baseline + MARGIN);
     if is_too_slow {
         return Some(format!(
-            "recovered after {forged:?}, and without it after {baseline:?}"
+            "recovery took {forged:?}, versus {baseline:?} without the forged frame"
         ));
     }
     None

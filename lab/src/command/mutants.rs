@@ -1,6 +1,6 @@
-//! Deliberate bugs, to measure whether the simulator finds them. They are data (`lab/mutants/*.toml`), so the product
-//! does not contain them. Commands that need them run in a copy of the workspace, in which they are part of the code.
-//! The copy also has the hooks that forge frames.
+//! Mutants: bugs that we inject to measure whether the simulator finds them. They are stored as data in
+//! `lab/mutants/*.toml`, so they never ship. Commands that need them run in a copy of the workspace that has
+//! the edits applied. The copy also has the hooks for forging frames.
 
 mod source;
 
@@ -14,7 +14,7 @@ use std::process::{Command, ExitCode};
 use std::sync::LazyLock;
 use std::{env, fs, io};
 
-/// Whether this program is built from the copy.
+/// Whether this binary was built from the copy.
 const IS_COPY: bool = false;
 /// Path of the copy in a checkout.
 const COPY: &str = "target/mutants";
@@ -27,7 +27,7 @@ const EDITED: &[&str] = &[
     "sim/src",
     "lab/src",
 ];
-/// Modules of the lab that belong to the core in the copy.
+/// Lab modules that the copy moves into the core.
 const MOVED: &[&str] = &["forged", "mutant"];
 
 const FILES: &[&str] = &[
@@ -50,38 +50,38 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/sharing.toml"),
 ];
 
-/// A deliberate bug.
+/// A bug that can be switched on at run time.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mutant {
     pub(crate) name: String,
-    /// The mistake in one sentence.
+    /// A one-sentence description of the bug.
     pub(crate) about: String,
-    /// Whether it only shows if more voters run than the settings permit.
+    /// Whether it only shows up with more voters than the settings allow.
     #[serde(default)]
     pub(crate) beyond: bool,
-    /// The scenario that shows it, if random runs rarely do.
+    /// The scenario that exposes it, if random runs rarely do.
     pub(crate) scenario: Option<String>,
-    /// The frame type with which `hostile` shows it.
+    /// The frame type that `hostile` forges to expose it.
     pub(crate) hostile: Option<String>,
-    /// The unit test of the core that fails with it, if no simulation is made for it.
+    /// The core unit test that catches it, if no simulation targets it.
     pub(crate) test: Option<String>,
-    /// The test in `sim/tests/all` that fails with it.
+    /// The test in `sim/tests/all` that catches it.
     pub(crate) story: Option<String>,
-    /// The test of the public API in `tests/src` that fails with it in the simulator.
+    /// The public API test in `tests/src` that catches it when run in the simulator.
     pub(crate) api_test: Option<String>,
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,
 }
 
-/// A change of the source.
+/// A source edit.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Edit {
-    /// First words of the item with the code, such as `fn poll_event`, or a path.
+    /// The first words of the enclosing item, such as `fn poll_event`, or a file path.
     #[serde(rename = "in")]
     item: String,
-    /// The code to replace. It occurs exactly once in all such items.
+    /// The code to replace. It must occur exactly once across all matching items.
     find: String,
     put: String,
 }
@@ -91,7 +91,7 @@ struct Edit {
 struct File {
     #[serde(default, rename = "mutant")]
     mutants: Vec<Mutant>,
-    /// Edits that every bug needs.
+    /// Edits that every mutant needs.
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,
 }
@@ -109,43 +109,38 @@ static CATALOG: LazyLock<File> = LazyLock::new(|| {
     all
 });
 
-/// Returns all deliberate bugs.
+/// Returns all mutants.
 pub(crate) fn all() -> &'static [Mutant] {
     &CATALOG.mutants
 }
 
-/// Returns the deliberate bug with this name.
+/// Looks up a mutant by name.
 pub(crate) fn named(name: &str) -> Result<&'static Mutant, String> {
     all().iter().find(|mutant| mutant.name == name).ok_or_else(|| {
         let names: Vec<_> = all().iter().map(|mutant| &*mutant.name).collect();
-        format!(
-            "there is no deliberate bug {name:?}; the names are: {}",
-            names.join(" ")
-        )
+        format!("unknown mutant {name:?}; expected one of {}", names.join(", "))
     })
 }
 
-/// Returns the name of a deliberate bug, for options.
+/// Parses a mutant name given on the command line.
 pub(crate) fn parse_name(name: &str) -> Result<&'static str, String> {
     named(name).map(|mutant| &*mutant.name)
 }
 
-/// Runs this command again in the copy, with the same arguments. `None` if this program already is the copy.
+/// Reruns this command in the copy with the same arguments. Returns `None` if this binary is already the
+/// copy.
 pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
     if IS_COPY {
         return Ok(None);
     }
 
     let copy = write_copy()?;
-    eprintln!(
-        "quorate-sim: building the copy with deliberate bugs in {}",
-        copy.display()
-    );
+    eprintln!("quorate-sim: building the mutated copy in {}", copy.display());
     let built = cargo(&copy)
         .args(["build", "--quiet", "--profile=sim", "--package=quorate-lab"])
         .status()
-        .context("cannot start cargo")?;
-    anyhow::ensure!(built.success(), "the copy with deliberate bugs does not compile");
+        .context("failed to run cargo")?;
+    anyhow::ensure!(built.success(), "failed to compile the mutated copy");
 
     let status = Command::new(copy.join("target/sim/quorate-sim"))
         .args(env::args_os().skip(1))
@@ -154,10 +149,10 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
     Ok(Some(code.map_or(ExitCode::FAILURE, ExitCode::from)))
 }
 
-/// A program with tests.
+/// A test binary.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Suite {
-    /// The unit tests of the core.
+    /// The core's unit tests.
     Core,
     /// The tests in `sim/tests`.
     Simulator,
@@ -165,14 +160,15 @@ pub(crate) enum Suite {
     Api,
 }
 
-/// Runs a test without the bug and with it. Returns where it fails with the bug. Only for the program of the copy.
+/// Runs a test with and without the mutant, and returns where the mutant makes it fail. Only works in the
+/// copy.
 pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Result<Option<String>> {
     let run = |bug| {
         let mut cargo = cargo(Path::new(env!("CARGO_MANIFEST_DIR")));
         cargo.args(["test", test]).env("QUORATE_MUTANT", bug);
         match suite {
             Suite::Core => cargo.args(["--package=quorate-core", "--lib", "--all-features"]),
-            // With the same packages as for `cargo lab`, cargo can use their build.
+            // Select the same packages as `cargo lab`, so that cargo can reuse that build.
             Suite::Simulator => cargo.args([
                 "--profile=sim",
                 "--package=quorate-sim",
@@ -181,13 +177,13 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
             ]),
             Suite::Api => cargo.args(["--package=quorate-tests", "--lib"]),
         };
-        cargo.output().context("cannot start cargo")
+        cargo.output().context("failed to run cargo")
     };
 
     let plain = run("")?;
     anyhow::ensure!(
         plain.status.success(),
-        "the test {test} fails without a bug:\n{}{}",
+        "test {test} failed even without the mutant:\n{}{}",
         String::from_utf8_lossy(&plain.stdout),
         String::from_utf8_lossy(&plain.stderr)
     );
@@ -199,8 +195,8 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
 
     let output = String::from_utf8_lossy(&planted.stdout);
     let location = output.lines().find_map(|line| line.split_once(" panicked at "));
-    let location = location.map_or("an unknown place", |(_, at)| at.trim_end_matches(':'));
-    Ok(Some(format!("the test {test} fails at {location}")))
+    let location = location.map_or("an unknown location", |(_, at)| at.trim_end_matches(':'));
+    Ok(Some(format!("test {test} failed at {location}")))
 }
 
 fn cargo(dir: &Path) -> Command {
@@ -209,14 +205,13 @@ fn cargo(dir: &Path) -> Command {
     cargo
 }
 
-/// Writes the copy, and returns its path. Files that have not changed stay untouched, so that cargo does not compile
-/// them again.
+/// Writes the copy and returns its path. Leaves unchanged files alone, so that cargo doesn't rebuild them.
 pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     let current = env::current_dir()?;
     let root = current
         .ancestors()
         .find(|dir| dir.join("lab/mutants").is_dir())
-        .context("deliberate bugs need the source of quorate: run this command in a checkout")?;
+        .context("mutants need quorate's source code; run this command in a checkout")?;
     let copy = root.join(COPY);
 
     let mut files = BTreeMap::new();
@@ -252,7 +247,7 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Reads all files below `root`, except hidden ones and the results of builds.
+/// Reads all files under `root`, except hidden files and build output.
 fn read_dir(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(dir))? {
         let name = entry?.file_name();
@@ -271,7 +266,7 @@ fn read_dir(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> 
     Ok(())
 }
 
-/// Puts the deliberate bugs into the source.
+/// Applies the mutants' edits to the source.
 fn edit(files: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
     let sources: Vec<_> = files
         .iter()
@@ -297,18 +292,14 @@ fn edit(files: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
 
         match &found[..] {
             [(path, range)] => changes.entry(path).or_default().push((range.clone(), put)),
-            _ => errors.push(format!("`{item}` has this code {} times: {find}", found.len())),
+            _ => errors.push(format!("{} matches in `{item}`, expected 1: {find}", found.len())),
         }
     }
 
     for (path, mut changes) in changes {
         changes.sort_by_key(|(range, _)| range.start);
         if let Some(pair) = changes.windows(2).find(|pair| pair[0].0.end > pair[1].0.start) {
-            errors.push(format!(
-                "another edit changes the same code of {}: {}",
-                path.display(),
-                pair[1].1
-            ));
+            errors.push(format!("overlapping edits in {}: {}", path.display(), pair[1].1));
             continue;
         }
 
@@ -344,7 +335,7 @@ fn is_edited(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Reads the workspace as it is, so this test fails if a change of the source breaks an edit.
+    /// Reads the live workspace, so this test fails when a source change breaks an edit.
     #[test]
     fn edits_match_the_source() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -354,7 +345,7 @@ mod tests {
         read_dir(root, Path::new(""), &mut files).expect("the source is readable");
         edit(&mut files).unwrap();
         let names: std::collections::BTreeSet<_> = all().iter().map(|mutant| &mutant.name).collect();
-        assert_eq!(names.len(), all().len(), "each name occurs once");
+        assert_eq!(names.len(), all().len(), "duplicate mutant name");
         let is_used = |name: &str| {
             let call = format!("mutant(\"{name}\")");
             files
@@ -362,7 +353,7 @@ mod tests {
                 .any(|(path, text)| is_edited(path) && String::from_utf8_lossy(text).contains(&call))
         };
         for name in names {
-            assert!(is_used(name), "no edit switches {name} on");
+            assert!(is_used(name), "no edit enables {name}");
         }
     }
 }

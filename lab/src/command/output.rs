@@ -1,10 +1,10 @@
-//! Output as text and as JSON.
+//! Text and JSON output.
 
 use serde::Serialize;
 use std::io::{self, IsTerminal as _, Write};
 use std::time::{Duration, Instant};
 
-/// Writes a JSON object as one line. Flushes it at once for programs that follow the output.
+/// Writes a JSON object as one line, and flushes it for consumers that stream the output.
 pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::Result<()> {
     serde_json::to_writer(&mut *out, value)?;
     writeln!(out)?;
@@ -38,7 +38,7 @@ pub(crate) fn significant(value: f64, digits: i32) -> f64 {
     }
 }
 
-/// Formats a number with commas between thousands. Only numbers below 100 keep a fraction.
+/// Formats a number with thousands separators. Only numbers below 100 keep their decimals.
 pub(crate) fn grouped(value: f64) -> String {
     if value.abs() < 100.0 && value.fract() != 0.0 {
         return format!("{}", significant(value, 3));
@@ -65,7 +65,7 @@ pub(crate) fn duration(seconds: f64) -> String {
     }
 }
 
-/// A progress line on standard error. Nothing is written if that is not a terminal.
+/// A progress line on stderr. Writes nothing unless stderr is a terminal.
 #[derive(Debug)]
 pub(crate) struct Progress {
     unit: &'static str,
@@ -131,7 +131,7 @@ fn line(unit: &str, done: u64, total: u64, elapsed: Duration, note: &str) -> Str
     let rate = done as f64 / elapsed.as_secs_f64().max(1e-3);
     let left = duration(((total - done.min(total)) as f64 / rate).ceil());
     let rate = grouped(significant(rate, 3));
-    format!("{done} of {total} {unit}, {rate} a second, {left} left{note}")
+    format!("{done} of {total} {unit}, {rate} per second, {left} left{note}")
 }
 
 #[cfg(test)]
@@ -162,6 +162,6 @@ mod tests {
     #[test]
     fn progress_shows_rate_and_remaining_time() {
         let line = line("seeds", 250, 1_000, Duration::from_secs(10), ", 1 violation");
-        assert_eq!(line, "250 of 1000 seeds, 25 a second, 30 s left, 1 violation");
+        assert_eq!(line, "250 of 1000 seeds, 25 per second, 30 s left, 1 violation");
     }
 }

@@ -1,4 +1,4 @@
-//! `plant`: measures how many seeds the checkers need to detect deliberate bugs in the core.
+//! `plant`: measures how many seeds the checkers need to catch each mutant.
 
 use super::Verdict;
 use super::args::{self, DrawArgs, Seeds};
@@ -16,21 +16,21 @@ use serde::Serialize;
 use std::io::Write;
 use std::ops::ControlFlow;
 
-/// Results for all bugs. The field names are part of the command's interface.
+/// Results for all mutants. The field names are part of the command's interface.
 #[derive(Serialize)]
 struct Summary {
     event: &'static str,
     planted: Vec<Row>,
 }
 
-/// Result for one bug over all repetitions.
+/// Result for one mutant across all repetitions.
 #[derive(Debug, Serialize)]
 struct Row {
     name: &'static str,
-    /// Whether every repetition detected it, or else its aimed search.
+    /// Whether it was caught, either in every repetition or by its targeted search.
     caught: bool,
-    /// Median number of seeds until the bug was detected, including the last one. A repetition that did not detect
-    /// it counts with the whole budget.
+    /// Median number of seeds needed to catch it, including the failing one. A repetition that missed it
+    /// counts as the full budget.
     seeds: u64,
     /// The command that detected it: `run`, or else `explore`, `scenario`, `hostile` or `test`.
     by: Option<&'static str>,
@@ -41,7 +41,7 @@ struct Row {
     repro: Option<String>,
 }
 
-/// A seed that shows a bug.
+/// A seed that exposes a mutant.
 struct Catch {
     seed: u64,
     /// Number of seeds tried, including this one.
@@ -49,11 +49,11 @@ struct Catch {
     violation: Violation,
 }
 
-/// A violation found by the search that is aimed at a rare bug.
+/// A violation found by the targeted search for a hard-to-hit mutant.
 struct AimedCatch {
     /// The kind of search.
     by: &'static str,
-    /// The arguments that repeat the search.
+    /// The arguments that rerun the search.
     repro: String,
     /// The violation.
     what: String,
@@ -138,12 +138,12 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         },
     ] = &rows[..]
     {
-        writeln!(out, "again: {repro}")?;
+        writeln!(out, "reproduce with: {repro}")?;
     }
     Ok(verdict)
 }
 
-/// Runs the search that is aimed at a rare bug.
+/// Runs the targeted search for a hard-to-hit mutant.
 fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<AimedCatch>> {
     let name = &*bug.name;
     let (by, repro, what) = if let Some(scenario) = &bug.scenario {
@@ -180,7 +180,7 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<AimedCatch>> {
     Ok(what.map(|what| AimedCatch { by, repro, what }))
 }
 
-/// Searches for a seed that has a violation with the bug, and none without it.
+/// Searches for a seed that fails with the mutant and passes without it.
 fn find_seed(
     args: &args::Plant,
     draw: &DrawArgs,
@@ -192,7 +192,7 @@ fn find_seed(
     let work = |seed| {
         let schedule = Schedule::draw(seed, &draw);
         let violation = simulate(&schedule, Some(&bug.name)).violation?;
-        // A seed that also fails without the bug proves nothing.
+        // A seed that also fails without the mutant proves nothing.
         let is_clean = simulate(&schedule, None).violation.is_none();
         is_clean.then_some(violation)
     };
@@ -237,7 +237,7 @@ fn row(args: &args::Plant, draw: &DrawArgs, bug: &'static Mutant, catches: &[Opt
     }
 }
 
-/// Prints the number of seeds, the name, and the violation. A row appears as soon as it is known.
+/// Prints the seed count, the name and the violation. Each row is printed as soon as it is known.
 fn print(row: &Row, out: &mut dyn Write) -> anyhow::Result<()> {
     let (seeds, missed) = match (row.caught, row.by) {
         (true, Some("run")) => (row.seeds.to_string(), ""),

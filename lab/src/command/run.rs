@@ -13,15 +13,16 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 
-/// Maximum number of violations for which the shortest schedule is searched.
+/// Maximum number of violations to shrink.
 const MAX_SHRUNK: usize = 10;
-/// Maximum number of schedules that are tried for each of them.
+/// Maximum number of schedules to try when shrinking one violation.
 const SHRINK_BUDGET: usize = 300;
-/// Maximum number of violations that are printed. Later ones are only counted.
+/// Maximum number of violations to print. The rest are only counted.
 const MAX_PRINTED: usize = 100;
-/// The only situation for which a scenario is enough. Random runs have to reach all others.
+/// The only situation that a scenario may cover. Random runs must reach all the others.
 const RAREST_SITUATION: &str = "promotion-repeated-after-lost-answer";
-/// Number of seeds from which on `coverage` fails if a rare situation never occurred, or a rule never applied.
+/// With at least this many seeds, `coverage` fails if a rare situation never occurred or a rule never
+/// applied.
 const ENOUGH_SEEDS: u64 = 500;
 
 /// Result of all runs. The field names are part of the command's interface.
@@ -29,7 +30,7 @@ const ENOUGH_SEEDS: u64 = 500;
 struct Summary {
     event: &'static str,
     seeds: u64,
-    /// Number of seeds with a violation. `violations` describes the first of them.
+    /// Number of seeds with a violation. `violations` lists only the first few.
     failed: u64,
     violations: Vec<Finding>,
     events: u64,
@@ -52,7 +53,7 @@ struct ViolationEvent<'a> {
     schedule: &'a Schedule,
 }
 
-/// Sum of many reports, in the order of their seeds.
+/// Totals over many reports, accumulated in seed order.
 #[derive(Debug, Default)]
 struct Total {
     seeds: u64,
@@ -113,7 +114,8 @@ impl Total {
         }
     }
 
-    /// Adds the counts of the rules and of [`RAREST_SITUATION`] in the scenarios, which reach what random runs miss.
+    /// Adds the scenarios' counts for the rules and for [`RAREST_SITUATION`], since scenarios reach cases
+    /// that random runs miss.
     fn add_scenarios(&mut self, jobs: usize) -> anyhow::Result<()> {
         let scenarios: Vec<_> = scenario::all().collect();
         let work = |number: u64| simulate(&scenarios[number as usize].schedule, None);
@@ -148,7 +150,8 @@ impl Total {
     }
 }
 
-/// Adds the hash of a seed to the hash of all earlier ones, with the finalizer of splitmix64. The order matters.
+/// Folds a seed's hash into the running hash, using the splitmix64 finalizer. The result depends on the
+/// order.
 fn fold(total: u64, hash: u64) -> u64 {
     let mut mixed = total.rotate_left(1) ^ hash;
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -220,7 +223,7 @@ pub(crate) fn run(run: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdic
     Ok(Verdict::bad_if(summary.failed > 0))
 }
 
-/// Shrinks and prints a violation at once, before the other seeds are finished.
+/// Shrinks and prints a violation right away, without waiting for the other seeds.
 fn report_violation(
     args: &args::Batch,
     json: bool,
@@ -265,7 +268,7 @@ fn report_violation(
 
 fn print(out: &mut dyn Write, summary: &Summary, draw: &DrawArgs, zeros: &[&str]) -> io::Result<()> {
     let verdict = match summary.failed {
-        0 => "no violation".to_owned(),
+        0 => "no violations".to_owned(),
         count => format!("{count} WITH VIOLATIONS"),
     };
     let stopped = if summary.interrupted {
@@ -290,7 +293,7 @@ fn print(out: &mut dyn Write, summary: &Summary, draw: &DrawArgs, zeros: &[&str]
     let factor = significant(summary.simulated_seconds / summary.wall_seconds.max(1e-3), 3);
     writeln!(
         out,
-        "  events      {}, {rate} a second",
+        "  events      {}, {rate} per second",
         grouped(summary.events as f64)
     )?;
     let simulated = duration(summary.simulated_seconds);
@@ -314,8 +317,8 @@ fn print(out: &mut dyn Write, summary: &Summary, draw: &DrawArgs, zeros: &[&str]
 
     let counters = summary.coverage.len();
     match zeros {
-        _ if counters == 0 => writeln!(out, "  coverage    no situation was counted"),
-        [] => writeln!(out, "  coverage    each of {counters} rare situations occurred"),
+        _ if counters == 0 => writeln!(out, "  coverage    no situations counted"),
+        [] => writeln!(out, "  coverage    all {counters} rare situations occurred"),
         zeros => {
             let summary_text = format!("{} of {counters} rare situations never occurred:", zeros.len());
             writeln!(out, "  coverage    {summary_text}")?;
@@ -324,7 +327,7 @@ fn print(out: &mut dyn Write, summary: &Summary, draw: &DrawArgs, zeros: &[&str]
     }
 }
 
-/// Writes items with commas between them, wrapped at about 100 columns.
+/// Writes a comma-separated list, wrapped at about 100 columns.
 fn write_wrapped(out: &mut dyn Write, head: &str, items: &[impl AsRef<str>]) -> io::Result<()> {
     let indent = " ".repeat(head.len());
     let mut line = head.to_owned();
@@ -384,7 +387,7 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
     ))
 }
 
-/// Prints the rules, beginning with those that applied least often.
+/// Prints the rules, least often applied first.
 fn print_rules(total: &Total, out: &mut dyn Write) -> io::Result<()> {
     let mut rules: Vec<_> = total.rules.iter().collect();
     rules.sort_by_key(|(_, rule)| rule.applied);

@@ -74,7 +74,7 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
     Ok(Verdict::bad_if(!findings.is_empty()))
 }
 
-/// Returns the violation that a scenario has only with the bug.
+/// Returns the violation that a scenario hits only when the mutant is enabled.
 pub(super) fn detect(name: &str, bug: &'static str) -> anyhow::Result<Option<String>> {
     let scenario = scenario::find(name).ok_or_else(|| unknown(name))?;
     let violation = simulate(&scenario.schedule, Some(bug)).violation;
@@ -87,7 +87,7 @@ pub(super) fn detect(name: &str, bug: &'static str) -> anyhow::Result<Option<Str
 fn unknown(name: &str) -> anyhow::Error {
     let names: Vec<_> = scenario::all().map(|scenario| scenario.name).collect();
     anyhow!(
-        "no scenario is called '{name}': there are all, {}",
+        "unknown scenario '{name}'; expected all, or one of {}",
         names.join(", ")
     )
 }

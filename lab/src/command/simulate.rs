@@ -4,12 +4,12 @@ use crate::mutant::plant;
 use crate::panics;
 use quorate_sim::{Observer, Report, Schedule, run, run_observed};
 
-/// Runs a schedule with all checkers, and with `planted` in the code.
+/// Runs a schedule with all checkers, and with the `planted` mutant enabled.
 pub(crate) fn simulate(schedule: &Schedule, planted: Option<&'static str>) -> Report {
     run_planted(planted, || run(schedule, true), |report| report)
 }
 
-/// As [`simulate`], with an additional observer.
+/// Like [`simulate`], but with an additional observer.
 pub(crate) fn simulate_observed<O: Observer + 'static>(
     schedule: &Schedule,
     planted: Option<&'static str>,

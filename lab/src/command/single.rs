@@ -36,16 +36,16 @@ impl Single {
         let name = path.display().to_string();
         ensure!(
             self.draw == DrawArgs::default(),
-            "{name} is a whole schedule: --nodes, --minutes, --faults and --loss only go with a seed"
+            "--nodes, --minutes, --faults and --loss only apply to seeds, but {name} is a schedule"
         );
 
         let schedule = if path.exists() {
-            let text = fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
-            text.parse().with_context(|| format!("{name} is no schedule"))?
+            let text = fs::read_to_string(path).with_context(|| format!("failed to read {name}"))?;
+            text.parse().with_context(|| format!("failed to parse {name}"))?
         } else if let Some(found) = scenario::find(&name) {
             found.schedule
         } else {
-            bail!("{name} is neither a seed (decimal or 0x, 64 bits), nor a file, nor a scenario");
+            bail!("{name} is not a seed (64 bits, decimal or 0x hex), a file or a scenario");
         };
         Ok((schedule, repro(&quoted(&name), self.plant)))
     }
@@ -106,7 +106,7 @@ fn print(out: &mut dyn Write, report: &Report, finding: Option<&Finding>) -> any
     if let Some(after) = report.recovered_after {
         writeln!(
             out,
-            "whole again {} after the last fault",
+            "recovered {} after the last fault",
             duration(after.as_secs_f64())
         )?;
     }
@@ -118,7 +118,7 @@ fn print(out: &mut dyn Write, report: &Report, finding: Option<&Finding>) -> any
     Ok(())
 }
 
-/// Shrinks a schedule with a violation. The violation remains, so the verdict is then [`Verdict::Bad`].
+/// Shrinks a failing schedule. The result still fails, so the verdict is [`Verdict::Bad`] in that case.
 pub(crate) fn shrink(args: &args::Shrink, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     stop_on_interrupt()?;
     let (schedule, command) = args.single.load()?;
@@ -134,7 +134,7 @@ pub(crate) fn shrink(args: &args::Shrink, out: &mut dyn Write) -> anyhow::Result
     });
     drop(progress);
 
-    // The shorter schedule may show the violation with another message.
+    // The shorter schedule may report the violation with a different message.
     let violation = simulate(&shrunk.schedule, planted).violation.unwrap_or(violation);
     let command = match &args.output {
         Some(path) => repro(&quoted(&path.display().to_string()), planted),
@@ -151,7 +151,7 @@ pub(crate) fn shrink(args: &args::Shrink, out: &mut dyn Write) -> anyhow::Result
                 violation.to_string().replace('\n', "\n# "),
                 shrunk.schedule
             );
-            fs::write(path, text).with_context(|| format!("cannot write {name}"))?;
+            fs::write(path, text).with_context(|| format!("failed to write {name}"))?;
             let faults = shrunk.schedule.faults.len();
             writeln!(out, "  {name}: {faults} faults, {} schedules tried", shrunk.tried)?;
         }
@@ -173,12 +173,12 @@ pub(crate) fn show(args: &args::Show, out: &mut dyn Write) -> anyhow::Result<Ver
     };
     let page = html::page(&recording, &about);
     let name = args.output.display();
-    fs::write(&args.output, page).with_context(|| format!("cannot write {name}"))?;
+    fs::write(&args.output, page).with_context(|| format!("failed to write {name}"))?;
 
     let violation = report.violation.as_ref();
     let finding = violation.map(|violation| Finding::new(violation, &schedule, command));
     print(out, &report, finding.as_ref())?;
-    writeln!(out, "{name}: open it in any browser")?;
+    writeln!(out, "wrote {name}; open it in a browser")?;
     Ok(Verdict::bad_if(report.violation.is_some()))
 }
 

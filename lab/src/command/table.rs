@@ -1,17 +1,18 @@
-//! Tables for people.
+//! Human-readable tables.
 
 use std::io::{self, Write};
 
-/// A text table. An empty header is not printed. The first column is aligned left, and numbers are aligned right.
+/// A text table. The first column is left-aligned, and numbers are right-aligned. An empty header is not
+/// printed.
 #[derive(Debug)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
-    /// First of the last columns, which are aligned left again.
+    /// The first of the trailing text columns, which are left-aligned.
     text_from: usize,
 }
 
 impl Table {
-    /// Creates a table with text from `column` on.
+    /// Creates a table whose text columns start at `column`.
     pub(crate) fn with_text_from(column: usize, header: &[&str]) -> Self {
         Self {
             rows: vec![header.iter().map(|&name| name.into()).collect()],
@@ -27,7 +28,7 @@ impl Table {
     /// Writes the table with aligned columns.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Fails if writing to `out` fails.
     pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
@@ -65,7 +66,7 @@ mod tests {
         table.row(vec!["a".into(), "9".into(), "x".into()]);
         table.row(vec!["long".into(), "12345".into()]);
         let mut out = Vec::new();
-        table.print(&mut out).expect("a vector takes everything");
+        table.print(&mut out).expect("writing to a Vec cannot fail");
         let text = String::from_utf8(out).expect("UTF-8");
         assert_eq!(text, "bug   seeds  seen as\na         9  x\nlong  12345\n");
     }

@@ -13,7 +13,7 @@ use std::io::{self, Write};
 pub(crate) struct Finding {
     #[serde(serialize_with = "as_string")]
     pub(crate) seed: u64,
-    /// Name of the checker, and its message.
+    /// The checker's name and message.
     pub(crate) what: String,
     /// Simulated time of the violation, in seconds.
     pub(crate) at_s: f64,
@@ -41,7 +41,7 @@ impl Finding {
             self.seed, self.at_s
         )?;
         writeln!(out, "  {}", self.what)?;
-        writeln!(out, "  again: {}", self.repro)
+        writeln!(out, "  reproduce with: {}", self.repro)
     }
 }
 
@@ -59,8 +59,8 @@ pub(crate) fn repro(subject: &str, planted: Option<&str>) -> String {
     command
 }
 
-/// Searches for the shortest schedule to which the same checker objects. Ctrl-C ends the search and returns the
-/// shortest one so far.
+/// Searches for the shortest schedule that fails the same checker. Ctrl-C stops the search and returns the
+/// best one so far.
 pub(crate) fn shrink(
     schedule: Schedule,
     violation: &Violation,
@@ -77,7 +77,7 @@ pub(crate) fn shrink(
     })
 }
 
-/// Returns whether the same checker objects to another run.
+/// Returns whether another run failed the same checker.
 pub(crate) fn same_checker(report: &Report, violation: &Violation) -> bool {
     report
         .violation

@@ -1,4 +1,4 @@
-//! Configs of the search: the steps before it, and its bounds.
+//! Search configs: a setup script, and the bounds of the search that follows it.
 
 mod failover;
 mod locks;
@@ -11,7 +11,7 @@ use quorate_core::LockMode;
 use quorate_core::locks::{Purpose, RoomLimits};
 use quorate_core::raft::{Index, Term};
 
-/// Behaviour of the wall clock between the creation of two groups.
+/// How the wall clock behaves between the creation of one group and the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wall {
     /// It advances with each new group.
@@ -20,19 +20,20 @@ pub(crate) enum Wall {
     Stopped,
 }
 
-/// Bounds of a search. Limits on terms, rounds, ticks and the log include the script, except for its wait
-/// for the grace. All others start after it.
+/// The bounds of a search. The limits on terms, rounds, ticks and the log include the script, except for its
+/// wait for the grace period. All other limits count from the end of the script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Config {
     /// Name of the config.
     pub(crate) name: &'static str,
-    /// Subject of the search, in one line.
+    /// A one-line description of the search.
     pub(crate) about: &'static str,
-    /// The setting for locks.
+    /// The lock mode.
     pub(crate) mode: LockMode,
     /// The fixed number of seats; 0 with a witness.
     pub(crate) seats: u8,
-    /// Number of voters in addition to `seats`. With fixed seats they break the assumption, so no group may begin.
+    /// Number of voters beyond `seats`. With fixed seats they violate the safety assumption, so no group may
+    /// be bootstrapped.
     pub(crate) spares: u8,
     /// Number of observers.
     pub(crate) observers: u8,
@@ -52,24 +53,24 @@ pub(crate) struct Config {
     pub(crate) abandons: u8,
     /// Maximum number of seat changes.
     pub(crate) changes: u8,
-    /// If set, this many seat changes fill seats, and the later changes empty seats.
+    /// If set, this many seat changes fill seats, and any later ones empty seats.
     pub(crate) fills: Option<u8>,
     /// Maximum number of writes to the witness.
     pub(crate) writes: u8,
-    /// Purposes that these writes may have.
+    /// The allowed purposes of those writes.
     pub(crate) purposes: &'static [Purpose],
-    /// Number of tokens that a write allows. If the limits differ, a leader's wall clock can be behind or ahead at
-    /// each write.
+    /// Number of tokens that a write allows. If the limits differ, the leader's wall clock may be either
+    /// behind or ahead on each write.
     pub(crate) room: RoomLimits,
     /// Hosts that may use the witness.
     pub(crate) writers: &'static [usize],
-    /// Maximum number of deletions of the record.
+    /// Maximum number of times that the record is deleted.
     pub(crate) deletions: u8,
-    /// Maximum number of failovers of the witness. Each can return to any record that was ever stored.
+    /// Maximum number of witness failovers. Each can roll back to any record that was ever stored.
     pub(crate) failovers: u8,
-    /// Whether a read may return the record before the present one.
+    /// Whether a read may return the previous record.
     pub(crate) stale_reads: bool,
-    /// Highest number of a quorum round that a leader may begin by itself.
+    /// The highest quorum round that a leader may start on its own initiative.
     pub(crate) rounds: u64,
     /// Maximum number of lock requests.
     pub(crate) locks: u8,
@@ -80,7 +81,7 @@ pub(crate) struct Config {
     pub(crate) upkeep: bool,
     /// Whether leases are resumable.
     pub(crate) resumable: bool,
-    /// Whether a copy of a grant stays in the network although its client has that lock.
+    /// Whether a duplicate grant stays in the network even though its client already holds the lock.
     pub(crate) late_grants: bool,
     /// Maximum number of releases and cancelled requests.
     pub(crate) releases: u8,
@@ -90,38 +91,38 @@ pub(crate) struct Config {
     pub(crate) ttl: u8,
     /// Hosts whose `max_ttl` is only one tick.
     pub(crate) short_ttl: &'static [usize],
-    /// Hosts whose clock is slow also when they lead, so that their mandates last as long as possible.
+    /// Hosts whose clock is slow even while they lead, so that their mandates last as long as possible.
     pub(crate) slow_leaders: &'static [usize],
-    /// Time that a waiter may be silent, in ticks.
+    /// How long a waiter may be silent, in ticks.
     pub(crate) waiter_ttl: u8,
-    /// Deviation of the clocks, in permille. Leaders' clocks are fast, and clients' clocks are slow.
+    /// Clock drift, in permille. Leaders' clocks are fast, and clients' clocks are slow.
     pub(crate) drift: u16,
-    /// Last tick of the clock. The grace is as long as a lease.
+    /// The last clock tick. The grace period is as long as a lease.
     pub(crate) ticks: u8,
     /// Highest index of a log entry.
     pub(crate) log: Index,
-    /// Number of entries from which on logs are compacted.
+    /// Log length at which compaction starts.
     pub(crate) compact: usize,
-    /// Behaviour of the wall clock.
+    /// How the wall clock behaves.
     pub(crate) wall: Wall,
-    /// Whether a restarted process keeps its old identity. This is a deliberate mistake.
+    /// Whether a restarted process keeps its old identity, which is an intentional bug.
     pub(crate) same_identity: bool,
-    /// Whether a process receives messages to its earlier replicas, which it must drop.
+    /// Whether a process receives messages addressed to its earlier replicas, which it must drop.
     pub(crate) delivers_to_earlier: bool,
-    /// Whether a replica with a group receives log entries of other groups, which it must drop.
+    /// Whether a replica in a group receives log entries from other groups, which it must drop.
     pub(crate) second_groups: bool,
-    /// Whether the search works without its reductions. Tests use this to show that the reductions lose nothing.
+    /// Whether to disable the reductions. Tests use this to show that the reductions lose nothing.
     pub(crate) plain: bool,
-    /// Steps before the search.
+    /// Setup steps that run before the search.
     pub(crate) script: &'static [ScriptStep],
     /// Maximum number of steps after the script.
     pub(crate) steps: usize,
-    /// Maximum number of states. At this limit, the search gives up.
+    /// The search gives up after this many states.
     pub(crate) limit: usize,
 }
 
 impl Config {
-    /// Returns wider bounds. Such a search takes minutes, and may end at its limit of states.
+    /// Returns wider bounds. Such a search takes minutes, and may hit its state limit.
     #[must_use]
     pub(crate) fn larger(self) -> Self {
         let more = |count: u8| if count == 0 { 0 } else { count + 1 };
@@ -139,7 +140,7 @@ impl Config {
     }
 }
 
-/// A step before the search. The first number is the host that acts.
+/// A setup step. The first number is the acting host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScriptStep {
     /// Becomes a bootstrap candidate.
@@ -148,7 +149,7 @@ pub(crate) enum ScriptStep {
     CreateGroup(usize),
     /// All hosts read their messages until none are left.
     Settle,
-    /// Begins a quorum round.
+    /// Starts a quorum round.
     Heartbeat(usize),
     /// Opens the group.
     Open(usize),
@@ -160,7 +161,7 @@ pub(crate) enum ScriptStep {
     Read(usize),
     /// Reads the record, and sends a write, which lands and is confirmed.
     Write(usize, Purpose),
-    /// The same, but the confirmation has yet to arrive.
+    /// Like `Write`, but the confirmation is still in flight.
     Land(usize, Purpose),
     /// The witness fails over, and loses this many writes.
     FailOver(usize),
@@ -241,10 +242,10 @@ pub(super) const NO_STEPS: Config = Config {
 
 use ScriptStep::{Crash, CreateGroup, Empty, Heartbeat, Learn, Lock, Open, Settle, StartBootstrap};
 
-/// A group of hosts 0 to 2 that grants locks.
+/// Hosts 0 to 2 form a group that grants locks.
 const WORKING: &[ScriptStep] = &[StartBootstrap(0), Settle, CreateGroup(0), Settle, Open(0), Settle];
 
-/// As [`WORKING`], and host 2 holds the lock.
+/// Like [`WORKING`], with host 2 holding the lock.
 const HELD: &[ScriptStep] = &[
     StartBootstrap(0),
     Settle,
@@ -294,7 +295,7 @@ const OBSERVERS: Config = Config {
     ..NO_STEPS
 };
 
-/// Configs about bootstrap, elections, seats, snapshots and the end of groups.
+/// Configs for bootstrap, elections, seats, snapshots and group loss.
 const CONSENSUS: &[Config] = &[
     Config {
         name: "bootstrap",
@@ -356,7 +357,7 @@ const CONSENSUS: &[Config] = &[
     },
     Config {
         name: "refill",
-        about: "a group fills a seat with a restarted process while such processes create another group",
+        about: "a restarted process gets a seat while restarted processes create another group",
         script: TWO_OF_THREE,
         bootstraps: 1,
         crashes: 3,
@@ -422,7 +423,7 @@ const CONSENSUS: &[Config] = &[
     OBSERVERS,
     Config {
         name: "observers-named",
-        about: "like observers, with the setting voters",
+        about: "like observers, but with the voters setting",
         mode: LockMode::Voters,
         ..OBSERVERS
     },
@@ -441,7 +442,7 @@ const CONSENSUS: &[Config] = &[
     },
     Config {
         name: "snapshots",
-        about: "a process gets its seat by a snapshot, and is elected",
+        about: "a process gets its seat through a snapshot, and is elected",
         script: TWO_OF_THREE,
         compact: 2,
         locks: 2,

@@ -1,11 +1,12 @@
-//! The true history of all groups and locks, which no process knows, and the rules that it must satisfy.
+//! The global history of all groups and locks, which no single process sees, and the invariants that it must
+//! satisfy.
 
 use super::process::{Effects, Grant, Process, Tick, entry_name, group_name, name};
 use super::witness::Witness;
 use quorate_core::raft::{Entry, Index, Replica, Term};
 use quorate_core::{GroupId, RaftId, WitnessCall};
 
-/// Used part of the bounds.
+/// How much of each bound has been used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct StepCounts {
     /// Bootstrap attempts.
@@ -31,7 +32,7 @@ struct Leadership {
     leader: RaftId,
     /// Index of the last entry that it appended.
     last: Index,
-    /// Last round that it began.
+    /// Last round that it started.
     round: u64,
 }
 
@@ -40,18 +41,18 @@ struct Leadership {
 struct GroupHistory {
     group: GroupId,
     leaderships: Vec<Leadership>,
-    /// Every committed entry, with the term of the leader that committed it. `None` if the entry was compacted at
-    /// once.
+    /// Every committed entry, with the term of the leader that committed it. `None` if the entry was
+    /// compacted immediately.
     committed: Vec<(Option<Entry>, Term)>,
     grants: Vec<Grant>,
-    /// Leaderships of each older group when the `Bootstrap` of this group was created. Entries and rounds that
-    /// those leaders began later must never be committed or completed.
+    /// Each older group's leaderships at the time that this group's `Bootstrap` was created. Entries and
+    /// rounds that those leaders started later must never commit or complete.
     older_leaderships: Vec<Vec<Leadership>>,
-    /// An older group that completed a round which began after the `Bootstrap` of this group was created.
+    /// An older group that completed a round which started after this group's `Bootstrap` was created.
     late_round: Option<GroupId>,
 }
 
-/// The clock, the used bounds, and all groups from the oldest on.
+/// The clock, the step counts, and all groups, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct History {
     pub(super) now: Tick,
@@ -65,7 +66,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Returns a history in which only `started` processes were started.
+    /// Returns a history in which `started` processes have started and nothing else has happened.
     pub(super) fn new(started: u8) -> Self {
         Self {
             started,
@@ -84,10 +85,10 @@ impl History {
         terms.map(|leadership| leadership.term).max().unwrap_or(0)
     }
 
-    /// Adds the effects of an act.
+    /// Records the effects of an action.
     ///
     /// # Errors
-    /// A description of the violated rule.
+    /// Returns a description of the violated rule.
     pub(super) fn record(&mut self, process: &Process, effects: &Effects) -> Result<(), String> {
         self.record_group(process.raft(), effects)?;
         if let Some(WitnessCall::Swap { old, new }) = &effects.write {
@@ -144,7 +145,7 @@ impl History {
         let max = replica.rules().seats();
         if seats > max {
             return Err(format!(
-                "{seats} seats of {} are filled, of {max}",
+                "{seats} seats of {} are filled, but the limit is {max}",
                 group_name(group)
             ));
         }
@@ -155,7 +156,7 @@ impl History {
         history.check_leader_completeness(replica)?;
         self.record_grants(index, &effects.grants)?;
 
-        // With a witness, an older group may go on committing entries. It only gives no leases.
+        // With a witness, an older group may keep committing entries. It just can't grant leases.
         if !replica.rules().has_fixed_seats() {
             return Ok(());
         }
@@ -177,9 +178,8 @@ impl History {
         }
     }
 
-    /// Checks the theorem in docs/design/safety.md. After a group has committed its `Bootstrap`, an older group
-    /// commits no entry that was appended after the creation of that `Bootstrap`. It also completes no round that
-    /// began later.
+    /// Checks the theorem in docs/design/safety.md: once a group has committed its `Bootstrap`, no older
+    /// group commits an entry or completes a round that it started after that `Bootstrap` was created.
     fn check_older_groups(&self) -> Result<(), String> {
         let created = self.groups.iter().filter(|history| !history.committed.is_empty());
         for younger in created {
@@ -214,7 +214,7 @@ impl History {
         Ok(())
     }
 
-    /// Checks that tokens rise from group to group, and that each token is for one request.
+    /// Checks that tokens increase from group to group, and that each token belongs to a single request.
     fn record_grants(&mut self, index: usize, grants: &[Grant]) -> Result<(), String> {
         for grant in grants {
             let token = grant.token;
@@ -228,7 +228,7 @@ impl History {
                 .or_else(|| above.find(|other| other.token <= token))
             {
                 return Err(format!(
-                    "{} granted token {token}, and another group {}: tokens do not rise from group to group",
+                    "{} granted token {token}, and another group {}: tokens must increase across groups",
                     group_name(history.group),
                     other.token
                 ));
@@ -359,7 +359,7 @@ impl GroupHistory {
 /// Checks the rules for each pair of processes.
 ///
 /// # Errors
-/// A description of the violated rule.
+/// Returns a description of the violated rule.
 pub(super) fn check_pair(a: &Process, b: &Process) -> Result<(), String> {
     check_logs(a, b)?;
     if let [first, second, ..] = a.leases.iter().chain(&b.leases).collect::<Vec<_>>()[..] {
@@ -402,7 +402,8 @@ fn check_logs(one: &Process, other: &Process) -> Result<(), String> {
         matched |= left_log.term(index) == right_log.term(index);
         if matched && left_log.get(index) != right_log.get(index) {
             return Err(format!(
-                "entry {index} of {group} is {} in the log of {} and {} in that of {}, though later terms agree",
+                "entry {index} of {group} is {} in the log of {} and {} in the log of {}, \
+                 though later terms agree",
                 left_log.get(index).map_or_else(String::new, entry_name),
                 left_name,
                 right_log.get(index).map_or_else(String::new, entry_name),

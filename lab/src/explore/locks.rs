@@ -1,4 +1,4 @@
-//! Locks in a search: the clocks of leaders and holders, and the lock client of a process.
+//! The search's model of locks: the leaders' and holders' clocks, and each process's lock client.
 
 use super::process::{Effects, LocalLease, Process, Tick};
 use bytes::Bytes;
@@ -10,19 +10,20 @@ use quorate_core::{Duration, GroupId, Instant, RaftId};
 /// Length of a tick in true time.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Converts ticks to the milliseconds of settings.
+/// Converts ticks to milliseconds, the unit that the settings use.
 pub(super) const fn millis(ticks: u8) -> u32 {
     ticks as u32 * TICK.as_millis() as u32
 }
 
-/// Returns the clock of a leader. It is as fast as the drift bound allows, so that deadlines pass as early as
-/// possible. The added microseconds compensate for deadlines that are rounded up.
+/// Returns a leader's clock. It runs as fast as the drift bound allows, so that deadlines pass as early as
+/// possible. The extra microseconds compensate for deadlines being rounded up.
 pub(super) fn leader_clock(tick: Tick, drift_permille: u16) -> Instant {
     clock(tick, 1000 + u64::from(drift_permille)) + Duration::from_micros(u64::from(tick))
 }
 
-/// Returns the clock of a client. It is as slow as the drift bound allows, so that local leases last as long as
-/// possible. A host may use both clocks, because a replica does not interpret the times that clients send.
+/// Returns a client's clock. It runs as slowly as the drift bound allows, so that local leases last as long
+/// as possible. One host can use both clocks, because replicas never interpret the timestamps that clients
+/// send.
 pub(super) fn holder_clock(tick: Tick, drift_permille: u16) -> Instant {
     clock(tick, 1000 - u64::from(drift_permille))
 }
@@ -31,12 +32,12 @@ fn clock(tick: Tick, permille: u64) -> Instant {
     Instant::from_nanos(TICK.as_nanos() as u64 / 1000 * permille * u64::from(tick))
 }
 
-/// Decision of an owner.
+/// What an owner does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum LockAction {
     /// Requests the lock.
     Lock,
-    /// Decides nothing new. The client retransmits, and does what is due.
+    /// Nothing new. The client only retransmits and handles due timers.
     Continue,
     /// Releases the lock, or cancels the request.
     Release,
@@ -81,7 +82,7 @@ impl Process {
                 }
             }
             (LockAction::Release, Some(lock)) => {
-                // A lock that the client no longer knows needs no release.
+                // There is nothing to release if the client has already forgotten the lock.
                 let _unknown = self.client.release(clock, lock, &mut actions);
                 self.leases.clear();
             }
@@ -124,7 +125,7 @@ impl Process {
 
     /// Clears `lock` when it has ended.
     fn handle_events(&mut self, events: &[LockEvent]) {
-        // If limits refused requests, the search would show nothing.
+        // A request that is refused by a limit would make the search vacuous.
         let refused = |event: &LockEvent| match event {
             LockEvent::Failed { error, .. } => {
                 matches!(error, LockError::TableFull | LockError::TooManyWaiters(_))
@@ -133,11 +134,11 @@ impl Process {
         };
         assert!(
             !events.iter().any(refused),
-            "a limit blocks the request: {events:?}"
+            "a limit blocked the request: {events:?}"
         );
 
         let ended_id = |event: &LockEvent| match *event {
-            LockEvent::Failed { id, .. } | LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
+            LockEvent::Failed { id, .. } | LockEvent::Lost { id, .. } | LockEvent::Released { id, .. } => {
                 Some(id)
             }
             _ => None,
@@ -147,8 +148,8 @@ impl Process {
         }
     }
 
-    /// Records the local leases that are valid on the client's clock, whether or not its timers have fired. `group`
-    /// has granted the new ones.
+    /// Records the local leases that are valid on the client's clock, whether or not its timers have fired.
+    /// Any new ones were granted by `group`.
     fn update_leases(&mut self, now: Tick, group: GroupId, effects: &mut Effects) {
         let drift = self.drift();
         let expiry_tick = |until: Instant| (now..).find(|&tick| holder_clock(tick, drift) >= until);
@@ -159,7 +160,7 @@ impl Process {
             .filter(|&(_, until)| until > now)
             .collect();
 
-        // A lease stays until its release or its end, whatever the client does with it.
+        // A lease counts until it is released or expires, whatever the client does with it.
         self.leases.retain(|lease| lease.until > now);
         for (token, until) in held {
             match self.leases.iter_mut().find(|lease| lease.token == token) {
@@ -177,7 +178,7 @@ impl Process {
         self.client.poll_timeout().is_some()
     }
 
-    /// Whether a lock timer of this leader is due.
+    /// Whether any of this leader's lock timers is due.
     pub(super) fn has_due_locks(&self, now: Tick) -> bool {
         let clock = self.leader_clock(now);
         self.locks.poll_timeout().is_some_and(|at| at <= clock)
@@ -193,11 +194,11 @@ impl Process {
         self.raft().group() == Some(group) && self.locks.leases().is_some()
     }
 
-    /// Checks that the deadline of this leader covers the holder's local lease. No other process can get the lock
-    /// before the deadline has passed on the fastest clock.
+    /// Checks that this leader's deadline covers the holder's local lease, so that no other process can get
+    /// the lock until the deadline has passed on the fastest clock.
     ///
     /// # Errors
-    /// If the local lease ends later.
+    /// Fails if the local lease outlasts the deadline.
     pub(super) fn check_deadlines(&self, holder: &Self) -> Result<(), String> {
         let Some(leases) = self.locks.leases() else {
             return Ok(());
@@ -205,7 +206,8 @@ impl Process {
 
         let group = self.raft().group();
         for lease in holder.leases.iter().filter(|lease| Some(lease.group) == group) {
-            // A follower has applied its grant first. This leader can end the lease only after it has applied it too.
+            // The follower applied its grant first. This leader can't end the lease until it has applied the
+            // grant too.
             if lease.token > self.locks.table().last_token()
                 && self.raft().applied() < self.raft().last().index
             {
@@ -216,7 +218,7 @@ impl Process {
             let last = self.leader_clock(lease.until - 1);
             if deadline.is_none_or(|deadline| deadline <= last) {
                 return Err(format!(
-                    "{} has a local lease with token {} until tick {}, for which its leader {} does not wait",
+                    "{} has a local lease with token {} until tick {}, past the deadline of its leader {}",
                     super::process::name(holder.id()),
                     lease.token,
                     lease.until,
@@ -240,7 +242,7 @@ fn spec(ttl: u32) -> LockSpec {
     }
 }
 
-/// Returns the token of a grant, and the number of its request.
+/// Returns a grant's token and request number.
 pub(super) fn granted(reply: &LockReply) -> Option<(u64, u64)> {
     match *reply {
         LockReply::Granted(grant) => Some((grant.token.0, grant.request.0)),

@@ -1,19 +1,19 @@
-//! Stores each value once, and names it by a number.
+//! Interning: stores each value once, and refers to it by index.
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use std::hash::{BuildHasher as _, Hash};
 
-/// A constant, so that a search depends only on its config.
+/// Uses a fixed seed, so that a search depends only on its config.
 const HASHER: FixedState = FixedState::with_seed(0);
 
 fn hash<T: Hash>(value: &T) -> u64 {
     HASHER.hash_one(value)
 }
 
-/// All values so far, numbered in the order in which they were added. Numbers are equal only if the values are: a
-/// hash only finds the position.
+/// The values seen so far, indexed in insertion order. The hash is only used for lookup, so equal indexes
+/// always mean equal values.
 #[derive(Debug)]
 pub(super) struct Pool<T> {
     values: Vec<T>,
@@ -31,7 +31,7 @@ impl<T> Default for Pool<T> {
 }
 
 impl<T: Hash + Eq> Pool<T> {
-    /// Returns the number of a value, and adds it if it is new.
+    /// Returns a value's index, adding the value if it is new.
     pub(super) fn intern(&mut self, value: T) -> u32 {
         let Self { values, indexes } = self;
         let hashed = hash(&value);
@@ -60,7 +60,7 @@ impl<T: Hash + Eq> Pool<T> {
     }
 }
 
-/// Cached results of a pure function, by its arguments.
+/// Memoizes a pure function.
 #[derive(Debug)]
 pub(super) struct Memo<K>(HashTable<(K, u32)>);
 
@@ -76,7 +76,7 @@ impl<K: Hash + Eq> Memo<K> {
         entry.map(|&(_, value)| value)
     }
 
-    /// Adds the result for arguments that have none yet.
+    /// Stores the result for arguments that aren't cached yet.
     pub(super) fn insert(&mut self, key: K, value: u32) {
         self.0
             .insert_unique(hash(&key), (key, value), |(key, _)| hash(key));

@@ -1,4 +1,4 @@
-//! One process of the search, and its acts.
+//! A process in the search, and the actions that it can take.
 
 use super::config::Config;
 use super::locks::{LockAction, granted};
@@ -11,20 +11,20 @@ use quorate_core::raft::{
 };
 use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 
-/// Time in ticks of the search.
+/// Search time, in ticks.
 pub(super) type Tick = u8;
 
 /// The wall clock at the start of a search: 2020-01-01, in microseconds since 1970.
 const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
 
-/// Length of one step of the wall clock. It is long enough to overtake the floors of the previous group.
+/// The size of one wall clock step. It is large enough to overtake the previous group's floors.
 const WALL_STEP_MICROS: u64 = 1 << 21;
 
 fn wall_time(steps: u8) -> WallTime {
     WallTime::from_unix_micros(EPOCH_MICROS + WALL_STEP_MICROS * u64::from(steps))
 }
 
-/// Returns the id of a process by its position in the order of starts. Its host is its name for `voters`.
+/// Returns the id of the `number`th process to start. The host serves as its name in `voters`.
 pub(super) fn node(number: u8, host: usize) -> NodeId {
     let mut bytes = [0; 16];
     bytes[0] = number;
@@ -32,7 +32,7 @@ pub(super) fn node(number: u8, host: usize) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-/// Returns the position of a process in the order of starts.
+/// Returns a process's position in start order.
 pub(super) fn number_of(node: NodeId) -> u8 {
     node.to_bytes()[0]
 }
@@ -70,11 +70,11 @@ impl Frame {
 pub(super) struct LocalLease {
     pub(super) group: GroupId,
     pub(super) token: u64,
-    /// Tick at which it ends.
+    /// The tick at which it expires.
     pub(super) until: Tick,
 }
 
-/// A grant in the reply of a leader.
+/// A grant in a leader's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Grant {
     pub(super) token: u64,
@@ -82,7 +82,7 @@ pub(super) struct Grant {
     pub(super) request: u64,
 }
 
-/// An act of a process. Messages, peers and leaders are given by their numbers in the search.
+/// An action by a process. Messages, peers and leaders are identified by their indexes in the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Action {
     /// Reads a message that was sent at any earlier time.
@@ -98,7 +98,7 @@ pub(super) enum Action {
     Fill(u32),
     Empty(u32),
     Abandon,
-    /// Reads this content of the witness.
+    /// Reads this value from the witness.
     ReadWitness(u32),
     /// Sends the write with this number to the witness. The wall clock is as for `CreateGroup`.
     Write {
@@ -106,7 +106,7 @@ pub(super) enum Action {
         number: u8,
         wall: u8,
     },
-    /// Receives the confirmation of the open write.
+    /// Receives the confirmation of the write in flight.
     Confirm,
     /// Lets the client act, and sends its calls to a leader.
     Client {
@@ -119,7 +119,7 @@ pub(super) enum Action {
     Wake(Tick),
 }
 
-/// The object that the number in an [`Action`] stands for.
+/// The object that the index in an [`Action`] refers to.
 #[derive(Debug)]
 pub(super) enum Target<'a> {
     None,
@@ -129,7 +129,7 @@ pub(super) enum Target<'a> {
     Content(Option<&'a str>),
 }
 
-/// Effects of an act.
+/// The effects of an action.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub(super) sends: Vec<Frame>,
@@ -151,7 +151,7 @@ pub(super) struct Process {
     /// The leader to which the client last sent its calls.
     last_leader: Option<(GroupId, Term)>,
     pub(super) leases: Vec<LocalLease>,
-    /// Whether the clock of its service is slow, and not fast.
+    /// Whether its service's clock runs slow rather than fast.
     pub(super) is_slow: bool,
     pub(super) is_resumable: bool,
 }
@@ -194,8 +194,8 @@ impl Process {
         self.leads() && self.raft().has_opened()
     }
 
-    /// Whether the client may send calls to this leader. It never returns to a leader of an earlier term. Otherwise
-    /// it would send the same calls again and again, and the search would not end.
+    /// Whether the client may send calls to this leader. It never goes back to a leader from an earlier term,
+    /// because it would then resend the same calls forever and the search would not terminate.
     pub(super) fn may_send_to(&self, leader: &Self) -> bool {
         let group = leader.raft().group();
         let term = leader.raft().term();
@@ -290,7 +290,7 @@ impl Process {
                     (Action::Heartbeat, _) => _ = raft.heartbeat(out),
                     (Action::Open, _) => _ = raft.open(clock),
                     (Action::Learn(_), &Target::Peer(peer)) => raft.add_learner(peer, out),
-                    _ => unreachable!("{action:?} has another kind of target"),
+                    _ => unreachable!("{action:?} has the wrong kind of target"),
                 }),
         }
 
@@ -360,8 +360,8 @@ impl Process {
         }
     }
 
-    /// Returns whether a message can never change this process again, so that the search can drop it. Returns
-    /// `false` if this is not obvious.
+    /// Returns whether a message can never affect this process again, so that the search can drop it. Returns
+    /// `false` when in doubt.
     pub(super) fn can_drop(&self, frame: &Frame) -> bool {
         let replica = self.raft();
         let Envelope { group, from, .. } = frame.header();
@@ -402,7 +402,7 @@ impl Process {
             return false;
         };
 
-        // Terms never fall, and a replica is a candidate or leader at most once in each term.
+        // Terms never decrease, and a replica is a candidate or leader at most once per term.
         let is_old_term = term < replica.term();
         let is_current_term = term == replica.term();
         match envelope.message {
@@ -424,11 +424,11 @@ impl Process {
 }
 
 impl Process {
-    /// Returns whether the search can drop a message that changes nothing now and was answered.
+    /// Returns whether the search can drop a message that has been answered and currently has no effect.
     ///
-    /// Most such messages never matter again. The search loses two kinds of late refusals. A request of an old term
-    /// is refused once, and not again in each later term. And a reply that logs do not match is dropped when they
-    /// are known to match.
+    /// Most such messages never matter again, but the search does lose two kinds of late rejection. A request
+    /// from an old term is rejected only once, rather than again in each later term. And a log mismatch reply
+    /// is dropped once the logs are known to match.
     pub(super) fn can_drop_answered(&self, frame: &Frame) -> bool {
         let replica = self.raft();
         let Frame::Raft(envelope) = frame else {
@@ -466,7 +466,7 @@ impl Process {
     }
 }
 
-/// Formats a replica as a letter for its process, in the order of starts, and its generation.
+/// Formats a replica as a letter for its process, assigned in start order, followed by its generation.
 pub(super) fn name(raft_id: RaftId) -> String {
     let letter = char::from(b'a' + number_of(raft_id.node) % 26);
     match raft_id.generation {

@@ -2,7 +2,7 @@
 
 use super::config::{Config, configs};
 
-/// Deliberate bugs that leave out a rule, each with the config in which a search finds a violation.
+/// Mutants that disable a rule, each with the config whose search catches it.
 const RULES: &[(&str, &str)] = &[
     ("majority-of-filled-seats", "five"),
     ("replica-id-survives-abandon", "abandoning"),
@@ -92,16 +92,16 @@ const RULES: &[(&str, &str)] = &[
     ("late-grant-releases-suspended", "resume-late-grant"),
 ];
 
-/// Returns the config in which a search shows this bug. `None` if no search can show it, see lab/README.md.
+/// Returns the config whose search catches this mutant, or `None` if no search can (see lab/README.md).
 pub(crate) fn config_for(bug: &str) -> Option<Config> {
     let &(_, name) = RULES.iter().find(|&&(rule, _)| rule == bug)?;
     configs().find(|config| config.name == name).cloned()
 }
 
 impl Config {
-    /// Returns the same bounds for a search with a deliberate bug. For some bugs, a restarted process keeps its
-    /// identity, or a replica receives messages that only correct replicas drop. The bug itself has to be planted
-    /// separately.
+    /// Adapts the bounds to a search with a mutant. Some mutants need a restarted process to keep its
+    /// identity, or a replica to receive messages that only a correct replica drops. The mutant itself must
+    /// be enabled separately.
     #[must_use]
     pub(crate) fn with(mut self, bug: &str) -> Self {
         self.same_identity = bug == "forgotten-process-returns";

@@ -1,8 +1,9 @@
-//! Stale messages: those of an earlier term, of another group, or for another replica of the process.
+//! Stale messages: those from an earlier term or another group, or addressed to another replica of the
+//! process.
 //!
-//! The search drops such messages unread, because they would multiply its states. That would hide a bug that counts
-//! them. So each state of a process reads one stale message of each type here, with the most harmful content. The
-//! message must change nothing, and its only answer may be a refusal.
+//! The search drops these unread, because they would multiply the number of states. That could hide a bug
+//! that acts on them, so this module feeds every process state one worst-case stale message of each type. The
+//! message must change nothing, and the only reply allowed is a rejection.
 
 use super::process::{Action, Frame, Process, Target, Tick, message_name, name};
 use quorate_core::locks::Actions;
@@ -27,7 +28,7 @@ pub(super) fn check(process: &Process, now: Tick) -> Result<(), String> {
 
 fn check_unchanged(process: &Process, now: Tick) -> Result<(), String> {
     let mut after = process.clone();
-    // Sends what is left from the last step, so that it does not look like an answer.
+    // Flush what is left from the last step, so that it isn't mistaken for a reply.
     after.perform(now, Action::Due, &Target::None);
     let before = after.clone();
     for envelope in stale_messages(process.raft()) {
@@ -92,7 +93,7 @@ fn stale_messages(replica: &Replica) -> Vec<Envelope> {
     let term = replica.term();
     let last = replica.last();
 
-    // Each header is wrong in one way: its term, its group or its addressee.
+    // Each header is wrong in exactly one way: its term, its group or its recipient.
     let headers = [
         (group, me, term - 1),
         (other_group, me, term),
@@ -110,7 +111,8 @@ fn stale_messages(replica: &Replica) -> Vec<Envelope> {
     envelopes.into_iter().flatten().collect()
 }
 
-/// Returns a message of each type that would change a replica with this log, if it were of its term.
+/// Returns one message of each type that would affect a replica with this log if it came from the current
+/// term.
 fn harmful_messages(term: Term, own: Position) -> [Message; 10] {
     let last = Position {
         term: own.term,
@@ -124,7 +126,7 @@ fn harmful_messages(term: Term, own: Position) -> [Message; 10] {
 
     [
         Message::PreVote { term, last },
-        // A pre-vote names the term after that of its candidate.
+        // A pre-vote carries the candidate's next term.
         Message::PreVoteReply {
             term: term + 1,
             granted: true,

@@ -24,7 +24,7 @@ struct Host {
     inbox: u32,
 }
 
-/// A state of the system. Each part is given by its number.
+/// A system state. Each part is an index into its pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     history: u32,
@@ -35,13 +35,13 @@ pub(super) struct State {
 pub(super) enum Step {
     /// The process on this host acts.
     Action(usize, Action),
-    /// The process on this host reads a client's call, and can read it again.
+    /// The process on this host reads a client's call, which stays in flight as a duplicate.
     Copy(usize, u32),
     /// The process on this host crashes, and a new one starts.
     Crash(usize),
     /// The write with this number lands in the witness.
     Land(usize),
-    /// The record of the witness is deleted.
+    /// The witness record is deleted.
     Delete,
     /// The witness fails over to the stored record with this number.
     FailOver(usize),
@@ -49,7 +49,7 @@ pub(super) enum Step {
     Tick,
 }
 
-/// Result of an act.
+/// The result of an action.
 #[derive(Debug)]
 struct Outcome {
     process: u32,
@@ -58,7 +58,7 @@ struct Outcome {
     effects: Effects,
 }
 
-/// The bounded steps that a state may still take.
+/// Which of the bounded steps are still allowed in a state.
 struct Allowance {
     may_bootstrap: bool,
     may_crash: bool,
@@ -79,16 +79,16 @@ fn sorted(mut messages: Vec<u32>) -> Vec<u32> {
 
 /// The empty list.
 const NO_MESSAGES: u32 = 0;
-/// Result of an act that changes nothing.
+/// The outcome of an action that changes nothing.
 const UNCHANGED: u32 = u32::MAX;
 
-/// All parts of all states, and cached results of the functions between them.
+/// The interned parts of all states, and the memoized transitions between them.
 #[derive(Debug)]
 pub(super) struct Space {
     config: Config,
-    /// Bounds that the script has used.
+    /// How much of each bound the script used.
     script_counts: StepCounts,
-    /// The ticks that the script has waited for the grace. They do not count towards the limit.
+    /// The ticks that the script spent waiting out the grace period. They don't count towards the limit.
     grace_ticks: u8,
     histories: Pool<History>,
     processes: Pool<Process>,
@@ -98,17 +98,17 @@ pub(super) struct Space {
     raft_ids: Pool<RaftId>,
     contents: Pool<Content>,
     outcomes: Vec<Outcome>,
-    /// From process, act and clock to the outcome.
+    /// Maps a process, an action and the clock to the outcome.
     acted: Memo<(u32, Action, Tick)>,
-    /// From history and outcome to the next history.
+    /// Maps a history and an outcome to the next history.
     recorded: Memo<(u32, u32)>,
-    /// From process, inbox and sent messages to the next inbox.
+    /// Maps a process, its inbox and the sent messages to the next inbox.
     received: Memo<(u32, u32, u32)>,
-    /// From process, inbox and clock to the replies that leave the process unchanged.
+    /// Maps a process, its inbox and the clock to its replies to messages that leave it unchanged.
     echoed: Memo<(u32, u32, Tick)>,
-    /// From process, inbox and clock to the messages that change the process.
+    /// Maps a process, its inbox and the clock to the messages that change it.
     effective: Memo<(u32, u32, Tick)>,
-    /// From process, inbox and clock to the messages that remain in the inbox.
+    /// Maps a process, its inbox and the clock to the messages that stay in the inbox.
     remaining: Memo<(u32, u32, Tick)>,
     /// Processes that ignore stale messages.
     checked_processes: Memo<u32>,
@@ -181,7 +181,7 @@ impl Space {
         host < usize::from(self.config.seats + self.config.spares)
     }
 
-    /// Returns a state with a new process on each host, and without messages.
+    /// Returns a state with a new process on each host and no messages.
     pub(super) fn initial_state(&mut self) -> State {
         let mut history = History::new(self.hosts() as u8);
         if self.config.mode == LockMode::Witness {
@@ -310,7 +310,7 @@ impl Space {
         let process = self.process(state, host);
         let replica = process.raft();
 
-        // In searches about the number of seats, a second group only grants locks.
+        // In searches that vary the seat count, a second group does nothing but grant locks.
         let is_first = |group: GroupId| number_of(group.creator.node) == 0;
         if allowance.is_growing.is_some() && !replica.group().is_some_and(is_first) {
             return;
@@ -392,8 +392,8 @@ impl Space {
             if !process.may_send_to(self.process(state, other)) {
                 continue;
             }
-            // Without upkeep, a request that arrives too early is never retried, so the search would show
-            // nothing.
+            // Without upkeep, a request that arrives too early is never retried, which would make the search
+            // vacuous.
             if !self.config.upkeep && !self.process(state, other).grants() {
                 continue;
             }
@@ -410,7 +410,7 @@ impl Space {
     /// Takes a step. Returns `None` if it changes nothing, or exceeds the bounds.
     ///
     /// # Errors
-    /// A description of the violated rule.
+    /// Returns a description of the violated rule.
     pub(super) fn take(&mut self, state: &State, step: Step) -> Result<Option<State>, String> {
         let next = match step {
             Step::Action(host, action) => self.after_action(state, step, host, action)?,
@@ -474,7 +474,7 @@ impl Space {
         }
 
         if sends == NO_MESSAGES {
-            // Only the changed process can drop more messages. Visiting the other inboxes would cost time.
+            // Only the process that changed can have more messages to drop, so skip the other inboxes.
             next.hosts[host].inbox = self.receive(next.hosts[host], NO_MESSAGES);
         } else {
             self.send(&mut next, sends);
@@ -526,7 +526,7 @@ impl Space {
         next
     }
 
-    /// Returns the number of the outcome of an act, or [`UNCHANGED`].
+    /// Applies an action, and returns the index of its outcome, or [`UNCHANGED`].
     fn perform(&mut self, process: u32, action: Action, now: Tick) -> u32 {
         let key = (process, action, now);
         if let Some(number) = self.acted.get(&key) {
@@ -598,15 +598,15 @@ impl Space {
         Ok(number)
     }
 
-    /// Adds messages to the inboxes of their addressees. Messages to replicas that have ended are dropped, and
-    /// those that can never matter.
+    /// Adds messages to their recipients' inboxes. Drops those that can never matter, or whose replica no
+    /// longer exists.
     fn send(&mut self, state: &mut State, sends: u32) {
         for host in &mut state.hosts[..self.hosts()] {
             host.inbox = self.receive(*host, sends);
         }
     }
 
-    /// Returns the inbox of a host after messages were sent.
+    /// Returns a host's inbox after `sends` has been delivered.
     fn receive(&mut self, host: Host, sends: u32) -> u32 {
         let Host { process, inbox } = host;
         let key = (process, inbox, sends);
@@ -633,8 +633,8 @@ impl Space {
         number
     }
 
-    /// Removes a client's call, or the reply to it, after it was read. A leader stores each renewal that it reads.
-    /// So the search would never end if calls could be read without limit.
+    /// Removes a client's call, or the reply to it, once it has been read. A leader stores every renewal that
+    /// it reads, so the search would not terminate if calls could be reread indefinitely.
     fn consume(&mut self, inbox: &mut u32, message: u32) {
         if let Frame::Lock(_) = self.messages.get(message) {
             let messages = self.lists.get(*inbox).iter().copied();
@@ -647,8 +647,8 @@ impl Space {
         to == raft_id || self.config.delivers_to_earlier && to.node == raft_id.node
     }
 
-    /// Lets all processes read the messages that do not change them, and sends their replies. This only adds
-    /// messages, so every other order of steps remains possible.
+    /// Has every process read the messages that leave it unchanged, and sends the replies. This only adds
+    /// messages, so every other ordering remains possible.
     fn echo(&mut self, before: &State, state: &mut State) {
         // An unchanged host has already sent its replies.
         let mut answered = *before;
@@ -657,8 +657,8 @@ impl Space {
         while let Some(host) = (0..self.hosts()).find(|&host| state.hosts[host] != answered.hosts[host]) {
             let mut sends = self.replies(state.hosts[host], now);
             if sends != NO_MESSAGES && answered.hosts[host].process == state.hosts[host].process {
-                // Send only new replies. Otherwise two processes would answer each other without end with messages
-                // that both drop.
+                // Send only new replies. Otherwise two processes could bounce messages that both drop back
+                // and forth forever.
                 let old = self.replies(answered.hosts[host], now);
                 let old = self.lists.get(old);
                 let mut new = self.lists.get(sends).clone();
@@ -716,7 +716,7 @@ impl Space {
         number
     }
 
-    /// Returns the replies of a process to messages that do not change it.
+    /// Returns a process's replies to the messages that leave it unchanged.
     fn replies(&mut self, host: Host, now: Tick) -> u32 {
         let Host { process, inbox } = host;
         let key = (process, inbox, now);
@@ -740,8 +740,8 @@ impl Space {
         number
     }
 
-    /// Lets bootstrap candidates request votes from all replicas. Real candidates repeat these requests. So this
-    /// only adds messages, and every other order of steps remains possible.
+    /// Has bootstrap candidates request votes from all replicas. Real candidates retry these requests, so
+    /// this only adds messages, and every other ordering remains possible.
     fn repeat_bootstrap_requests(&mut self, state: &mut State) {
         let mut out = Vec::new();
         for host in 0..self.hosts() {
@@ -786,7 +786,7 @@ impl Space {
         self.check_newest_leaders(state)
     }
 
-    /// Checks that the leader of the newest term, if it serves, has a deadline that covers each local lease.
+    /// Checks that the newest term's leader, if it is serving, has a deadline that covers every local lease.
     fn check_newest_leaders(&mut self, state: &State) -> Result<(), String> {
         let history = self.histories.get(state.history);
         for host in 0..self.hosts() {

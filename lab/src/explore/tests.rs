@@ -103,7 +103,8 @@ fn reductions_lose_nothing() {
     }
 }
 
-/// No deliberate bug shows this violation first. So one replica creates the same group twice, with different seats.
+/// No mutant triggers this violation first, so make one replica create the same group twice with different
+/// seats.
 #[test]
 fn mismatching_logs_are_detected() {
     use process::{Action, Process, Target};
@@ -130,7 +131,7 @@ fn mismatching_logs_are_detected() {
     assert!(error.contains("though later terms agree"), "{error}");
 }
 
-/// Also checks that config names are unique, and that each script runs to its end.
+/// Also checks that config names are unique, and that every script runs to completion.
 #[test]
 fn each_rule_has_a_config() {
     let names: BTreeSet<_> = configs().map(|config| config.name).collect();

@@ -1,4 +1,5 @@
-//! The witness in a search: its record, the writes that can still land, and the rules that the record must satisfy.
+//! The search's model of the witness: its record, the writes in flight, and the invariants that the record
+//! must satisfy.
 
 use super::config::Config;
 use super::locks::millis;
@@ -6,16 +7,16 @@ use super::process::{Process, Tick, group_name, name};
 use quorate_core::{NodeId, WitnessRecord};
 use std::rc::Rc;
 
-/// The content of the witness; `None` if it has no record.
+/// The witness's content, or `None` if it has no record.
 pub(super) type Content = Option<Rc<str>>;
 
-/// A record of no group that may be replaced at once.
+/// A record that names no group, and may be replaced immediately.
 const RELEASED: &str = "quorate/1 group=none term=0 write=0 hold_ms=0 ceiling=0 leader=";
 
-/// A write that was sent and has not landed. It can land at any later time, also after its writer has crashed.
+/// A write in flight. It can land at any later time, even after its writer has crashed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Write {
-    /// `None` after the writer has sent another write, because it then ignores the answer.
+    /// `None` once the writer has sent another write, because it will then ignore this one's reply.
     writer: Option<NodeId>,
     old: Content,
     new: Rc<str>,
@@ -25,9 +26,9 @@ struct Write {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Witness {
     content: Content,
-    /// The content before, if reads can be stale.
+    /// The previous content, if reads can be stale.
     previous: Option<Content>,
-    /// The records that a failover can return to, oldest first. Empty if no failover is left.
+    /// The records that a failover can roll back to, oldest first. Empty if no failovers are left.
     stored: Vec<Rc<str>>,
     stored_at: Tick,
     in_flight: Vec<Write>,
@@ -46,7 +47,7 @@ impl Witness {
         }
     }
 
-    /// Returns all possible results of a read, the present content first.
+    /// Returns all possible results of a read, starting with the current content.
     pub(super) fn readable(&self) -> impl Iterator<Item = &Content> {
         [&self.content].into_iter().chain(&self.previous)
     }
@@ -87,12 +88,12 @@ impl Witness {
         self.store(now, Some(write.new));
     }
 
-    /// Returns the records that a failover can return to.
+    /// Returns the records that a failover can roll back to.
     pub(super) fn stored(&self) -> &[Rc<str>] {
         &self.stored
     }
 
-    /// Returns to the stored record with this index, and marks it with the number of failovers that are `left`.
+    /// Rolls back to the stored record at `index`, and marks it with the number of failovers `left`.
     pub(super) fn fail_over(&mut self, now: Tick, index: usize, left: u8) {
         let moved = format!("{} moved={left}", self.stored[index]);
         self.store(now, Some(moved.into()));
@@ -118,11 +119,11 @@ impl Witness {
             .retain(|write| write.old.is_none() || write.old == *content);
     }
 
-    /// Checks Lemma 2 of docs/design/safety.md: each local lease is of the group in the record, and ends within its `hold`.
-    /// Its token must not be above the ceiling.
+    /// Checks Lemma 2 of docs/design/safety.md: every local lease belongs to the group in the record, and
+    /// expires within the record's `hold`. Its token must not exceed the ceiling.
     ///
     /// # Errors
-    /// A description of the violated rule.
+    /// Returns a description of the violated rule.
     pub(super) fn check_leases(&self, process: &Process) -> Result<(), String> {
         let Some(lease) = process.leases.first() else {
             return Ok(());
@@ -141,7 +142,7 @@ impl Witness {
 
         if record.group.is_some() && lease.token > record.ceiling {
             return Err(format!(
-                "{} has token {}, but the ceiling of the record is {}",
+                "{} has token {}, but the record's ceiling is {}",
                 name(process.id()),
                 lease.token,
                 record.ceiling

@@ -1,4 +1,5 @@
-//! A client of `quorate agent`, over its Unix socket. It keeps one connection for its lock, and one for the releases.
+//! A `quorate agent` client that uses the Unix socket. It keeps one connection for its lock and one for
+//! releases.
 
 use super::servers::Status;
 use anyhow::{Context as _, ensure};
@@ -11,10 +12,11 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe::Receiver;
 
-/// A connection that waits only for answers. tokio's `UnixStream` also waits for room to write, and Linux reports such room
-/// whenever the agent reads a request. The clients of the other systems use TCP, which has no such wake-ups.
+/// A connection that only waits for readability. tokio's `UnixStream` also registers for writability, which
+/// Linux signals whenever the agent reads a request. The other systems' clients use TCP, which has no such
+/// wake-ups.
 struct Connection {
-    /// A request always fits into the socket, because the agent has read the previous request.
+    /// A request always fits in the socket buffer, because the agent has read the previous one.
     requests: std::os::unix::net::UnixStream,
     answers: BufReader<Receiver>,
     line: String,
@@ -35,14 +37,15 @@ impl Connection {
         loop {
             self.line.clear();
             let length = self.answers.read_line(&mut self.line).await?;
-            ensure!(length > 0, "the agent has closed the connection");
+            ensure!(length > 0, "the agent closed the connection");
             if self.line.starts_with(first) {
                 return Ok(&self.line);
             }
         }
     }
 
-    /// Sends a request, and returns the first line of the answer's body. It skips the rest of the earlier answer.
+    /// Sends a request and returns the first line of the response body, skipping the rest of the previous
+    /// response.
     async fn request<T: DeserializeOwned>(
         &mut self,
         method: &str,
@@ -69,7 +72,7 @@ pub(super) async fn status(socket: &Path) -> anyhow::Result<Status> {
     Ok(Status {
         version: status["version"]
             .as_str()
-            .context("the status names no version")?
+            .context("the status has no version")?
             .into(),
         leads: members.any(|member| member["this"] == true && member["leader"] == true),
     })

@@ -1,11 +1,11 @@
-//! Locks of etcd's lock service, which runs the recipe of `concurrency.Mutex` in the server.
+//! etcd's lock service, which runs the `concurrency.Mutex` recipe on the server.
 
 use super::servers::Status;
 use anyhow::{Context as _, ensure};
 use core::net::SocketAddr;
 use etcd_client::{Client, LockOptions};
 
-/// Length of a lease. It exceeds the longest slice, so it needs no renewal.
+/// The lease outlasts the longest slice, so it never needs renewing.
 const LEASE_SECONDS: i64 = 600;
 
 async fn connect(addr: SocketAddr) -> anyhow::Result<Client> {

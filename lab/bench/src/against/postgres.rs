@@ -1,4 +1,4 @@
-//! Advisory locks of Postgres. A lock belongs to a session, so each client has its own connection.
+//! Postgres advisory locks. A lock belongs to a session, so each client has its own connection.
 
 use super::servers::Status;
 use crate::entities::KEYS;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use tokio_postgres::{Client, Config, NoTls, Statement};
 
-/// The id of the user `nobody`. Postgres refuses to run as root.
+/// The UID of `nobody`. Postgres refuses to run as root.
 const NOBODY: u32 = 65_534;
 
 /// Creates the database in `folder`, and makes `server` use it.
@@ -28,7 +28,10 @@ pub(super) fn configure(server: &mut Command, folder: &Path, port: u16) -> anyho
     }
 
     initdb.args(["--pgdata=data", "--username=bench", "--auth=trust", "--no-sync"]);
-    let output = initdb.current_dir(folder).output().context("cannot run initdb")?;
+    let output = initdb
+        .current_dir(folder)
+        .output()
+        .context("failed to run initdb")?;
     ensure!(
         output.status.success(),
         "initdb: {}",
@@ -36,7 +39,7 @@ pub(super) fn configure(server: &mut Command, folder: &Path, port: u16) -> anyho
     );
 
     server.args(["-D", "data", "-h", "127.0.0.1", "-k", "", "-p", &port.to_string()]);
-    // The sessions of one slice can overlap with those of the next.
+    // One slice's sessions can overlap with the next one's.
     server.arg("--max_connections=300");
     // A killed server would otherwise leave files in /dev/shm.
     server.arg("--dynamic_shared_memory_type=mmap");
@@ -51,7 +54,7 @@ async fn connect(addr: SocketAddr) -> anyhow::Result<Client> {
         .user("bench")
         .dbname("postgres");
     let (client, connection) = config.connect(NoTls).await?;
-    // Its errors reach the client.
+    // Connection errors are reported through the client.
     tokio::spawn(connection);
     Ok(client)
 }
@@ -65,7 +68,7 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     })
 }
 
-/// Creates the table of counters. Returns connections, each with this statement.
+/// Creates the counters table, and returns connections on which the given statement is prepared.
 pub(crate) async fn counter_clients(
     addr: SocketAddr,
     count: usize,
@@ -84,7 +87,7 @@ pub(crate) async fn counter_clients(
     Ok(clients)
 }
 
-/// Measures one `update .. returning` for each request, with a connection for each open request.
+/// Measures one `update .. returning` per request, using a connection for each request in flight.
 pub(crate) async fn updates(
     runtime: Runtime,
     addr: SocketAddr,

@@ -16,13 +16,13 @@ const RELEASE_SCRIPT: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
 /// Maximum random delay after a refusal, in µs. The timer rounds it up to whole milliseconds.
 const MAX_RETRY_MICROS: u64 = 2000;
-/// Number of commands that can wait to be sent to a server. If the queue were full, a release could overtake its `SET`.
+/// How many commands can be queued for a server. If the queue filled up, a release could overtake its `SET`.
 const QUEUE_LENGTH: usize = 1 << 16;
 
 async fn connect(addr: SocketAddr) -> anyhow::Result<MultiplexedConnection> {
     let info = (addr.ip().to_string(), addr.port()).into_connection_info()?;
     let client = Client::open(info.set_tcp_settings(TcpSettings::default().set_nodelay(true)))?;
-    // The callers have their own time limits, which are the same for all systems.
+    // The callers apply their own timeouts, which are the same for all systems.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
@@ -36,8 +36,8 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     let mut server = connect(addr).await?;
     let info: InfoDict = cmd("INFO").arg("server").query_async(&mut server).await?;
     Ok(Status {
-        version: info.get("redis_version").context("INFO names no version")?,
-        // Each server decides alone.
+        version: info.get("redis_version").context("INFO has no version")?,
+        // The servers are independent, so each counts as a leader.
         leads: true,
     })
 }
@@ -119,7 +119,8 @@ impl Lock {
             }
         }
         if !replies.is_empty() {
-            // The client discards an unsent command if its future is dropped. That server would keep the lock.
+            // Dropping a future discards its command if it is still unsent, leaving the lock held on that
+            // server.
             tokio::spawn(replies.count());
         }
         Ok(missing == 0)

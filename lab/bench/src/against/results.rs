@@ -13,16 +13,19 @@ use std::io::{self, Write};
 
 /// The cases of a comparison, with the titles of their rows.
 pub(super) const CASES: [(LockCase, &str); 6] = [
-    (LockCase::PairLeader, "1 client at the leader, pairs a second"),
-    (LockCase::PairFollower, "1 client at another node, pairs a second"),
-    (LockCase::Distinct64, "64 clients, one key each, pairs a second"),
+    (LockCase::PairLeader, "1 client on the leader, pairs per second"),
+    (
+        LockCase::PairFollower,
+        "1 client on another node, pairs per second",
+    ),
+    (LockCase::Distinct64, "64 clients, one key each, pairs per second"),
     (
         LockCase::Contended8Leader,
-        "8 clients at the leader, one key, pairs a second",
+        "8 clients on the leader, one key, pairs per second",
     ),
     (
         LockCase::Contended8Spread,
-        "8 clients at all nodes, one key, pairs a second",
+        "8 clients on all nodes, one key, pairs per second",
     ),
     (LockCase::LeaderKilled, "leader killed, ms until the next grant"),
 ];
@@ -104,7 +107,7 @@ enum Outcome {
     },
 }
 
-/// Collects results. Prints them as JSON at once, or as a table at the end.
+/// Collects results, and prints them either as JSON as they arrive or as a table at the end.
 #[derive(Serialize)]
 #[serde(tag = "event", rename = "summary")]
 pub(super) struct Results {
@@ -198,16 +201,16 @@ impl Results {
         let data = if self.data_in_memory {
             "in memory"
         } else {
-            "in the temporary folder, where a disk slows etcd and ZooKeeper"
+            "in the temporary directory, where disk I/O slows etcd and ZooKeeper"
         };
 
         writeln!(
             out,
-            "\nMedian (minimum to maximum). {nodes} nodes, {cpus} processors, {seconds} s a case, data {data}."
+            "\nMedian (minimum to maximum). {nodes} nodes, {cpus} CPUs, {seconds} s per case, data {data}."
         )?;
         writeln!(
             out,
-            "A pair is an acquire and a release. Only a dropped guard does not wait for the answer to its release."
+            "A pair is an acquire and a release. Releases wait for confirmation, except with a dropped guard."
         )?;
 
         if self.versions.contains_key(&System::Redis) {
@@ -234,7 +237,7 @@ impl Results {
                 retries,
             } if *system == column => Some(match retries {
                 0 => figures.cell(),
-                _ => format!("{}, {retries} failed and repeated", figures.cell()),
+                _ => format!("{}, {retries} failed and retried", figures.cell()),
             }),
             _ => None,
         })
@@ -263,7 +266,7 @@ mod tests {
         let expected = [
             "| case | etcd 3 | one Redis 7 |",
             "|---|---|---|",
-            "| leader killed, ms until the next grant | 1,000 (999 to 1,234,567), 1 failed and repeated |  |",
+            "| leader killed, ms until the next grant | 1,000 (999 to 1,234,567), 1 failed and retried |  |",
             "",
         ];
         assert_eq!(

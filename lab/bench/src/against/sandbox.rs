@@ -1,4 +1,5 @@
-//! A folder and a process group for servers. Both end with this process, even after `SIGKILL`.
+//! A directory and a process group for servers. Both are cleaned up when this process exits, even on
+//! `SIGKILL`.
 
 use anyhow::Context as _;
 use std::fs::{DirBuilder, File};
@@ -10,10 +11,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const TMPFS: &str = "/dev/shm";
-/// Minimum free space for each node. Containers often have a tmpfs of 64 MiB, which one log of etcd fills.
+/// The minimum free space per node. Containers often have a 64 MiB tmpfs, which a single etcd log fills.
 const BYTES_PER_NODE: u64 = 512 << 20;
 
-/// Waits for the end of its input, kills a group and removes a folder. A dying server can still create a file.
+/// Waits for EOF on stdin, then kills a process group and removes a directory. A dying server can still
+/// create files there.
 const CLEANER: &str = r#"
     trap '' HUP INT TERM
     read -r line
@@ -24,7 +26,7 @@ const CLEANER: &str = r#"
 pub(crate) struct Sandbox {
     pub(super) folder: PathBuf,
     pub(super) in_memory: bool,
-    /// An idle process that keeps the id of the group in use.
+    /// An idle process that keeps the process group's ID from being reused.
     group_leader: Child,
     cleaner: Child,
 }
@@ -35,12 +37,12 @@ impl Sandbox {
         Self::new(free >= BYTES_PER_NODE * u64::from(nodes))
     }
 
-    /// Creates a sandbox in the folder for temporary files, for a server whose fsync is measured.
+    /// Creates a sandbox in the temporary directory, for a server whose fsync is part of the measurement.
     pub(crate) fn on_disk() -> anyhow::Result<Self> {
         Self::new(false)
     }
 
-    /// Returns the median time to overwrite a page and to wait for the disk, as a database does for its log.
+    /// Returns the median time to overwrite and sync a page, as a database does for its log.
     pub(crate) fn time_of_fsync(&self) -> io::Result<Duration> {
         let file = File::create(self.folder.join("fsync"))?;
         let mut times = Vec::new();
@@ -63,7 +65,7 @@ impl Sandbox {
         };
         let folder = parent.join(format!("quorate-bench-{:016x}", getrandom::u64()?));
 
-        let group_leader = shell("read -r line").spawn().context("cannot start /bin/sh")?;
+        let group_leader = shell("read -r line").spawn().context("failed to start /bin/sh")?;
         let cleaner = shell(CLEANER)
             .arg(group_leader.id().to_string())
             .arg(&folder)
@@ -78,7 +80,7 @@ impl Sandbox {
         DirBuilder::new()
             .mode(0o700)
             .create(&sandbox.folder)
-            .with_context(|| format!("cannot create {}", sandbox.folder.display()))?;
+            .with_context(|| format!("failed to create {}", sandbox.folder.display()))?;
         Ok(sandbox)
     }
 
@@ -91,7 +93,7 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        // `wait` closes the input first. An error means that the process has ended already.
+        // `wait` closes stdin first. An error means that the process has already exited.
         let _ = self.cleaner.wait();
         let _ = self.group_leader.wait();
     }

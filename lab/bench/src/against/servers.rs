@@ -1,4 +1,4 @@
-//! Finds, configures and starts the servers of other systems.
+//! Finds, configures and starts the other systems' servers.
 
 use super::sandbox::Sandbox;
 use super::{Product, agent, etcd, postgres, redis, zookeeper};
@@ -16,9 +16,9 @@ use std::{env, fs};
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of lines of a server's log in an error.
+/// How many lines of a server's log to include in an error.
 const LOG_LINES: usize = 20;
-/// The file with the shared key of the agents, in the folder of the sandbox.
+/// The file in the sandbox that holds the agents' shared key.
 const KEY_FILE: &str = "key";
 const DEBIAN_ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
 /// Without this library, Debian's ZooKeeper logs no errors.
@@ -35,7 +35,7 @@ pub(crate) enum Program {
 }
 
 impl Program {
-    /// Returns the server, or a sentence that says how to install it.
+    /// Returns the server, or instructions for installing it.
     pub(crate) fn find(product: Product) -> Result<Self, String> {
         Ok(match product {
             Product::Agent => {
@@ -102,7 +102,7 @@ struct Server {
 }
 
 impl Server {
-    /// Returns the socket of an agent.
+    /// Returns the path of an agent's socket.
     fn socket(&self) -> PathBuf {
         self.folder.join("agent.sock")
     }
@@ -176,7 +176,7 @@ impl<'a> Servers<'a> {
         Ok(servers)
     }
 
-    /// Starts a server, with its old data after a crash.
+    /// Starts a server, reusing its data if it crashed.
     pub(crate) fn spawn(&mut self, index: usize) -> anyhow::Result<()> {
         let (Program::Agent(path)
         | Program::Etcd(path)
@@ -196,10 +196,10 @@ impl<'a> Servers<'a> {
             }
             Program::Zookeeper { classes, .. } => {
                 self.configure_zookeeper(index)?;
-                // Without the first option, a killed Java process leaves a file outside of the sandbox.
+                // Without the first option, a killed JVM leaves a file outside the sandbox.
                 command.args(["-XX:-UsePerfData", "-Xmx1000m"]);
                 command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]);
-                // The current folder contains the settings for the log.
+                // The logging config is in the working directory.
                 command.arg(env::join_paths(classes.iter().chain([&server.folder]))?);
                 command.args(["org.apache.zookeeper.server.quorum.QuorumPeerMain", "./zoo.cfg"]);
             }
@@ -215,7 +215,7 @@ impl<'a> Servers<'a> {
         let process = self
             .sandbox
             .spawn(&mut command)
-            .with_context(|| format!("cannot run {}", path.display()))?;
+            .with_context(|| format!("failed to run {}", path.display()))?;
         self.servers[index].process = Some(process);
         Ok(())
     }
@@ -236,7 +236,7 @@ impl<'a> Servers<'a> {
                 .map(|server| format!("--seed={}", server.peer)),
         );
 
-        // Agents wait for `max_ttl` after their start.
+        // Agents wait for `max_ttl` after starting.
         command
             .env("QUORATE_KEY_FILE", self.sandbox.folder.join(KEY_FILE))
             .env("QUORATE_MAX_TTL", "15s");
@@ -266,7 +266,7 @@ impl<'a> Servers<'a> {
     }
 
     fn configure_zookeeper(&self, index: usize) -> std::io::Result<()> {
-        // The times are those of `zoo_sample.cfg`.
+        // The timings come from `zoo_sample.cfg`.
         let mut config = String::from(
             "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir=./data\nmaxClientCnxns=0\nadmin.enableServer=false\n",
         );
@@ -274,7 +274,7 @@ impl<'a> Servers<'a> {
             let election = server.election.port();
             config += &format!("server.{id}={}:{election};{}\n", server.peer, server.client);
         }
-        // Without this file, a release logs each request.
+        // Without this file, upstream releases log every request.
         let logging = "<configuration><appender name='out' class='ch.qos.logback.core.ConsoleAppender'>\
             <encoder><pattern>%msg%n</pattern></encoder></appender>\
             <root level='WARN'><appender-ref ref='out'/></root></configuration>";
@@ -287,7 +287,7 @@ impl<'a> Servers<'a> {
 
     pub(crate) fn kill(&mut self, index: usize) {
         if let Some(mut process) = self.servers[index].process.take() {
-            // An error means that the process has ended already.
+            // An error means that the process has already exited.
             let _ = process.kill().and_then(|()| process.wait());
         }
     }
@@ -302,7 +302,7 @@ impl<'a> Servers<'a> {
         }
     }
 
-    /// Waits until all servers accept clients. Returns the index and the version of the leader.
+    /// Waits until all servers accept clients. Returns the leader's index and version.
     pub(crate) fn await_leader(&mut self) -> anyhow::Result<(usize, String)> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -314,7 +314,7 @@ impl<'a> Servers<'a> {
                 if let Some(process) = &mut server.process
                     && let Some(status) = process.try_wait()?
                 {
-                    bail!("a server has ended ({status}); {}", server.describe());
+                    bail!("a server exited ({status}); {}", server.describe());
                 }
             }
 
@@ -340,7 +340,7 @@ impl<'a> Servers<'a> {
                 Err(error) => bail!("{error:#}; {}", server.describe()),
             }
         }
-        leader.context("no server leads")
+        leader.context("no server is the leader")
     }
 
     async fn status(&self, server: &Server) -> anyhow::Result<Status> {

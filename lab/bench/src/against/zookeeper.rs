@@ -1,4 +1,4 @@
-//! Locks of `zookeeper-client`, which follow the recipe of Curator's `InterProcessMutex`.
+//! `zookeeper-client` locks, which follow the same recipe as Curator's `InterProcessMutex`.
 
 use super::servers::Status;
 use anyhow::Context as _;
@@ -10,7 +10,7 @@ use zookeeper_client::{Acls, Client, CreateMode, LockPrefix};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks with the administrative command `srvr`, because the client protocol has neither version nor role.
+/// Uses the `srvr` admin command, because the client protocol exposes neither the version nor the role.
 pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     let mut stream = TcpStream::connect(addr).await?;
     stream.write_all(b"srvr").await?;
@@ -29,7 +29,8 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
 }
 
 pub(crate) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
-    // The caller tries again with a new client. The client's own retries would add their delay to a failover.
+    // The caller retries with a new client. The client's own retries would add their delay to the failover
+    // time.
     let connector = Client::connector()
         .with_session_timeout(SESSION_TIMEOUT)
         .with_fail_eagerly();
@@ -71,6 +72,6 @@ impl Lock {
     pub(crate) async fn release(&mut self) -> anyhow::Result<()> {
         let path = self.held_path.take().context("the lock was not held")?;
         let deleted = self.client.delete(&path, None).await;
-        deleted.context("cannot release the lock")
+        deleted.context("failed to release the lock")
     }
 }

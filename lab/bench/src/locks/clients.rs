@@ -1,4 +1,5 @@
-//! The client loops that all systems share. They run in the child processes. Clients of other systems need tokio.
+//! The client loops that all systems share. They run in the child processes. The other systems' clients need
+//! tokio.
 
 use crate::against::{agent, etcd, postgres, redis, zookeeper};
 use crate::child::ORDER_TIMEOUT;
@@ -17,19 +18,19 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// Number of holds of each client in the check of exclusion.
+/// How many times each client holds the lock in the mutual exclusion check.
 const HOLDS: usize = 20;
-/// Length of such a hold. Without a pause, the holds of a wrong recipe would rarely overlap.
+/// How long each of those holds lasts. Without a pause, a broken recipe's holds would rarely overlap.
 const HOLD_TIME: Duration = Duration::from_millis(2);
 /// Interval between new clients during a failover.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(25);
-/// Time limit for such a client. It bounds the number of open connections.
+/// The timeout for each of those clients, which bounds the number of open connections.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The servers that the clients of a process use.
+/// The servers that a process's clients use.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
-    /// The node in this process. A client that `confirms` waits until the group has confirmed each release.
+    /// The node in this process. With `confirms`, clients wait for each release to be confirmed.
     Quorate {
         confirms: bool,
     },
@@ -44,9 +45,9 @@ pub(crate) enum Target {
 pub(crate) enum Step {
     /// Prepare one client per key for the next step. Answered by `Done`.
     Connect(Target, Vec<String>),
-    /// Acquire and release without a pause. Answered by `Pairs`.
+    /// Acquire and release in a tight loop. Answered by `Pairs`.
     Pairs { millis: u64 },
-    /// Hold the lock several times. Answered by `Holds`, with times of the machine's monotonic clock.
+    /// Hold the lock several times. Answered by `Holds`, with times from the machine's monotonic clock.
     Hold,
     /// Ask for free locks until one is granted. Answered by `Done`.
     FirstGrant(Target),
@@ -61,7 +62,7 @@ impl Step {
     }
 }
 
-/// The prepared clients of a process.
+/// A process's prepared clients.
 #[derive(Default)]
 pub(crate) struct Clients(Vec<Lock>);
 
@@ -137,8 +138,8 @@ impl Lock {
     }
 }
 
-/// Returns one client per key. Where the system allows it, they share their connections, as the clients of quorate share
-/// a node.
+/// Returns one client per key. They share connections where the system allows it, just as quorate's clients
+/// share a node.
 async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
     Ok(match target {
         Target::Quorate { confirms } => {
@@ -225,8 +226,8 @@ async fn hold(runtime: Runtime, locks: Vec<Lock>) -> anyhow::Result<Report> {
     })
 }
 
-/// Starts clients until one gets a lock. A single client would measure its own timeout, because a request to a dead
-/// leader can remain without an answer.
+/// Starts clients until one gets a lock. A single client would just measure its own timeout, because a
+/// request to a dead leader may never be answered.
 async fn first_grant(runtime: Runtime, target: Target, cluster: Option<&Cluster>) {
     let mut attempts = FuturesUnordered::new();
     loop {

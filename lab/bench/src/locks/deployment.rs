@@ -15,7 +15,7 @@ use core::time::Duration;
 use rustix::process::Signal;
 use std::time::Instant;
 
-/// Maximum number of repeated measurements in a case. On a busy machine, an election can interrupt the clients.
+/// The most retries per case. On a busy machine, an election can interrupt the clients.
 const MAX_RETRIES: u32 = 2;
 
 pub(crate) struct Deployment<'a> {
@@ -96,7 +96,7 @@ impl<'a> Deployment<'a> {
         Ok(all.len())
     }
 
-    /// Kills the leader and starts it again. Returns the time from its end until a grant at another node.
+    /// Kills and restarts the leader. Returns the time from the kill until another node is granted a lock.
     pub(crate) fn kill_leader(&mut self, repeat: u16) -> anyhow::Result<Duration> {
         let leader = self.await_recovery()?;
         let began = Instant::now();
@@ -110,16 +110,16 @@ impl<'a> Deployment<'a> {
             Processes::Quorate(peers) => peers.replace(leader)?,
             Processes::Other(_, servers) => servers.spawn(leader)?,
         }
-        // A starting server would take processor time from the next system.
+        // A server that is still starting would take CPU time from the next system.
         self.await_leader()?;
         Ok(elapsed)
     }
 
-    /// Stops the leader and continues it. Returns the time from its stop until a grant at another node.
+    /// Stops and resumes the leader. Returns the time from the stop until another node is granted a lock.
     pub(crate) fn stop_leader(&mut self, repeat: u16) -> anyhow::Result<Duration> {
         let leader = self.await_recovery()?;
         let began = Instant::now();
-        // The process of a client contains its node, because only quorate runs this case.
+        // Only quorate runs this case, so the node lives in the client's process.
         self.child(leader).signal(Signal::STOP)?;
         self.await_grant(self.follower(leader, repeat))?;
         let elapsed = began.elapsed();
@@ -134,7 +134,7 @@ impl<'a> Deployment<'a> {
         self.await_leader()
     }
 
-    /// Returns the index of a node that does not lead. It changes with each repeat.
+    /// Returns the index of a follower, rotating with each repeat.
     fn follower(&self, leader: usize, repeat: u16) -> usize {
         (leader + 1 + usize::from(repeat) % (self.nodes - 1)) % self.nodes
     }
@@ -150,7 +150,7 @@ impl<'a> Deployment<'a> {
             match self.run_once(spec, leader, step) {
                 Err(error) if self.retries < MAX_RETRIES => {
                     note(format_args!(
-                        "quorate-bench: repeating a measurement of {name}: {error:#}"
+                        "quorate-bench: retrying a measurement of {name}: {error:#}"
                     ));
                     self.retries += 1;
                 }
@@ -163,7 +163,7 @@ impl<'a> Deployment<'a> {
         let clients = spec.clients_by_node(self.nodes, leader);
         let busy: Vec<_> = (0..self.nodes).filter(|&node| clients[node] > 0).collect();
 
-        // A failed measurement may have left locks behind, so the keys are new.
+        // A failed measurement may have left locks behind, so use fresh keys.
         let prefix = fastrand::u32(..);
         for &node in &busy {
             let key = |client| {
@@ -184,7 +184,7 @@ impl<'a> Deployment<'a> {
             self.child(node).send(&order)?;
         }
 
-        // Reads all reports, also after an error. Otherwise the next order would get an old report.
+        // Read every report even after an error, or the next order would get a stale one.
         let reports: Vec<_> = busy
             .iter()
             .map(|&node| self.child(node).receive(&order))

@@ -1,4 +1,4 @@
-//! The clients of the cases that measure a rate, and the sum of their results.
+//! Client placement and result aggregation for the throughput cases.
 
 use crate::args::LockCase;
 use crate::latencies::Latencies;
@@ -7,7 +7,7 @@ use anyhow::Context as _;
 
 /// The baseline varies less, so its slices are shorter by this factor.
 const BASELINE_DIVISOR: u64 = 4;
-/// Size of a datagram of the baseline in bytes, similar to a lock request.
+/// The size of a baseline datagram in bytes, which is similar to a lock request.
 const BASELINE_SIZE: usize = 128;
 
 /// The nodes that run the clients of a case.
@@ -84,12 +84,16 @@ impl Sum {
             finished.extend(&node.finished);
         }
 
-        let micros = |quantile| times.micros_at(quantile).context("no lock in the measured time");
+        let micros = |quantile| {
+            times
+                .micros_at(quantile)
+                .context("no locks during the measurement")
+        };
         self.slices.push(Slice {
             per_second: finished.iter().sum::<u64>() as f64 * 1000.0 / millis as f64,
             median_us: micros(0.5)?,
             p99_us: micros(0.99)?,
-            // A slice with an error is measured again.
+            // Slices with errors are retried instead.
             errors: 0,
         });
 
@@ -100,7 +104,8 @@ impl Sum {
     }
 }
 
-/// Returns the pairs of the busiest client, relative to an even share: 1 is perfectly even. `None` without pairs.
+/// Returns the busiest client's pairs relative to an even share, so 1 is perfectly fair. Returns `None` if
+/// there were no pairs.
 fn max_share(finished: &[u64]) -> Option<f64> {
     let sum: u64 = finished.iter().sum();
     let max = *finished.iter().max()?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Returns a command that finds only the servers in one folder beside this file.
+/// Returns a command that can only find the servers in one directory next to this file.
 fn bench(servers: &str, args: &str) -> Command {
     let servers = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/against")
@@ -64,7 +64,7 @@ fn invalid_arguments_are_explained() {
 #[test]
 fn failed_start_shows_log_and_removes_data() {
     let error = failure("fails", "--against etcd");
-    assert!(error.contains("cannot start etcd"), "{error}");
+    assert!(error.contains("failed to start etcd"), "{error}");
     let folder = error.lines().last().expect("a log");
     assert!(
         folder.contains("quorate-bench-") && !Path::new(folder).exists(),
@@ -81,7 +81,7 @@ fn servers_and_data_are_removed_after_sigkill() -> anyhow::Result<()> {
         .process_group(0)
         .spawn()?;
 
-    // The fake servers report their folders through the pipe, which closes when the last of them has died.
+    // The fake servers report their directories through the pipe, which closes when the last one dies.
     let (sender, lines) = std::sync::mpsc::channel();
     let path = pipe.clone();
     std::thread::spawn(move || {
@@ -101,7 +101,7 @@ fn servers_and_data_are_removed_after_sigkill() -> anyhow::Result<()> {
     assert_eq!(
         end,
         Some(std::sync::mpsc::RecvTimeoutError::Disconnected),
-        "a server still runs"
+        "a server is still running"
     );
 
     let deadline = Instant::now() + timeout;

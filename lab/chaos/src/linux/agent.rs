@@ -1,6 +1,7 @@
-//! A client of `quorate agent` that follows `docs/guide/http.md`.
+//! A `quorate agent` client that follows `docs/guide/http.md`.
 //!
-//! Faults hit only the agent. Its clients continue until their last deadline, which tests that deadline.
+//! Faults only hit the agent. Its clients keep working until the last deadline they received, which puts that
+//! deadline to the test.
 
 use super::history::{History, Record, View, now};
 use super::workload::{Guard, Node, TTL};
@@ -21,7 +22,7 @@ use tokio::task::JoinSet;
 pub(super) struct Agent {
     pub(super) socket: String,
     pub(super) history: History,
-    /// Has an owner while the agent runs.
+    /// Can be upgraded as long as the agent is running.
     pub(super) running: Weak<()>,
 }
 

@@ -1,4 +1,4 @@
-//! The rules that a run must keep. `lab/chaos/README.md` lists them.
+//! The rules that every run must satisfy. They are listed in `lab/chaos/README.md`.
 
 #[cfg(test)]
 mod tests;
@@ -10,14 +10,14 @@ use super::{HOSTS, PATIENCE};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A broken rule, with its time since the start of the run.
+/// A broken rule, and when it was broken relative to the start of the run.
 pub(super) struct Violation {
     pub(super) rule: &'static str,
     pub(super) at: Duration,
     pub(super) message: String,
 }
 
-/// Returns all violations in the order of time.
+/// Returns all violations in chronological order.
 pub(super) fn check(run: &Run, rows: &[Row]) -> Vec<Violation> {
     let mut found = recovery(run);
 
@@ -38,11 +38,11 @@ pub(super) fn check(run: &Run, rows: &[Row]) -> Vec<Violation> {
         }
     }
 
-    // One write a second is less than a tenth of the usual rate.
+    // One write per second is less than a tenth of the usual rate.
     let count = rows.len() as u64;
     let minimum = run.end.as_secs().max(1);
     if count < minimum {
-        let message = format!("the database has {count} writes (minimum {minimum}, one for each second)");
+        let message = format!("the database has {count} writes (minimum {minimum}, one per second)");
         found.push(violation("work", run.end, message));
     }
 
@@ -121,7 +121,7 @@ fn writes(run: &Run, rows: &[Row], key: &str, found: &mut Vec<Violation>) {
             && !stored.contains(&hold.token)
         {
             let message = format!(
-                "counter {key} lacks the acknowledged write of token {}",
+                "counter {key} is missing the acknowledged write with token {}",
                 hold.token
             );
             found.push(violation("missing-write", at, message));
@@ -129,7 +129,7 @@ fn writes(run: &Run, rows: &[Row], key: &str, found: &mut Vec<Violation>) {
     }
 }
 
-/// Returns a violation for each host and each lock without a grant and a write after the last fault.
+/// Returns a violation for each host or lock that had no grant and write after the last fault.
 pub(super) fn recovery(run: &Run) -> Vec<Violation> {
     let mut hosts = BTreeSet::from_iter(0..HOSTS);
     let mut keys = BTreeSet::from(KEYS);

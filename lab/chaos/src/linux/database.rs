@@ -1,6 +1,7 @@
-//! A counter for each lock in SQLite, with the fencing recipe of `src/locks.md`.
+//! A SQLite counter for each lock, protected by the fencing recipe in `src/locks.md`.
 //!
-//! Writers reach it through a socket. If they opened the file, a pause inside a transaction would block all others.
+//! Writers connect through a socket. If they opened the file directly, one that was paused in a transaction
+//! would block all the others.
 
 use super::{lock, spawn};
 use rusqlite::Connection;
@@ -70,7 +71,7 @@ impl Database {
         Ok(database)
     }
 
-    /// Answers one call. A broken connection is no error, because writers get killed.
+    /// Handles one call. A broken connection is not an error, because writers get killed.
     fn serve(&self, mut stream: UnixStream) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
         if stream.read_to_end(&mut bytes).is_ok()
@@ -87,7 +88,7 @@ impl Database {
         let mut connection = lock(&self.0);
         let transaction = connection.transaction()?;
 
-        // The fence only rises. If no row changes, a later holder has been here, and the call is refused.
+        // The fence only moves up. If no row changes, a later holder has raised it, so refuse the call.
         let raise =
             "insert into fence values (?1, ?2) on conflict do update set token = ?2 where token <= ?2";
         if transaction.execute(raise, (key, token))? == 0 {
@@ -104,7 +105,7 @@ impl Database {
         Ok(Some(counter))
     }
 
-    /// Returns all writes in the order of their commits.
+    /// Returns all writes in commit order.
     pub(super) fn rows(&self) -> anyhow::Result<Vec<Row>> {
         let connection = lock(&self.0);
         let mut query = connection.prepare("select name, token, value from writes order by rowid")?;
@@ -118,7 +119,7 @@ impl Database {
         Ok(rows.collect::<Result<_, _>>()?)
     }
 
-    /// Returns the file between two transactions.
+    /// Returns the database file's contents, read between transactions.
     pub(super) fn contents(&self) -> std::io::Result<Vec<u8>> {
         let _idle = lock(&self.0);
         std::fs::read(FILE)

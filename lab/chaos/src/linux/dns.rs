@@ -1,4 +1,4 @@
-//! The name server. It answers with the addresses of the running nodes, like a headless service of Kubernetes.
+//! A DNS server that returns the running nodes' addresses, like a Kubernetes headless service.
 
 use super::{lock, network, spawn};
 use anyhow::Context as _;
@@ -7,7 +7,7 @@ use simple_dns::{CLASS, Packet, PacketFlag, RCODE, ResourceRecord, TYPE};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::{Arc, Mutex};
 
-/// The only seed of all nodes.
+/// Every node's only seed.
 pub(super) const NAME: &str = "cluster.chaos.test";
 
 #[derive(Default)]
@@ -30,7 +30,8 @@ pub(super) struct Dns(Arc<Mutex<Zone>>);
 
 impl Dns {
     pub(super) fn start() -> anyhow::Result<Self> {
-        let socket = UdpSocket::bind((network::NAME_SERVER, 53)).context("cannot start the name server")?;
+        let socket =
+            UdpSocket::bind((network::NAME_SERVER, 53)).context("failed to start the name server")?;
         let zone = Arc::<Mutex<Zone>>::default();
         let dns = Self(zone.clone());
         spawn("the name server", move || {

@@ -1,4 +1,4 @@
-//! Draws faults from a seed, and injects them. `lab/chaos/README.md` describes the kinds.
+//! Generates faults from a seed and injects them. `lab/chaos/README.md` describes each kind.
 
 use super::dns::Mode;
 use super::history::{Event, History, now};
@@ -30,7 +30,7 @@ pub(super) enum Kind {
     DnsError,
     DnsEmpty,
     DnsStale,
-    // All further kinds need a witness.
+    // The remaining kinds need a witness.
     WitnessCrash,
     WitnessCut,
     WitnessSlow,
@@ -72,7 +72,7 @@ pub(super) struct Fault {
     calm: Duration,
 }
 
-/// Returns faults without end. Each kind occurs once before any occurs again.
+/// Returns an endless sequence of faults, in which every kind occurs once before any is repeated.
 pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut deck = Vec::new();
@@ -138,7 +138,7 @@ impl Kind {
 }
 
 impl Fault {
-    /// Lets the fault hit hosts 0 and 1 before the others.
+    /// Makes the fault hit hosts 0 and 1 before the others.
     pub(super) fn aim_at_two_voters(&mut self) {
         self.order.sort_by_key(|&host| host >= 2);
         if self.target == Target::Holder {
@@ -247,10 +247,7 @@ impl Fault {
                 let mut client = hosts.witness()?.lock_table(self.length.as_secs_f64())?;
                 sleep(self.length * 9 / 10);
                 hosts.count_sessions()?;
-                anyhow::ensure!(
-                    client.wait()?.success(),
-                    "the table of the witness was not locked"
-                );
+                anyhow::ensure!(client.wait()?.success(), "failed to lock the witness table");
             }
             Kind::WitnessStandby => {
                 hosts.witness()?.require_standby(true)?;
@@ -269,7 +266,7 @@ impl Fault {
                 hosts.change_max_ttl();
                 let (old, last) = hit.split_at(HOSTS - 1);
 
-                // A host gets a new address, so its further agents have to stop before it restarts.
+                // The host is about to get a new address, so its extra agents must stop before it restarts.
                 hosts.start_extras(last, HOSTS)?;
                 sleep(self.length);
 
@@ -290,7 +287,7 @@ impl Fault {
         Ok(())
     }
 
-    /// Stops all further agents and these hosts at once. Later the hosts start again, at new addresses.
+    /// Stops these hosts and all extra agents at once, then restarts the hosts at new addresses.
     fn scale_down(&self, hosts: &mut Hosts<'_>, stopped: &[usize]) -> anyhow::Result<()> {
         hosts.stop_with_extras(stopped)?;
         sleep(self.calm);
@@ -303,7 +300,7 @@ impl Fault {
         network::filter(&[], 0)
     }
 
-    /// Also moves a host to a new address, because members that know each other need no name server.
+    /// Also moves a host to a new address, because members that already know each other don't need DNS.
     fn break_dns(&self, mode: Mode, hosts: &mut Hosts<'_>) -> anyhow::Result<()> {
         hosts.dns.set_mode(mode);
         hosts.stop([self.order[0]])?;

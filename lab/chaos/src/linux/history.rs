@@ -1,4 +1,4 @@
-//! The events of a run. Processes are numbered in the order of their starts.
+//! The events of a run. Processes are numbered in the order they were started.
 
 use super::lock;
 use super::network::Link;
@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Reads the clock that all processes of the machine share, and that leases use.
+/// Reads the system-wide clock that leases use.
 pub(super) fn now() -> Duration {
     clock_gettime(ClockId::Boottime)
         .try_into()
@@ -34,10 +34,10 @@ pub(super) enum Event {
     Ended(usize),
     Paused(usize),
     Resumed(usize),
-    /// A process panicked, ended by itself, did not become ready, or did not stop.
+    /// A process panicked, exited unexpectedly, never became ready, or failed to stop.
     Failed(String),
     View(usize, View),
-    /// A step of a lock request, with the numbers of the process and of its request.
+    /// A step in a lock request, with the process number and the request number.
     Lock(usize, u64, Step),
     Fault {
         kind: String,
@@ -54,7 +54,8 @@ pub(super) enum Event {
 pub(super) enum Step {
     Requested(String),
     Failed(String),
-    /// The holder read the clock, and *then* saw that it held the lock with this token. So a pause cannot falsify it.
+    /// The holder read the clock and *then* saw that it held the lock with this token, so a pause can't make
+    /// the record wrong.
     Held(u64),
     Lost,
     Written,
@@ -70,7 +71,7 @@ pub(super) struct View {
     pub(super) ready: bool,
     pub(super) has_quorum: bool,
     pub(super) has_standby: bool,
-    /// Ids of the other members, each with whether it is suspected.
+    /// The other members' IDs, and whether each is suspected.
     pub(super) members: Vec<(String, bool)>,
 }
 
@@ -104,7 +105,7 @@ impl History {
         lock(&self.records).push(record);
     }
 
-    /// Searches the events, the latest first.
+    /// Searches the events, newest first.
     pub(super) fn latest<T>(&self, mut find: impl FnMut(&Event) -> Option<T>) -> Option<T> {
         lock(&self.records)
             .iter()
@@ -137,13 +138,13 @@ pub(super) struct Hold {
     pub(super) to: Duration,
 }
 
-/// A history in the order of time. Times count from the start.
+/// A history in chronological order. Times are relative to the start.
 pub(super) struct Run {
     pub(super) records: Vec<Record>,
     pub(super) operations: Vec<Operation>,
     /// End of the last fault.
     pub(super) healed: Duration,
-    /// Start of the final shutdown, or else the time of the last record.
+    /// When the final shutdown started or, if it never did, the time of the last record.
     pub(super) end: Duration,
 }
 
@@ -179,7 +180,7 @@ impl Run {
         }
     }
 
-    /// Returns the holds of these locks, in the order of their grants.
+    /// Returns the holds of these locks in the order they were granted.
     pub(super) fn holds(&self, keys: &[&str]) -> Vec<(Hold, &Operation)> {
         let operations = self
             .operations

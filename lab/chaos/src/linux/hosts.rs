@@ -1,4 +1,4 @@
-//! Starts, pauses and ends the process of each host.
+//! Starts, pauses and stops each host's process.
 
 use super::agent::Agent;
 use super::dns::{self, Dns};
@@ -20,7 +20,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 const KEY_FILE: &str = "/run/key";
-/// Copies of the programs, so that a build during the run changes nothing.
+/// Copies of the binaries, so that rebuilding them doesn't affect a run in progress.
 const AGENTS: [&str; 2] = ["/run/quorate", "/run/other-quorate"];
 const REPLICA: &str = "/run/chaos";
 const POLL: Duration = Duration::from_millis(20);
@@ -39,9 +39,10 @@ struct Process {
 pub(super) struct Hosts<'a> {
     pub(super) dns: Dns,
     postgres: Option<Postgres>,
-    /// The `max_ttl` of new processes, in seconds. With the default, a lost group would outlast several faults.
+    /// The `max_ttl` for new processes, in seconds. With the default, recovering from a lost quorum would
+    /// outlast several faults.
     max_ttl: u64,
-    /// Further agents without clients, which share the addresses of the hosts. They can vote and lead.
+    /// Extra agents, which share the hosts' addresses and have no clients. They can vote and lead.
     extras: Vec<(usize, Child)>,
     args: &'a Args,
     history: History,
@@ -62,13 +63,13 @@ impl<'a> Hosts<'a> {
         let agent = args.quorate.as_ref().context("--quorate is missing")?;
         let other = args.other_quorate.as_ref().unwrap_or(agent);
         for (command, copy) in [agent, other].into_iter().zip(AGENTS) {
-            fs::copy(command, copy).with_context(|| format!("cannot copy {}", command.display()))?;
+            fs::copy(command, copy).with_context(|| format!("failed to copy {}", command.display()))?;
         }
-        fs::copy("/proc/self/exe", REPLICA).context("cannot copy this program")?;
+        fs::copy("/proc/self/exe", REPLICA).context("failed to copy this program")?;
 
         let log = |host| {
             let path = log_path(args, host);
-            File::create(&path).with_context(|| format!("cannot write {}", path.display()))
+            File::create(&path).with_context(|| format!("failed to write {}", path.display()))
         };
         let create_postgres = |programs| Postgres::create(programs, &args.output.join("postgres.log"));
         Ok(Self {
@@ -111,7 +112,7 @@ impl<'a> Hosts<'a> {
             // Alternate between the two programs, which differ with `--other-quorate`.
             let agent = AGENTS[self.starts[host] % 2];
             self.starts[host] += 1;
-            writeln!(self.logs[host], "== runs {agent}")?;
+            writeln!(self.logs[host], "== running {agent}")?;
             command
                 .args([agent, "agent", "--socket", &socket])
                 .stdout(Stdio::null());
@@ -130,7 +131,7 @@ impl<'a> Hosts<'a> {
 
         let mut child = command
             .spawn()
-            .with_context(|| format!("cannot start host {host}"))?;
+            .with_context(|| format!("failed to start host {host}"))?;
 
         // A replica runs the workload itself and prints its records. For an agent, a thread runs it here.
         let owner = Arc::new(());
@@ -174,7 +175,7 @@ impl<'a> Hosts<'a> {
             .env("QUORATE_KEY_FILE", KEY_FILE)
             .env("QUORATE_MAX_VOTERS", self.args.max_voters.to_string())
             .env("QUORATE_MAX_TTL", format!("{}s", self.max_ttl))
-            // With the default, a wrong answer would outlast several faults.
+            // With the default, a bad DNS answer would outlast several faults.
             .env("QUORATE_REFRESH_INTERVAL", "2s")
             .stdin(Stdio::null())
             .stderr(self.logs[host].try_clone()?);
@@ -185,7 +186,7 @@ impl<'a> Hosts<'a> {
         Ok(command)
     }
 
-    /// Starts further agents on these hosts in turn. They find the others through the witness.
+    /// Starts extra agents, round-robin across these hosts. They find the others through the witness.
     pub(super) fn start_extras(&mut self, hosts: &[usize], count: usize) -> anyhow::Result<()> {
         for &host in hosts.iter().cycle().take(count) {
             let ip = self.addresses[&host];
@@ -207,7 +208,7 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
-    /// Asks all further agents and these hosts to leave at the same time, and waits for their ends.
+    /// Asks these hosts and all extra agents to leave at the same time, and waits for them to exit.
     pub(super) fn stop_with_extras(&mut self, hosts: &[usize]) -> anyhow::Result<()> {
         for (_, extra) in &self.extras {
             kill_process(Pid::from_child(extra), Signal::TERM)?;
@@ -225,7 +226,7 @@ impl<'a> Hosts<'a> {
             if !status.success() && status.signal() != Some(Signal::TERM.as_raw()) {
                 self.fail(
                     host,
-                    &format!("had a further agent that did not stop well ({status})"),
+                    &format!("had an extra agent that did not exit cleanly ({status})"),
                 );
             }
         }
@@ -234,7 +235,7 @@ impl<'a> Hosts<'a> {
 
     /// Runs a second service with a restored dump. Fails if that service joins, or does not say why it cannot.
     pub(super) fn run_staging(&mut self, length: Duration) -> anyhow::Result<()> {
-        // The dump has to name a coordinator that lives.
+        // The dump must name a live coordinator.
         (0..HOSTS).try_for_each(|host| self.wait_until_ready(host))?;
         let mut command = self.command(staging::HOST, network::next_address(staging::HOST, None)?)?;
         command.env_remove("QUORATE_SEEDS");
@@ -244,7 +245,7 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
-    /// Gives new processes another `max_ttl`.
+    /// Changes the `max_ttl` that new processes get.
     pub(super) const fn change_max_ttl(&mut self) {
         self.max_ttl = if self.max_ttl == 10 { 15 } else { 10 };
     }
@@ -294,7 +295,7 @@ impl<'a> Hosts<'a> {
         self.reap(host, Some(Signal::KILL)).map(drop)
     }
 
-    /// Asks processes to leave, all at once, and waits for their ends.
+    /// Asks processes to leave, all at once, and waits for them to exit.
     pub(super) fn stop(&mut self, hosts: impl IntoIterator<Item = usize> + Clone) -> anyhow::Result<()> {
         self.has_failed()?;
         for host in hosts.clone() {
@@ -318,7 +319,7 @@ impl<'a> Hosts<'a> {
         self.history.push(Event::Finished);
         self.stop(0..HOSTS)?;
         for host in 0..HOSTS {
-            // An agent survives the panic of one of its tasks.
+            // An agent keeps running if one of its tasks panics.
             if String::from_utf8_lossy(&fs::read(log_path(self.args, host))?).contains("panicked at") {
                 self.fail(host, "panicked");
             }
@@ -329,7 +330,8 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
-    /// Returns whether the process of a host has ended. An end that the signal `sent` does not explain is a failure.
+    /// Returns whether a host's process has exited. Any exit that the `sent` signal doesn't explain is a
+    /// failure.
     fn reap(&mut self, host: usize, sent: Option<Signal>) -> anyhow::Result<bool> {
         let Some(process) = self.processes.get_mut(&host) else {
             return Ok(true);
@@ -341,7 +343,7 @@ impl<'a> Hosts<'a> {
         self.processes.remove(&host);
         self.dns.remove(self.addresses[&host]);
         if !sent.is_some_and(|sent| status.success() || status.signal() == Some(sent.as_raw())) {
-            self.fail(host, &format!("ended unexpectedly ({status})"));
+            self.fail(host, &format!("exited unexpectedly ({status})"));
         }
         Ok(true)
     }
@@ -361,7 +363,7 @@ impl<'a> Hosts<'a> {
         Ok(self.has_failed)
     }
 
-    /// Waits as a readiness probe does.
+    /// Waits until a host is ready, like a readiness probe.
     pub(super) fn wait_until_ready(&mut self, host: usize) -> anyhow::Result<()> {
         let end = Instant::now() + PATIENCE;
         while !self.has_failed()? && !self.view(host).is_some_and(|view| view.ready && view.has_quorum) {
@@ -373,7 +375,8 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
-    /// Waits briefly for a standby, so that most faults meet one. After many failures it is named later than that.
+    /// Waits briefly for a standby, so that most faults happen while there is one. After repeated failures,
+    /// naming one takes longer than this waits.
     pub(super) fn await_standby(&self) {
         let end = Instant::now() + Duration::from_secs(8);
         let is_named = || (0..2).all(|host| self.view(host).is_some_and(|view| view.has_standby));
@@ -395,7 +398,8 @@ impl<'a> Hosts<'a> {
         (0..HOSTS).find(|&host| self.view(host).is_some_and(|view| view.leads()))
     }
 
-    /// Waits briefly for the next holder of the long lock. Its work outlasts its lease, so a fault can end the lease.
+    /// Waits briefly for the long lock's next holder. Its work outlasts its lease, so a fault can make the
+    /// lease expire.
     pub(super) fn next_holder(&self) -> Option<usize> {
         let present = self.holder();
         let end = Instant::now() + Duration::from_secs(4);
@@ -405,7 +409,7 @@ impl<'a> Hosts<'a> {
         self.holder()
     }
 
-    /// Returns the host of the latest request for the long lock that was granted.
+    /// Returns the host that made the latest successful request for the long lock.
     fn holder(&self) -> Option<usize> {
         let mut granted = BTreeSet::new();
         let number = self.history.latest(|event| {
@@ -431,7 +435,7 @@ fn log_path(args: &Args, host: usize) -> PathBuf {
 fn read_records(output: ChildStdout, history: &History) -> anyhow::Result<()> {
     for line in BufReader::new(output).lines() {
         match serde_json::from_str(&line?) {
-            // A kill can cut the last line.
+            // Killing the process can truncate the last line.
             Err(error) if error.is_eof() => {}
             record => history.insert(record?),
         }

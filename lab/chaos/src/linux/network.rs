@@ -24,18 +24,18 @@ pub(super) fn create() -> anyhow::Result<()> {
             ip link set to{host} up"
         );
     }
-    execute(tool("sh").args(["-ec", &script])).context("cannot create the network")?;
+    execute(tool("sh").args(["-ec", &script])).context("failed to create the network")?;
     filter(&[], 0)
 }
 
-/// Returns a command that runs its arguments on a host, without another process in between.
+/// Returns a command that runs its arguments on a host, with no intermediate process.
 pub(super) fn on_host(host: usize) -> Command {
     let mut command = tool("nsenter");
     command.arg(format!("--net=/run/netns/host{host}"));
     command
 }
 
-/// Replaces the address of a host with the next one in its subnet.
+/// Replaces a host's address with the next one in its subnet.
 pub(super) fn next_address(host: usize, old: Option<Ipv4Addr>) -> anyhow::Result<Ipv4Addr> {
     let next = old.map(|ip| ip.octets()[3] + 1).filter(|&next| next < 255);
     let ip = Ipv4Addr::new(10, 77, host.try_into()?, next.unwrap_or(2));
@@ -47,11 +47,11 @@ pub(super) fn next_address(host: usize, old: Option<Ipv4Addr>) -> anyhow::Result
         ip route replace default via 10.77.{host}.1"
     );
     execute(on_host(host).args(["sh", "-ec", &script]))
-        .with_context(|| format!("cannot give host {host} the address {ip}"))?;
+        .with_context(|| format!("failed to give host {host} the address {ip}"))?;
     Ok(ip)
 }
 
-/// Replaces the rules by which the router drops datagrams.
+/// Replaces the router's rules for dropping datagrams.
 pub(super) fn filter(cuts: &[Link], loss_percent: u8) -> anyhow::Result<()> {
     let mut rules = "add table ip chaos
         add chain ip chaos faults { type filter hook forward priority 0; }
@@ -66,7 +66,7 @@ pub(super) fn filter(cuts: &[Link], loss_percent: u8) -> anyhow::Result<()> {
     execute(tool("nft").arg(rules))
 }
 
-/// Replaces the hosts whose packets do not reach the witness.
+/// Sets which hosts can't reach the witness.
 pub(super) fn cut_witness(hosts: &[usize]) -> anyhow::Result<()> {
     let mut rules = "add chain ip chaos witness { type filter hook input priority 0; }
         flush chain ip chaos witness\n"

@@ -1,5 +1,5 @@
-//! A real Postgres as the witness. It runs on the router, so that each host can be cut off from it, and behind
-//! a proxy.
+//! A real Postgres witness. It runs behind a proxy on the router, so that any host can be partitioned from
+//! it.
 
 use super::network::{self, NAME_SERVER};
 use super::sandbox::{execute, tool};
@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The ports of the proxy and of the server.
+/// The proxy's port and the server's.
 pub(super) const PORT: u16 = 5432;
 const SERVER_PORT: u16 = 5433;
 const DATA: &str = "/run/postgres";
@@ -36,11 +36,11 @@ pub(super) struct Postgres {
 }
 
 impl Postgres {
-    /// Creates a database with the programs in this folder, and starts its server.
+    /// Creates a database using the binaries in `programs`, and starts its server.
     pub(super) fn create(programs: &Path, log: &Path) -> anyhow::Result<Self> {
         let mut postgres = Self {
             programs: programs.to_owned(),
-            log: File::create(log).with_context(|| format!("cannot write {}", log.display()))?,
+            log: File::create(log).with_context(|| format!("failed to write {}", log.display()))?,
             server: None,
             proxy: Proxy::start(
                 (Ipv4Addr::UNSPECIFIED, PORT).into(),
@@ -59,14 +59,15 @@ impl Postgres {
         )
         .with_context(|| {
             format!(
-                "--postgres {} must have initdb and postgres",
+                "--postgres {} must contain initdb and postgres",
                 self.programs.display()
             )
         })?;
         write(&Path::new(data).join("pg_hba.conf"), "host all all all trust\n")
     }
 
-    /// Starts a second server with a dump of this server. On this host it has the address in the URL, like a local proxy.
+    /// Starts a second server from a dump of this one. On `host`, it listens at the address in the witness
+    /// URL, like a local proxy.
     pub(super) fn restore_on(&self, host: usize) -> anyhow::Result<Child> {
         if !Path::new(RESTORED_DATA).exists() {
             self.init(RESTORED_DATA)?;
@@ -99,7 +100,7 @@ impl Postgres {
         let restore = ["-Xq", "--set=ON_ERROR_STOP=1", "--file", &dump, &local_url(PORT)];
         let end = Instant::now() + PATIENCE;
         while let Err(error) = execute(on_host("psql").args(restore)) {
-            anyhow::ensure!(Instant::now() < end, "the dump was not restored: {error}");
+            anyhow::ensure!(Instant::now() < end, "failed to restore the dump: {error}");
             thread::sleep(Duration::from_millis(100));
         }
         Ok(server)
@@ -109,7 +110,8 @@ impl Postgres {
         self.query("select record from quorate.quorate_witness")
     }
 
-    /// Starts the server. With its `synchronous_commit`, a crash undoes writes unless the witness repairs the setting.
+    /// Starts the server. `synchronous_commit` is off, so a crash loses writes unless the witness overrides
+    /// it.
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         let mut command = self.command("postgres");
         command.args(["-D", DATA, "-h", "*", "-k", "", "-c", "synchronous_commit=off"]);
@@ -117,7 +119,7 @@ impl Postgres {
         self.server = Some(command.stderr(self.log.try_clone()?).spawn()?);
         let end = Instant::now() + PATIENCE;
         while let Err(error) = self.query("") {
-            anyhow::ensure!(Instant::now() < end, "Postgres does not start: {error}");
+            anyhow::ensure!(Instant::now() < end, "failed to start Postgres: {error}");
             thread::sleep(Duration::from_millis(100));
         }
         Ok(())
@@ -129,7 +131,7 @@ impl Postgres {
             .map_or(Ok(()), |mut server| Self::stop(&mut server))
     }
 
-    /// Ends a server without a checkpoint.
+    /// Stops a server without a checkpoint.
     pub(super) fn stop(server: &mut Child) -> anyhow::Result<()> {
         kill_process(Pid::from_child(server), Signal::QUIT)?;
         server.wait()?;
@@ -140,20 +142,20 @@ impl Postgres {
         &self.proxy
     }
 
-    /// Makes all commits wait for a synchronous standby that does not exist, or ends that.
+    /// Sets whether commits wait for a synchronous standby that doesn't exist.
     pub(super) fn require_standby(&self, is_required: bool) -> anyhow::Result<()> {
         let names = if is_required { "standby" } else { "" };
         self.query(&format!("alter system set synchronous_standby_names = '{names}'"))?;
         self.query("select pg_reload_conf()").map(drop)
     }
 
-    /// Starts a client that locks the table of the witness for this many seconds.
+    /// Starts a client that locks the witness table for this many seconds.
     pub(super) fn lock_table(&self, seconds: f64) -> anyhow::Result<Child> {
         let script = format!("lock table quorate.quorate_witness; select pg_sleep({seconds})");
         Ok(self.psql(&script).stdout(Stdio::null()).spawn()?)
     }
 
-    /// Returns the number of sessions of the replicas that wait for a lock or for a standby.
+    /// Returns how many of the replicas' sessions are waiting for a lock or a standby.
     pub(super) fn waiting_sessions(&self) -> anyhow::Result<usize> {
         let waits = "wait_event_type = 'Lock' or wait_event = 'SyncRep'";
         let count = self.query(&format!("select count(*) from pg_stat_activity where {waits}"))?;
@@ -176,7 +178,7 @@ impl Postgres {
         command
     }
 
-    /// Postgres does not run as root, so its programs get a user namespace.
+    /// Postgres refuses to run as root, so its programs run in a user namespace.
     fn command(&self, program: &str) -> Command {
         let mut command = tool("unshare");
         command

@@ -44,7 +44,7 @@ impl Node for Cluster {
         })
     }
 
-    /// The clients end with the process.
+    /// The clients die with the process.
     fn has_ended(&self) -> bool {
         false
     }

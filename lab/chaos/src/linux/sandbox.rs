@@ -1,7 +1,7 @@
-//! Runs the test as the first process of its own process, mount and network namespaces.
+//! Runs the test as the init process of new PID, mount and network namespaces.
 //!
-//! When that process ends, the kernel kills all others and removes their networks and mounts. It ends at the latest with
-//! its standard input, a pipe from the launcher. So even SIGKILL leaves nothing behind.
+//! When that process exits, the kernel kills all the others and removes their networks and mounts. It also
+//! exits when its stdin, a pipe from the launcher, is closed, so even SIGKILL leaves nothing behind.
 
 use super::{Args, ERROR, INTERRUPTED, network, note, write};
 use anyhow::{Context as _, bail, ensure};
@@ -19,7 +19,7 @@ use std::{env, fs, thread};
 const MOUNT_RUN: [&str; 4] = ["-t", "tmpfs", "chaos", "/run"];
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Starts this program again inside the sandbox. Returns its exit code.
+/// Re-executes this program inside the sandbox, and returns its exit code.
 pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
     require("unshare", "util-linux")?;
     let probe = |as_user| execute(unshare(as_user).arg("mount").args(MOUNT_RUN)).map(|()| as_user);
@@ -61,10 +61,10 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
         .process_group(0)
         .spawn()?;
 
-    let mut pipe = child.stdin.take().context("the sandbox has no input")?;
+    let mut pipe = child.stdin.take().context("the sandbox has no stdin")?;
     while child.try_wait()?.is_none() {
         if signalled.load(Ordering::Relaxed) {
-            note("ends after this fault, and checks the run. A second signal ends it at once");
+            note("finishing this fault and checking the run; signal again to exit immediately");
             // This fails only if the run has just ended.
             let _ = pipe.write_all(b"\n");
             break;
@@ -75,11 +75,11 @@ pub(super) fn launch(args: &Args) -> anyhow::Result<u8> {
     let status = child.wait()?;
     let code = status
         .code()
-        .with_context(|| format!("the sandbox ended with {status}"))?;
+        .with_context(|| format!("the sandbox exited with {status}"))?;
     Ok(code.try_into().unwrap_or(ERROR))
 }
 
-/// Gives the sandbox its own `/run` and name server, and ties its end to that of the launcher.
+/// Gives the sandbox its own `/run` and DNS server, and makes it exit when the launcher does.
 pub(super) fn prepare() -> anyhow::Result<()> {
     ensure!(std::process::id() == 1, "--inside is only for internal use");
 
@@ -113,7 +113,7 @@ pub(super) fn is_interrupted() -> bool {
     IS_INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Returns a command that is also found in the folders for administrators.
+/// Returns a command that is also looked up in the `sbin` directories.
 pub(super) fn tool(name: &str) -> Command {
     let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
@@ -122,17 +122,19 @@ pub(super) fn tool(name: &str) -> Command {
     command
 }
 
-/// Runs a command to its end, which must be a success.
+/// Runs a command to completion, and fails unless it succeeds.
 pub(super) fn execute(command: &mut Command) -> anyhow::Result<()> {
     let name = command.get_program().display().to_string();
-    let output = command.output().with_context(|| format!("cannot run `{name}`"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("failed to run `{name}`"))?;
     let message = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{name}` failed: {}", message.trim());
     Ok(())
 }
 
 fn require(name: &str, package: &str) -> anyhow::Result<()> {
-    execute(tool(name).arg("-V")).with_context(|| format!("the package {package} must be installed"))
+    execute(tool(name).arg("-V")).with_context(|| format!("the {package} package must be installed"))
 }
 
 fn unshare(as_user: bool) -> Command {
@@ -142,9 +144,9 @@ fn unshare(as_user: bool) -> Command {
     command
 }
 
-/// Builds the `quorate` command from the source of this program, with the same profile.
+/// Builds the `quorate` binary from the same source tree and with the same profile as this program.
 fn build_quorate() -> anyhow::Result<PathBuf> {
-    const FAILED: &str = "cannot build the `quorate` command; name one with --quorate";
+    const FAILED: &str = "failed to build `quorate`; pass an existing binary with --quorate";
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args([
         "build",
@@ -154,7 +156,7 @@ fn build_quorate() -> anyhow::Result<PathBuf> {
     cargo.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../agent/cli/Cargo.toml"));
     cargo.args((!cfg!(debug_assertions)).then_some("--release"));
 
-    // `cargo run` sets these. Build scripts watch them, and would run again each time.
+    // `cargo run` sets these, and build scripts that watch them would rerun every time.
     remove_variables(&mut cargo, "CARGO_PKG_");
     remove_variables(&mut cargo, "CARGO_MANIFEST_");
 

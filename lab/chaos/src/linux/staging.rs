@@ -1,4 +1,4 @@
-//! A second service on a host of its own. It has the key and the URL of the first service, and a restored dump.
+//! A second service on a separate host, with the first service's key and witness URL, and a restored dump.
 
 use super::network;
 use super::postgres::Postgres;
@@ -7,15 +7,15 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The host of the second service. No fault hits it.
+/// The second service's host, which faults never hit.
 pub(super) const HOST: usize = HOSTS;
 const SOCKET: &str = "/run/staging.sock";
 const POLL: Duration = Duration::from_millis(200);
 /// A generous bound on the time until all voters have heard of a write, which takes one heartbeat interval.
 const NEWS_DELAY: Duration = Duration::from_secs(2);
 
-/// Restores a dump of `witness`, and runs an agent on it for at least this time. `command` has the settings of that
-/// agent. Returns what the agent has done wrong.
+/// Restores a dump of `witness`, and runs an agent against it for at least the given time. `command` carries
+/// the agent's settings. Returns what the agent did wrong, if anything.
 pub(super) fn run(
     witness: &Postgres,
     program: &str,
@@ -44,11 +44,11 @@ pub(super) fn run(
         // After a takeover, the first service no longer writes to the record that was copied.
         let is_obsolete = group(&witness.record()?) != group(&dumped);
         if ask(program, "members")?.lines().count() > 2 {
-            break Some("has joined the first service");
+            break Some("joined the first service");
         } else if began.elapsed() > length && (is_reported || is_obsolete) {
             break None;
         } else if began.elapsed() > PATIENCE {
-            break Some("has not reported that its record is a copy");
+            break Some("did not report that its record is a copy");
         }
     };
 
@@ -58,7 +58,7 @@ pub(super) fn run(
     Ok(failure)
 }
 
-/// Returns the output of a subcommand. It is empty until the agent listens.
+/// Returns a subcommand's output, which is empty until the agent is listening.
 fn ask(program: &str, subcommand: &str) -> anyhow::Result<String> {
     let output = network::on_host(HOST)
         .args([program, subcommand, "--socket", SOCKET])

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Maximum number of violations in the text.
+/// The most violations to print in the text summary.
 const MAX_PRINTED: usize = 20;
 
 #[derive(Default, Serialize)]
@@ -28,7 +28,7 @@ pub(super) struct Summary {
 #[derive(Default, Serialize)]
 pub(super) struct Operations {
     requests: usize,
-    /// Requests that ended with an error, mostly because their node was stopped.
+    /// Requests that failed, mostly because their node was stopped.
     failed: usize,
     grants_by_library: usize,
     grants_by_agent: usize,
@@ -146,7 +146,7 @@ impl fmt::Display for Summary {
             f,
             "locks: {requests} requests, {failed} failed, {library} grants by the library, {agent} by agents, {lost} lost"
         )?;
-        writeln!(f, "database: {writes} writes, {fenced} refused for their token\n")?;
+        writeln!(f, "database: {writes} writes, {fenced} refused by fencing\n")?;
 
         writeln!(f, "                     longest without a grant")?;
         writeln!(f, "fault         count    all locks    one lock")?;

@@ -10,17 +10,17 @@ use tokio::time::sleep;
 
 pub(super) const TTL: Duration = Duration::from_secs(2);
 pub(super) const KEYS: [&str; 4] = ["a", "b", "c", LONG_KEY];
-/// Locks that are held briefly, so that a time without a grant is an outage.
+/// Locks that are only held briefly, so that any gap between grants is an outage.
 pub(super) const SHORT_KEYS: &[&str] = KEYS.split_at(3).0;
 /// A lock that is held for longer than its ttl, so that it needs renewals.
 pub(super) const LONG_KEY: &str = "long";
-/// Interval at which a holder checks its lease.
+/// How often a holder checks its lease.
 const STEP: Duration = Duration::from_millis(20);
-/// Interval between reads of the view, and between requests that fail.
+/// How often to read the view, and to retry failed requests.
 const POLL: Duration = Duration::from_millis(250);
-/// Delay of the write of a holder that has lost its lock. It imitates a write that was already on its way.
+/// How long a holder that lost its lock delays its write, to mimic a write that was already in flight.
 const LATE: Duration = Duration::from_secs(2);
-/// With `--ignore-loss`: time for which a holder continues after the loss.
+/// With `--ignore-loss`, how long a holder keeps working after losing its lock.
 const OVERRUN: Duration = Duration::from_secs(6);
 
 /// A node, reached through the library or through an agent.
@@ -45,7 +45,7 @@ pub(super) struct Workload<N> {
 }
 
 impl<N: Node> Workload<N> {
-    /// Runs the clients until the node has ended.
+    /// Runs the clients until the node stops.
     pub(super) async fn run(node: N, process: usize, seed: u64, ignore_loss: bool) -> anyhow::Result<()> {
         let workload = Self {
             node,
@@ -71,7 +71,7 @@ impl<N: Node> Workload<N> {
             let length = Duration::from_millis(rng.u64(hold_ms.clone()));
             self.increment(key, length)
                 .await
-                .context("cannot reach the database")?;
+                .context("failed to reach the database")?;
             sleep(Duration::from_millis(rng.u64(..600))).await;
         }
         Ok(())
@@ -106,7 +106,7 @@ impl<N: Node> Workload<N> {
         if !check() {
             report(
                 now(),
-                Step::Failed("the lease ended before its first use".to_owned()),
+                Step::Failed("the lease expired before its first use".to_owned()),
             );
             return Ok(());
         }
@@ -131,7 +131,7 @@ impl<N: Node> Workload<N> {
             sleep(STEP).await;
         }
 
-        // The lease has ended. Write anyway, as a stalled holder would, to put the fencing to the test.
+        // The lease has expired. Write anyway, as a stalled holder would, to test the fencing.
         report(now(), Step::Lost);
         drop(guard);
         let end = now() + OVERRUN;
@@ -146,7 +146,7 @@ impl<N: Node> Workload<N> {
     async fn report_views(&self) -> anyhow::Result<()> {
         let mut last = None;
         while !self.node.has_ended() {
-            // An agent does not answer while it starts or ends.
+            // An agent doesn't respond while it is starting or stopping.
             if let Ok(view) = self.node.view().await
                 && last.as_ref() != Some(&view)
             {

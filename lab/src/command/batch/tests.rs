@@ -2,7 +2,7 @@ use super::*;
 
 fn collect(seeds: Seeds, jobs: usize, until: u64) -> Vec<(u64, u64)> {
     let mut got = Vec::new();
-    // Among ten seeds, later ones take less time. So results are finished out of order if threads run in parallel.
+    // Within each block of ten seeds, later ones are faster, so parallel threads finish out of order.
     let work = |seed: u64| (0..(9 - seed % 10) * 1_000).fold(seed, |a, b| std::hint::black_box(a ^ b ^ b));
     let each = |seed, result| {
         got.push((seed, result));

@@ -12,24 +12,25 @@ use quorate_sim::{
 
 /// The lock that each process requests and never releases.
 const HELD_LOCK: &str = "kept";
-/// Time of the first requests for this lock, from the start.
+/// How long after the start this lock is first requested.
 const REQUEST_AFTER: Duration = Duration::from_secs(4);
 /// Maximum size of a message that the first host accepts, in bytes.
 const SMALL_MESSAGE: usize = 4_096;
 /// The topic of the subscription at the end of a run.
 const STREAM_TOPIC: &str = "stream";
-/// The time for each step of that subscription.
+/// Time allowed for each step of that subscription.
 const FRAME_ARRIVES_WITHIN: Duration = Duration::from_millis(100);
-/// Time that the sender of a forged frame continues to run, and time until its host runs a new process.
+/// How long the sender of a forged frame keeps running, and how long its host then waits to restart it.
 const SENDER_RUNS_FOR: Duration = Duration::from_millis(200);
 const DOWNTIME: Duration = Duration::from_secs(1);
-/// Time for the users to wait for their last batch of locks, and to release it. A batch can fill the table of locks.
+/// Time allowed for the workload to acquire and release its last batch of locks. A batch can fill the lock
+/// table.
 const BATCH_ENDS_WITHIN: Duration = Duration::from_secs(4);
 
-/// Maximum number of datagrams that arrive in a second. Correct members send a few hundred.
+/// Maximum number of datagrams delivered per second. Well-behaved members send a few hundred.
 const MAX_RATE: u64 = 20_000;
 
-/// Duration of the recovery after the restart of the sender, and after the restart of all hosts except the receiver's.
+/// Recovery times after restarting the sender, and after restarting every host except the receiver's.
 pub(super) type Recovery = [Duration; 2];
 
 /// Returns all frames that nodes accept in a run of this schedule, in order.
@@ -39,12 +40,12 @@ pub(super) fn frames_of(schedule: &Schedule) -> Vec<ReceivedFrame> {
     recorded_frames()
 }
 
-/// Runs a schedule until `receiver` accepts a forged frame. Then the sender crashes or leaves, and a new process takes
-/// its place. When the cluster works again, all hosts except the receiver's restart. So a new group begins with the
-/// numbers that the receiver knows.
+/// Runs a schedule until `receiver` accepts a forged frame. The sender then crashes or leaves, and is
+/// replaced by a new process. Once the cluster has recovered, every host except the receiver's restarts, so
+/// that a new group starts from the numbers that the receiver remembers.
 ///
 /// # Errors
-/// The first violation, for example a recovery that takes too long, or two holders of one lock.
+/// Returns the first violation, such as a slow recovery or a lock with two holders.
 pub(super) fn run_forged(
     schedule: &Schedule,
     frame: ForgedFrame,
@@ -69,7 +70,7 @@ pub(super) fn run_forged(
     let first = match sender {
         Some(host) if leaves => FaultKind::Leave { host },
         Some(host) => FaultKind::Crash { host },
-        // The sender has already ended, but its session and its frames in flight can outlast it.
+        // The sender is already gone, but its session and its in-flight frames can outlive it.
         None => FaultKind::Crash { host: others[0] },
     };
     let first = restart(&mut sim, &[first]);
@@ -83,13 +84,13 @@ pub(super) fn run_forged(
     }
 }
 
-/// Runs until the forged frame was accepted, or to the end of the chaos.
+/// Runs until the forged frame is accepted or the chaos phase ends.
 fn begin(schedule: &Schedule, frame: Option<ForgedFrame>) -> Sim<Users> {
     let builder = Sim::builder()
         .schedule(schedule.clone())
         .checkers(false)
         .collect_violations()
-        // The first host refuses some messages of the others.
+        // Make the first host reject some of the others' messages as too large.
         .config(|host, config| match host {
             Host(0) => config.max_message_size(SMALL_MESSAGE),
             _ => config,
@@ -125,7 +126,7 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
         deadline: None,
     };
 
-    // The users would end the stream with their reply.
+    // Otherwise the workload would reply, which ends the stream.
     sim.set_reading(owner, false);
     let to = Target::Node(sim.id(owner));
     let sent = sim.with(subscriber, |cx| {
@@ -140,7 +141,7 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
                     let to = message.reply_to;
                     let set = SubscriberSetId::new(to);
 
-                    // A forged subscription can have ended already.
+                    // A forged subscription may already have ended.
                     let is_open = node.open_stream(now, to, set, "first".into());
                     if is_open {
                         node.send_shared(now, to.sender(), set, "shared".into());
@@ -162,7 +163,7 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
     sim.run_for(FRAME_ARRIVES_WITHIN);
 }
 
-/// Requests the lock that is never released, from all processes.
+/// Makes every process request the lock that is never released.
 fn request_held_lock(sim: &mut Sim<Users>) {
     for index in sim.apps().map(|(index, _)| index).collect::<Vec<_>>() {
         let request = LockRequest::new(HELD_LOCK).wait(Duration::from_secs(3600));
@@ -171,7 +172,7 @@ fn request_held_lock(sim: &mut Sim<Users>) {
     }
 }
 
-/// Restarts processes. Returns the time until everything works again.
+/// Restarts processes, and returns how long the cluster took to recover.
 fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
     let config: Config = sim
         .world()
@@ -206,7 +207,7 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
     elapsed
 }
 
-/// Reports two holders of the lock that is never released, and members that send without end.
+/// Detects two holders of the never-released lock, and members that never stop sending.
 #[derive(Debug, Default)]
 struct Damage {
     /// Whether only one process can hold the lock. Without a quorum, several can.
@@ -241,7 +242,7 @@ impl Observer for Damage {
 
                 self.arrivals += 1;
                 if self.arrivals > MAX_RATE {
-                    return Err("members reply to each other endlessly".to_owned());
+                    return Err("members are stuck in a reply loop".to_owned());
                 }
             }
             SimEvent::Event {
@@ -259,7 +260,7 @@ impl Observer for Damage {
                         return Err(format!("{} and {} hold the same lock", first.node, second.node));
                     }
                 }
-                LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
+                LockEvent::Lost { id, .. } | LockEvent::Released { id, .. } => {
                     self.holders
                         .retain(|holder| holder.node != node || holder.lock != id);
                 }

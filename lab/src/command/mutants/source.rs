@@ -1,14 +1,14 @@
-//! Finds pieces of code in Rust source. White space and comments make no difference.
+//! Finds code fragments in Rust source, ignoring whitespace and comments.
 
 use std::ops::Range;
 
-/// A file of Rust source.
+/// A Rust source file.
 pub(super) struct Source {
-    /// The code without white space and comments.
+    /// The code without whitespace and comments.
     code: String,
-    /// Position in the file of each byte of `code`.
+    /// The file offset of each byte in `code`.
     places: Vec<usize>,
-    /// Bytes of `code` that are part of a string or of a character.
+    /// The ranges of `code` that are string or character literals.
     literals: Vec<Range<usize>>,
 }
 
@@ -48,7 +48,7 @@ impl Source {
             .collect()
     }
 
-    /// As [`find`](Self::find), only inside the items that begin with the words `item`, for example `fn poll_event`.
+    /// Like [`find`](Self::find), but only searches items that start with `item`, such as `fn poll_event`.
     pub(super) fn find_in(&self, item: &str, code: &str) -> Vec<Range<usize>> {
         let items = self.occurrences(item).into_iter();
         let items: Vec<_> = items.filter_map(|words| self.item(words)).collect();
@@ -68,8 +68,8 @@ impl Source {
         found.map(|(start, _)| start..start + code.len()).collect()
     }
 
-    /// Returns the range in the file of the item with these first words. `None` if the words end elsewhere: `fn send`
-    /// is not the beginning of `fn send_all`.
+    /// Returns the file range of the item that starts with these words. Returns `None` for a partial word, so
+    /// that `fn send` doesn't match `fn send_all`.
     fn item(&self, words: Range<usize>) -> Option<Range<usize>> {
         let continues = |at: usize| {
             let is_adjacent = self.places.get(at) == Some(&(self.places[at - 1] + 1));
@@ -102,7 +102,7 @@ impl Source {
     }
 }
 
-/// Returns the length of the string or character at the start of `text`, if there is one.
+/// Returns the length of the string or character literal at the start of `text`, if there is one.
 fn literal_len(text: &str) -> Option<usize> {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''))?;
     let mut is_escaped = false;

@@ -1,4 +1,4 @@
-//! Configs in which the witness fails over, and loses any number of its last writes.
+//! Configs in which the witness fails over and loses any number of its latest writes.
 
 use super::Config;
 use super::ScriptStep::{
@@ -29,7 +29,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-takeover",
-        about: "a failover undoes a takeover, and the earlier leader tries to go on",
+        about: "a failover undoes a takeover, and the old leader tries to carry on",
         script: &[Write(0, TakeOver), Read(1), Tick, Write(1, TakeOver), Lock(1, 1)],
         writes: 2,
         locks: 1,
@@ -38,7 +38,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-unused",
-        about: "a failover brings back a takeover whose answer was lost, after another group has begun",
+        about: "a failover restores a takeover whose reply was lost, after another group has started",
         script: &[],
         purposes: &[TakeOver],
         writes: 3,
@@ -48,7 +48,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-twice",
-        about: "two failovers, of which the second can bring back what the first has undone",
+        about: "two failovers, where the second can restore what the first undid",
         failovers: 2,
         writes: 2,
         stale_reads: true,
@@ -73,7 +73,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-standby",
-        about: "two seats: a failover undoes a promotion or the removal of a name, and both seats try to go on",
+        about: "two seats: a failover undoes a promotion or a standby's removal, and both try to carry on",
         script: named![],
         purposes: &[Renew, Promote],
         writes: 2,
@@ -87,7 +87,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-promoting",
-        about: "two seats: a failover undoes a promotion whose confirmation is still on its way",
+        about: "two seats: a failover undoes a promotion whose confirmation is still in flight",
         script: named![Land(1, Promote), FailOver(1)],
         purposes: &[Renew, Promote],
         writes: 1,
@@ -99,7 +99,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-removed",
-        about: "two seats: the leader has gone on alone, and a failover brings the name of its standby back",
+        about: "two seats: the leader has carried on alone, and a failover restores its standby's name",
         script: named![Write(0, Renew), Empty(0, 1), Between(0, 0), Lock(0, 0)],
         purposes: &[Renew, Promote],
         writes: 2,
@@ -111,7 +111,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "failover-deposed",
-        about: "three seats: a failover undoes the write of a new leader, which the earlier leader does not know of",
+        about: "three seats: a failover undoes a new leader's write, unknown to the old leader",
         spares: 3,
         script: three_seats![
             Campaign(1),

@@ -1,5 +1,5 @@
-//! Configs about leases: one lock, two owners and a clock. Each covers one part of a lease, because all parts
-//! together would have too many states.
+//! Lease configs: one lock, two owners and a clock. Each covers one phase of a lease's life, because all
+//! phases together would have too many states.
 
 use super::ScriptStep::{
     Between, Campaign, Crash, CreateGroup, Due, Empty, Heartbeat, Lock, Open, Release, Settle,
@@ -16,8 +16,9 @@ pub(super) const LOCKS: Config = Config {
     ..NO_STEPS
 };
 
-/// A group with two of three seats filled, whose leader has begun two rounds. The process on host 2 has no seat. A
-/// leader treats leases as in a full group, and entries can be stored in fewer orders.
+/// A group with two of three seats filled, whose leader has started two rounds. The process on host 2 has no
+/// seat. The leader handles leases just as in a full group, but there are fewer orders in which entries can
+/// be stored.
 macro_rules! two_of_three {
     ($($then:expr),*) => {
         &[
@@ -27,7 +28,7 @@ macro_rules! two_of_three {
     };
 }
 
-/// A group of three that grants locks, and further steps.
+/// A group of three that grants locks, followed by the given steps.
 macro_rules! working {
     ($($then:expr),*) => {
         &[StartBootstrap(0), Settle, CreateGroup(0), Settle, Open(0), Settle, $($then),*]
@@ -116,7 +117,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "locks-deposed",
-        about: "another leader serves while the lock is held, and the earlier leader does not know it",
+        about: "a new leader serves while the lock is held, unknown to the old leader",
         script: working![Lock(2, 0), Settle, Campaign(1), Between(1, 2)],
         locks: 1,
         owners: &[1],
@@ -131,7 +132,7 @@ pub(super) const ALL: &[Config] = &[
     Config {
         name: "locks-own-term",
         about: "a lease ends after its grant was lost, then another lease and another leader begin",
-        // Among three seats, the next leader would apply each entry when it stores that entry.
+        // With three seats, the next leader would apply each entry as soon as it stored it.
         seats: 4,
         script: working![
             Lock(2, 0),
@@ -157,7 +158,7 @@ pub(super) const ALL: &[Config] = &[
     Config {
         name: "locks-later-signs",
         about: "the lock is released while an owner waits, and another leader is elected",
-        // A waiter with a seat would take its lock from the log of the next leader.
+        // A waiter with a seat would take its lock from the next leader's log.
         observers: 1,
         script: working![Lock(0, 0), Settle, Lock(3, 0), Settle, Release(0, 0)],
         terms: 2,

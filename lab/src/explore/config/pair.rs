@@ -1,5 +1,5 @@
-//! Configs in which the owner is a follower with a seat, so that it commits its grant itself and takes its lease from
-//! the log.
+//! Configs in which the owner is a seated follower, which commits its own grant and takes its lease from the
+//! log.
 
 use super::ScriptStep::{
     Crash, CreateGroup, Empty, Fill, Heartbeat, Learn, Lock, Open, Release, Settle, StartBootstrap, Tick,
@@ -11,7 +11,7 @@ use super::witness::WITNESS;
 use super::{Config, NO_STEPS, ONE_TOKEN, Wall};
 use quorate_core::locks::Purpose::{self, NameStandby, Promote, Renew, TakeOver};
 
-/// A group with a witness and three seats, and further steps.
+/// A group with a witness and three seats, followed by the given steps.
 macro_rules! three_seats {
     ($($then:expr),*) => {
         two_seats![Learn(0, 2), Settle, Heartbeat(0), Settle, Fill(0, 2), Settle, Heartbeat(0), Settle $(, $then)*]
@@ -63,7 +63,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "pair-five",
-        about: "with five seats, a leader and a follower are no quorum",
+        about: "with five seats, a leader and a follower are not a quorum",
         seats: 5,
         script: working![],
         terms: 2,
@@ -76,7 +76,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "pair-learner",
-        about: "a leader and a replica without a seat are no quorum",
+        about: "a leader and a replica without a seat are not a quorum",
         spares: 4,
         script: three_seats![Learn(0, 3), Settle],
         owners: &[3],
@@ -112,7 +112,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "pair-ceiling",
-        about: "the tokens of a write are used up, and another process takes over",
+        about: "a write's tokens are used up, and another process takes over",
         room: ONE_TOKEN,
         ttl: 1,
         wall: Wall::Stopped,
@@ -129,7 +129,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "pair-release",
-        about: "the record is released while a grant is on its way",
+        about: "the record is released while a grant is in flight",
         script: two_seats![],
         ttl: 1,
         purposes: &[Purpose::Release, TakeOver],
@@ -141,7 +141,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "pair-standby",
-        about: "the leader and its standby both try to go on alone",
+        about: "the leader and its standby both try to carry on alone",
         script: two_seats![Write(0, NameStandby)],
         purposes: &[Renew, Promote],
         writes: 2,

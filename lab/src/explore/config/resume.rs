@@ -13,7 +13,7 @@ const RESUME: Config = Config {
     ..LOCKS
 };
 
-/// A lease and the mandate of its leader have run out.
+/// A lease and its leader's mandate have both expired.
 const LAPSED: Config = Config {
     script: &[Write(0, TakeOver), Lock(1, 0), Settle, Tick, Tick],
     resumable: true,
@@ -28,7 +28,7 @@ const LAPSED: Config = Config {
 pub(super) const ALL: &[Config] = &[
     Config {
         name: "resume-rival",
-        about: "a lease has run out, and is renewed while another owner requests the lock",
+        about: "an expired lease is renewed while another owner requests the lock",
         script: two_of_three![Lock(2, 0), Settle, Tick, Tick],
         locks: 1,
         owners: &[0],
@@ -38,7 +38,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "resume-late-grant",
-        about: "a follower takes its lease from the log and renews it, and the grant of the leader arrives late",
+        about: "a follower takes its lease from the log and renews it, and the leader's grant arrives late",
         script: two_of_three![Lock(1, 0)],
         late_grants: true,
         ticks: 2,
@@ -61,7 +61,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "resume-mandate",
-        about: "the mandate has ended, and the leader renews it and the suspended lease while another owner waits",
+        about: "the leader renews its expired mandate and the suspended lease while another owner waits",
         writers: &[0],
         purposes: &[Renew],
         owners: &[0],
@@ -70,7 +70,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "resume-takeover",
-        about: "the mandate has ended, and another process takes over and requests the lock of the suspended lease",
+        about: "the mandate has expired, and another process takes over and requests the suspended lock",
         spares: 3,
         writers: &[2],
         purposes: &[TakeOver],

@@ -1,40 +1,41 @@
-//! Configs with a standby: two seats, of which the witness lets one go on alone.
+//! Configs with a standby: there are two seats, and the witness lets one of them carry on alone.
 //!
-//! The answer to each write can be lost or late, and a write can land after its writer has given it up. A handover is
-//! an election in which the candidate can inherit the mandate.
+//! The reply to any write can be lost or late, and a write can land after its writer has given up on it. A
+//! handover is an election in which the candidate can inherit the mandate.
 
 use super::ScriptStep::{Abandon, Campaign, Empty, Fill, Heartbeat, Learn, Lock, Settle, Write};
 use super::witness::WITNESS;
 use super::{Config, ScriptStep};
 use quorate_core::locks::Purpose::{NameStandby, Promote, Release, Renew, TakeOver};
 
-/// Common bounds: the leader may remove the name of its standby, and the standby may promote itself.
+/// Common bounds: the leader may remove its standby's name, and the standby may promote itself.
 const STANDBY: Config = Config {
     purposes: &[Renew, Promote],
     terms: 2,
     ..WITNESS
 };
 
-/// The leader on host 0 gives the second seat to host 1 after these steps, and further steps follow.
+/// Runs the first list of steps, gives the second seat to host 1, and then runs the remaining steps. Host 0
+/// leads.
 macro_rules! second_seat {
     ([$($first:expr),*] $(, $then:expr)*) => {
         &[$($first,)* Learn(0, 1), Settle, Heartbeat(0), Settle, Fill(0, 1), Settle, Heartbeat(0), Settle $(, $then)*]
     };
 }
 
-/// A group with two seats, whose leader has begun three rounds, and further steps.
+/// A group with two seats, whose leader has started three rounds, followed by the given steps.
 macro_rules! two_seats {
     ($($then:expr),*) => { second_seat![[Write(0, TakeOver)] $(, $then)*] };
 }
 
-/// The same with host 1 as the standby.
+/// Like `two_seats`, with host 1 as the standby.
 macro_rules! named {
     ($($then:expr),*) => { two_seats![Write(0, NameStandby) $(, $then)*] };
 }
 
 pub(super) use {named, second_seat, two_seats};
 
-/// The seats go from 1 to 2, 3 and 2, with a standby each time that they are two. Host 2 holds the lock.
+/// The seat count goes from 1 to 2, 3 and 2, with a standby whenever it is 2. Host 2 holds the lock.
 const SCALED: &[ScriptStep] = named![
     Lock(2, 0),
     Settle,
@@ -57,7 +58,7 @@ const SCALED: &[ScriptStep] = named![
 pub(super) const ALL: &[Config] = &[
     Config {
         name: "standby-partition",
-        about: "two seats: the leader and its standby both try to go on alone, and grant the lock",
+        about: "two seats: the leader and its standby both try to carry on alone and grant the lock",
         script: named![],
         writes: 3,
         changes: 1,
@@ -84,7 +85,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "standby-election",
-        about: "two seats: a promotion beside an election, after which the leader empties a seat",
+        about: "two seats: a promotion races with an election, and then the leader empties a seat",
         script: named![],
         writes: 2,
         changes: 1,
@@ -94,7 +95,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "standby-release",
-        about: "two seats: a promotion beside a release and a takeover, with stale reads",
+        about: "two seats: a promotion races with a release and a takeover, with stale reads",
         script: named![],
         purposes: &[Promote, Release, TakeOver],
         ttl: 1,
@@ -244,7 +245,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "standby-abandoned",
-        about: "the standby abandons its group during its promotion, and joins again with a part of the log",
+        about: "the standby abandons its group during its promotion, and rejoins with a partial log",
         script: named![],
         purposes: &[Promote],
         writes: 1,

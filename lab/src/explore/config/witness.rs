@@ -15,14 +15,14 @@ pub(super) const WITNESS: Config = Config {
     ..NO_STEPS
 };
 
-/// A group whose only seat is on host 0, with learners on hosts 1 and 2, and further steps.
+/// A group with one seat on host 0 and learners on hosts 1 and 2, followed by the given steps.
 macro_rules! one_seat {
     ($($then:expr),*) => {
         &[Write(0, TakeOver), Learn(0, 1), Learn(0, 2), Settle, Heartbeat(0), Settle, $($then),*]
     };
 }
 
-/// A group with three seats, whose leader has begun three rounds, and further steps.
+/// A group with three seats, whose leader has started three rounds, followed by the given steps.
 macro_rules! three_seats {
     ($($then:expr),*) => {
         one_seat![Fill(0, 1), Settle, Heartbeat(0), Settle, Fill(0, 2), Settle $(, $then)*]
@@ -54,7 +54,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "witness-replaced",
-        about: "another process takes over, and the earlier leader tries to go on",
+        about: "another process takes over, and the old leader tries to carry on",
         ttl: 1,
         writes: 3,
         stale_reads: true,
@@ -76,7 +76,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "witness-drift",
-        about: "the leader's clock is 50 % too slow, and the clock of the next leader is 50 % too fast",
+        about: "the leader's clock is 50 % too slow, and the next leader's is 50 % too fast",
         ttl: 3,
         drift: 500,
         slow_leaders: &[0],
@@ -132,7 +132,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "witness-own-term",
-        about: "four seats: a leader is elected that has stored a grant, but has not applied it",
+        about: "four seats: the newly elected leader has stored a grant but not applied it",
         spares: 4,
         script: three_seats![
             Learn(0, 3),
@@ -155,7 +155,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "witness-deposed",
-        about: "three seats: another leader has a mandate, the earlier leader does not know it, and is elected again",
+        about: "three seats: the old leader is re-elected, unaware that another leader has a mandate",
         spares: 3,
         script: three_seats![Campaign(1), Between(1, 2), Write(1, Renew)],
         terms: 3,
@@ -172,7 +172,7 @@ pub(super) const ALL: &[Config] = &[
         name: "witness-inherited",
         about: "three seats: a candidate inherits the mandate, grants a lock, and releases the record",
         spares: 3,
-        // No heir takes more than `max_ttl`, so a part of the mandate has to be used up.
+        // An heir never takes more than `max_ttl`, so part of the mandate has to be used up first.
         script: three_seats![Tick],
         terms: 2,
         candidates: &[1],
@@ -186,7 +186,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "witness-skipped",
-        about: "three seats: a leader has released the record, and the leader before it gets the request of a third",
+        about: "three seats: a leader has released the record, and its predecessor hears from a third",
         spares: 3,
         script: three_seats![Campaign(1), Between(1, 2), Write(1, Release)],
         terms: 3,

@@ -1,4 +1,4 @@
-//! Steps as text.
+//! Human-readable descriptions of steps.
 
 use super::super::locks::LockAction;
 use super::super::process::{Action, message_name, name, node};
@@ -47,7 +47,7 @@ impl Space {
                     Action::StartBootstrap => "becomes a bootstrap candidate".to_owned(),
                     Action::CreateGroup(_) => "creates a group".to_owned(),
                     Action::Campaign => "campaigns".to_owned(),
-                    Action::Heartbeat => "begins a round".to_owned(),
+                    Action::Heartbeat => "starts a round".to_owned(),
                     Action::Open => "appends Open".to_owned(),
                     Action::Learn(raft_id) => format!("adds {} as a learner", peer(raft_id)),
                     Action::Fill(raft_id) => format!("fills a seat with {}", peer(raft_id)),

@@ -1,4 +1,4 @@
-//! The steps before a search.
+//! Runs the setup script that precedes a search.
 
 use super::super::config::ScriptStep;
 use super::super::locks::LockAction;
@@ -9,10 +9,10 @@ use std::array;
 use std::collections::BTreeSet;
 
 impl Space {
-    /// Runs the script of the config. Returns the state after it, and adds its steps to `trace`.
+    /// Runs the config's script, appends its steps to `trace`, and returns the resulting state.
     ///
     /// # Errors
-    /// A description of the violated rule. With a deliberate bug, the script alone may violate one.
+    /// Returns a description of the violated rule. With a mutant enabled, even the script can violate one.
     pub(in super::super) fn run_script(&mut self, trace: &mut Vec<String>) -> Result<State, String> {
         let mut state = self.initial_state();
         for &script_step in self.config.script {
@@ -86,9 +86,9 @@ impl Space {
         }
     }
 
-    /// Lets the clock advance until a leader has waited for the grace, and lets it open its group.
+    /// Advances the clock until the leader has waited out the grace period, and then has it open its group.
     fn open(&mut self, state: &mut State, host: usize, trace: &mut Vec<String>) -> Result<(), String> {
-        // The grace is at most twice the longest lease.
+        // The grace period is at most twice the longest lease.
         for _ in 0..=2 * self.config.ttl {
             if self.take_step(state, Step::Action(host, Action::Open), trace)? {
                 return Ok(());
@@ -96,7 +96,7 @@ impl Space {
             self.take_step(state, Step::Tick, trace)?;
             self.grace_ticks += 1;
         }
-        panic!("the script of {} stops at: {trace:#?}", self.config.name);
+        panic!("the {} script got stuck after: {trace:#?}", self.config.name);
     }
 
     /// Returns the step in which a process reads the current record.
@@ -106,7 +106,7 @@ impl Space {
         Step::Action(host, Action::ReadWitness(self.contents.intern(current)))
     }
 
-    /// Lets a process read the record and send a write, which lands.
+    /// Has a process read the record and send a write, and lets the write land.
     fn land(
         &mut self,
         state: &mut State,
@@ -122,18 +122,18 @@ impl Space {
         self.force_step(state, Step::Land(0), trace)
     }
 
-    /// Takes a step of the script that has to change something.
+    /// Takes a script step that must change something.
     fn force_step(&mut self, state: &mut State, step: Step, trace: &mut Vec<String>) -> Result<(), String> {
         let has_changed = self.take_step(state, step, trace)?;
         assert!(
             has_changed,
-            "the script of {} stops at: {trace:#?}",
+            "the {} script got stuck after: {trace:#?}",
             self.config.name
         );
         Ok(())
     }
 
-    /// Takes a step of the script. Returns whether it changed anything.
+    /// Takes a script step, and returns whether it changed anything.
     fn take_step(&mut self, state: &mut State, step: Step, trace: &mut Vec<String>) -> Result<bool, String> {
         let before = *state;
         let next = self
@@ -146,7 +146,7 @@ impl Space {
         Ok(next.is_some())
     }
 
-    /// Lets `readers` read each of their messages once. Then clears the inboxes of all hosts.
+    /// Has `readers` read each of their messages once, and then clears every host's inbox.
     fn settle(
         &mut self,
         state: &mut State,

@@ -1,4 +1,4 @@
-//! The steps of a search that concern the witness.
+//! The search steps that involve the witness.
 
 use super::super::process::Action;
 use super::{Space, State, Step};
@@ -6,7 +6,7 @@ use quorate_core::LockMode;
 use quorate_core::locks::Purpose;
 
 impl Space {
-    /// Adds the steps of the witness, and the calls of each process to it.
+    /// Adds the witness's own steps, and each process's calls to it.
     pub(super) fn witness_steps(&mut self, state: &State, steps: &mut Vec<Step>) {
         if self.config.mode != LockMode::Witness {
             return;
@@ -42,7 +42,7 @@ impl Space {
         for &purpose in self.config.purposes {
             steps.push(self.write_step(state, host, purpose, self.wall(state)));
 
-            // A wall clock that is behind gives less room. In a takeover, it could make the tokens fall.
+            // A wall clock that is behind leaves less room. In a takeover, it could make tokens go backwards.
             if room.min < room.max && purpose != Purpose::TakeOver {
                 steps.push(self.write_step(state, host, purpose, 0));
             }

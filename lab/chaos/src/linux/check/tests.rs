@@ -8,7 +8,7 @@ struct Case {
 }
 
 impl Case {
-    /// Returns a correct run of 2 s. Token N is held from 10 N to 10 N + 5 ms. Hosts and locks take turns.
+    /// Returns a valid 2 s run in which token N is held from 10N to 10N + 5 ms. Hosts and locks take turns.
     fn new() -> Self {
         let (records, rows) = (Vec::new(), Vec::new());
         let mut case = Self { records, rows };
