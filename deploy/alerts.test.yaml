@@ -13,7 +13,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "alpha does not answer. Start it before another voter fails."
+              summary: "alpha is not responding. Start it before another voter fails."
 
   - name: the wait of a new cluster is no alert
     interval: 1m
@@ -26,7 +26,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "alpha gets no locks. `quorate check` on that host names the cause."
+              summary: "alpha cannot acquire locks. Run `quorate check` on that host to see why."
 
   - name: a failing witness is reported at once
     interval: 1m
@@ -39,7 +39,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "The witness fails for alpha. Repair it, or all locks can be lost."
+              summary: "The witness is failing for alpha. Fix it before all locks are lost."
 
   - name: a copy of the record is reported at once
     interval: 1m
@@ -52,7 +52,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "Another process uses a copy of the record of alpha. `quorate check` has its address."
+              summary: "Another process is using a copy of the witness record of alpha. Run `quorate check` for its address."
 
   - name: a full witness is reported at once
     interval: 1m
@@ -65,7 +65,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "Some jobs of alpha do not fit into the witness. Use fewer or shorter keys."
+              summary: "Some job records on alpha do not fit in the witness. Use fewer or shorter keys."
 
   - name: the wait of a new standby is no alert
     interval: 1m
@@ -78,7 +78,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "alpha sees two replicas and no standby. A crash of the coordinator costs all locks."
+              summary: "alpha sees two replicas and no standby. A coordinator crash would lose all locks."
 
   - name: a zone risk is only reported when it lasts
     interval: 5m
@@ -92,7 +92,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "The cluster of alpha may not survive the loss of a zone. `quorate check` says why."
+              summary: "alpha reports that its cluster may not survive the loss of a zone. Run `quorate check` to see why."
 
   - name: surplus voters are reported at once
     interval: 1m
@@ -105,7 +105,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "alpha sees too many voters. Stop the surplus, or a lock can get two holders."
+              summary: "alpha sees too many voters. Stop the extra ones, or a lock could have two holders."
 
   - name: one conflict is an alert
     interval: 1m
@@ -118,7 +118,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "alpha has met a second coordinator. A lock may have had two holders."
+              summary: "alpha detected a split brain with two coordinators. A lock may have had two holders."
 
   - name: a counter that restarts is no loss
     interval: 1m
@@ -131,7 +131,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "Work on alpha has lost its lock. The log has the key and the reason."
+              summary: "alpha lost a lock. See the log for the key and the reason."
 
   - name: one late renewal is no alert
     interval: 1m
@@ -144,7 +144,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "alpha often renews its locks late. Look for load and packet loss."
+              summary: "alpha is often late renewing its locks. Check for high load and packet loss."
 
   - name: a job counts as done if any host knows of its success
     interval: 1m
@@ -158,7 +158,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, key: backup, severity: critical }
             exp_annotations:
-              summary: "backup has not succeeded in time. `quorate jobs` shows how its last run has ended."
+              summary: "backup has not succeeded in time. Run `quorate jobs` to see how its last run ended."
 
   - name: a run that is late for a moment is no alert
     interval: 1m
@@ -171,7 +171,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "A run on alpha has not ended, and a later run is due. The log has the key."
+              summary: "A job on alpha is still running although a later run is due. See the log for the key."
 
   - name: a broken path is reported when it lasts
     interval: 1m
@@ -184,7 +184,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "alpha cannot reach a living replica, so requests for it fail. The log has its address."
+              summary: "alpha cannot reach a live replica, so requests to it are failing. See the log for its address."
 
   - name: an overload is reported when it recurs, although its gauge keeps clearing
     interval: 1m
@@ -198,7 +198,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "Tasks on alpha keep waiting 10 s for their turn. Reduce its load, or add replicas."
+              summary: "Tasks on alpha repeatedly wait 10 s to be scheduled. Reduce its load, or add replicas."
       - { alertname: QuorateApplicationOverloaded, eval_time: 21m }
 
   - name: a skipped receiver is still reported after it has caught up
@@ -212,7 +212,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
-              summary: "A slow replica has missed broadcasts from alpha. The log has its name and the topic."
+              summary: "A slow replica missed broadcasts from alpha. See the log for its name and the topic."
       - { alertname: QuorateReceiversSkipped, eval_time: 9m }
 
   - name: the alerts about entities name their topic
@@ -232,46 +232,46 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, topic: rooms, severity: warning }
             exp_annotations:
-              summary: "An alarm of rooms is overdue. Its instance does not change its row, or its key has no owner."
+              summary: "An alarm for rooms is overdue. Its instance is not updating its row, or its key has no owner."
       - { alertname: QuorateAlarmQueryFails, eval_time: 1m }
       - alertname: QuorateAlarmQueryFails
         eval_time: 9m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
             exp_annotations:
-              summary: "The query for the alarms of rooms fails on alpha. The log has the error."
+              summary: "The alarm query for rooms is failing on alpha. See the log for the error."
       - { alertname: QuorateApplicationBlocked, eval_time: 1m }
       - alertname: QuorateApplicationBlocked
         eval_time: 9m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, severity: critical }
             exp_annotations:
-              summary: "Code on alpha has blocked its thread for 10 s, so its locks are not being renewed. The log has the key."
+              summary: "Code on alpha has blocked its thread for 10 s, so its locks are not being renewed. See the log for the key."
       - { alertname: QuorateShardsSuspended, eval_time: 1m }
       - alertname: QuorateShardsSuspended
         eval_time: 9m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: critical }
             exp_annotations:
-              summary: "The entities of rooms on alpha sleep, because no lease is renewed."
+              summary: "Entities of rooms on alpha are paused because leases are not being renewed."
       - { alertname: QuorateEntitiesDropped, eval_time: 1m }
       - alertname: QuorateEntitiesDropped
         eval_time: 9m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
             exp_annotations:
-              summary: "Entities of rooms on alpha were dropped without a save. The log has the reason."
+              summary: "Entities of rooms on alpha were dropped without saving. See the log for the reason."
       - { alertname: QuorateEntitiesStuck, eval_time: 1m }
       - alertname: QuorateEntitiesStuck
         eval_time: 9m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
             exp_annotations:
-              summary: "Entities of rooms on alpha take no requests. `quorate entities` has their keys."
+              summary: "Entities of rooms on alpha have stopped taking requests. Run `quorate entities` for their keys."
       - { alertname: QuorateEntitiesOverloaded, eval_time: 1m }
       - alertname: QuorateEntitiesOverloaded
         eval_time: 9m
         exp_alerts:
           - exp_labels: { job: quorate, instance: alpha, topic: rooms, severity: warning }
             exp_annotations:
-              summary: "Entities of rooms on alpha refuse requests. `quorate entities` has the busiest keys."
+              summary: "Entities of rooms on alpha are refusing requests. Run `quorate entities` for the busiest keys."

@@ -8,7 +8,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Start it before another voter fails."
+          summary: "{{ $labels.instance }} is not responding. Start it before another voter fails."
 
       # A new cluster waits for max_ttl (30 s), so a shorter time would report each first start.
       - alert: QuorateNoLocks
@@ -16,25 +16,25 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} gets no locks. `quorate check` on that host names the cause."
+          summary: "{{ $labels.instance }} cannot acquire locks. Run `quorate check` on that host to see why."
 
       - alert: QuorateWitnessFails
         expr: quorate_witness_fails == 1
         labels: { severity: critical }
         annotations:
-          summary: "The witness fails for {{ $labels.instance }}. Repair it, or all locks can be lost."
+          summary: "The witness is failing for {{ $labels.instance }}. Fix it before all locks are lost."
 
       - alert: QuorateWitnessCopied
         expr: quorate_witness_copied == 1
         labels: { severity: critical }
         annotations:
-          summary: "Another process uses a copy of the record of {{ $labels.instance }}. `quorate check` has its address."
+          summary: "Another process is using a copy of the witness record of {{ $labels.instance }}. Run `quorate check` for its address."
 
       - alert: QuorateWitnessFull
         expr: quorate_witness_full == 1
         labels: { severity: warning }
         annotations:
-          summary: "Some jobs of {{ $labels.instance }} do not fit into the witness. Use fewer or shorter keys."
+          summary: "Some job records on {{ $labels.instance }} do not fit in the witness. Use fewer or shorter keys."
 
       # After failures, a replica waits for up to a minute before it becomes the standby.
       - alert: QuorateNoStandby
@@ -42,7 +42,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} sees two replicas and no standby. A crash of the coordinator costs all locks."
+          summary: "{{ $labels.instance }} sees two replicas and no standby. A coordinator crash would lose all locks."
 
       # A zone can hold the majority for a while during a rollout, or after another zone has returned.
       - alert: QuorateZoneRisk
@@ -50,45 +50,45 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The cluster of {{ $labels.instance }} may not survive the loss of a zone. `quorate check` says why."
+          summary: "{{ $labels.instance }} reports that its cluster may not survive the loss of a zone. Run `quorate check` to see why."
 
       - alert: QuorateSurplusVoters
         expr: quorate_surplus_voters > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} sees too many voters. Stop the surplus, or a lock can get two holders."
+          summary: "{{ $labels.instance }} sees too many voters. Stop the extra ones, or a lock could have two holders."
 
       - alert: QuorateClusterWasSplit
         expr: increase(quorate_conflicts_total[1h]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has met a second coordinator. A lock may have had two holders."
+          summary: "{{ $labels.instance }} detected a split brain with two coordinators. A lock may have had two holders."
 
       - alert: QuorateLocksLost
         expr: increase(quorate_locks_lost_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Work on {{ $labels.instance }} has lost its lock. The log has the key and the reason."
+          summary: "{{ $labels.instance }} lost a lock. See the log for the key and the reason."
 
       # One late renewal concerns all shards of a replica, so the rule counts minutes.
       - alert: QuorateRenewalsLate
         expr: count_over_time((increase(quorate_locks_at_risk_total[90s]) > 0)[15m:1m]) > 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} often renews its locks late. Look for load and packet loss."
+          summary: "{{ $labels.instance }} is often late renewing its locks. Check for high load and packet loss."
 
       - alert: QuorateMemberUnreachable
         expr: quorate_members_unreachable > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot reach a living replica, so requests for it fail. The log has its address."
+          summary: "{{ $labels.instance }} cannot reach a live replica, so requests to it are failing. See the log for its address."
 
       - alert: QuorateApplicationBlocked
         expr: quorate_application_blocked == 1
         labels: { severity: critical }
         annotations:
-          summary: "Code on {{ $labels.instance }} has blocked its thread for 10 s, so its locks are not being renewed. The log has the key."
+          summary: "Code on {{ $labels.instance }} has blocked its thread for 10 s, so its locks are not being renewed. See the log for the key."
 
       # The gauge clears whenever the watchdog's task gets its turn, so the rule bridges gaps of a few minutes.
       - alert: QuorateApplicationOverloaded
@@ -96,55 +96,55 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Tasks on {{ $labels.instance }} keep waiting 10 s for their turn. Reduce its load, or add replicas."
+          summary: "Tasks on {{ $labels.instance }} repeatedly wait 10 s to be scheduled. Reduce its load, or add replicas."
 
       # A slow receiver keeps catching up and falling behind again, and each gap loses messages.
       - alert: QuorateReceiversSkipped
         expr: max_over_time(quorate_receivers_skipped[5m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "A slow replica has missed broadcasts from {{ $labels.instance }}. The log has its name and the topic."
+          summary: "A slow replica missed broadcasts from {{ $labels.instance }}. See the log for its name and the topic."
 
       - alert: QuorateShardsSuspended
         expr: quorate_shards_suspended > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The entities of {{ $labels.topic }} on {{ $labels.instance }} sleep, because no lease is renewed."
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} are paused because leases are not being renewed."
 
       - alert: QuorateEntitiesDropped
         expr: increase(quorate_entities_dropped_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} were dropped without a save. The log has the reason."
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} were dropped without saving. See the log for the reason."
 
       - alert: QuorateEntitiesStuck
         expr: quorate_entities_stuck > 0
         for: 30s
         labels: { severity: warning }
         annotations:
-          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} take no requests. `quorate entities` has their keys."
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} have stopped taking requests. Run `quorate entities` for their keys."
 
       - alert: QuorateAlarmsOverdue
         expr: max by (job, topic) (quorate_alarm_delay) > 60
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "An alarm of {{ $labels.topic }} is overdue. Its instance does not change its row, or its key has no owner."
+          summary: "An alarm for {{ $labels.topic }} is overdue. Its instance is not updating its row, or its key has no owner."
 
       - alert: QuorateAlarmQueryFails
         expr: rate(quorate_alarm_queries_failed_total[2m]) > 0
         for: 3m
         labels: { severity: warning }
         annotations:
-          summary: "The query for the alarms of {{ $labels.topic }} fails on {{ $labels.instance }}. The log has the error."
+          summary: "The alarm query for {{ $labels.topic }} is failing on {{ $labels.instance }}. See the log for the error."
 
       - alert: QuorateEntitiesOverloaded
         expr: rate(quorate_entity_requests_refused_total[2m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} refuse requests. `quorate entities` has the busiest keys."
+          summary: "Entities of {{ $labels.topic }} on {{ $labels.instance }} are refusing requests. Run `quorate entities` for the busiest keys."
 
       # 26 hours fit a nightly job. Copy the rule for jobs with another period, and select them with key=~"..".
       - alert: QuorateJobHasNotSucceeded
@@ -152,11 +152,11 @@ groups:
         for: 15m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.key }} has not succeeded in time. `quorate jobs` shows how its last run has ended."
+          summary: "{{ $labels.key }} has not succeeded in time. Run `quorate jobs` to see how its last run ended."
 
       - alert: QuorateJobHangs
         expr: quorate_runs_late > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A run on {{ $labels.instance }} has not ended, and a later run is due. The log has the key."
+          summary: "A job on {{ $labels.instance }} is still running although a later run is due. See the log for the key."

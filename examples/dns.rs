@@ -3,9 +3,9 @@
 //!     cargo run --example dns
 //!
 //! ```text
-//! one replica of three has a quorum: false
-//! three replicas have a quorum: true
-//! holds orders/export under token 1795348630889966
+//! quorum with one of three replicas: false
+//! quorum with all three replicas: true
+//! holding orders/export with token 1795348630889966
 //! ```
 //!
 //! In production, each replica is a process with the same settings, and the name resolves to all of them:
@@ -25,7 +25,7 @@ async fn main() -> anyhow::Result<()> {
         .bind("127.0.0.1:0");
 
     let a = quorate::start(config.clone().name("a")).await?;
-    println!("one replica of three has a quorum: {}", a.has_quorum());
+    println!("quorum with one of three replicas: {}", a.has_quorum());
 
     // These replicas share a host, so the name leads to just one of them. It introduces the others.
     let config = config.seed(format!("localhost:{}", a.local_addr().port()));
@@ -33,10 +33,10 @@ async fn main() -> anyhow::Result<()> {
     let c = quorate::start(config.name("c")).await?;
 
     a.wait_for_quorum().await?;
-    println!("three replicas have a quorum: {}", a.has_quorum());
+    println!("quorum with all three replicas: {}", a.has_quorum());
 
     let guard = c.lock("orders/export").acquire().await?;
-    println!("holds {} under token {}", guard.key(), guard.token());
+    println!("holding {} with token {}", guard.key(), guard.token());
     guard.release().await?;
 
     tokio::join!(a.shutdown(), b.shutdown(), c.shutdown());

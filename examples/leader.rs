@@ -3,9 +3,9 @@
 //!     cargo run --example leader
 //!
 //! ```text
-//! node 2 leads
-//! node 2 has stopped
-//! node 3 leads
+//! node 2 is the leader
+//! node 2 stopped
+//! node 3 is the leader
 //! ```
 
 use quorate::Config;
@@ -26,18 +26,18 @@ async fn main() -> anyhow::Result<()> {
 
     if let Some(elected) = campaigns.join_next().await {
         let (number, leadership, node) = elected?;
-        println!("node {number} leads");
+        println!("node {number} is the leader");
 
         // A node leads until it drops its `Leadership`.
         drop(leadership?);
         node.shutdown().await;
-        println!("node {number} has stopped");
+        println!("node {number} stopped");
     }
 
     // One of the other two is elected next.
     if let Some(elected) = campaigns.join_next().await {
         let (number, leadership, _) = elected?;
-        println!("node {number} leads");
+        println!("node {number} is the leader");
         drop(leadership?);
     }
 

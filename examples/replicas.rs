@@ -19,7 +19,7 @@ async fn main() -> anyhow::Result<()> {
 
     loop {
         let guard = cluster.lock("orders/export").acquire().await?;
-        println!("holds {} under token {}", guard.key(), guard.token());
+        println!("holding {} with token {}", guard.key(), guard.token());
         tokio::time::sleep(Duration::from_secs(1)).await;
         guard.release().await?;
     }

@@ -3,8 +3,8 @@
 //!     cargo run --example sans_io
 //!
 //! ```text
-//! holds orders/export under token 1795348630889966
-//! holds orders/export under token 1795348630889967
+//! holding orders/export with token 1795348630889966
+//! holding orders/export with token 1795348630889967
 //! both nodes have left
 //! ```
 //!
@@ -43,7 +43,7 @@ fn main() -> Result<()> {
 
     let other = thread::spawn(|| take_lock(second));
     take_lock(first)?;
-    other.join().expect("the second thread has panicked")?;
+    other.join().expect("the second thread panicked")?;
 
     println!("both nodes have left");
     Ok(())
@@ -58,11 +58,11 @@ fn take_lock(mut driver: Driver) -> Result<()> {
         match driver.turn()? {
             Some(Event::Lock(LockEvent::Granted { id, key, token, .. })) => {
                 // Longer work must stop by the `until` of this event, or of the latest `Renewed`.
-                println!("holds {key} under token {token}");
+                println!("holding {key} with token {token}");
                 driver.node.unlock(driver.now(), id)?;
                 GRANTS.fetch_add(1, Ordering::Relaxed);
             }
-            Some(Event::Lock(LockEvent::Failed { error, .. })) => bail!("no lock: {error}"),
+            Some(Event::Lock(LockEvent::Failed { error, .. })) => bail!("failed to lock: {error}"),
             _ => {}
         }
     }
@@ -143,7 +143,7 @@ impl Driver {
         while let Some(path) = self.node.poll_transmit(self.now(), &mut datagram) {
             // To the protocol, a failed send is just a lost datagram.
             if let Err(error) = self.socket.send_to(&datagram, path.remote) {
-                eprintln!("cannot send to {}: {error}", path.remote);
+                eprintln!("failed to send to {}: {error}", path.remote);
             }
         }
     }

@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! the reply is b"pong"
-//! the first node holds orders/export under token 1795348630889966
-//! the second node holds orders/export under token 1795348630889967
+//! the first node holds orders/export with token 1795348630889966
+//! the second node holds orders/export with token 1795348630889967
 //! ```
 
 use quorate::Config;
@@ -27,7 +27,7 @@ fn main() -> anyhow::Result<()> {
 
         let guard = first.lock("orders/export").acquire().await?;
         println!(
-            "the first node holds {} under token {}",
+            "the first node holds {} with token {}",
             guard.key(),
             guard.token()
         );
@@ -36,7 +36,7 @@ fn main() -> anyhow::Result<()> {
         guard.release().await?;
         let guard = waiter.await?;
         println!(
-            "the second node holds {} under token {}",
+            "the second node holds {} with token {}",
             guard.key(),
             guard.token()
         );

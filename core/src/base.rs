@@ -25,6 +25,7 @@ mod timers;
 mod usage;
 
 pub use config::*;
+#[doc(hidden)]
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::*;
 pub use histogram::Histogram;
@@ -37,10 +38,14 @@ pub use backoff::Backoff;
 pub use rising::{RisingMap, RisingSet};
 #[doc(hidden)]
 pub use sharing::{fair_share, total_for_share};
+#[doc(hidden)]
 pub use shedding::Shedding;
-pub use stats::{DropReason, Metric, MetricValue, Stats, TopicStats};
+#[doc(hidden)]
+pub use stats::{DropReason, TopicStats};
+pub use stats::{Metric, MetricValue, Stats};
 pub use status::*;
 pub use time::{Duration, Instant, WallTime};
+#[doc(hidden)]
 pub use usage::{Usage, UsageRow};
 
 pub(crate) use addr::{canonical, is_shareable};

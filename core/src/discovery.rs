@@ -234,7 +234,7 @@ impl Discovery {
 
         match answer.map(|addrs| usable_addrs(addrs, port)) {
             Err(error) => source.fail(cx, error.into()),
-            Ok(addrs) if addrs.is_empty() => source.fail(cx, "the name has no usable address".into()),
+            Ok(addrs) if addrs.is_empty() => source.fail(cx, "no usable address found".into()),
             Ok(addrs) => {
                 source.addrs = addrs;
                 source.answered = Some(id);

@@ -10,6 +10,7 @@ use alloc::string::String;
 use bytes::Bytes;
 pub use cluster::{AbandonReason, ClusterEvent, CoordinatorLostReason, LeaveReason};
 pub use message::{FeedId, Message, MessageId, MessageKind, NewMessage, ReplyTo, SubscriberSetId, Target};
+#[doc(hidden)]
 pub use pressure::Pressure;
 
 /// Identifies a name lookup from [`Node::poll_resolve`](crate::Node::poll_resolve).
@@ -77,6 +78,7 @@ pub enum Event {
     Departed(MessageId),
     /// The outcome of a message at one receiver. Each receiver has exactly one, unless the message is
     /// cancelled.
+    #[non_exhaustive]
     Outcome {
         /// The message's id.
         id: MessageId,
@@ -91,6 +93,7 @@ pub enum Event {
     /// A subscription starts reading the feed at its first mark. At each mark, it has to wait for the private
     /// value before it continues. If its [`Outcome`](Self::Outcome) arrives instead, its stream ends at the
     /// mark. Following these rules yields the values in order, without duplicates or gaps.
+    #[non_exhaustive]
     Mark {
         /// The subscription's id.
         id: MessageId,
@@ -101,6 +104,7 @@ pub enum Event {
     ///
     /// If the application cannot buffer the value for a subscription, it has to [cancel](crate::Node::cancel)
     /// that subscription.
+    #[non_exhaustive]
     SharedValue {
         /// The feed.
         feed: FeedId,
@@ -109,6 +113,7 @@ pub enum Event {
     },
     /// A private value, which belongs at the subscription's oldest [`Mark`](Self::Mark) that has no value
     /// yet.
+    #[non_exhaustive]
     Value {
         /// The subscription's id.
         id: MessageId,
@@ -116,6 +121,7 @@ pub enum Event {
         value: Bytes,
     },
     /// The last event for a message.
+    #[non_exhaustive]
     Finished {
         /// The message's id.
         id: MessageId,
@@ -128,6 +134,7 @@ pub enum Event {
     /// sent a value: its stream has ended, and it needs no answer.
     Cancelled(ReplyTo),
     /// A limit that peers share is turning messages away.
+    #[doc(hidden)]
     Pressure(Pressure),
     /// An event about one of this node's locks or lock requests.
     Lock(LockEvent),

@@ -114,7 +114,7 @@ impl Limits {
         }
 
         cx.stats.messages_refused += 1;
-        let text = format!("it has {size} bytes; the limit is max_message_size = {max}");
+        let text = format!("{size} bytes exceeds max_message_size ({max})");
         Err(DeliveryError::BadReply(text))
     }
 }
@@ -448,7 +448,7 @@ impl Messaging {
             cx.stats.messages_refused += 1;
             self.report_refused_reply(cx, to.sender, limit);
             Err(DeliveryError::BadReply(format!(
-                "{used} bytes of replies to this caller are already waiting for the network (limit {limit})"
+                "{used} bytes of replies are already queued for this caller (limit {limit})"
             )))
         } else {
             answer
@@ -457,7 +457,7 @@ impl Messaging {
         // Errors are always sent, so their texts must not be allowed to pile up.
         let mut answer = encode_answer(answer);
         if answer.status != STATUS_OK && !answer.payload.is_empty() && is_over_budget {
-            answer.payload = Bytes::from_static(b"no room for more answers");
+            answer.payload = Bytes::from_static(b"reply queue is full");
         }
         self.with_peer(cx, to.sender, |peer, cx, _| peer.answer(cx.now, to, answer));
 

@@ -100,10 +100,10 @@ pub enum TransmitError {
 impl fmt::Display for TransmitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Unreachable => "the address has no route, or no process listens there",
-            Self::Undelivered => "the network has reported that a datagram was not delivered",
+            Self::Unreachable => "no route to host, or nothing is listening there",
+            Self::Undelivered => "the network reported an undelivered datagram",
             Self::AddressFamily => "the socket does not support the address family",
-            Self::TooLarge => "the datagram is larger than the path allows",
+            Self::TooLarge => "datagram exceeds the path MTU",
             Self::Other => "the operating system refused to send the datagram",
         })
     }
@@ -186,7 +186,7 @@ impl Node {
         let mut id = NodeId::from_bytes(Rng::new(&seed, Stream::Identity).bytes());
         if config.locks.mode() == LockMode::Voters {
             if config.name.is_empty() {
-                return Err(ConfigError::one("name", "\"\"", "set if voters is set"));
+                return Err(ConfigError::one("name", "\"\"", "non-empty if voters is set"));
             }
             match config.locks.voter_index(&config.name) {
                 Some(index) => id = id.with_voter_index(index),

@@ -1,19 +1,22 @@
 //! Leader election. An election is a lock whose holder is the leader, and publishes a value in the lock's
 //! metadata.
 
+mod candidacy;
+
+#[cfg(doc)]
+use crate::MessageError;
 use crate::cluster::Cluster;
-use crate::error::{Closed, LockError, MessageError, WorkError};
+use crate::error::{Closed, Holder, LockError, RequestError, WorkError};
 use crate::locking::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::log::{LOCKS, warn_limited, with_sources};
 use crate::mailbox::Endpoint;
-use crate::shared::Extension;
 use crate::shared::command::Origin;
 use crate::shared::concurrent::unless;
 use crate::shared::work::{RESTART_PAUSE, Work, end_of_loop};
-use crate::sync::{AtomicU64, Ordering};
 use crate::topics::{HandlerError, Route, Topic};
+use candidacy::{Candidacy, Elections};
 use futures_core::Stream;
-use quorate_core::{Duration, NodeId, Stats};
+use quorate_core::{Duration, NodeId};
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::{Pin, pin};
@@ -23,25 +26,17 @@ use std::task::{Context, Poll, ready};
 /// The name of the leader's value in the lock's metadata.
 const VALUE: &str = "value";
 
-/// How often the work of a leader has failed on this node.
-#[derive(Debug, Default)]
-struct Failures(AtomicU64);
-
-impl Extension for Failures {
-    fn add_to(&self, stats: &mut Stats) {
-        stats.leaders_failed = self.0.load(Ordering::Relaxed);
-    }
-}
-
 impl Cluster {
     /// Prepares an election.
     ///
     /// An election is a lock with this key. Its holder is the leader, and any member can read the leader's
-    /// value.
+    /// value. A node logs at the info level when it becomes the leader and when it stops leading, and reports
+    /// its part in the `is_leader` [metric](crate::status::Stats#metrics).
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn schedule(_: quorate_driver::Lease) -> Result<(), quorate_driver::messages::HandlerError> { Ok(()) }
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn schedule(_: quorate::Lease) -> Result<(), quorate::messages::HandlerError> { Ok(()) }
     /// let election = cluster.elect("scheduler").value("10.0.0.7:8080");
     /// election.lead(schedule).await?;
     /// # Ok(())
@@ -108,13 +103,21 @@ impl Election {
     /// There is no timeout.
     pub async fn campaign(self) -> Result<Leadership, LockError> {
         let Self {
-            cluster, lock, value, ..
+            cluster,
+            key,
+            lock,
+            value,
+            ..
         } = self;
 
+        let candidacy = Candidacy::new(&cluster, key);
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
+        candidacy.win(&guard);
+
         let endpoint = Endpoint::new(&cluster.mailboxes, guard.view());
         Ok(Leadership {
             endpoint,
+            candidacy,
             guard,
             value,
         })
@@ -175,7 +178,7 @@ impl Election {
 
     fn report_failure(&self, token: u64, error: HandlerError) {
         let shared = &self.cluster.handle.shared;
-        shared.extension::<Failures>().0.fetch_add(1, Ordering::Relaxed);
+        shared.extension::<Elections>().count_failure();
 
         let node = self.cluster.id();
         let key = self.key.as_str();
@@ -201,7 +204,8 @@ impl Election {
     /// The election and its clones cache the leader, so only their first request needs an extra round trip.
     ///
     /// # Errors
-    /// [`MessageError::NoHolder`], [`MessageError::Lookup`], and the errors of [`Topic::request`].
+    /// A [`RequestError`] whose cause is [`MessageError::NoHolder`], [`MessageError::Lookup`], or one of the
+    /// errors of [`Topic::request`].
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
@@ -209,7 +213,7 @@ impl Election {
         &'a self,
         topic: &'a Topic<Q, R>,
         request: &Q,
-    ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<R, RequestError>> + use<'a, Q, R> {
         let request = topic.encode_for_holder(&self.key, "", request);
         let look_up = move || {
             let election = self.clone();
@@ -217,9 +221,20 @@ impl Election {
         };
 
         async move {
-            let delivery = topic.request_holder(&self.route, request?, look_up).await;
-            let (reply, _) = delivery.result?;
-            topic.read_reply(reply)
+            let delivery = match request {
+                Ok(request) => topic.request_holder(&self.route, request, look_up).await,
+                Err(error) => error.into(),
+            };
+
+            let reply = delivery.result.and_then(|(reply, _)| topic.read_reply(reply));
+            reply.map_err(|cause| RequestError {
+                lock: self.key.as_str().into(),
+                topic: String::from_utf8_lossy(topic.name()).into(),
+                key: None,
+                replica: delivery.replica.as_deref().map(Box::from),
+                cause,
+                holder: Holder::Leader,
+            })
         }
     }
 
@@ -256,9 +271,10 @@ impl Election {
 /// Leadership ends when this value is dropped or the lock is lost. It dereferences to the election's
 /// [`LockGuard`].
 #[derive(Debug)]
-#[must_use = "a leadership ends as soon as it is dropped"]
+#[must_use = "leadership ends as soon as this is dropped"]
 pub struct Leadership {
     endpoint: Endpoint,
+    candidacy: Candidacy,
     guard: LockGuard,
     value: String,
 }
@@ -284,6 +300,7 @@ impl Leadership {
     /// The leadership ends even if the future is dropped.
     pub async fn step_down(self) -> Result<(), LockError> {
         drop(self.endpoint);
+        drop(self.candidacy);
         self.guard.release().await
     }
 

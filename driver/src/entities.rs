@@ -14,7 +14,7 @@ mod task;
 
 use crate::error::{MessageError, RequestError, WorkError};
 use crate::shards::Shards;
-use crate::topics::{HandlerError, Inbox, SAVE_WITHIN, Subscription, Topic};
+use crate::topics::{FINISH_WITHIN, HandlerError, Inbox, Subscription, Topic};
 pub use alarms::{Alarm, AlarmQuery};
 pub use list::{EntityList, EntityRow};
 use owner::Owner;
@@ -55,7 +55,7 @@ impl<Q, R> Topic<Q, R> {
             alarm_concurrency: 32,
             limits: Limits {
                 idle_after: Duration::from_secs(120),
-                save_within: SAVE_WITHIN,
+                finish_within: FINISH_WITHIN,
                 stuck_after: Duration::from_secs(60),
                 max_instances: 100_000,
             },
@@ -73,8 +73,9 @@ impl<Q, R> Topic<Q, R> {
 /// a [handle](crate::Cluster) that keeps the node running.
 ///
 /// ```no_run
+/// # use quorate_driver as quorate;
 /// # #[cfg(feature = "serde")]
-/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 /// # async fn load(name: &str, token: u64) -> std::io::Result<i64> { Ok(0) }
 /// # async fn save(name: &str, token: u64, value: i64) -> std::io::Result<()> { Ok(()) }
 /// let counters = cluster.topic::<i64, i64>("counters").entities();
@@ -106,7 +107,7 @@ impl<Q, R> Topic<Q, R> {
 /// - **The inbox ends** when the instance has been [idle](Self::idle_after), when it has to
 ///   [make room](Self::max_instances), when its shard moves, and at
 ///   [`shutdown_within`](crate::Cluster::shutdown_within). The instance then has
-///   [time to save](Self::save_within), during which its lease is still renewed.
+///   [time to save](Self::finish_within), during which its lease is still renewed.
 /// - **A planned move loses no requests.** Those that the old instance has not taken go to the next one. A
 ///   request never runs twice.
 /// - **An unplanned end is logged and counted.** The function is dropped if its lock is lost, if it is
@@ -162,7 +163,7 @@ impl<Q, R> Entities<Q, R> {
     /// Sets the length of the leases, from 1 s to `max_ttl`.
     ///
     /// The default is 3 s, or four times `election_timeout` if that is longer, which makes it 6 s with
-    /// [`Config::wan`]. It never exceeds `max_ttl`.
+    /// [`Config::wan_timings`]. It never exceeds `max_ttl`.
     ///
     /// If a replica dies, its keys pause for this long, plus up to a second. A replica that is paused or
     /// partitioned for two thirds of this time can lose its keys, so raise it if your instances save rarely.
@@ -191,8 +192,8 @@ impl<Q, R> Entities<Q, R> {
     ///
     /// If an instance has been inside one step for more than 0.5 s, its shard first waits up to this long for
     /// that step to end, and keeps serving its other keys in the meantime.
-    pub const fn save_within(mut self, limit: Duration) -> Self {
-        self.limits.save_within = limit;
+    pub const fn finish_within(mut self, limit: Duration) -> Self {
+        self.limits.finish_within = limit;
         self
     }
 
@@ -273,9 +274,10 @@ impl<Q, R> Entities<Q, R> {
     /// A step that blocks then delays only the keys of its shard, as long as the runtime has other threads.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # mod tokio { pub fn spawn(_: impl Future + Send + 'static) {} }
-    /// # fn resize(image: quorate_driver::Bytes) -> quorate_driver::Bytes { image }
+    /// # fn resize(image: quorate::Bytes) -> quorate::Bytes { image }
     /// let albums = cluster.byte_topic("albums").entities();
     /// albums.run_parallel(tokio::spawn, |_album, mut inbox| async move {
     ///     while let Some((image, reply)) = inbox.next().await {
@@ -359,24 +361,24 @@ impl<Q, R> Entities<Q, R> {
     /// saw:
     ///
     /// ```no_run
-    /// # async fn example(counters: quorate_driver::Entities<i64, i64>) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn pause() {}
-    /// loop {
-    ///     let mut values = match counters.subscribe("visits", &0).await {
-    ///         Err(error) if error.is_transient() => {
-    ///             pause().await;
-    ///             continue;
-    ///         }
-    ///         values => values?,
-    ///     };
+    /// # use quorate_driver as quorate;
+    /// # async fn example(counters: quorate::Entities<i64, i64>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn sleep(_: std::time::Duration) {}
+    /// let print_values = async || {
+    ///     let mut values = counters.subscribe("visits", &0).await?;
     ///     while let Some(value) = values.next().await {
-    ///         match value {
-    ///             Ok(value) => println!("{value}"),
-    ///             Err(error) if error.is_transient() => break,
-    ///             Err(error) => return Err(error.into()),
-    ///         }
+    ///         println!("{}", value?);
+    ///     }
+    ///     Ok::<_, quorate::RequestError>(())
+    /// };
+    ///
+    /// while let Err(error) = print_values().await {
+    ///     match error.retry_after() {
+    ///         Some(delay) => sleep(delay).await,
+    ///         None => return Err(error.into()),
     ///     }
     /// }
+    /// # Ok(())
     /// # }
     /// ```
     ///
@@ -384,8 +386,8 @@ impl<Q, R> Entities<Q, R> {
     ///
     /// # Errors
     /// The call fails as `request` does. The stream ends with one of the following causes, at most 5 s after
-    /// its owner has lost the lease or fallen silent. The first four are
-    /// [transient](RequestError::is_transient):
+    /// its owner has lost the lease or fallen silent. After the first four, you can
+    /// [subscribe again](RequestError::retry_after):
     /// - [`MessageError::Moved`]: the key is moving to another replica, as in a rolling update.
     /// - [`MessageError::Dropped`]: the instance has ended, has dropped its subscribers, or has lost its
     ///   lease.
@@ -414,15 +416,11 @@ impl<Q, R> Entities<Q, R> {
 
     fn check_key(&self, key: &str) -> Result<(), MessageError> {
         self.check_name().map_err(MessageError::Invalid)?;
-        check_length("the key of the entity", key.len(), MAX_KEY).map_err(MessageError::Invalid)
+        check_length("entity key", key.len(), MAX_KEY).map_err(MessageError::Invalid)
     }
 
     fn check_name(&self) -> Result<(), String> {
-        check_length(
-            "the name of a topic with entities",
-            self.topic.name().len(),
-            MAX_NAME,
-        )
+        check_length("entity topic name", self.topic.name().len(), MAX_NAME)
     }
 }
 
@@ -433,7 +431,7 @@ fn shards_of<Q, R>(topic: &Topic<Q, R>, count: usize) -> Shards {
 
 fn check_length(subject: &str, len: usize, max: usize) -> Result<(), String> {
     if !(1..=max).contains(&len) {
-        return Err(format!("{subject} has {len} bytes; allowed: 1 to {max}"));
+        return Err(format!("{subject} must be 1 to {max} bytes long, got {len}"));
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use std::time::SystemTime;
 pub struct Closed;
 
 /// A node could not be started. Nothing was sent, and no task is running.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The settings are invalid. The error lists every problem.
@@ -31,7 +31,8 @@ pub enum StartError {
     Config(#[from] ConfigError),
     /// The address in `bind` cannot be bound: it is in use, does not belong to this machine, or is not
     /// permitted.
-    #[error("bind = {addr}: {error}")]
+    #[error("failed to bind to {addr}: {error}")]
+    #[non_exhaustive]
     Bind {
         /// The address.
         addr: SocketAddr,
@@ -45,7 +46,8 @@ pub enum StartError {
     )]
     SocketOption(io::Error),
     /// The operating system refused another resource that the node needs.
-    #[error("{what}: {error}")]
+    #[error("failed to create {what}: {error}")]
+    #[non_exhaustive]
     System {
         /// Name of the resource.
         what: &'static str,
@@ -53,8 +55,27 @@ pub enum StartError {
         error: io::Error,
     },
     /// The future was polled outside the runtime that it needs.
-    #[error("no {0} runtime: call this from within one")]
+    #[error("must be called from within a {0} runtime")]
     NoRuntime(&'static str),
+}
+
+impl StartError {
+    /// Creates a [`System`](Self::System) error, for a runtime that failed to create `what`.
+    pub const fn system(what: &'static str, error: io::Error) -> Self {
+        Self::System { what, error }
+    }
+
+    /// Creates a [`Bind`](Self::Bind) error, for a runtime that binds its own socket.
+    pub const fn bind(addr: SocketAddr, error: io::Error) -> Self {
+        Self::Bind { addr, error }
+    }
+}
+
+/// Prints the same text as `Display`, because this is what users see when `main` returns the error.
+impl std::fmt::Debug for StartError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(self, f)
+    }
 }
 
 /// The error returned by [`Cluster::ready`](crate::Cluster::ready) when waiting longer would not help.
@@ -73,7 +94,7 @@ pub enum ReadyError {
     /// - The cluster already has `max_members` members ([`NotReady::Rejected`]).
     ///
     /// The node keeps trying in the background.
-    #[error("no member found: {0}")]
+    #[error("failed to join the cluster: {0}")]
     Misconfigured(NotReady),
 }
 
@@ -82,10 +103,10 @@ pub enum ReadyError {
 #[non_exhaustive]
 pub enum DriverError {
     /// The socket failed continuously for ten seconds.
-    #[error("the socket failed for good: {0}")]
+    #[error("the UDP socket failed permanently: {0}")]
     Socket(Arc<io::Error>),
     /// The driver's task was dropped: its runtime was shut down, or the task panicked.
-    #[error("the node stopped because its runtime was shut down, or because it panicked")]
+    #[error("the node panicked, or its runtime was shut down")]
     Aborted,
 }
 
@@ -94,7 +115,8 @@ pub enum DriverError {
 #[non_exhaustive]
 pub enum LockError {
     /// The lock is held or has waiters, and the request was not allowed to wait.
-    #[error("held by {owner}, length of the queue: {waiting}")]
+    #[error("{}", Refusal::Held { token: *token, owner: *owner, left: *left, waiting: *waiting })]
+    #[non_exhaustive]
     Held {
         /// The first holder's token, or 0 if the lock has only waiters.
         token: u64,
@@ -110,6 +132,7 @@ pub enum LockError {
     Timeout,
     /// Too few voters are present to grant a lock.
     #[error("{}", Refusal::NoQuorum { answering: *answering, needed: *needed })]
+    #[non_exhaustive]
     NoQuorum {
         /// Number of voters that are responding, including this node.
         answering: usize,
@@ -139,9 +162,10 @@ pub enum LockError {
     OtherCapacity(u32),
     /// Replicas that started earlier use this name with a different number of shards.
     #[error(
-        "this replica has {own} numbered shards, but earlier replicas have {others}: \
-         use their number, or stop them first"
+        "this replica has {own} numbered shards, but running replicas have {others}: use the same count, or \
+         stop them first"
     )]
+    #[non_exhaustive]
     OtherShardCount {
         /// This replica's shard count, or 0 for named shards.
         own: usize,
@@ -152,21 +176,18 @@ pub enum LockError {
     #[error("{0}")]
     Invalid(String),
     /// [Locks](crate::Locks) are not configured on this node.
-    #[error("this node has no setting for locks: set QUORATE_WITNESS, or Config::locks")]
+    #[error("locks are not configured on this node: set QUORATE_WITNESS or Config::locks")]
     NotConfigured,
     /// The lock was lost. Another holder may have it now.
     #[error("the lock was lost: {0}")]
     Lost(LostReason),
     /// The lease is over, because its work ended or its guard was released or dropped. The lock itself stays
     /// taken until the [last lease](crate::Lease#threads-and-tasks) is dropped.
-    #[error("the lease is over: its work ended, or its lock was released")]
+    #[error("the lease is no longer valid: its work ended or its lock was released")]
     Released,
     /// The cluster has not confirmed the release, usually because there is no quorum. The lock was held until
     /// its release, so the work under it is valid. The node keeps retrying the release.
-    #[error(
-        "the cluster has not confirmed the release: \
-         the lock stays taken until its lease ends, unless the release still arrives"
-    )]
+    #[error("the cluster did not confirm the release, so the lock may stay held until its lease expires")]
     Unconfirmed,
     /// The node is leaving the cluster or has left it.
     #[error("{}", Closed)]
@@ -174,6 +195,12 @@ pub enum LockError {
 }
 
 impl LockError {
+    /// Creates an [`OtherShardCount`](Self::OtherShardCount) error for quorate's own tests to compare with.
+    #[doc(hidden)]
+    pub const fn other_shard_count(own: usize, others: usize) -> Self {
+        Self::OtherShardCount { own, others }
+    }
+
     /// Returns the minimum time to wait before a retry, or `None` if the same call would fail again. If many
     /// processes retry, add random jitter of up to the same length.
     ///
@@ -263,7 +290,7 @@ pub enum WorkError {
     Invalid(String),
     /// The lock was lost, or its lease was about to expire without a renewal. The work was either dropped
     /// before it completed, or finished too late.
-    #[error("the work was stopped: the lock was lost: {0}")]
+    #[error("work stopped because the lock was lost: {0}")]
     Lost(LostReason),
     /// The node stopped without a shutdown. Contains the message of its [`DriverError`].
     #[error("{0}")]
@@ -294,6 +321,7 @@ pub enum JobError<E = Infallible> {
     Work(#[from] WorkError),
     /// The run is planned for more than 5 s after the cluster's current time. The work has not started.
     #[error("{}", Refusal::RunTooEarly { due: (*due).into(), now: (*now).into() })]
+    #[non_exhaustive]
     TooEarly {
         /// When the run is planned.
         due: SystemTime,
@@ -302,6 +330,7 @@ pub enum JobError<E = Infallible> {
     },
     /// The run would start later than [`max_delay`](crate::Job::max_delay) allows. The work has not started.
     #[error("{}", Refusal::RunTooLate { due: (*due).into(), now: (*now).into(), max_delay: *max_delay })]
+    #[non_exhaustive]
     TooLate {
         /// When the run is planned.
         due: SystemTime,
@@ -314,6 +343,7 @@ pub enum JobError<E = Infallible> {
     /// ahead when that run started. No run starts before that time, unless the record is
     /// [removed](crate::Job::remove_run).
     #[error("{}", Refusal::RunInFuture { finished: (*finished).into(), now: (*now).into() })]
+    #[non_exhaustive]
     InFuture {
         /// When the recorded run was planned.
         finished: SystemTime,
@@ -323,6 +353,7 @@ pub enum JobError<E = Infallible> {
     /// The run may have finished already, but records that old were evicted for lack of space. The work has
     /// not started.
     #[error("{}", Refusal::RunForgotten { due: (*due).into(), forgotten: (*forgotten).into() })]
+    #[non_exhaustive]
     Forgotten {
         /// When the run is planned.
         due: SystemTime,
@@ -331,14 +362,15 @@ pub enum JobError<E = Infallible> {
     },
     /// An earlier attempt at the run failed, and its caller declared that it must not be retried. The
     /// `quorate` command and the Python client do that by default. The work has not started.
-    #[error("the run for {} has failed in an earlier attempt, and is not repeated", WallTime::from(*due))]
+    #[error("the run for {} already failed and will not be retried", WallTime::from(*due))]
+    #[non_exhaustive]
     FailedBefore {
         /// When the failed run was planned. It is this run, or a later one.
         due: SystemTime,
     },
     /// A later run of the same job was due and waiting on this node, and replaced this run after it had
     /// waited for at least 1 s. The work has not started.
-    #[error("the run still waited when a later run of the job was due, which now waits in its place")]
+    #[error("the run was superseded by a later one while waiting to start")]
     Replaced,
     /// The job's work exceeded its [`timeout`](crate::Job::timeout) and was dropped. Another replica can
     /// retry the run.
@@ -351,7 +383,7 @@ pub enum JobError<E = Infallible> {
     ///
     /// This also happens if a [`Lease`](crate::Lease) outlives the work by more than 1 s. The run is then
     /// recorded when that lease is dropped.
-    #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
+    #[error("the work finished, but may not have been recorded, so another replica may repeat it")]
     NotRecorded,
 }
 
@@ -413,51 +445,51 @@ pub enum MessageError {
     #[error("node {0} is not a member")]
     UnknownMember(NodeId),
     /// A broadcast timed out waiting for a quorum. Nothing was sent, not even to this node.
-    #[error("no quorum was present within the timeout")]
+    #[error("timed out waiting for a quorum")]
     NoQuorum,
     /// A broadcast timed out waiting for this node to become [ready](crate::Cluster::ready) for the first time.
     /// Nothing was sent, not even to this node.
-    #[error("this node was still joining its cluster when the broadcast timed out; `health()` says why")]
+    #[error("broadcast timed out while this node was still joining the cluster; `health()` says why")]
     NotReady,
     /// The message [waited too long](crate::Topic#overload) in a queue because its receiver is too slow, or
     /// the receiver has no room in its inbox or for another entity instance. It is also the answer of a receiver
     /// that a broadcast has [skipped](crate::Topic#slow-receivers).
-    #[error("there was no room for the message: the receiver or the network is not keeping up")]
+    #[error("queue is full: the receiver or the network is not keeping up")]
     Full,
     /// The receiver is not responding to this node, or is no longer a member. The message was not sent.
-    #[error("the receiver does not answer this node, so the message was not sent")]
+    #[error("the receiver is unreachable, so the message was not sent")]
     Unreachable,
     /// The receiver does not serve the topic, has no inbox for it, or is shutting down.
     #[error("the receiver does not serve the topic")]
     NotServed,
     /// The request timed out while the election had no leader, or the shard had no owner.
-    #[error("no replica holds the election or shard")]
+    #[error("the election has no leader, or the shard has no owner")]
     NoHolder,
     /// The election's leader or the shard's owner could not be looked up.
-    #[error("the receiver is not known: {0}")]
+    #[error("failed to look up the receiver: {0}")]
     Lookup(LockError),
     /// The sender cannot encode the request, or the receiver cannot decode it.
-    #[error("the request cannot be written or read: {0}")]
+    #[error("invalid request: {0}")]
     BadRequest(String),
     /// The entity's instance ended before it took any request. The text says why.
-    #[error("the entity has failed to start: {0}")]
+    #[error("the entity failed to start: {0}")]
     StartFailed(String),
     /// The message was sent, but no answer arrived within the timeout.
-    #[error("no answer within the timeout")]
+    #[error("timed out waiting for a reply")]
     Timeout,
     /// The receiver left or failed before it answered, or lost track of the message.
-    #[error("the receiver has disconnected before it answered")]
+    #[error("the receiver disconnected before replying")]
     Disconnected,
     /// The handler returned an error with this text.
-    #[error("the handler has failed: {0}")]
+    #[error("the handler failed: {0}")]
     Failed(String),
     /// The handler panicked with this message.
-    #[error("the handler has panicked: {0}")]
+    #[error("the handler panicked: {0}")]
     Panicked(String),
     /// The request was taken, but its [`Reply`](crate::Reply) or its handler was dropped, for example because
     /// the work failed or lost its lock. A subscription ends with this error when its instance ends or is
     /// suspended.
-    #[error("the request was taken, but its work has ended or has dropped the reply")]
+    #[error("the receiver accepted the request, but stopped or dropped it without replying")]
     Dropped,
     /// A [subscription](crate::Entities::subscribe) has ended because its shard is moving to another replica,
     /// as in a rolling update. This is routine: subscribe again to reach the new owner.
@@ -465,14 +497,14 @@ pub enum MessageError {
     /// This error means that the instance was asked to save its state, not that the save succeeded. If an
     /// instance delays the move for too long, it is dropped before it is asked, and its streams end with
     /// [`Dropped`](Self::Dropped) instead.
-    #[error("the stream has ended because its shard is moving to another replica")]
+    #[error("the stream ended because its shard is moving to another replica")]
     Moved,
     /// A [subscription](crate::Entities::subscribe) fell too far behind, because the subscriber or the
     /// network is too slow.
-    #[error("the subscriber or the network is too slow for the values")]
+    #[error("the subscription fell behind: the subscriber or the network is too slow")]
     TooSlow,
     /// The handler finished, but its reply cannot be encoded or decoded, is too large, or was lost.
-    #[error("the reply cannot be written or read: {0}")]
+    #[error("invalid reply: {0}")]
     BadReply(String),
     /// The node is leaving the cluster or has left it. A message in flight may still have arrived.
     #[error("{}", Closed)]
@@ -496,15 +528,19 @@ impl MessageError {
         )
     }
 
-    /// Returns whether a later attempt can succeed. If not, there is a problem with the key, the request, a
-    /// value or a setting, or this node has left the cluster.
+    /// Returns the minimum time to wait before a retry, or `None` if the same call would fail again. In that
+    /// case, there is a problem with the key, the request, a value or a setting, or this node has left the
+    /// cluster.
     ///
-    /// A transient error is not necessarily safe to retry, so check [`may_have_run`](Self::may_have_run) too.
-    pub fn is_transient(&self) -> bool {
+    /// A retry that can succeed is not necessarily safe, so check [`may_have_run`](Self::may_have_run) too.
+    pub fn retry_after(&self) -> Option<Duration> {
+        /// Keeps a retry loop from spinning on an error that is returned immediately.
+        const PAUSE: Duration = Duration::from_millis(100);
+
         match self {
-            Self::Invalid(_) | Self::BadRequest(_) | Self::BadReply(_) | Self::Closed => false,
-            Self::Lookup(error) => error.retry_after().is_some(),
-            _ => true,
+            Self::Invalid(_) | Self::BadRequest(_) | Self::BadReply(_) | Self::Closed => None,
+            Self::Lookup(error) => error.retry_after().map(|delay| delay.max(PAUSE)),
+            _ => Some(PAUSE),
         }
     }
 }
@@ -537,78 +573,94 @@ impl From<DeliveryError> for MessageError {
             DeliveryError::TooSlow => Self::TooSlow,
             DeliveryError::Unreachable => Self::Unreachable,
             DeliveryError::TooLarge => {
-                Self::Invalid("the message is larger than the max_message_size of its receiver".into())
+                Self::Invalid("the message exceeds the receiver's max_message_size".into())
             }
             DeliveryError::NoQuorum => Self::NoQuorum,
             DeliveryError::NotReady => Self::NotReady,
             DeliveryError::Timeout => Self::Timeout,
             DeliveryError::Leaving => Self::Closed,
             DeliveryError::Disconnected => Self::Disconnected,
+            // The driver is released together with the core, so it knows every variant.
+            error => Self::Failed(format!("{error:?}")),
         }
     }
 }
 
-/// A request for a [shard](crate::Shards::request) or an [entity](crate::Entities::request) has failed.
+/// A request to a [leader](crate::Election::request), a [shard](crate::Shards::request) or an
+/// [entity](crate::Entities::request) failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RequestError {
-    /// The name of the shard set, followed by the shard's number or name, as in `tenants/acme` or
-    /// `entities:rooms/7`.
-    pub shard: Box<str>,
+    /// The lock whose holder the request was for. That is an election's key, or the name of a shard set
+    /// followed by the shard's number or name, as in `tenants/acme` or `entities:rooms/7`.
+    pub lock: Box<str>,
     /// The topic of the request.
     pub topic: Box<str>,
-    /// The entity's key, or `None` if the request was for a shard.
+    /// The entity's key, or `None` if the request was for a leader or a shard.
     pub key: Option<Box<str>>,
-    /// The `name` or id of the replica that the last attempt went to. `None` if no owner was found.
+    /// The `name` or id of the replica that the last attempt went to. `None` if no holder was found.
     pub replica: Option<Box<str>>,
     /// The cause of the failure.
     pub cause: MessageError,
+    pub(crate) holder: Holder,
+}
+
+/// What holds the lock that a request was addressed to. An entity's requests go to its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Holder {
+    Leader,
+    Shard,
 }
 
 impl RequestError {
-    /// Returns whether the shard's work or the entity may have taken the request. If not, it is safe to
+    /// Returns whether the leader, the shard or the entity may have taken the request. If not, it is safe to
     /// retry.
     pub const fn may_have_run(&self) -> bool {
         self.cause.may_have_run()
     }
 
-    /// Returns whether a later attempt [can succeed](MessageError::is_transient). After a transient error, a
-    /// subscriber should subscribe again.
-    pub fn is_transient(&self) -> bool {
-        self.cause.is_transient()
+    /// Returns the minimum time to wait before retrying or subscribing again, or `None` if the same call
+    /// [would fail again](MessageError::retry_after).
+    ///
+    /// A retry that can succeed is not necessarily safe, so check [`may_have_run`](Self::may_have_run) too.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.cause.retry_after()
     }
 }
 
 impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.key {
-            Some(key) => write!(
-                f,
-                "the request for the entity {key:?} of the topic {:?}",
-                self.topic
-            )?,
-            None => write!(f, "the request for the shard {:?}", self.shard)?,
-        }
-        if let Some(replica) = &self.replica {
-            write!(f, " at the replica {replica:?}")?;
-        }
-        f.write_str(" has failed: ")?;
-
-        let subject = if self.key.is_some() { "entity" } else { "shard" };
-        match &self.cause {
-            MessageError::NoHolder => write!(f, "no replica ran the {subject} within the timeout"),
-            // These two errors can also end a subscription that has already delivered values.
-            MessageError::Dropped if self.key.is_some() => {
-                f.write_str("its instance took it, and has then ended, lost its lease or dropped the reply")
+        let subject = match (&self.key, self.holder) {
+            (Some(key), _) => {
+                write!(f, "request to entity {key:?} of topic {:?}", self.topic)?;
+                "entity"
             }
-            MessageError::Disconnected => f.write_str("the owner has disconnected"),
-            MessageError::NotServed => f.write_str("its work had no inbox for the topic within the timeout"),
+            (None, Holder::Shard) => {
+                write!(f, "request to shard {:?}", self.lock)?;
+                "shard"
+            }
+            (None, Holder::Leader) => {
+                write!(f, "request to the leader of {:?}", self.lock)?;
+                "leader"
+            }
+        };
+        if let Some(replica) = &self.replica {
+            write!(f, " on replica {replica:?}")?;
+        }
+        f.write_str(" failed: ")?;
+
+        match &self.cause {
+            MessageError::NoHolder => write!(f, "timed out while no replica was running the {subject}"),
+            // These two errors can also end a subscription that has already delivered values.
+            MessageError::Dropped if self.key.is_some() => f.write_str(
+                "the instance took the request, but then ended, lost its lease or dropped the reply",
+            ),
+            MessageError::Disconnected => f.write_str("the replica disconnected"),
+            MessageError::NotServed => {
+                write!(f, "timed out waiting for the {subject} to open the topic's inbox")
+            }
             MessageError::Lookup(error) if error.retry_after().is_some() => {
-                write!(
-                    f,
-                    "the cluster has not answered which replica runs the {subject}. \
-                     It may be waiting for earlier leases to end: see its health or its log"
-                )
+                write!(f, "failed to find out which replica runs the {subject}: {error}")
             }
             MessageError::Lookup(error) => error.fmt(f),
             cause => cause.fmt(f),
@@ -669,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_that_can_pass_are_transient() {
+    fn only_transient_errors_have_a_retry_delay() {
         let transient = [
             MessageError::Full,
             MessageError::Moved,
@@ -677,7 +729,8 @@ mod tests {
             MessageError::Lookup(LockError::NotOpen),
         ];
         for error in transient {
-            assert!(error.is_transient(), "{error:?}");
+            let delay = error.retry_after();
+            assert!(delay.is_some_and(|delay| !delay.is_zero()), "{error:?}");
         }
 
         let permanent = [
@@ -688,7 +741,7 @@ mod tests {
             MessageError::Closed,
         ];
         for error in permanent {
-            assert!(!error.is_transient(), "{error:?}");
+            assert_eq!(error.retry_after(), None, "{error:?}");
         }
     }
 

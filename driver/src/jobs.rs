@@ -30,8 +30,9 @@ impl Cluster {
     /// The key names the job's lock, and must be 1 to 255 bytes long.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn report(due: std::time::SystemTime, lease: quorate_driver::Lease) -> std::io::Result<()> { Ok(()) }
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn report(due: std::time::SystemTime, lease: quorate::Lease) -> std::io::Result<()> { Ok(()) }
     /// let hourly = cluster.job("reports/hourly").every(std::time::Duration::from_secs(3600));
     /// hourly.run(report).await?;
     /// # Ok(())
@@ -56,7 +57,7 @@ impl Cluster {
 /// Give it a schedule with [`every`](Job::every), and then call [`run`](Job::run) to perform all of its runs.
 /// Or call [`once`](Job::once) for a single run whose time you know.
 #[derive(Clone, Debug)]
-#[must_use = "no run begins until `run` or `once` is awaited"]
+#[must_use = "jobs do nothing until `run` or `once` is awaited"]
 pub struct Job<S = ()> {
     cluster: Cluster,
     lock: LockBuilder,
@@ -411,8 +412,9 @@ impl Job {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn report(lease: quorate_driver::Lease) -> std::io::Result<u32> { Ok(0) }
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn report(lease: quorate::Lease) -> std::io::Result<u32> { Ok(0) }
     /// let job = cluster.job("jobs/nightly");
     /// let midnight = job.due(std::time::Duration::from_secs(24 * 3600));
     /// match job.once(midnight, report).await? {
@@ -444,7 +446,7 @@ impl Job {
         };
 
         run.begin(&guard, due, Some(self.cluster.instant()), 1);
-        let describe = |_: &E| "the work has returned an error".into();
+        let describe = |_: &E| "the work returned an error".into();
         self.work(guard, work, describe).await.map(Some)
     }
 

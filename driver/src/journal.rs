@@ -177,7 +177,7 @@ impl DerefMut for Node {
 #[allow(
     missing_docs,
     clippy::missing_errors_doc,
-    reason = "as the methods of the node"
+    reason = "mirrors the node's methods"
 )]
 impl Node {
     /// Returns a node that records nothing, until [`keep`](Self::keep) selects something.

@@ -82,7 +82,9 @@ pub use events::Events;
 pub use health::Health;
 pub use jobs::Job;
 pub use jobs::schedule::{Schedule, ScheduleError};
-pub use locking::{Lease, LeaseState, LockBuilder, LockGuard};
+#[doc(hidden)]
+pub use locking::LeaseState;
+pub use locking::{Lease, LockBuilder, LockGuard};
 pub use quorate_core::{
     ClusterEvent, Config, ConfigError, KeyRing, Locks, LostReason, Member, NodeId, Role, SecretKey,
 };
@@ -120,8 +122,8 @@ pub mod status {
     pub use crate::entities::{EntityList, EntityRow};
     pub use crate::error::DriverError;
     pub use quorate_core::{
-        AbandonReason, BootstrapRefusal, ConsensusProblem, CoordinatorLostReason, DropReason, Histogram,
-        KeyUsage, LeaveReason, MemberState, Metric, MetricValue, NotReady, QuarantineReason, Quarantined,
-        RejectReason, Settings, Stats, Status, TopicStats,
+        AbandonReason, BootstrapRefusal, ConsensusProblem, CoordinatorLostReason, Histogram, KeyUsage,
+        LeaveReason, MemberState, Metric, MetricValue, NotReady, QuarantineReason, Quarantined, RejectReason,
+        Stats, Status,
     };
 }

@@ -51,8 +51,9 @@ impl Cluster {
     /// request waits until the first guard is dropped.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn store(lease: quorate_driver::Lease, bytes: &[u8]) -> std::io::Result<()> { Ok(()) }
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(lease: quorate::Lease, bytes: &[u8]) -> std::io::Result<()> { Ok(()) }
     /// use std::time::Duration;
     ///
     /// let guard = cluster
@@ -85,7 +86,8 @@ impl Cluster {
     /// to request more than one. All requests for the key must specify the same capacity.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let two_of_ten = cluster.semaphore("gpu", 10).units(2).acquire().await?;
     /// # Ok(())
     /// # }
@@ -263,7 +265,8 @@ impl LockBuilder {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # use quorate_driver as quorate;
     /// match cluster.lock("orders/export").try_acquire().await {
     ///     Ok(guard) => println!("mine, under {}", guard.token()),
@@ -310,8 +313,9 @@ impl LockBuilder {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn store(lease: &quorate_driver::Lease, row: u32) {}
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(lease: &quorate::Lease, row: u32) {}
     /// let lock = cluster.lock("orders/export").metadata("who", "me");
     /// let rows = lock
     ///     .run(|lease| async move {

@@ -1,16 +1,16 @@
 //! Writes events to the application's log, using `tracing`.
 //!
-//! A message's text is constant, so that people can search for it and count it. The data goes into fields.
-//! `warn` is for events that an operator should act on. This module logs the node's events, while locks,
-//! shards and entities log their own.
+//! Data goes into fields, not into the message. Targets and field names are stable, while messages may be
+//! reworded. `warn` is for events that an operator should act on. This module logs the node's events, while
+//! locks, shards and entities log their own.
 
 mod limit;
 
 use crate::error::DriverError;
 pub(crate) use limit::{Limiter, warn_limited};
 use quorate_core::{
-    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockCounts, LockMode, Node,
-    NodeId, NotReady, Security, WallTime, WitnessUrl, ZoneRisk,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, CoordinatorLostReason, Duration, LeaveReason,
+    LockCounts, LockMode, Node, NodeId, NotReady, Security, WallTime, WitnessUrl, ZoneRisk,
 };
 use std::error::Error;
 use std::iter::successors;
@@ -45,26 +45,28 @@ pub(crate) fn with_sources(error: &(dyn Error + 'static)) -> String {
 }
 
 pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
+    let name = Some(config.name.as_str()).filter(|name| !name.is_empty());
     let cluster_name = config.cluster_name.as_str();
     let role = config.role;
     let locks = config.locks.mode();
     let witness = config.locks.witness_url().map(WitnessUrl::name);
     let zone = Some(config.zone.as_str()).filter(|zone| !zone.is_empty());
-    info!(target: CLUSTER, %node, %addr, cluster_name, zone, %role, %locks, witness, "this node starts");
+    info!(target: CLUSTER, %node, name, %addr, cluster_name, zone, %role, %locks, witness, "node starting");
 
     if locks == LockMode::Alone {
-        warn!(target: CLUSTER, %node, "this node is alone: its locks hold in this process only");
+        warn!(target: CLUSTER, %node, "running standalone: locks are exclusive only within this process");
     }
     if matches!(config.security, Security::Insecure) {
         warn!(
             target: CLUSTER, %node,
-            "this node is insecure: anyone who can reach it can join and read its traffic. Set a key"
+            "running in insecure mode: anyone who can reach this node can join and read its traffic; \
+             set a key"
         );
     }
 }
 
 pub(crate) fn seeds_unreachable(node: NodeId, reason: &NotReady) {
-    warn!(target: CLUSTER, %node, %reason, "this node is alone because it reaches none of its seeds");
+    warn!(target: CLUSTER, %node, %reason, "failed to reach any seed, so this node is on its own");
 }
 
 pub(crate) fn zone_at_risk(node: NodeId, reason: ZoneRisk) {
@@ -73,13 +75,31 @@ pub(crate) fn zone_at_risk(node: NodeId, reason: ZoneRisk) {
 
 pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
     match result {
-        Ok(()) => info!(target: CLUSTER, %node, "this node has stopped"),
-        Err(error) => warn!(target: CLUSTER, %node, %error, "this node has stopped without a shutdown"),
+        Ok(()) => info!(target: CLUSTER, %node, "node stopped"),
+        Err(error) => warn!(target: CLUSTER, %node, %error, "node stopped unexpectedly"),
     }
 }
 
-/// Logs a cluster event. Lock events are logged elsewhere, with more fields.
-pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
+/// Logs a node's cluster events.
+#[derive(Debug, Default)]
+pub(crate) struct EventLog {
+    coordinator: Option<NodeId>,
+}
+
+impl EventLog {
+    pub(crate) fn log(&mut self, own: &Node, event: &ClusterEvent) {
+        if let ClusterEvent::CoordinatorChanged { coordinator, .. } = event {
+            self.coordinator = *coordinator;
+        }
+        cluster_event(own, self.coordinator, event);
+    }
+}
+
+/// Lock events are logged elsewhere, with more fields.
+fn cluster_event(own: &Node, coordinator: Option<NodeId>, event: &ClusterEvent) {
+    let node = own.id();
+    let known_name = |id| name_of(own, id).filter(|name| !name.is_empty());
+
     macro_rules! log {
         ($level:ident, $($field:tt)+) => { $level!(target: CLUSTER, %node, $($field)+) };
     }
@@ -89,26 +109,26 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             let name = member.name.as_str();
             log!(
                 info, member = %member.id, addr = %member.addr, name, role = %member.role,
-                "a process became a member"
+                "member joined"
             );
         }
         ClusterEvent::MemberUpdated(member) => {
             let name = member.name.as_str();
             log!(
                 debug, member = %member.id, addr = %member.addr, name,
-                "the details of a member were updated"
+                "member updated"
             );
         }
-        ClusterEvent::MemberLeft { member, reason } => {
+        ClusterEvent::MemberLeft { member, reason, .. } => {
             let id = member.id;
             let addr = member.addr;
             let name = member.name.as_str();
             match reason {
                 LeaveReason::Left | LeaveReason::Replaced => {
-                    log!(info, member = %id, %addr, name, %reason, "a process is no longer a member");
+                    log!(info, member = %id, %addr, name, %reason, "member left");
                 }
                 _ => {
-                    log!(warn, member = %id, %addr, name, %reason, "a member was lost");
+                    log!(warn, member = %id, %addr, name, %reason, "member lost");
                 }
             }
         }
@@ -116,127 +136,114 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::QuorumChanged {
             has_quorum: true,
             present,
-        } => log!(info, present, "a quorum of voters is present"),
-        ClusterEvent::QuorumChanged { present, .. } => log!(warn, present, "the quorum of voters was lost"),
-        ClusterEvent::Ready => log!(info, "all seeds were tried"),
-        ClusterEvent::MessagesLost { from, topic } => {
+            ..
+        } => log!(info, present, "quorum reached"),
+        ClusterEvent::QuorumChanged { present, .. } => log!(warn, present, "quorum lost"),
+        ClusterEvent::Ready if own.config().seeds.is_empty() => {}
+        ClusterEvent::Ready => log!(info, "discovery finished"),
+        ClusterEvent::MessagesLost { from, topic, .. } => {
             let topic = topic.as_deref();
-            warn!(target: MESSAGES, %node, %from, topic, "messages from a member were lost, or may have been");
+            let name = known_name(*from);
+            warn!(target: MESSAGES, %node, %from, name, topic, "messages from a member may have been lost");
         }
 
-        ClusterEvent::ResolveFailed { host, reason } => {
+        ClusterEvent::ResolveFailed { host, reason, .. } => {
             log!(warn, host = host.as_str(), %reason, "failed to resolve a seed");
         }
-        ClusterEvent::VirtualSeed { addr } => {
+        ClusterEvent::VirtualSeed { addr, .. } => {
             log!(
                 warn, %addr,
-                "a seed leads to changing nodes, as a ClusterIP does: use the address of each replica"
+                "seed appears to be load-balanced, like a ClusterIP; use each replica's own address"
             );
         }
-        ClusterEvent::Quarantined { id, addr, reasons } => {
+        ClusterEvent::Quarantined {
+            id, addr, reasons, ..
+        } => {
             for reason in reasons {
-                log!(warn, peer = %id, %addr, %reason, "a process is excluded because its settings differ");
+                log!(warn, peer = %id, %addr, %reason, "excluding a peer with incompatible settings");
             }
         }
-        ClusterEvent::QuarantineEnded { id } => log!(info, peer = %id, "a process is no longer excluded"),
-        ClusterEvent::UnknownKey { addr, key } => log!(warn, %addr, %key, "a process uses an unknown key"),
-        ClusterEvent::NotReady(reason) => log!(warn, %reason, "this node is not ready"),
-        ClusterEvent::Rejected { addr, reason } => log!(warn, %addr, %reason, "a process refused this node"),
+        ClusterEvent::QuarantineEnded { id, .. } => log!(info, peer = %id, "peer is no longer excluded"),
+        ClusterEvent::UnknownKey { addr, key, .. } => log!(warn, %addr, %key, "peer is using an unknown key"),
+        ClusterEvent::NotReady(reason) => log!(warn, %reason, "node is not ready"),
+        ClusterEvent::Rejected { addr, reason, .. } => log!(warn, %addr, %reason, "peer rejected this node"),
 
         ClusterEvent::CoordinatorChanged {
             coordinator: Some(coordinator),
             term,
             ..
-        } => log!(info, %coordinator, term, "the group has a new coordinator"),
+        } => log!(info, %coordinator, name = known_name(*coordinator), term, "new coordinator"),
+        // A handover takes milliseconds, and the next line names the successor.
+        ClusterEvent::CoordinatorChanged {
+            term,
+            reason: Some(reason @ CoordinatorLostReason::Left),
+            ..
+        } => log!(debug, term, %reason, "no known coordinator"),
         ClusterEvent::CoordinatorChanged { term, reason, .. } => {
             let reason = reason.map(tracing::field::display);
-            log!(info, term, reason, "the group has no known coordinator");
+            log!(info, term, reason, "no known coordinator");
         }
-        ClusterEvent::Promoted { term, reason } => {
-            log!(warn, term, %reason, "this node was the standby, and has replaced the coordinator");
+        ClusterEvent::Promoted { term, reason, .. } => {
+            log!(warn, term, %reason, "promoted from standby to coordinator");
         }
-        ClusterEvent::VoterChanged { voter, is_voter } => {
-            log!(info, %voter, is_voter, "the voters have changed");
-        }
-        ClusterEvent::GroupAbandoned { group, reason } => match reason {
-            AbandonReason::QuorumLost | AbandonReason::Conflict => {
-                log!(warn, %group, %reason, "this node abandoned its group");
+        ClusterEvent::VoterChanged { voter, is_voter, .. } => {
+            let voter = voter.node;
+            let name = known_name(voter);
+            let message = if *is_voter { "voter added" } else { "voter removed" };
+
+            // A joining node replays all past changes, so only the coordinator reports those of other nodes.
+            if voter == node || coordinator == Some(node) {
+                log!(info, %voter, name, is_voter, "{message}");
+            } else {
+                log!(debug, %voter, name, is_voter, "{message}");
             }
-            _ => log!(info, %group, %reason, "this node left its group"),
-        },
-        ClusterEvent::ConflictDetected { ours, theirs } => {
-            log!(warn, %ours, %theirs, "two groups of this cluster have met");
         }
-        ClusterEvent::BootstrapRefused { reason } => log!(warn, %reason, "this node must not form a group"),
-        &ClusterEvent::SurplusVoters { seen, allowed } => {
+        ClusterEvent::GroupAbandoned { group, reason, .. } => match reason {
+            AbandonReason::QuorumLost | AbandonReason::Conflict => {
+                log!(warn, %group, %reason, "discarding lock state and rejoining the cluster");
+            }
+            _ => log!(info, %group, %reason, "discarding lock state and rejoining the cluster"),
+        },
+        ClusterEvent::ConflictDetected { ours, theirs, .. } => {
+            log!(warn, %ours, %theirs, "split brain: this cluster had two coordinators");
+        }
+        ClusterEvent::BootstrapRefused { reason, .. } => {
+            log!(warn, %reason, "refusing to bootstrap the cluster")
+        }
+        &ClusterEvent::SurplusVoters { seen, allowed, .. } => {
             log!(
                 warn,
                 seen,
                 allowed,
-                "too many eligible nodes are alive, so a network failure can give one lock to two holders"
+                "too many eligible nodes are running, so a partition could give one lock to two holders"
             );
         }
 
-        ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "the witness fails"),
+        ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "failed to access the witness"),
         ClusterEvent::WitnessFull => log!(warn, "{event}"),
-        &ClusterEvent::WitnessCopied { addr } => {
-            let problem = ConsensusProblem::WitnessCopied { addr };
-            log!(warn, %addr, %problem, "another process uses a copy of the record");
+        &ClusterEvent::WitnessCopied { addr, .. } => {
+            let problem = ConsensusProblem::witness_copied(addr);
+            log!(warn, %addr, %problem, "another node is using a copy of the witness record");
         }
         ClusterEvent::WitnessMoved => log!(info, "{event}"),
-        ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
+        ClusterEvent::WitnessRecovered => log!(info, "witness recovered"),
 
-        ClusterEvent::LargeDatagramsLost { addr } => {
+        ClusterEvent::LargeDatagramsLost { addr, .. } => {
             log!(
                 warn, %addr,
-                "the path to a member loses datagrams of full size: \
-                 raise the MTU of the network or VPN to 1280"
+                "full-size datagrams to a member are being lost; raise the network or VPN MTU to 1280"
             );
         }
         ClusterEvent::OffloadDisabled => log!(warn, "{event}"),
-        ClusterEvent::MemberUnreachable { id, addr } => {
+        ClusterEvent::MemberUnreachable { id, addr, .. } => {
             log!(
-                warn, member = %id, %addr,
-                "a member is alive, but does not answer this node: \
-                 allow UDP between the two in both directions"
+                warn, member = %id, %addr, name = known_name(*id),
+                "member is alive but unreachable from this node; allow UDP between them in both directions"
             );
         }
-        ClusterEvent::ClockSkewed { id, by } => {
-            log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
-        }
-
-        ClusterEvent::RunFinished { key, due, took } => {
-            info!(
-                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took),
-                "a run has succeeded"
-            );
-        }
-        ClusterEvent::RunFailed {
-            key,
-            due,
-            attempt,
-            error,
-        } => {
-            let error = error.as_str();
-            warn!(
-                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error,
-                "an attempt at a run has failed"
-            );
-        }
-        ClusterEvent::RunInterrupted { key, due } => {
-            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "a run was interrupted");
-        }
-        ClusterEvent::RunOverdue { key, due } => {
-            warn!(
-                target: JOBS, %node, key = &**key, due = %WallTime::from(*due),
-                "a run has not ended, and a later run is due"
-            );
-        }
-        ClusterEvent::RunsMissed { key, last, count } => {
-            warn!(
-                target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count,
-                "runs were missed"
-            );
+        ClusterEvent::ClockSkewed { id, by, .. } => {
+            let name = known_name(*id);
+            log!(warn, peer = %id, name, by_ms = ms(*by), "peer's wall clock differs by more than an hour");
         }
 
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
@@ -244,26 +251,66 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
     }
 }
 
-/// Logs a change in the reason why the group cannot decide.
-pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, is_urgent: bool) {
-    match problem {
-        None => info!(target: CLUSTER, %node, "the group can decide"),
-        Some(problem) if is_urgent => warn!(target: CLUSTER, %node, %problem, "the group cannot decide"),
-        Some(problem) => info!(target: CLUSTER, %node, %problem, "the group cannot decide yet"),
+/// Logs an event about a run of a job.
+pub(crate) fn run_event(node: NodeId, event: &ClusterEvent) {
+    match event {
+        ClusterEvent::RunFinished { key, due, took, .. } => {
+            info!(
+                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took),
+                "job run succeeded"
+            );
+        }
+        ClusterEvent::RunFailed {
+            key,
+            due,
+            attempt,
+            error,
+            ..
+        } => {
+            let error = error.as_str();
+            warn!(
+                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error,
+                "job attempt failed"
+            );
+        }
+        ClusterEvent::RunInterrupted { key, due, .. } => {
+            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "job run interrupted");
+        }
+        ClusterEvent::RunOverdue { key, due, .. } => {
+            warn!(
+                target: JOBS, %node, key = &**key, due = %WallTime::from(*due),
+                "job is still running, but its next run is due"
+            );
+        }
+        ClusterEvent::RunsMissed { key, last, count, .. } => {
+            warn!(
+                target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count,
+                "job runs missed"
+            );
+        }
+        event => info!(target: JOBS, %node, "{event}"),
     }
 }
 
-/// Logs how long a new group will grant no locks, and why.
+/// Logs a change in the reason why locks are unavailable.
+pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, is_urgent: bool) {
+    match problem {
+        None => info!(target: CLUSTER, %node, "locks are available"),
+        Some(problem) if is_urgent => warn!(target: CLUSTER, %node, %problem, "locks are unavailable"),
+        Some(problem) => info!(target: CLUSTER, %node, %problem, "locks are not available yet"),
+    }
+}
+
+/// Logs how long a newly formed cluster will grant no locks, and why.
 pub(crate) fn grace_began(node: NodeId, left: Duration) {
     let left_ms = ms(left);
     info!(
         target: CLUSTER, %node, left_ms,
-        "locks wait, because holders from before the start of this group may still be at work. \
-         A restart can start this wait again"
+        "waiting for earlier leases to expire before granting locks; a restart can reset this wait"
     );
 }
 
-/// Logs that lock calls are waiting for the group to answer.
+/// Logs that lock calls are waiting for the cluster to answer.
 pub(crate) fn calls_wait(
     node: NodeId,
     calls: usize,
@@ -274,7 +321,7 @@ pub(crate) fn calls_wait(
     let problem = problem.map(tracing::field::display);
     warn!(
         target: LOCKS, %node, calls, problem, present, quorum,
-        "lock calls wait, and the group does not answer"
+        "lock calls are still waiting for the cluster to respond"
     );
 }
 

@@ -114,6 +114,12 @@ impl Mailboxes {
         result
     }
 
+    /// Returns a member's name, if it is known.
+    fn name_of(&self, id: NodeId) -> Option<String> {
+        let name = self.shared.view().members.get(&id)?.name.clone();
+        (!name.is_empty()).then_some(name)
+    }
+
     fn log(&self, warning: Warning) {
         let Self { shared, node, .. } = self;
 
@@ -122,7 +128,8 @@ impl Mailboxes {
                 let topic = &*String::from_utf8_lossy(&topic);
                 let error = crate::MessageError::from(error);
                 warn_limited!(
-                    shared, MESSAGES, topic, "a message of a topic was not handled", %node, topic, %from, %error
+                    shared, MESSAGES, topic, "failed to handle a message",
+                    %node, topic, %from, name = self.name_of(from), %error
                 );
             }
             Warning::NoRoom {
@@ -342,10 +349,11 @@ impl Mailbox {
             self.all.shared,
             MESSAGES,
             topic,
-            "a request cannot be read",
+            "failed to decode a message",
             node = %self.all.node,
             topic,
             %from,
+            name = self.all.name_of(from),
             %error
         );
     }
@@ -354,7 +362,7 @@ impl Mailbox {
     fn report_unsendable(&self, value: Result<&Bytes, &DeliveryError>) {
         let max = self.all.max_message_size;
         let error = match value.map(Bytes::len) {
-            Ok(size) if size > max => SendRefusal::TooLarge { size, max }.to_string(),
+            Ok(size) if size > max => SendRefusal::too_large(size, max).to_string(),
             Err(DeliveryError::BadReply(error)) => error.clone(),
             Ok(_) | Err(_) => return,
         };
@@ -366,7 +374,7 @@ impl Mailbox {
             self.all.shared,
             MESSAGES,
             &topic,
-            "a reply or a value cannot be sent",
+            "failed to send a reply or value",
             node = %self.all.node,
             topic,
             key,

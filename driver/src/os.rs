@@ -127,7 +127,7 @@ pub async fn resolve(host: String) -> io::Result<Vec<IpAddr>> {
         .name("quorate-dns".into())
         .spawn(look_up);
     if let Err(error) = spawned {
-        let message = format!("failed to start a thread for the lookup: {error}");
+        let message = format!("failed to spawn the resolver thread: {error}");
         return Err(io::Error::new(error.kind(), message));
     }
 

@@ -59,9 +59,10 @@ impl Cluster {
     /// [`Shards::shard_of`] maps any number of keys to these shards.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn next_batch(partition: usize, lease: &quorate_driver::Lease) -> std::io::Result<()> { Ok(()) }
-    /// let work = |partition, lease: quorate_driver::Lease| async move {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn next_batch(partition: usize, lease: &quorate::Lease) -> std::io::Result<()> { Ok(()) }
+    /// let work = |partition, lease: quorate::Lease| async move {
     ///     while !lease.should_finish() {
     ///         next_batch(partition, &lease).await?;
     ///     }
@@ -84,8 +85,9 @@ impl Cluster {
     /// work like those of [`Cluster::shards`], and use the locks `NAME/SHARD`.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # use quorate_driver::{Lease, messages::HandlerError};
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate::{Lease, messages::HandlerError};
     /// # async fn serve(tenant: String, lease: Lease) -> Result<(), HandlerError> { Ok(()) }
     /// cluster.named_shards("tenants", ["acme", "globex"]).run(serve).await?;
     /// # Ok(())
@@ -118,7 +120,7 @@ impl Cluster {
 /// As a result, the replicas' shard counts differ by at most one soon after those 30 s, and a rolling update
 /// moves each shard about once. Future versions may divide the shards differently.
 #[derive(Clone, Debug)]
-#[must_use = "this node runs no shard until `run` is awaited"]
+#[must_use = "shards do nothing until `run` is awaited"]
 pub struct Shards<S = usize> {
     set: ShardSet,
     /// Converts a shard's name to the type that the work gets.
@@ -194,7 +196,8 @@ impl Shards {
     /// platforms and in all versions.
     ///
     /// ```
-    /// # fn example(cluster: quorate_driver::Cluster) {
+    /// # use quorate_driver as quorate;
+    /// # fn example(cluster: quorate::Cluster) {
     /// assert_eq!(cluster.shards("orders", 1000).shard_of("abc"), 249);
     /// # }
     /// ```
@@ -499,11 +502,11 @@ impl ShardSet {
         let is_reserved = !self.has_entities && RESERVED.iter().any(|prefix| name.starts_with(prefix));
         if !(1..=MAX_NAME).contains(&name.len()) || is_reserved {
             let allowed = format!(
-                "1 to {MAX_NAME} bytes that do not begin with {:?} or {:?}",
+                "1 to {MAX_NAME} bytes long and not start with {:?} or {:?}",
                 RESERVED[0], RESERVED[1]
             );
             return Err(LockError::Invalid(format!(
-                "the name of the shards is {name:?}; allowed: {allowed}"
+                "shard set name must be {allowed}, got {name:?}"
             )));
         }
 
@@ -511,7 +514,7 @@ impl ShardSet {
         let min = usize::from(id.is_numbered());
         let count = id.count;
         if !(min..=MAX_COUNT).contains(&count) {
-            let text = format!("the number of shards is {count}; allowed: {min} to {MAX_COUNT}");
+            let text = format!("shard count must be {min} to {MAX_COUNT}, got {count}");
             return Err(LockError::Invalid(text));
         }
 
@@ -523,7 +526,7 @@ impl ShardSet {
         let len = shard.len();
         let max = MAX_KEY.saturating_sub(self.name.len() + 1);
         if !(1..=max).contains(&len) {
-            let text = format!("the name of the shard {shard:?} has {len} bytes; allowed: 1 to {max}");
+            let text = format!("shard name {shard:?} must be 1 to {max} bytes long, got {len}");
             return Err(LockError::Invalid(text));
         }
         Ok(())
@@ -537,7 +540,7 @@ impl ShardSet {
         if names.id.is_numbered() && names.position(shard).is_none() {
             let count = names.id.count;
             return Err(LockError::Invalid(format!(
-                "there is no shard {shard}; allowed: below {count}"
+                "shard number must be less than {count}, got {shard}"
             )));
         }
 

@@ -20,8 +20,8 @@ pub use answers::{Answer, AnswerList, Answers};
 use bytes::Bytes;
 pub use codec::Codec;
 use codec::{Format, Raw};
+pub(crate) use inbox::{FINISH_WITHIN, InstanceGuard};
 pub use inbox::{Inbox, Reply};
-pub(crate) use inbox::{InstanceGuard, SAVE_WITHIN};
 pub(crate) use lookup::SharedLookup;
 use quorate_core::{Duration, Instant, MessageId, MessageKind, NewMessage, NodeId, SendRefusal, Target};
 pub(crate) use route::{Delivery, Route};
@@ -51,7 +51,8 @@ impl Cluster {
     /// binary data.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # fn spawn(_: impl Future + Send + 'static) {}
     /// let lengths = cluster.topic::<String, usize>("lengths");
     /// spawn(lengths.serve(|text, _| async move { Ok(text.len()) }));
@@ -336,7 +337,8 @@ impl<Q, R> Topic<Q, R> {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let others = cluster.byte_topic("who has").without_self();
     /// let mut answers = others.request_each(&"42".into()).await?;
     /// while let Some(answer) = answers.next().await {
@@ -360,7 +362,7 @@ impl<Q, R> Topic<Q, R> {
     fn check_name(&self) -> Result<(), String> {
         match self.name.len() {
             1..=255 => Ok(()),
-            len => Err(SendRefusal::Topic { len }.to_string()),
+            len => Err(SendRefusal::topic(len).to_string()),
         }
     }
 
@@ -389,7 +391,7 @@ impl<Q, R> Topic<Q, R> {
         let size = message.size();
         let max = self.cluster.config().max_message_size;
         if size > max {
-            return Err(SendRefusal::TooLarge { size, max }.into());
+            return Err(SendRefusal::too_large(size, max).into());
         }
 
         Ok(message)

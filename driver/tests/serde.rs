@@ -34,8 +34,8 @@ fn config_is_read_from_a_file() {
 fn errors_of_a_file_name_the_allowed_form() {
     for (file, part) in [
         (r#"{"max_ttl": 15}"#, "expected a duration such as"),
-        (r#"{"max_voters": 300}"#, "expected a whole number up to 255"),
-        (r#"{"max_voters": -1}"#, "expected a whole number up to 255"),
+        (r#"{"max_voters": 300}"#, "expected an integer from 0 to 255"),
+        (r#"{"max_voters": -1}"#, "expected an integer from 0 to 255"),
         (r#"{"clustersize": 3}"#, "unknown field `clustersize`"),
         (r#"{"security": "insecure"}"#, "unknown field `security`"),
     ] {
@@ -68,15 +68,8 @@ fn status_and_stats_have_stable_names() {
 
 #[test]
 fn events_have_exact_tokens_and_durations_with_units() {
-    let lost = ClusterEvent::LockLost {
-        key: "jobs".into(),
-        token: u64::MAX,
-        reason: LostReason::Expired,
-    };
-    let skewed = ClusterEvent::ClockSkewed {
-        id: NodeId::from_bytes([1; 16]),
-        by: Duration::from_millis(3_600_500),
-    };
+    let lost = ClusterEvent::lock_lost("jobs".into(), u64::MAX, LostReason::Expired);
+    let skewed = ClusterEvent::clock_skewed(NodeId::from_bytes([1; 16]), Duration::from_millis(3_600_500));
 
     for (event, expected) in [
         (
@@ -89,11 +82,7 @@ fn events_have_exact_tokens_and_durations_with_units() {
         ),
         (ClusterEvent::Ready, json!("ready")),
         (
-            ClusterEvent::CoordinatorChanged {
-                coordinator: None,
-                term: 3,
-                reason: Some(CoordinatorLostReason::NoQuorum),
-            },
+            ClusterEvent::coordinator_changed(None, 3, Some(CoordinatorLostReason::NoQuorum)),
             json!({"coordinator_changed": {"coordinator": null, "term": 3, "reason": "no_quorum"}}),
         ),
     ] {

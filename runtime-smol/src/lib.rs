@@ -151,10 +151,7 @@ pub fn node(
 }
 
 fn create(setup: Setup, udp: Udp) -> Result<(Cluster, Driver<SmolIo>), StartError> {
-    let io = SmolIo::new(udp).map_err(|error| StartError::System {
-        what: "socket",
-        error,
-    })?;
+    let io = SmolIo::new(udp).map_err(|error| StartError::system("socket", error))?;
     Ok(Driver::new(setup, io)?)
 }
 

@@ -10,7 +10,7 @@ fn config() -> Config {
     Config::default()
         .insecure()
         .bind("127.0.0.1:0")
-        .local()
+        .fast_timings()
         .tune(|tuning| {
             tuning
                 .heartbeat_timeout(Duration::from_secs(3))
@@ -44,7 +44,9 @@ fn error_names_address_when_port_is_taken() {
     let error = smol::block_on(start(config().bind(addr.to_string()))).unwrap_err();
     assert!(matches!(&error, StartError::Bind { addr: named, .. } if *named == addr));
     assert!(
-        error.to_string().starts_with(&format!("bind = {addr}: ")),
+        error
+            .to_string()
+            .starts_with(&format!("failed to bind to {addr}: ")),
         "{error}"
     );
 }

@@ -9,7 +9,7 @@ fn config() -> Config {
     Config::default()
         .insecure()
         .bind("127.0.0.1:0")
-        .local()
+        .fast_timings()
         .locks(Locks::best_effort())
 }
 

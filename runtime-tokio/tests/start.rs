@@ -13,7 +13,7 @@ fn config() -> Config {
     Config::default()
         .insecure()
         .bind("127.0.0.1:0")
-        .local()
+        .fast_timings()
         .tune(|tuning| {
             tuning
                 .heartbeat_timeout(Duration::from_secs(3))
@@ -56,7 +56,9 @@ async fn error_names_address_when_port_is_taken() {
     let error = start(config().bind(addr.to_string())).await.unwrap_err();
     assert!(matches!(&error, StartError::Bind { addr: named, .. } if *named == addr));
     assert!(
-        error.to_string().starts_with(&format!("bind = {addr}: ")),
+        error
+            .to_string()
+            .starts_with(&format!("failed to bind to {addr}: ")),
         "{error}"
     );
 }
@@ -65,7 +67,7 @@ async fn error_names_address_when_port_is_taken() {
 async fn error_names_all_invalid_settings() {
     let error = start(Config::default().bind("nowhere").max_voters(0)).await;
     let text = error.unwrap_err().to_string();
-    for field in ["security", "bind", "max_voters"] {
+    for field in ["encryption key", "bind", "max_voters"] {
         assert!(text.contains(field), "{text}");
     }
 }

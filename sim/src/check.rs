@@ -136,7 +136,7 @@ fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) 
         }
         if let Some(failure) = failure {
             panic!(
-                "seed {seed:#x}: {failure}\nto run only this one: SIM_SEED={seed:#x} {}",
+                "seed {seed:#x}: {failure}\nto run only this seed: SIM_SEED={seed:#x} {}",
                 command()
             );
         }
@@ -191,7 +191,9 @@ pub(crate) fn quote(word: &str) -> String {
 fn seeds(one: Option<&str>, many: Option<&str>) -> Result<RangeInclusive<u64>, String> {
     if let Some(one) = one {
         let Some(seed) = parse_number(one) else {
-            return Err(format!("SIM_SEED is '{one}': not a number such as 42 or 0x2a"));
+            return Err(format!(
+                "SIM_SEED must be a number such as 42 or 0x2a, got '{one}'"
+            ));
         };
         return Ok(seed..=seed);
     }
@@ -202,7 +204,7 @@ fn seeds(one: Option<&str>, many: Option<&str>) -> Result<RangeInclusive<u64>, S
     match parse_range(many) {
         Some(range) if !range.is_empty() => Ok(range),
         _ => Err(format!(
-            "SIM_SEEDS is '{many}': neither a count of at least 1 nor a range such as 100-199"
+            "SIM_SEEDS must be a count of at least 1 or a range such as 100-199, got '{many}'"
         )),
     }
 }

@@ -354,7 +354,7 @@ impl Coverage {
         match event {
             Event::Cluster(ClusterEvent::MemberJoined(member)) => self.on_member_joined(world, node, member),
             Event::Cluster(ClusterEvent::MemberUpdated(_)) => {}
-            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason, .. }) => {
                 self.on_member_left(world, node, member, *reason)
             }
             Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, .. }) => {

@@ -103,7 +103,7 @@ impl FromStr for HostSet {
         for part in text.split(',') {
             match part.parse() {
                 Ok(host) if host < 64 => hosts.push(host),
-                _ => return Err(format!("'{part}' is not a host: write 0 to 63, '*' or '-'")),
+                _ => return Err(format!("host must be 0 to 63, '*' or '-', got '{part}'")),
             }
         }
         Ok(Self::of(hosts))
@@ -112,6 +112,7 @@ impl FromStr for HostSet {
 
 /// A distribution of datagram delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Delay {
     /// Always this duration.
     Constant(Duration),
@@ -130,6 +131,7 @@ pub enum Delay {
 
 /// A way to corrupt a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Corruption {
     /// Flips one bit.
     Flip,
@@ -143,6 +145,7 @@ pub enum Corruption {
 
 /// A way in which name resolution fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum DnsFault {
     /// Fails at once.
     Error,
@@ -160,6 +163,7 @@ pub enum DnsFault {
 
 /// A way in which the witness fails, as seen from some hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WitnessFault {
     /// Each call fails at once.
     Error,
@@ -188,6 +192,7 @@ pub enum WitnessFault {
 
 /// The setting in which a [stranger](FaultKind::Stranger) differs from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Difference {
     /// A different `cluster_size`, or a different `locks` setting.
     ClusterSize,

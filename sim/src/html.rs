@@ -179,8 +179,8 @@ const fn time(time: Duration) -> u64 {
 const KINDS: [&str; 6] = ["HELLO", "CHALLENGE", "M1", "M2", "sealed", "other"];
 const FATES: [&str; 5] = [
     "arrives",
-    "waits behind a clog",
-    "lost by chance",
+    "held up by a clog",
+    "lost at random",
     "the link is cut",
     "larger than the MTU",
 ];
@@ -318,7 +318,7 @@ fn note(flight: &Flight) -> String {
 
     let mut notes = Vec::new();
     if arrival.received_before {
-        notes.push("this process already received a copy".to_owned());
+        notes.push("duplicate of a datagram that was already received".to_owned());
     }
     if !arrival.dropped.is_empty() {
         let names: Vec<_> = arrival.dropped.iter().map(|reason| reason.name()).collect();

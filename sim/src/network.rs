@@ -20,6 +20,7 @@ pub(crate) use delay::below;
 
 /// A recorded datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Captured {
     /// Its addresses and other properties.
     pub datagram: Datagram,

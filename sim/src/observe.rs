@@ -32,6 +32,7 @@ pub trait Observer: std::any::Any {
 
 /// Where a datagram came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Provenance {
     /// The datagram as its sender sent it.
     Original,
@@ -47,6 +48,7 @@ pub enum Provenance {
 
 /// A datagram, with details that only the network knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Datagram {
     /// Number of the datagram. Copies and replays have the number of the original.
     pub number: u64,
@@ -68,6 +70,7 @@ pub struct Datagram {
 
 /// What the network does with a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Fate {
     /// Delivers it at this time.
     Arrives(Instant),
@@ -83,6 +86,7 @@ pub enum Fate {
 
 /// An event of a run.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub enum SimEvent<'a> {
     /// A process started.
     Started {

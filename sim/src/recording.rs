@@ -389,7 +389,7 @@ impl Observer for Recording {
             SimEvent::Resumed { node } => self.resumed(node),
             SimEvent::FaultBegan { number, kind } => self.fault_began(number, kind),
             SimEvent::FaultEnded { number } => self.fault_ended(number),
-            SimEvent::Healed => self.record_event(None, Class::Fault, "healed", "all faults are over"),
+            SimEvent::Healed => self.record_event(None, Class::Fault, "healed", "all faults have ended"),
             SimEvent::Sent { datagram, fate } => self.sent(world, datagram, fate),
             SimEvent::Undelivered { datagram } => {
                 let arrival = Arrival {

@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Report {
     /// The seed of the schedule.
     pub seed: u64,
@@ -35,6 +36,7 @@ pub struct Report {
 
 /// How often a checker rule was applied or excused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RuleCount {
     /// The number of times that it was checked, and could have failed.
     pub applied: u64,
@@ -125,6 +127,6 @@ pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
     } else if let Some(&text) = payload.downcast_ref::<&str>() {
         text.to_owned()
     } else {
-        "something panicked".to_owned()
+        "panicked with a non-string payload".to_owned()
     }
 }

@@ -73,7 +73,7 @@ pub struct Schedule {
     /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new cluster waits about as long before it
     /// grants locks.
     pub max_ttl: Duration,
-    /// Whether all members use the shorter timings of [`Config::local`](quorate_core::Config::local).
+    /// Whether all members use the shorter timings of [`Config::fast_timings`](quorate_core::Config::fast_timings).
     pub fast: bool,
     /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches
     /// them.

@@ -38,7 +38,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// #[derive(Default)]
 /// struct Store(AtomicU64);
 ///
-/// simulate(Config::new("orders.svc.local").locks(Locks::witness("kubernetes:orders")))
+/// simulate(Config::default().seed("orders.svc.local").locks(Locks::witness("kubernetes:orders")))
 ///     .replicas(2..=4)
 ///     .run(|cluster, env| async move {
 ///         let store = &*env.shared::<Store>();
@@ -75,7 +75,7 @@ pub fn simulate(config: Config) -> Simulation {
 }
 
 /// The settings of a test, created by [`simulate`]. [`Test::finally`] validates them.
-#[must_use = "nothing runs before `run` and `finally` are called"]
+#[must_use = "a simulation does nothing until you call `run` and `finally`"]
 pub struct Simulation {
     config: Config,
     replicas: RangeInclusive<usize>,
@@ -185,8 +185,8 @@ impl Simulation {
     /// Validates the settings. The error describes the first invalid one.
     fn validate(&self) -> Result<(), String> {
         if tokio::runtime::Handle::try_current().is_ok() {
-            let remedy = "it creates its own runtimes, so use #[test] in place of #[tokio::test]";
-            return Err(format!("it was called inside of a tokio runtime: {remedy}"));
+            let remedy = "it creates its own runtimes, so use #[test] instead of #[tokio::test]";
+            return Err(format!("called from within a tokio runtime; {remedy}"));
         }
 
         let first = runs::replica_config(&self.config, 0, String::new());
@@ -209,16 +209,15 @@ impl Simulation {
         };
 
         if min > max || !(1..=MAX_HOSTS).contains(&max) {
-            let allowed = format!("a range that is not empty, with a maximum of 1 to {MAX_HOSTS}");
+            let allowed = format!("a non-empty range with a maximum of 1 to {MAX_HOSTS}");
             return invalid("replicas", &self.replicas, allowed);
         }
         if max < quorum {
-            let allowed = format!("a range that reaches {quorum}, the majority of the voters");
+            let allowed = format!("a range that reaches {quorum} (a majority of the voters)");
             return invalid("replicas", &self.replicas, allowed);
         }
         if self.config.locks.mode() == LockMode::ClusterSize && max > size {
-            let allowed =
-                format!("at most {size}, the cluster_size. More replicas need `witness` or `voters`");
+            let allowed = format!("at most {size} (the cluster_size; use `witness` or `voters` for more)");
             return invalid("replicas", &self.replicas, allowed);
         }
 
@@ -275,13 +274,13 @@ struct Plan {
 
 /// Reads the file that `SIM_SCHEDULE` names.
 fn read_schedule(path: &str) -> Result<Schedule, String> {
-    let error = |cause: &dyn fmt::Display| format!("SIM_SCHEDULE is '{path}': {cause}");
+    let error = |cause: &dyn fmt::Display| format!("failed to load SIM_SCHEDULE '{path}': {cause}");
     let text = fs::read_to_string(path).map_err(|cause| error(&cause))?;
     text.parse::<Schedule>().map_err(|cause| error(&cause))
 }
 
 /// A test that is ready to run, created by [`Simulation::run`]. Start it with [`Test::finally`].
-#[must_use = "nothing runs before `finally` is called"]
+#[must_use = "a simulation does nothing until you call `finally`"]
 pub struct Test {
     settings: Simulation,
     program: Program,
@@ -320,7 +319,7 @@ impl Test {
     pub fn try_finally<R: Outcome>(mut self, check: impl Fn(Env) -> R) -> Result<Summary, Box<Failure>> {
         let Plan { seeds, shrinks } = match self.settings.prepare() {
             Ok(plan) => plan,
-            Err(error) => panic!("`simulate` cannot run: {error}"),
+            Err(error) => panic!("failed to start the simulation: {error}"),
         };
 
         let service = Service {
@@ -331,10 +330,9 @@ impl Test {
         };
         let summary = service.run_seeds(seeds)?;
 
-        let runs = summary.runs;
         assert!(
-            runs > 0,
-            "`simulate` cannot run: seeds has {runs} items: must have at least 1"
+            summary.runs > 0,
+            "failed to start the simulation: seeds must not be empty"
         );
         Ok(summary)
     }

@@ -94,9 +94,9 @@ fn describe_difference(first: &[Checkpoint], second: &[Checkpoint]) -> Option<St
     let at = next_at.unwrap_or(after).max(after);
 
     Some(format!(
-        "the same seed gave two different runs: they parted between {:.3} s and {:.3} s. Something outside \
-         of the simulation decided what a program did: a real clock, real randomness, a thread, \
-         or the order of an unordered map",
+        "two runs of the same seed diverged between {:.3} s and {:.3} s. A program depends on something \
+         outside the simulation, such as a real clock, real randomness, a thread, or a hash map's \
+         iteration order",
         after.as_secs_f64(),
         at.as_secs_f64()
     ))

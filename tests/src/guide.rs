@@ -1,7 +1,7 @@
 //! The code that the guide shows, and a test that the guide quotes it exactly.
 //!
-//! Each Rust block of a page has to be a run of lines from a compiled file: a module below this one, an
-//! example, or a test of the simulator. To change a block, change that file first, format it, and copy the lines.
+//! Every Rust block in the guide must be a contiguous excerpt from a compiled file: a submodule of this one,
+//! an example, or a simulator test. To change a block, edit and format that file first, then copy the lines.
 #![allow(dead_code, reason = "much of this code only has to compile")]
 
 mod alarms;
@@ -12,6 +12,7 @@ mod from_raftlock;
 mod jobs;
 mod live;
 mod locks;
+mod metrics;
 mod operations;
 mod runtimes;
 mod security;
@@ -23,10 +24,10 @@ use crate::links::{files, root};
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 use std::fs;
 
-/// The folders whose files a page may quote.
+/// The directories whose files the guide may quote.
 const SOURCES: [&str; 3] = ["tests/src/guide", "examples", "sim/tests"];
 
-/// Returns the Rust blocks of a page.
+/// Returns a page's Rust blocks.
 fn rust_blocks(markdown: &str) -> Vec<String> {
     let mut blocks = Vec::new();
     let mut block = None;
@@ -48,7 +49,7 @@ fn rust_blocks(markdown: &str) -> Vec<String> {
     blocks
 }
 
-/// Returns whether `block` is a run of lines from `source`, apart from indentation.
+/// Returns whether `block` is a contiguous excerpt from `source`, ignoring indentation.
 fn is_quoted_from(block: &str, source: &str) -> bool {
     let block: Vec<&str> = block.lines().map(str::trim).collect();
     let source: Vec<&str> = source.lines().map(str::trim).collect();
@@ -64,7 +65,7 @@ fn each_rust_block_is_quoted_from_a_compiled_file() {
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
 
-    // `.ci/tutorial` compiles and runs the blocks of the tutorial itself.
+    // The tutorial's blocks are compiled and run by `.ci/tutorial` instead.
     let mut pages = files(&root().join("docs/guide"));
     pages.retain(|page| !page.ends_with("tutorial.md"));
     pages.push(root().join("src/locks.md"));
@@ -75,7 +76,7 @@ fn each_rust_block_is_quoted_from_a_compiled_file() {
             let is_quoted = sources.iter().any(|source| is_quoted_from(&block, source));
             assert!(
                 is_quoted,
-                "no compiled file has this block of {}:\n{block}",
+                "no compiled file contains this block from {}:\n{block}",
                 page.display()
             );
             count += 1;

@@ -4,7 +4,7 @@
 //! `quorate` and [`Runtime`], so that it also runs in the simulator. Scenarios that need an operating system (processes,
 //! threads, sockets, or a check for leaks) are in [`os`].
 //!
-//! Scenarios use the addresses that the runtime chooses, and generous time limits.
+//! Scenarios let the runtime choose their addresses, and use generous timeouts.
 #![cfg(test)]
 
 #[macro_use]
@@ -34,14 +34,14 @@ use runtime::Runtime;
 use std::sync::Arc;
 use suite::{key, witness};
 
-/// Time limit for steps that normally take a moment.
+/// The timeout for steps that normally take a moment.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval between two checks of a condition.
+/// How often to poll a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns settings with the key of the scenario and a `message_timeout` of [`TIMEOUT`]. The runtime chooses the
-/// address: a free loopback port, except in the simulator.
+/// Returns a config with the scenario's key and a `message_timeout` of [`TIMEOUT`]. The runtime chooses the
+/// address, which is a free loopback port except in the simulator.
 fn config() -> Config {
     Config::default()
         .bind("127.0.0.1:0")
@@ -49,11 +49,11 @@ fn config() -> Config {
         .message_timeout(TIMEOUT)
 }
 
-/// Returns settings for one machine ([`Config::local`]), but with a longer `heartbeat_timeout`. Otherwise a member
-/// would count as failed if its thread is delayed for a moment.
+/// Returns settings for one machine ([`Config::fast_timings`]), but with a longer `heartbeat_timeout`.
+/// Otherwise a member would be declared failed whenever its thread stalled briefly.
 fn local_config() -> Config {
     config()
-        .local()
+        .fast_timings()
         .tune(|tuning| tuning.heartbeat_timeout(Duration::from_secs(3)))
 }
 
@@ -81,20 +81,20 @@ async fn wait_until_async(rt: Runtime, step: &str, mut condition: impl AsyncFnMu
     .await;
 }
 
-/// Returns the output of a future.
+/// Awaits a future.
 ///
 /// Panics if the future takes longer than [`TIMEOUT`]. The message contains `step`.
 async fn finish<T>(rt: Runtime, step: &str, future: impl Future<Output = T>) -> T {
     let ended = within(rt, TIMEOUT, future).await;
-    ended.unwrap_or_else(|| panic!("not within {TIMEOUT:?}: {step}"))
+    ended.unwrap_or_else(|| panic!("timed out after {TIMEOUT:?}: {step}"))
 }
 
-/// Returns the output of a future. After `limit`, drops it and returns `None`.
+/// Awaits a future, or drops it and returns `None` after `limit`.
 async fn within<T>(rt: Runtime, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut timer = pin!(rt.sleep(limit));
 
-    // The timer goes first, because one more poll of the future would hide a lost wake-up.
+    // Check the timer first, because polling the future once more would hide a lost wake-up.
     poll_fn(|cx| match timer.as_mut().poll(cx) {
         Poll::Ready(()) => Poll::Ready(None),
         Poll::Pending => future.as_mut().poll(cx).map(Some),
@@ -102,7 +102,7 @@ async fn within<T>(rt: Runtime, limit: Duration, future: impl Future<Output = T>
     .await
 }
 
-/// Runs a future as a task of its own, until the returned value is dropped.
+/// Spawns a future, and cancels it when the returned value is dropped.
 fn spawn_until_dropped(rt: Runtime, future: impl Future + Send + 'static) -> async_channel::Sender<()> {
     let (sender, dropped) = async_channel::bounded(1);
     rt.spawn(smol::future::or(async move { _ = dropped.recv().await }, async {
@@ -116,8 +116,8 @@ async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
     poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await
 }
 
-/// Starts a node. If its port is in use, waits until the port is free. This can happen if the scenario uses the port
-/// of an earlier node again, because the system may have given it to another process.
+/// Starts a node, waiting for its port to become free if necessary. When a scenario reuses an earlier node's
+/// port, the OS may have given it to another process in the meantime.
 ///
 /// Panics if the node cannot be started.
 async fn start(rt: Runtime, config: Config) -> Cluster {
@@ -134,7 +134,7 @@ async fn start_with(rt: Runtime, mut start: impl AsyncFnMut() -> Result<Cluster,
     }
 }
 
-/// Starts `count` nodes with the first one as their seed, and waits until each lists all others.
+/// Starts `count` nodes with the first one as their seed, and waits until they all see each other.
 ///
 /// Panics if that takes longer than [`TIMEOUT`].
 async fn cluster(rt: Runtime, count: usize, config: impl Fn() -> Config) -> Vec<Cluster> {
@@ -148,7 +148,7 @@ async fn cluster(rt: Runtime, count: usize, config: impl Fn() -> Config) -> Vec<
     nodes
 }
 
-/// Waits until each node lists exactly the others.
+/// Waits until each node's member list consists of exactly the other nodes.
 ///
 /// Panics if that takes longer than [`TIMEOUT`].
 async fn wait_for_members(rt: Runtime, nodes: &[Cluster]) {
@@ -158,7 +158,7 @@ async fn wait_for_members(rt: Runtime, nodes: &[Cluster]) {
     .await;
 }
 
-/// Returns whether a node lists exactly the others.
+/// Returns whether a node's member list consists of exactly the other nodes.
 fn lists(node: &Cluster, nodes: &[Cluster]) -> bool {
     let mut expected: Vec<NodeId> = nodes
         .iter()
@@ -180,7 +180,7 @@ async fn shutdown(rt: Runtime, nodes: Vec<Cluster>) {
     }
 }
 
-/// A node that can be cut off, and can fail like a crashed process.
+/// A node that can be partitioned or crashed.
 struct FaultyNode {
     /// The node.
     cluster: Cluster,
@@ -188,7 +188,7 @@ struct FaultyNode {
 }
 
 impl FaultyNode {
-    /// Starts a node that can be cut off.
+    /// Starts a node that can be partitioned.
     ///
     /// Panics if the node cannot be started.
     async fn start(rt: Runtime, config: Config) -> Self {
@@ -201,17 +201,17 @@ impl FaultyNode {
         Self { cluster, is_cut_off }
     }
 
-    /// Drops all datagrams that the node sends from now on. It still receives those of others.
+    /// Drops all of the node's outgoing datagrams from now on. Incoming ones still arrive.
     fn cut_off(&self) {
         self.is_cut_off.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the effect of [`cut_off`](Self::cut_off).
+    /// Undoes [`cut_off`](Self::cut_off).
     fn reconnect(&self) {
         self.is_cut_off.store(false, Ordering::Relaxed);
     }
 
-    /// Stops the node and frees its port. Other members receive no leave message, as after a crash.
+    /// Stops the node and frees its port without telling the other members, as a crash would.
     async fn crash(self, rt: Runtime) {
         self.cut_off();
         finish(rt, "a shutdown", self.cluster.shutdown()).await;

@@ -1,4 +1,4 @@
-//! Checks that each link to a file of this repository, or to a heading in such a file, has a target.
+//! Checks for broken links to this repository's files and their headings.
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use std::fs;
@@ -11,7 +11,7 @@ pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// Returns all files below `dir`, except hidden files and the results of builds.
+/// Returns all files under `dir`, except hidden files and build output.
 pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -28,7 +28,7 @@ pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the anchors that GitHub gives to the headings of a document.
+/// Returns the anchors that GitHub generates for a document's headings.
 fn anchors(markdown: &str) -> Vec<String> {
     let mut anchors = Vec::new();
     let mut heading = String::new();
@@ -46,7 +46,7 @@ fn anchors(markdown: &str) -> Vec<String> {
     anchors
 }
 
-/// Returns whether a link in `file` has a target. Links to other sites and to items of Rust are not checked.
+/// Returns whether a link in `file` resolves. External links and rustdoc links are not checked.
 fn has_target(file: &Path, link: &str) -> bool {
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = match path.strip_prefix(REPOSITORY) {
@@ -61,14 +61,14 @@ fn has_target(file: &Path, link: &str) -> bool {
     fs::read_to_string(target).is_ok_and(|text| anchors(&text).iter().any(|known| known == anchor))
 }
 
-/// Returns the paths of documents that a text names, as comments and error messages do.
+/// Returns the document paths mentioned in a text, such as in comments and error messages.
 fn named_documents(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '/' | '.' | '-' | '_'))
         .map(|word| word.trim_end_matches('.'))
         .filter(|word| word.starts_with("docs/") && word.ends_with(".md"))
 }
 
-/// Returns the links and paths in the text of `file` that have no target.
+/// Returns the broken links and paths in `file`.
 fn dead_links(file: &Path, text: &str) -> Vec<String> {
     let missing = named_documents(text).filter(|path| !root().join(path).exists());
     let mut dead: Vec<String> = missing.map(String::from).collect();

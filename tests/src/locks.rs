@@ -1,4 +1,4 @@
-//! Locks in a group of three nodes.
+//! Locks in a three-node cluster.
 
 mod all;
 mod cancel;
@@ -41,23 +41,23 @@ scenarios! {
     holders_take_turns_with_rising_tokens,
 }
 
-/// Lease of locks that must expire during a test. All other leases are long enough for a slow machine.
+/// The ttl of locks that must expire during a test. All other leases are long enough for a slow machine.
 const SHORT: Duration = Duration::from_secs(2);
 
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-/// Returns settings for a group on a slow machine.
+/// Returns a cluster config that tolerates a slow machine.
 fn group_config() -> Config {
     local_config()
         .locks(crate::witness())
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        // On a busy machine, a node that leaves sooner can end its group, and the next group waits for `max_ttl`.
+        // On a busy machine, leaving any sooner can break the quorum, which forces a wait of `max_ttl`.
         .tune(|tuning| tuning.leave_wait(TIMEOUT / 6))
 }
 
-/// Returns settings with which a lock needs two of three nodes.
+/// Returns a config in which a lock needs two out of three nodes.
 fn fixed_config() -> Config {
     group_config().locks(Locks::cluster_size(3)).max_ttl(2 * SHORT)
 }
@@ -66,7 +66,8 @@ fn short_lease_config() -> Config {
     group_config().lock_ttl(SHORT)
 }
 
-/// Starts three nodes, and waits until their group grants locks. None of them crashes, so they bear long delays of each other.
+/// Starts three nodes, and waits until locks are available. None of them will crash, so they use long failure
+/// timeouts.
 pub(crate) async fn group(rt: Runtime) -> Vec<Cluster> {
     let patient = || {
         group_config().tune(|tuning| {
@@ -85,7 +86,7 @@ async fn group_of(rt: Runtime, config: impl Fn() -> Config) -> Vec<Cluster> {
     nodes
 }
 
-/// Waits until all nodes can take locks. Of three nodes, each also has a seat then.
+/// Waits until all nodes can take locks and, if there are three of them, until all three are voters.
 pub(crate) async fn wait_for_locks(rt: Runtime, nodes: &[Cluster]) {
     for node in nodes {
         finish(rt, "readiness", node.ready()).await.expect("ready");
@@ -105,7 +106,7 @@ pub(crate) async fn group_with_holder(rt: Runtime) -> (Vec<Cluster>, LockGuard) 
     (nodes, guard)
 }
 
-/// Starts three nodes. The last one can be cut off.
+/// Starts three nodes, the last of which can be partitioned.
 async fn group_with_faulty_node(rt: Runtime) -> (Vec<Cluster>, FaultyNode) {
     group_with_faulty_node_of(rt, short_lease_config).await
 }
@@ -127,14 +128,14 @@ pub(crate) async fn acquire(rt: Runtime, node: &Cluster, key: &str) -> LockGuard
         .expect("granted")
 }
 
-/// Returns the number of holders and the number of waiters of a lock.
+/// Returns how many holders and waiters a lock has.
 async fn lock_counts(rt: Runtime, node: &Cluster, key: &str) -> (usize, usize) {
     let info = finish(rt, "an answer", node.lock_info(key)).await;
     let info = info.expect("an answer");
     (info.holders.len(), info.waiters.len())
 }
 
-/// Waits until a lock has this number of holders and waiters.
+/// Waits until a lock has the expected number of holders and waiters.
 async fn wait_for_counts(rt: Runtime, node: &Cluster, key: &str, expected: (usize, usize)) {
     wait_until_async(rt, "the expected numbers of holders and waiters", async || {
         lock_counts(rt, node, key).await == expected
@@ -142,7 +143,7 @@ async fn wait_for_counts(rt: Runtime, node: &Cluster, key: &str, expected: (usiz
     .await;
 }
 
-/// Twelve clients on three nodes take one lock in turn. It never has two holders, and the tokens rise.
+/// Twelve clients on three nodes contend for one lock. It never has two holders, and its tokens increase.
 async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
     let nodes = group(rt).await;
     let holders = Arc::new(AtomicUsize::new(0));
@@ -158,7 +159,7 @@ async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
                 assert_eq!(
                     holders.fetch_add(1, Ordering::SeqCst),
                     0,
-                    "another owner holds the lock, too"
+                    "the lock has two holders"
                 );
                 tokens.lock().unwrap().push(guard.token());
                 rt.sleep(Duration::from_millis(1)).await;
@@ -179,7 +180,7 @@ async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// `try_acquire` fails with the token of the holder, and a wait with a limit ends in time.
+/// `try_acquire` fails with the holder's token, and a bounded wait times out on time.
 async fn try_lock_error_names_holder(rt: Runtime) {
     let nodes = group(rt).await;
     let held = acquire(rt, &nodes[0], "k").await;
@@ -209,7 +210,7 @@ async fn try_lock_error_names_holder(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A node can release a lock and take it again at once. The earlier hold does not block the new request.
+/// A node can release a lock and immediately reacquire it, without being blocked by its own earlier hold.
 async fn released_lock_can_be_acquired_at_once(rt: Runtime) {
     let nodes = group(rt).await;
     for node in nodes.iter().cycle().take(100) {
@@ -222,7 +223,7 @@ async fn released_lock_can_be_acquired_at_once(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Waiters get the lock in the order of their priority, then of their requests.
+/// Waiters get the lock by priority, and then in request order.
 async fn waiters_are_served_by_priority(rt: Runtime) {
     let (nodes, held) = group_with_holder(rt).await;
     let order = Arc::new(Mutex::new(Vec::new()));
@@ -303,16 +304,23 @@ async fn requests_beyond_limits_are_refused(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Without a quorum, no lock is granted, and a wait with a limit times out. A node can have 1,024 open requests.
+/// Without a quorum, no lock is granted and bounded waits time out. A node can have 1,024 requests in flight.
 async fn no_lock_is_granted_without_quorum(rt: Runtime) {
     let node = crate::start(rt, fixed_config().message_timeout(Duration::from_millis(500))).await;
-    let no_quorum = LockError::NoQuorum {
-        answering: 1,
-        needed: 2,
-    };
 
     let short = node.lock("k").wait(Duration::from_millis(200));
-    assert_eq!(refused(rt, short).await, no_quorum);
+    let no_quorum = refused(rt, short).await;
+    assert!(
+        matches!(
+            no_quorum,
+            LockError::NoQuorum {
+                answering: 1,
+                needed: 2,
+                ..
+            }
+        ),
+        "{no_quorum:?}"
+    );
     assert_eq!(refused(rt, node.lock("k").wait(Duration::ZERO)).await, no_quorum);
     let result = finish(rt, "an answer", node.lock("k").try_acquire()).await;
     assert_eq!(result.err(), Some(no_quorum.clone()));
@@ -332,7 +340,7 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
         let mut request = Box::pin(node.lock(key).acquire());
         assert!(poll_once(request.as_mut()).await.is_pending());
         if open.len() % 128 == 0 {
-            // Waits until the driver has taken the queued requests.
+            // Wait until the driver has picked up the queued requests.
             node.status().await.expect("the node runs");
         }
         open.push(request);
@@ -345,7 +353,7 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
     let retry = node.lock("k").wait(Duration::from_millis(200));
     assert_eq!(refused(rt, retry).await, no_quorum);
 
-    // Once the other voters have joined, none of the failed requests is in the way.
+    // Once the other voters have joined, the failed requests don't block new ones.
     let seed = node.local_addr().to_string();
     let mut nodes = vec![node];
     for _ in 0..2 {
@@ -358,8 +366,8 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// `health` shows whether a node serves and can take locks, also without a quorum, while it is cut off,
-/// and for an observer.
+/// `health` shows whether a node is serving and can take locks, even if it has no quorum, is partitioned, or
+/// is an observer.
 async fn health_shows_whether_locks_are_available(rt: Runtime) {
     let health = async |node: &Cluster| {
         finish(rt, "an answer", node.health())
@@ -395,7 +403,7 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
 
     drop(guard);
 
-    // This node receives all messages, but its own ones are lost.
+    // This node still receives messages, but everything it sends is lost.
     third.cut_off();
     let cut_off = async || !health(&third.cluster).await.can_lock();
     wait_until_async(rt, "the third node reports that it cannot lock", cut_off).await;
@@ -440,7 +448,7 @@ async fn fixed_voters_serve_from_their_first_quorum_on(rt: Runtime) {
             assert!(!seen.is_serving(), "{seen:?}");
         }
 
-        // Nobody asks for the health while the quorum lasts, as with a probe that comes late.
+        // Don't call `health` while there is a quorum, to mimic a late probe.
         let second = FaultyNode::start(rt, config("b").seed(seed)).await;
         finish(rt, "readiness", voter.ready()).await.expect("ready");
         wait_until(rt, "a quorum", || voter.has_quorum() && observer.has_quorum()).await;
@@ -460,19 +468,19 @@ async fn fixed_voters_serve_from_their_first_quorum_on(rt: Runtime) {
     }
 }
 
-/// Without a setting for locks, lock requests name the settings that would help.
+/// If locks are not configured, the error says which settings are missing.
 async fn lock_error_names_missing_setting(rt: Runtime) {
     let node = crate::start(rt, local_config()).await;
     assert_eq!(refused(rt, node.lock("k")).await, LockError::NotConfigured);
     shutdown(rt, vec![node]).await;
 }
 
-/// Best-effort locks remain when the leader leaves.
+/// Best-effort locks survive when the leader leaves.
 async fn best_effort_locks_survive_leader_change(rt: Runtime) {
     // The long `heartbeat_timeout` matters here: two nodes that consider each other failed would both lead.
     let mut nodes = cluster(rt, 3, || local_config().locks(Locks::best_effort())).await;
     wait_for_locks(rt, &nodes).await;
-    // Each node may lead a group of its own until it meets the others.
+    // Each node may lead its own cluster until it meets the others.
     wait_until_async(rt, "all nodes follow one leader", async || {
         let mut leaders = BTreeSet::new();
         for node in &nodes {

@@ -33,12 +33,12 @@ scenarios! {
     lock_error_names_surplus_voters,
 }
 
-/// Waits for the event that a member has left or failed, and returns the reason.
+/// Waits for a member to leave or fail, and returns the reason.
 async fn wait_for_departure(rt: Runtime, events: &mut Events, id: NodeId) -> LeaveReason {
     finish(rt, "a departure", async {
         loop {
             match events.next().await {
-                Some(ClusterEvent::MemberLeft { member, reason }) if member.id == id => return reason,
+                Some(ClusterEvent::MemberLeft { member, reason, .. }) if member.id == id => return reason,
                 Some(_) => {}
                 None => panic!("the events ended"),
             }
@@ -124,7 +124,7 @@ async fn shutdown_is_reported_as_leave(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// When its last handle is dropped, a node leaves like after a shutdown.
+/// Dropping a node's last handle makes it leave, just like a shutdown.
 async fn node_leaves_when_last_handle_is_dropped(rt: Runtime) {
     let mut nodes = cluster(rt, 2, config).await;
     let mut events = nodes[0].events();
@@ -135,7 +135,7 @@ async fn node_leaves_when_last_handle_is_dropped(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A restarted process is a new member, at its old address and at another one.
+/// A restarted process is a new member, whether or not its address changes.
 async fn restarted_process_is_new_member(rt: Runtime) {
     let a = start(rt, config()).await;
     let seed = a.local_addr().to_string();
@@ -165,7 +165,7 @@ async fn quorum_follows_voters(rt: Runtime) {
         let _ = done.send(());
     });
     rt.sleep(Duration::from_millis(300)).await;
-    assert!(outcome.try_recv().is_err(), "one of three is no quorum");
+    assert!(outcome.try_recv().is_err(), "one of three is not a quorum");
     let b = start(rt, group_config().seed(a.local_addr().to_string())).await;
     wait_until(rt, "a quorum", || outcome.try_recv().is_ok()).await;
     shutdown(rt, vec![b]).await;
@@ -173,7 +173,7 @@ async fn quorum_follows_voters(rt: Runtime) {
     shutdown(rt, vec![a]).await;
 }
 
-/// A broadcast reaches all of twenty nodes in one process.
+/// A broadcast reaches all twenty nodes in one process.
 async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
     // On a busy machine, twenty nodes cannot all send their heartbeats in time.
     let nodes = cluster(rt, 20, || {
@@ -200,14 +200,20 @@ async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The error of an invalid config names all wrong fields.
+/// The error for an invalid config lists every invalid field.
 async fn error_names_all_invalid_settings(rt: Runtime) {
     let invalid = Config::default()
         .bind("somewhere")
         .max_voters(0)
         .max_message_size(0_usize);
     let text = rt.start(invalid).await.expect_err("wrong").to_string();
-    for part in ["security", "bind", "somewhere", "max_voters", "max_message_size"] {
+    for part in [
+        "QUORATE_KEY",
+        "bind",
+        "somewhere",
+        "max_voters",
+        "max_message_size",
+    ] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }

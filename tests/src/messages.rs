@@ -1,4 +1,4 @@
-//! Messages and requests between nodes: their order, their limits, and the waits for a quorum and for room.
+//! Messages and requests between nodes: ordering, limits, waiting for a quorum, and backpressure.
 
 use crate::{
     FaultyNode, Runtime, TIMEOUT, cluster, config, finish, poll_once, shutdown, spawn_until_dropped, start,
@@ -30,13 +30,14 @@ scenarios! {
 
 const SHORT: Duration = Duration::from_millis(300);
 
-/// Answers every request of the topic `echo` with its own payload.
+/// Replies to every request on the `echo` topic with its own payload.
 pub(crate) fn echo(rt: Runtime, node: &Cluster) {
     let serve = node.byte_topic("echo").serve(|bytes, _| async { Ok(bytes) });
     rt.spawn(async { serve.await.expect("the topic has no other handler") });
 }
 
-/// Serves a topic. Its handler puts each message into the returned queue of one place, and replies with the message.
+/// Serves a topic by pushing each message into the returned queue, which has a capacity of one, and echoing
+/// it.
 pub(crate) fn read<T: Clone + Send + 'static>(rt: Runtime, topic: Topic<T, T>) -> async_channel::Receiver<T> {
     let (sender, messages) = async_channel::bounded(1);
     let serve = topic.concurrency(1).serve(move |message: T, _| {
@@ -54,7 +55,7 @@ fn numbers(node: &Cluster) -> Topic<u32, u32> {
     node.topic("numbers")
 }
 
-/// A thousand messages arrive in the order in which they were sent, whichever call has sent them.
+/// A thousand messages arrive in the order they were sent, whichever method sent them.
 async fn messages_arrive_in_order(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
     let topic = numbers(&nodes[0]).without_self();
@@ -84,7 +85,7 @@ async fn messages_arrive_in_order(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// `Send`, `SendTo`, `SendAndWaitReply` and `SendToAndWaitReply` of the Go library alan.
+/// The equivalents of `Send`, `SendTo`, `SendAndWaitReply` and `SendToAndWaitReply` from the Go library alan.
 async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
     let voter = || config().locks(Locks::cluster_size(3));
     let first = start(rt, voter()).await;
@@ -126,7 +127,8 @@ async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Without a quorum, nothing is sent to all nodes, not even to this node. Messages for single nodes need no quorum.
+/// Without a quorum, broadcasts reach nobody, not even the sender. Messages to a single node don't need a
+/// quorum.
 async fn calls_for_all_fail_without_quorum(rt: Runtime) {
     let node = start(rt, config().locks(Locks::cluster_size(3))).await;
     let topic = numbers(&node).timeout(SHORT);
@@ -142,7 +144,7 @@ async fn calls_for_all_fail_without_quorum(rt: Runtime) {
     assert_eq!(patient.send(node.id(), &6).await, Ok(()));
     assert_eq!(messages.recv().await, Ok(6));
 
-    // With a quorum, the broadcast that still waits is sent, but none of those that have failed.
+    // Once there is a quorum, the pending broadcast is sent, but the failed ones are not.
     let seed = node.local_addr().to_string();
     let second = start(rt, config().locks(Locks::cluster_size(3)).seed(seed)).await;
     let _at_second = read(rt, numbers(&second));
@@ -154,7 +156,7 @@ async fn calls_for_all_fail_without_quorum(rt: Runtime) {
     shutdown(rt, vec![node, second]).await;
 }
 
-/// `request_each` returns each answer when it arrives. Dropping it does not wait for the others.
+/// `request_each` yields each reply as it arrives. Dropping it doesn't wait for the rest.
 async fn answers_arrive_one_by_one(rt: Runtime) {
     let nodes = cluster(rt, 3, config).await;
     echo(rt, &nodes[0]);
@@ -185,7 +187,7 @@ async fn answers_arrive_one_by_one(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A message of almost 1 MiB arrives complete, although 5 % of the datagrams are lost.
+/// A message of almost 1 MiB arrives intact despite 5 % packet loss.
 async fn large_message_arrives_despite_loss(rt: Runtime) {
     let lossy = async |config, seed| {
         rt.start_filtered(config, PacketFilter::loss(50, seed))
@@ -210,7 +212,7 @@ async fn large_message_arrives_despite_loss(rt: Runtime) {
     )
     .await;
     assert_eq!(sent, Ok(()));
-    assert!(messages.recv().await == Ok(payload), "altered on the way");
+    assert!(messages.recv().await == Ok(payload), "corrupted in transit");
 
     shutdown(rt, nodes).await;
 }
@@ -237,7 +239,7 @@ async fn undeliverable_messages_are_refused(rt: Runtime) {
             .await
     };
 
-    // The envelope has 7 bytes and the name of the topic.
+    // The envelope takes 7 bytes plus the topic name.
     for (from, to) in [(0, 1), (1, 0), (1, 1)] {
         assert_eq!(send(from, nodes[to].id(), 989).await, Ok(()));
         let error = send(from, nodes[to].id(), 990).await;
@@ -256,7 +258,7 @@ async fn undeliverable_messages_are_refused(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A request ends before its timeout if the peer leaves or fails.
+/// A request fails without waiting for its timeout if the peer leaves or crashes.
 async fn request_fails_when_peer_leaves_or_crashes(rt: Runtime) {
     let node = start(rt, config()).await;
     for is_graceful in [true, false] {
@@ -290,7 +292,7 @@ async fn request_fails_when_peer_leaves_or_crashes(rt: Runtime) {
     shutdown(rt, vec![node]).await;
 }
 
-/// The sender of a full topic waits for room, and loses neither a message nor the order. Nothing else waits.
+/// A sender waits while a topic is full, without losing or reordering messages. Nothing else is held up.
 async fn slow_reader_delays_only_its_topic(rt: Runtime) {
     const COUNT: u32 = 600;
     let nodes = cluster(rt, 3, || {
@@ -307,7 +309,7 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
     let sent = &core::cell::Cell::new(0);
     let send = async {
         for n in 0..COUNT {
-            // A cast that has departed outlasts its time limit.
+            // Once a cast has been sent, its timeout no longer applies.
             let limit = if n < 256 { SHORT / 3 } else { TIMEOUT };
             assert_eq!(topic.clone().timeout(limit).cast(slow, &n).await, Ok(()));
             sent.set(n + 1);
@@ -340,7 +342,7 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A request that was sent keeps its place at the receiver, so it has to keep its place in the window of its topic.
+/// A sent request still takes up room at the receiver, so it must keep counting against its topic's window.
 async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
     let to = nodes[1].id();
@@ -366,7 +368,7 @@ async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The sender keeps the casts for one member, and its clean stop waits until they have arrived.
+/// The sender buffers casts for a slow member, and a graceful shutdown waits until they have arrived.
 async fn slow_member_delays_no_other_receiver_of_casts(rt: Runtime) {
     const COUNT: u32 = 1500;
     let nodes = cluster(rt, 3, config).await;
@@ -393,7 +395,7 @@ async fn slow_member_delays_no_other_receiver_of_casts(rt: Runtime) {
             assert_eq!(at_slow.recv().await, Ok(n));
         }
     };
-    // Later casts do not delay the stop.
+    // Later casts don't delay the shutdown.
     let later = nodes[0].byte_topic("later");
     let go_on = async {
         while later.cast_all(&Bytes::new()).await.is_ok() {
@@ -420,10 +422,7 @@ async fn member_learns_of_casts_that_it_has_missed(rt: Runtime) {
     wait_until(rt, "a failure", || nodes[0].members().is_empty()).await;
     assert_eq!(numbers(&nodes[0]).without_self().cast_all(&1).await, Ok(()));
     absent.reconnect();
-    let loss = Some(quorate::ClusterEvent::MessagesLost {
-        from: nodes[0].id(),
-        topic: None,
-    });
+    let loss = Some(quorate::ClusterEvent::messages_lost(nodes[0].id(), None));
     finish(rt, "a report", async { while events.next().await != loss {} }).await;
     shutdown(rt, nodes).await;
 }

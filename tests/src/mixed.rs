@@ -15,7 +15,8 @@ const NAMES: [&str; 3] = ["tokio", "smol", "second tokio"];
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-/// Returns settings that tolerate delays of single threads. Elections are rare, because a new leader extends each lease.
+/// Returns a config that tolerates stalled threads. It makes elections rare, because a new leader extends
+/// every lease.
 fn group_config() -> Config {
     local_config()
         .tune(|tuning| tuning.election_timeout(Duration::from_secs(1)))
@@ -67,7 +68,7 @@ impl Replica {
         }
     }
 
-    /// Ends the runtime without a shutdown of the node.
+    /// Stops the runtime without shutting the node down.
     fn end(self) {
         self.stop.close();
         self.thread.join().expect("no panic");
@@ -142,7 +143,7 @@ fn nodes_communicate_across_runtimes() {
     });
 }
 
-/// The grants in their order, each with its token and the number of the client.
+/// The token and client number of each grant, in order.
 type Grants = Arc<Mutex<Vec<(u64, usize)>>>;
 
 /// Takes a lock five times.
@@ -159,7 +160,7 @@ async fn client(
         assert_eq!(
             holders.fetch_add(1, Ordering::SeqCst),
             0,
-            "another owner holds the lock, too"
+            "the lock has two holders"
         );
 
         grants.lock().unwrap().push((guard.token(), id));
@@ -217,7 +218,7 @@ fn clients_take_turns_with_rising_tokens() {
     });
 }
 
-/// The others get the lock at once, although its lease is long.
+/// The others get the lock immediately, even though its lease is long.
 #[test]
 fn lock_is_free_when_any_holder_leaves() {
     for (leaving, name) in NAMES.into_iter().enumerate() {
@@ -257,7 +258,7 @@ fn lock_is_free_when_any_holder_leaves() {
             let left = async {
                 loop {
                     let event = events.next().await.expect("the node runs");
-                    if let ClusterEvent::MemberLeft { member, reason } = event
+                    if let ClusterEvent::MemberLeft { member, reason, .. } = event
                         && reason == LeaveReason::Left
                     {
                         return member.name;
@@ -272,7 +273,7 @@ fn lock_is_free_when_any_holder_leaves() {
     }
 }
 
-/// The other nodes report the failure, and get the lock when its lease ends.
+/// The other nodes report the failure, and get the lock when its lease expires.
 #[test]
 fn lock_expires_when_runtime_of_holder_ends() {
     Runtime::Smol.block_on(async {
@@ -318,7 +319,7 @@ fn lock_expires_when_runtime_of_holder_ends() {
     });
 }
 
-/// A lock of the tokio node is acquired on a thread without tokio, and released in a task of smol.
+/// A lock on the tokio node is acquired on a thread without tokio, and released in a smol task.
 #[test]
 fn handles_work_on_other_runtimes() {
     Runtime::Smol.block_on(async {

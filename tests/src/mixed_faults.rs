@@ -1,4 +1,4 @@
-//! Random runs of the simulator, with all kinds of faults and all checkers. `cargo sim run` does many more.
+//! Random simulator runs with every kind of fault and all checkers. `cargo sim run` does many more.
 //!
 //! Tests start in alphabetical order. These need a lot of CPU time, so their name puts them just before
 //! those in `os`, which mostly wait.

@@ -11,7 +11,7 @@ scenarios! {
     shutdown_ends_pending_calls,
 }
 
-/// Returns the error of a call for all nodes, or the error that each of the two nodes has.
+/// Returns the error of a call to all nodes: either the call's own, or the one that both answers share.
 fn common_error(answers: Result<AnswerList<Bytes>, MessageError>) -> Result<(), MessageError> {
     let answers = answers?;
     assert!(
@@ -21,12 +21,13 @@ fn common_error(answers: Result<AnswerList<Bytes>, MessageError>) -> Result<(), 
     answers[0].result.clone().map(drop)
 }
 
-/// At a shutdown, a thousand pending calls of all kinds end with `Closed`, sent or not. So do later calls.
+/// On shutdown, a thousand pending calls of every kind fail with `Closed`, whether or not they were sent. So
+/// do later calls.
 async fn shutdown_ends_pending_calls(rt: Runtime) {
     let mut nodes = cluster(rt, 3, || config().message_timeout(Duration::from_secs(600))).await;
     let node = nodes.remove(0);
 
-    // The handlers never end, so that no call ends before the shutdown.
+    // The handlers never return, so no call completes before the shutdown.
     let hang = |index: usize| spawn_until_dropped(rt, nodes[index].byte_topic("t").serve(|_, _| pending()));
     let serving = [hang(0), hang(1)];
     let topic = node.byte_topic("t").without_self();
@@ -41,7 +42,7 @@ async fn shutdown_ends_pending_calls(rt: Runtime) {
             let message = Bytes::new();
             let end = match n % 10 {
                 0..6 => topic.request(to, &message).await.map(drop),
-                // These fill the queues of the peers. Then the next message has to wait.
+                // These fill the peers' queues, so that the next message has to wait.
                 6..8 => loop {
                     if let Err(error) = topic.send(to, &message).await {
                         break Err(error);
@@ -56,7 +57,7 @@ async fn shutdown_ends_pending_calls(rt: Runtime) {
     rt.sleep(Duration::from_secs(1)).await;
     assert_eq!(ends.try_recv().ok(), None, "a call ended too early");
 
-    // Further calls start while the node leaves, and race with its end.
+    // Start more calls while the node is leaving, to race with the shutdown.
     for _ in 0..8 {
         let node = node.clone();
         let topic = topic.clone();

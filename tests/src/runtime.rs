@@ -16,7 +16,7 @@ pub(crate) enum Runtime {
     /// tokio with two worker threads.
     Tokio,
     Smol,
-    /// The nodes are those of the feature `smol`, and the application runs in the tasks of async-std.
+    /// Nodes come from the `smol` feature, and the application runs in async-std tasks.
     AsyncStd,
     /// The simulator, with virtual time and all checkers. The network has only the faults that a scenario causes.
     #[cfg(feature = "simulated")]
@@ -24,7 +24,7 @@ pub(crate) enum Runtime {
 }
 
 impl Runtime {
-    /// Returns the name of the runtime in the names of tests.
+    /// Returns the runtime's name as it appears in test names.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Tokio => "tokio",
@@ -35,7 +35,7 @@ impl Runtime {
         }
     }
 
-    /// Returns the runtime on real sockets that has this name.
+    /// Returns the real (not simulated) runtime with this name.
     pub(crate) fn named(name: &str) -> Self {
         let mut all = [Self::Tokio, Self::Smol, Self::AsyncStd].into_iter();
         all.find(|rt| rt.name() == name).expect("the name of a runtime")
@@ -82,7 +82,7 @@ impl Runtime {
         }
     }
 
-    /// Waits for this duration.
+    /// Sleeps for `duration`.
     pub(crate) async fn sleep(self, duration: Duration) {
         match self {
             Self::Tokio => tokio::time::sleep(duration).await,
@@ -93,9 +93,9 @@ impl Runtime {
         }
     }
 
-    /// Runs a future as a task of its own.
+    /// Spawns a task.
     pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) {
-        // The box lets all futures share the code of each runtime.
+        // Boxing avoids instantiating each runtime's code for every future.
         let future: smol::future::Boxed<()> = Box::pin(future);
         match self {
             Self::Tokio => drop(tokio::spawn(future)),
@@ -106,7 +106,7 @@ impl Runtime {
         }
     }
 
-    /// Returns the time of a monotonic clock.
+    /// Reads a monotonic clock.
     pub(crate) fn now(self) -> Duration {
         static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
         match self {
@@ -116,7 +116,7 @@ impl Runtime {
         }
     }
 
-    /// Returns a seed for this address that contains a host name instead of the IP address.
+    /// Returns a seed for this address that uses a host name instead of the IP address.
     pub(crate) fn seed_by_name(self, addr: SocketAddr) -> String {
         let name = match self {
             Self::Tokio | Self::Smol | Self::AsyncStd => "localhost".to_owned(),

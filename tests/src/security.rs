@@ -5,7 +5,7 @@ use crate::{
     wait_until_async,
 };
 use core::time::Duration;
-use quorate::status::{DropReason, NotReady};
+use quorate::status::{MetricValue, NotReady};
 use quorate::{Config, KeyRing, Locks, ReadyError, SecretKey};
 
 scenarios! {
@@ -14,23 +14,28 @@ scenarios! {
     node_with_other_settings_is_quarantined,
 }
 
-// This scenario needs the real cryptography: only there do a missing and a wrong key have different counters.
+// This scenario needs real cryptography, without which missing and wrong keys aren't counted separately.
 scenarios! {
     on [tokio]:
     nodes_with_other_keys_do_not_join,
 }
 
-/// Nodes with another key, or without one, do not join. Only counters show their attempts.
+/// Nodes with a different key, or none, can't join. Their attempts only show up in the counters.
 async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
     let seed = nodes[0].local_addr().to_string();
-    let base = || Config::new(seed.clone()).bind("127.0.0.1:0");
+    let base = || Config::default().seed(seed.clone()).bind("127.0.0.1:0");
     let wrong = start(rt, base().key(SecretKey::from_bytes([8; 32]))).await;
     let open = start(rt, base().insecure()).await;
     finish(rt, "readiness", open.ready()).await.expect("alone");
     wait_until_async(rt, "datagrams of both nodes are counted", async || {
         let stats = nodes[0].stats().await.expect("running");
-        stats.dropped(DropReason::UnknownKey) > 0 && stats.dropped(DropReason::OtherFlavor) > 0
+        let has_dropped = |reason| {
+            stats.iter().any(|metric| {
+                metric.labels().eq([("reason", reason)]) && metric.value != MetricValue::Counter(0)
+            })
+        };
+        has_dropped("UnknownKey") && has_dropped("OtherFlavor")
     })
     .await;
     assert!(
@@ -41,7 +46,8 @@ async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
     shutdown(rt, vec![wrong, open]).await;
 }
 
-/// The keys of a running cluster are rotated without losing a member. `unknown_keys` reports a node with the old key.
+/// Rotating a running cluster's keys loses no members. `unknown_keys` reports a node that still has the old
+/// key.
 async fn key_rotation_keeps_all_members(rt: Runtime) {
     let nodes = cluster(rt, 3, config).await;
     let old = key();
@@ -55,7 +61,7 @@ async fn key_rotation_keeps_all_members(rt: Runtime) {
         }
     }
 
-    // Sessions change to the new key within 30 s.
+    // Sessions switch to the new key within 30 s.
     let began = rt.now();
     for node in &nodes {
         loop {
@@ -94,8 +100,8 @@ async fn key_rotation_keeps_all_members(rt: Runtime) {
 
 /// If a node has missed a rotation, its `ready` returns an error. With the right keys, it joins.
 async fn ready_fails_after_missed_rotation(rt: Runtime) {
-    // Each node has the other one as a seed, like the replicas of a service. So the first port must be known
-    // before the second node starts.
+    // The nodes are each other's seeds, like a service's replicas, so the first port must be known before the
+    // second node starts.
     let first = start(rt, config()).await;
     let addr = first.local_addr();
     let behind = start(rt, config().seed(addr.to_string())).await;
@@ -106,9 +112,9 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
     let seed = behind.local_addr().to_string();
     let other = start(rt, config().bind(addr.to_string()).key(new.clone()).seed(seed)).await;
 
-    // The node was ready with the first node. This remains so until the second one has dialled it.
+    // The node became ready with the first node, and stays ready until the second one dials it.
     wait_until_async(rt, "readiness fails", async || match behind.ready().await {
-        Err(ReadyError::Misconfigured(NotReady::UnknownKey { addr: named, key })) => {
+        Err(ReadyError::Misconfigured(NotReady::UnknownKey { addr: named, key, .. })) => {
             assert_eq!((named, key), (addr, new.id()));
             true
         }
@@ -130,7 +136,7 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A node with another `cluster_size` is quarantined. Both sides report this, and it does not become a member.
+/// A node with a different `cluster_size` is quarantined instead of joining, and both sides report it.
 async fn node_with_other_settings_is_quarantined(rt: Runtime) {
     let nodes = cluster(rt, 2, || config().locks(Locks::cluster_size(3))).await;
     let other = start(

@@ -12,8 +12,9 @@ use std::process::{Command, Stdio};
 
 /// Defines the test `SCENARIO::RUNTIME` for each of these scenarios and runtimes.
 ///
-/// Without `on [..]:`, the runtimes are `tokio` and `simulated`, and with the feature `all-runtimes` also `smol` and
-/// `async_std`. A scenario that depends much on sockets, timers or tasks names all four runtimes.
+/// Without `on [..]:`, the runtimes are `tokio` and `simulated`, plus `smol` and `async_std` if the
+/// `all-runtimes` feature is enabled. Scenarios that depend heavily on sockets, timers or tasks list all
+/// four.
 macro_rules! scenarios {
     (on $runtimes:tt: $($scenario:ident,)+) => {
         $(scenarios!(@module $scenario $runtimes);)+
@@ -49,11 +50,11 @@ macro_rules! scenarios {
     };
 }
 
-/// A scenario. Its future is boxed, so that the code of each runtime is compiled only once for all scenarios.
+/// A scenario. Its future is boxed so that each runtime's code is compiled once rather than per scenario.
 type Scenario = fn(Runtime) -> Pin<Box<dyn Future<Output = ()>>>;
 
 thread_local! {
-    /// Number of the scenario that runs on this thread, unique among all processes of the machine.
+    /// Identifies the scenario running on this thread. Unique across all processes on the machine.
     pub(crate) static SCENARIO: Cell<u128> = {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -62,19 +63,19 @@ thread_local! {
     static RECORD: Record = Record::released();
 }
 
-/// Returns the key for the clusters of the current scenario. Each scenario has its own key. Otherwise nodes of two
-/// scenarios could meet, because the system reuses ports that other nodes still dial.
+/// Returns the current scenario's cluster key. Without separate keys, nodes from different scenarios could
+/// connect, because the OS reuses ports that other nodes are still dialling.
 pub(crate) fn key() -> SecretKey {
     let mut bytes = [7; 32];
     bytes[..16].copy_from_slice(&SCENARIO.get().to_be_bytes());
     SecretKey::from_bytes(bytes)
 }
 
-/// The number of each scenario in the simulator, because a seed has to repeat its run.
+/// All simulated scenarios share this number, so that a seed always reproduces the same run.
 #[cfg(feature = "simulated")]
 const SIMULATED: u128 = 1;
 
-/// A file for a witness, in a directory that is removed with this value.
+/// A witness file, in a directory that is removed on drop.
 struct Record(PathBuf);
 
 impl Record {
@@ -88,12 +89,12 @@ impl Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        // A node that still runs may write a file meanwhile.
+        // This can fail if a node that is still running writes a file meanwhile.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// Returns the witness of the current scenario. It begins as released, so the first locks need no wait.
+/// Returns the current scenario's witness. It starts out released, so locks are available immediately.
 pub(crate) fn witness() -> Locks {
     #[cfg(feature = "simulated")]
     if SCENARIO.get() == SIMULATED {
@@ -127,7 +128,7 @@ fn raise_open_file_limit() {
         .expect("the soft limit is within the hard limit");
 }
 
-/// Runs a scenario in the simulator, with as many seeds as `SIM_SEEDS` names, at most eight.
+/// Runs a scenario in the simulator with `SIM_SEEDS` seeds, up to a maximum of eight.
 #[cfg(feature = "simulated")]
 pub(crate) fn run_simulated(scenario: Scenario) {
     use quorate_sim::{Crypto, Idle, Schedule, Sim};
@@ -137,7 +138,7 @@ pub(crate) fn run_simulated(scenario: Scenario) {
     impl Drop for PrintSeedOnPanic {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                eprintln!("this was seed {}", self.0);
+                eprintln!("failed with seed {}", self.0);
             }
         }
     }
@@ -161,7 +162,7 @@ pub(crate) fn run_simulated(scenario: Scenario) {
     });
 }
 
-/// Runs a simulation in a thread with the lowest priority, so that it does not delay the tests that use real time.
+/// Runs a simulation on a lowest-priority thread, so that it doesn't delay the tests that use real time.
 #[cfg(feature = "simulated")]
 pub(crate) fn with_low_priority(simulation: impl FnOnce() + Send) {
     let result = std::thread::scope(|scope| {
@@ -176,7 +177,7 @@ pub(crate) fn with_low_priority(simulation: impl FnOnce() + Send) {
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }
 
-/// Returns the command that starts this program again, with only one scenario. `scenario` includes its modules.
+/// Returns a command that re-executes this binary to run one scenario. `scenario` includes the module path.
 #[cfg(unix)]
 pub(crate) fn test_command(scenario: &str, rt: Runtime) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this program"));

@@ -1,4 +1,4 @@
-//! Topics, and messages of a node to itself.
+//! Topics, and messages that a node sends to itself.
 
 use crate::{Runtime, TIMEOUT, cluster, config, finish, local_config, shutdown, spawn_until_dropped, within};
 use core::future::pending;
@@ -96,7 +96,7 @@ async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
                 async move {
                     match &*text {
                         "fail" => Err(HandlerError::from("no disk")),
-                        // This function does not print the panic.
+                        // Unlike `panic!`, this prints nothing.
                         "panic" => std::panic::resume_unwind(Box::new("a bug")),
                         "large" => Ok("x".repeat(1000)),
                         "hang" => zip(begin.send(()), pending()).await.1,
@@ -146,7 +146,7 @@ async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
     }
 
     let nameless = nodes[0].byte_topic("").send(to, &Bytes::new()).await;
-    assert!(matches!(nameless, Err(MessageError::Invalid(text)) if text.contains("0 bytes")));
+    assert!(matches!(nameless, Err(MessageError::Invalid(text)) if text.contains("got 0")));
 
     shutdown(rt, nodes).await;
 }
@@ -178,7 +178,7 @@ async fn request_is_read_when_fields_are_added(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Messages and requests to the own node keep their order, time out, and end when the node leaves.
+/// A node's messages and requests to itself stay in order, time out, and fail when the node leaves.
 async fn node_addresses_itself(rt: Runtime) {
     let node = crate::start(rt, config()).await;
     let id = node.id();
@@ -212,7 +212,7 @@ async fn node_addresses_itself(rt: Runtime) {
     assert_eq!(finish(rt, "the end", open).await.0, Err(MessageError::Closed));
 }
 
-/// Sends this number of requests at once, and returns a queue with their results.
+/// Sends many requests concurrently, and returns a queue of their results.
 fn request_many(
     rt: Runtime,
     topic: &Topic<Bytes, Bytes>,
@@ -260,7 +260,7 @@ async fn large_replies_arrive_when_they_exceed_window(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The requests of one topic do not use up the open requests of their lane.
+/// A single topic can't use up its lane's limit on requests in flight.
 async fn slow_topic_leaves_room_for_requests_of_others(rt: Runtime) {
     let nodes = cluster(rt, 2, local_config).await;
     for node in &nodes {

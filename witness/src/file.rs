@@ -33,7 +33,7 @@ impl File {
         // Replicas with different working directories would use different files under one name.
         if !path.is_absolute() || path.file_name().is_none() {
             return Err(Error::new(
-                "the absolute path of a file, such as file:/run/orders/witness",
+                "an absolute file path, such as file:/run/orders/witness",
             ));
         }
 
@@ -46,7 +46,7 @@ impl File {
         thread::Builder::new()
             .name("quorate-witness".into())
             .spawn(work)
-            .map_err(|error| Error::new(format_args!("usable, but no thread can be started: {error}")))?;
+            .map_err(|error| Error::new(format_args!("usable, but spawning its thread failed: {error}")))?;
 
         Ok(Self { jobs })
     }
@@ -65,7 +65,7 @@ impl File {
             }
         };
 
-        let ended = || Error::new("the thread for the file has ended");
+        let ended = || Error::new("the witness thread exited");
         self.jobs.send(Box::new(job)).await.map_err(|_| ended())?;
         result.recv().await.map_err(|_| ended())?
     }
@@ -92,7 +92,7 @@ fn read(path: &Path) -> io::Result<Option<String>> {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if !path.parent().is_some_and(Path::is_dir) {
-                return Err(io::Error::other("its directory does not exist"));
+                return Err(io::Error::other("parent directory does not exist"));
             }
             return Ok(None);
         }

@@ -30,8 +30,8 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
     };
     if !is_name(name) || !namespace.is_none_or(is_name) {
         return Err(Error::new(
-            "kubernetes:NAME or kubernetes:NAMESPACE/NAME, with names of 1 to 253 characters of \
-             a-z, 0-9, - and .",
+            "kubernetes:NAME or kubernetes:NAMESPACE/NAME, where each name is 1 to 253 characters from a-z, \
+             0-9, - and .",
         ));
     }
 
@@ -75,7 +75,7 @@ impl Connector for Kubernetes {
         match timeout(MAX_SILENCE, spawn_blocking(|| LeaseClient::new(kubernetes))).await {
             Ok(created) => created.map_err(Error::new)?,
             Err(_) => Err(Error::new(
-                "the program for the credentials in the kubeconfig does not end",
+                "timed out waiting for the kubeconfig's credential plugin",
             )),
         }
     }
@@ -119,9 +119,9 @@ impl LeaseClient {
         } = kubernetes;
 
         // Discard the original error, which can quote a line of the kubeconfig.
-        let mut config = Handle::current().block_on(Config::infer()).map_err(|_| {
-            Error::new("this is no pod with the token of a service account, and there is no valid kubeconfig")
-        })?;
+        let mut config = Handle::current()
+            .block_on(Config::infer())
+            .map_err(|_| Error::new("found neither a service account token nor a valid kubeconfig"))?;
 
         // Resending a write could resurrect a deleted record.
         config.default_retry = false;
@@ -138,8 +138,8 @@ impl LeaseClient {
         };
         if *place.get_or_init(|| current.clone()) != current {
             return Err(Error::new(
-                "the kubeconfig now names another server or namespace: change it back, \
-                 or restart all replicas",
+                "the kubeconfig now points to a different server or namespace: change it back, or restart \
+                 all replicas",
             ));
         }
 
@@ -159,7 +159,9 @@ impl LeaseClient {
         let lease = lease.map_err(describe)?;
 
         if lease.as_ref().is_some_and(is_foreign) {
-            return Err(Error::new("another program uses this Lease: choose another name"));
+            return Err(Error::new(
+                "this Lease is in use by another program: choose a different name",
+            ));
         }
 
         *self.last.lock().await = Cached::new(lease.as_ref());
@@ -253,7 +255,7 @@ fn describe(error: kube::Error) -> Error {
     match error {
         kube::Error::Api(status) => Error::new(format_args!("{} ({})", status.message, status.code)),
         // The original error can contain the output of a program that prints credentials.
-        kube::Error::Auth(_) => Error::new("the credentials for Kubernetes cannot be obtained"),
+        kube::Error::Auth(_) => Error::new("failed to obtain Kubernetes credentials"),
         error => with_causes(&error),
     }
 }

@@ -213,8 +213,8 @@ impl AnyWitness {
             #[cfg(feature = "postgres")]
             Some(("postgres" | "postgresql", _)) => postgres::open(url),
             _ => Err(Error::new(
-                "a URL that begins with file:, or with kubernetes: or postgres: \
-                 if the program was built with the feature of that name",
+                "a URL that starts with file:, kubernetes: or postgres: (the last two need the Cargo \
+                 feature of the same name)",
             )),
         }
     }

@@ -94,7 +94,7 @@ pub(crate) struct Pool {
 impl Pool {
     pub(crate) fn start(connector: impl Connector) -> Result<Self, Error> {
         let (pool, worker) = Self::new(connector);
-        let failed = |error| Error::new(format_args!("usable, but no thread can be started: {error}"));
+        let failed = |error| Error::new(format_args!("usable, but spawning its thread failed: {error}"));
         let (report, started) = std::sync::mpsc::sync_channel(1);
 
         // The thread creates the runtime itself, because a runtime must not be dropped inside another
@@ -142,7 +142,7 @@ impl Pool {
     }
 
     async fn call(&self, request: Request) -> Result<Reply, Error> {
-        let ended = || Error::new("the thread of the witness has ended");
+        let ended = || Error::new("the witness thread exited");
         let (caller, reply) = oneshot::channel();
         self.calls
             .send(Call { request, caller })
@@ -237,7 +237,7 @@ impl<C: Connector> Worker<C> {
 
             tokio::select! {
                 biased;
-                () = given_up => self.end_call(Err(Error::new("the call was given up"))),
+                () = given_up => self.end_call(Err(Error::new("the call was cancelled"))),
                 Some(done) = self.tasks.join_next_with_id() => self.on_done(done),
                 call = calls.recv(), if is_free => {
                     let Some(Call { request, caller }) = call else { break };
@@ -318,7 +318,7 @@ impl<C: Connector> Worker<C> {
         let replace = async move {
             let connection = connector.connect(Reason::Replacement).await?;
             let answer = timeout(STALLED, connection.read()).await;
-            answer.map_err(|_| Error::new("a new connection does not answer"))??;
+            answer.map_err(|_| Error::new("timed out waiting for a new connection to respond"))??;
             Ok(connection)
         };
         self.connecting = Some(self.tasks.spawn(async { Done::Replaced(replace.await) }).id());

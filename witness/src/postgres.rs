@@ -191,7 +191,7 @@ impl Witness for Row {
         let outcome = result.map_err(|error| self.describe_call(error))?;
         if outcome.rows == 0 {
             return Err(Error::new(format_args!(
-                "a crash would empty the table: alter table {table} set logged"
+                "the table is unlogged, so a crash would empty it. Run: alter table {table} set logged"
             )));
         }
         Ok(())
@@ -226,8 +226,8 @@ fn lacks_table(result: &SqlResult) -> bool {
 fn describe(error: tokio_postgres::Error) -> Error {
     match error.as_db_error() {
         Some(error) if *error.code() == SqlState::LOCK_NOT_AVAILABLE => Error::new(format_args!(
-            "the row or its table has been locked for {LOCK_TIMEOUT} s: look for an open transaction, \
-             or for a commit that waits for a synchronous standby"
+            "the row or its table has been locked for {LOCK_TIMEOUT} s: look for an open transaction, or a \
+             commit that is waiting for a synchronous standby"
         )),
         Some(error) => Error::new(error.message()),
         None => with_causes(&error),

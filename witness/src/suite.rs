@@ -40,19 +40,24 @@ pub async fn run<W: Witness>(
     clients[0].check().await?;
     ensure(
         clients[0].read().await?.is_none(),
-        "the witness has a record before the test, or after a check of the rights",
+        "the witness was not empty before the test, or `check` created a record",
     )?;
 
     let mut deleted: Option<String> = None;
     for life in 0..RACES {
         // Race to create the record. Once it exists, swaps from any earlier state must fail.
         let mut record = race(&clients, None, &format!("first-{life}")).await?;
-        refuse_all(&clients, None, "a swap from no record has replaced a record").await?;
+        refuse_all(
+            &clients,
+            None,
+            "a swap that expected no record replaced an existing one",
+        )
+        .await?;
         if let Some(deleted) = &deleted {
             refuse_all(
                 &clients,
                 Some(deleted),
-                "a swap from a deleted record has replaced a later one",
+                "a swap that expected a deleted record replaced a newer one",
             )
             .await?;
         }
@@ -62,7 +67,7 @@ pub async fn run<W: Witness>(
             refuse_all(
                 &clients,
                 Some(&record),
-                "a swap from an outdated record has succeeded",
+                "a swap that expected a stale record succeeded",
             )
             .await?;
             record = next;
@@ -73,7 +78,7 @@ pub async fn run<W: Witness>(
         let last = format!("{:x<MAX_LEN$}", format!("quorate/1 last={life} leader='\"\\%"));
         ensure(
             connect()?.swap(Some(&record), &last).await?,
-            "a new client cannot replace the record",
+            "a new client failed to replace the record",
         )?;
         await_record(&clients[0], &last).await?;
 
@@ -82,7 +87,7 @@ pub async fn run<W: Witness>(
             client.read().await?;
         }
         delete().await?;
-        refuse_all(&clients, Some(&last), "a swap has brought a deleted record back").await?;
+        refuse_all(&clients, Some(&last), "a swap restored a deleted record").await?;
         deleted = Some(last);
     }
     Ok(())
@@ -106,7 +111,7 @@ async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Resul
     }
     let [winner] = winners[..] else {
         return Err(Error::new(format_args!(
-            "{} of {CLIENTS} concurrent swaps have succeeded",
+            "{} of {CLIENTS} concurrent swaps succeeded",
             winners.len()
         )));
     };
@@ -123,7 +128,7 @@ async fn await_record(client: &impl Witness, record: &str) -> Result<(), Error> 
         }
     }
     Err(Error::new(
-        "100 reads have not returned the record of a successful swap",
+        "a successful swap was still not visible after 100 reads",
     ))
 }
 
@@ -190,11 +195,11 @@ mod tests {
             (Flaw::None, Ok(())),
             (
                 Flaw::NotAtomic,
-                Err(Error::new("8 of 8 concurrent swaps have succeeded")),
+                Err(Error::new("8 of 8 concurrent swaps succeeded")),
             ),
             (
                 Flaw::RecreatesDeleted,
-                Err(Error::new("a swap has brought a deleted record back")),
+                Err(Error::new("a swap restored a deleted record")),
             ),
         ] {
             let memory = Memory(Arc::default(), flaw);

@@ -37,14 +37,15 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Each flag can be in the file of --config, with _ for -, such as http_token_file = \"/etc/token\".
-All settings of a node can be in that file too, or in variables such as QUORATE_MAX_TTL=15s.
-Flags come first, then variables, then the file.
+    after_help = "Any flag can also be set in the --config file, with _ instead of -, as in \
+                  http_token_file = \"/etc/token\".
+Any node setting can go in that file too, or in an environment variable such as QUORATE_MAX_TTL=15s.
+Flags override environment variables, which override the file.
 
 Signals:
-  SIGTERM  send waiters away, let running jobs finish within --drain, stop the rest, and leave
-  SIGINT   stop the jobs and leave, as a second SIGTERM does. A further signal ends the agent at once
-  SIGHUP   read the key file again"
+  SIGTERM  reject waiters, give running jobs --drain to finish, stop the rest, leave the cluster
+  SIGINT   stop jobs and leave, like a second SIGTERM; signal again to exit immediately
+  SIGHUP   reload the key file"
 )]
 pub(crate) struct Agent {
     #[command(flatten)]
@@ -68,7 +69,7 @@ async fn start_dev(socket_file: &socket::SocketFile) -> anyhow::Result<Cluster> 
     let config = Config::default()
         .key(SecretKey::generate()?)
         .bind("127.0.0.1:0")
-        .local();
+        .fast_timings();
     let witness = if socket_file.must_stay {
         Memory::default()
     } else {
@@ -113,8 +114,8 @@ pub(crate) fn run(agent: Agent) -> anyhow::Result<ExitCode> {
 async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) -> anyhow::Result<()> {
     ensure!(
         !(options.dev && settings.describes_cluster(&config_file)),
-        "--dev runs alone: remove it, or remove the settings of a cluster from the flags, from --config and \
-         from the environment"
+        "--dev cannot be combined with cluster settings; remove it, or remove them from the flags, from \
+         --config and from the environment"
     );
 
     raise_file_limit();
@@ -136,21 +137,28 @@ async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) 
     file.must_stay = true;
 
     if cluster.config().locks.mode() == LockMode::Off {
-        warn!("takes no locks: {NEEDS_LOCK_SETTING}");
+        warn!("locks are disabled: {NEEDS_LOCK_SETTING}");
     }
 
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     if options.dev {
-        api = api.with_warning("this lock holds on this machine only: the agent runs with --dev");
+        api = api.with_warning("this lock applies to this machine only (the agent is running with --dev)");
     }
 
-    info!("node at {}, socket {}", cluster.local_addr(), file.path.display());
+    info!(
+        "started node at {}, listening on socket {}",
+        cluster.local_addr(),
+        file.path.display()
+    );
     if let Some((listener, access)) = tcp {
-        info!("page and metrics at http://{}/", listener.local_addr()?);
+        info!(
+            "serving the status page and metrics at http://{}/",
+            listener.local_addr()?
+        );
         server::spawn_tcp(listener, api.with_access(access), cluster.clone())?;
     }
     if options.dev {
-        info!("locks hold on this machine only. Try: quorate lock hello -- sleep 5");
+        info!("with --dev, locks apply to this machine only; try: quorate lock hello -- sleep 5");
     }
     let server = tokio::spawn(server::unix(listener, api.clone(), cluster.clone()));
 
@@ -180,14 +188,14 @@ async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) 
     if locks > 0 {
         warn!(
             locks,
-            "stops its jobs, and leaves when they have ended. A further signal ends it at once"
+            "stopping jobs before leaving the cluster; signal again to exit immediately"
         );
     }
 
     let has_left = unless_signalled(cluster.shutdown(), &mut signals, key_file, &cluster).await;
     ensure!(
         has_left,
-        "ended before it had left the cluster: its locks stay taken until their leases end"
+        "exiting without leaving the cluster; this agent's locks stay held until their leases expire"
     );
 
     // After a clean shutdown, none of this agent's clients has a lease, and the leases of an earlier agent's
@@ -237,7 +245,7 @@ async fn await_jobs(cluster: &Cluster, limit: Duration) {
 
     info!(
         locks,
-        "waits up to {limit:?} for its jobs to finish (--drain). A second signal stops them"
+        "waiting up to {limit:?} for jobs to finish (--drain); signal again to stop them"
     );
 
     let released = async {
@@ -270,7 +278,7 @@ async fn unless_signalled(
 
 async fn reload_keys(path: Option<&Path>, cluster: &Cluster) {
     let Some(path) = path else {
-        warn!("SIGHUP reads the key file again, and there is none");
+        warn!("ignoring SIGHUP: there is no key file to reload");
         return;
     };
     let owned = path.to_owned();
@@ -280,7 +288,7 @@ async fn reload_keys(path: Option<&Path>, cluster: &Cluster) {
     };
 
     match reload.await {
-        Ok(()) => info!("uses the keys in {}", path.display()),
-        Err(error) => warn!("keeps its keys: {error:#}"),
+        Ok(()) => info!("reloaded the keys from {}", path.display()),
+        Err(error) => warn!("failed to reload the key file, keeping the current keys: {error:#}"),
     }
 }

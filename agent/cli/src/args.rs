@@ -3,7 +3,7 @@
 use clap::{Parser, Subcommand};
 use clap_complete::Shell;
 
-/// Take distributed locks in shell scripts, and look at the cluster that grants them.
+/// Take distributed locks from shell scripts, and inspect the cluster that grants them.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -13,25 +13,25 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Join a cluster, and hold locks for other processes on this machine.
+    /// Join a cluster and hold locks on behalf of other processes on this machine.
     #[cfg(unix)]
     Agent(crate::agent::Agent),
-    /// Run a command while it has a lock.
+    /// Run a command while holding a lock.
     #[cfg(unix)]
     Lock(crate::lock::Lock),
-    /// Run a planned job on only one of the hosts that start it.
+    /// Run a scheduled job on just one of the hosts that start it.
     #[cfg(unix)]
     Once(crate::lock::once::Once),
-    /// Stop the command of `quorate lock` if that process is killed or paused. Only for internal use.
+    /// Stop the command if its `quorate lock` process is killed or paused. For internal use only.
     #[cfg(unix)]
     #[command(hide = true)]
     Watchdog(crate::client::Client),
     #[cfg(unix)]
     #[command(flatten)]
     Inspect(crate::inspect::Inspect),
-    /// Make a secret key for a cluster.
+    /// Generate a secret key for a cluster.
     Keygen(crate::keygen::Keygen),
-    /// Print a script that completes this command in a shell.
+    /// Print a shell completion script.
     Completions {
         #[arg(value_enum)]
         shell: Shell,

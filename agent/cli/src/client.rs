@@ -77,7 +77,7 @@ const ANSWER_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(15)
 /// Finds the agent for each request, so that a command survives its restart.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Client {
-    /// Socket of the agent.
+    /// Path to the agent's socket.
     #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET", global = true)]
     socket: Option<PathBuf>,
 }
@@ -87,7 +87,7 @@ pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> a
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("cannot start")?;
+        .context("failed to start the async runtime")?;
     let result = runtime.block_on(command);
 
     // Dropping the runtime instead would wait for a DNS server that does not answer.
@@ -143,7 +143,7 @@ impl Client {
 
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, exchange).await.ok();
         answer.with_context(|| {
-            format!("the agent has not answered within {ANSWER_TIMEOUT:?}: check whether it is paused")
+            format!("the agent did not respond within {ANSWER_TIMEOUT:?}; check whether it is paused")
         })?
     }
 
@@ -179,7 +179,7 @@ pub(crate) async fn send(
     let response = sender
         .send_request(request)
         .await
-        .context("the agent has not answered")?;
+        .context("no response from the agent")?;
     if response.status().is_success() {
         return Ok(response);
     }
@@ -190,18 +190,18 @@ pub(crate) async fn send(
 }
 
 fn unexpected(status: StatusCode) -> String {
-    format!("the agent has answered with {status} and no explanation")
+    format!("unexpected response from the agent: {status}")
 }
 
 /// Reads a whole response body.
 pub(crate) async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
     let body = response.into_body().collect().await;
-    Ok(body.context("the answer of the agent is incomplete")?.to_bytes())
+    Ok(body.context("incomplete response from the agent")?.to_bytes())
 }
 
 /// Parses a response, or one line of it.
 pub(crate) fn parse<T: DeserializeOwned>(json: &[u8]) -> anyhow::Result<T> {
-    serde_json::from_slice(json).context("the answer of the agent is not the expected JSON")
+    serde_json::from_slice(json).context("failed to parse the agent's response")
 }
 
 /// The lines of a stream.
@@ -248,7 +248,7 @@ impl Lines {
 
             match self.body.frame().await {
                 Some(frame) => {
-                    let frame = frame.context("the connection to the agent was lost")?;
+                    let frame = frame.context("lost the connection to the agent")?;
                     self.unread.extend(frame.into_data().unwrap_or_default());
                 }
                 None => return Ok(None),

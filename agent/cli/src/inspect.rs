@@ -22,27 +22,27 @@ use table::Table;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inspect {
-    /// Show the state of the agent's node and of its cluster.
+    /// Show the status of the agent and its cluster.
     Status(View),
-    /// List the members of the cluster.
+    /// List the cluster's members.
     Members(View),
     /// List, watch and revoke locks.
     Locks(locks::LocksArgs),
-    /// List and remove the records of planned jobs.
+    /// List and remove job records.
     Jobs(jobs::Jobs),
-    /// Show which replica runs how many shards, which shards have no owner, and how many have moved.
+    /// Show the number of shards on each replica, unowned shards, and the number of moves.
     Shards(View),
-    /// List the stuck and the busiest instances of entities on all replicas.
+    /// List stuck entity instances, and the busiest ones, across all replicas.
     Entities(entities::Entities),
-    /// Print the events of the cluster from now on.
+    /// Print cluster events as they happen.
     Events(View),
-    /// Show the keys that the agent's node accepts, and the number of peers that use each one.
+    /// Show the keys that the agent accepts, and how many peers use each.
     Keys(View),
-    /// Check the cluster for a monitoring system: one line, and the exit code 0 (OK), 1 (warning), 2 (critical) or 3
-    /// (unknown).
+    /// Print a one-line health check for a monitoring system. Exits with 0 (OK), 1 (warning), 2 (critical) or
+    /// 3 (unknown).
     Check(Client),
-    /// Look for the usual causes of problems: DNS, port, key, clock, network, witness, quorum. Exits with 1 if something
-    /// is wrong.
+    /// Diagnose common problems with DNS, the port, key, clock, network, witness and quorum. Exits with 1 if
+    /// it finds any.
     Doctor(doctor::Doctor),
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Inspect {
 pub(crate) struct View {
     #[command(flatten)]
     client: Client,
-    /// Print the answer of the agent as JSON.
+    /// Print the agent's response as JSON.
     #[arg(long, global = true)]
     json: bool,
 }
@@ -115,7 +115,7 @@ async fn status(view: &View) -> anyhow::Result<()> {
     let coordinator = members
         .iter()
         .find(|member| member.leader)
-        .map_or("none is known".to_owned(), ToString::to_string);
+        .map_or("unknown".to_owned(), ToString::to_string);
     // Only nodes with a copy of the lock table belong to a group.
     if node.consensus.group.is_some() {
         row(
@@ -177,7 +177,7 @@ fn standby(status: &Status, members: &[Member]) -> Option<String> {
     if status.health.has_standby {
         return match followers.as_slice() {
             [standby] => Some(standby.to_string()),
-            _ => Some("is named".to_owned()),
+            _ => Some("assigned".to_owned()),
         };
     }
 
@@ -189,7 +189,7 @@ fn standby(status: &Status, members: &[Member]) -> Option<String> {
         return None;
     }
 
-    Some("none: a crash of the coordinator ends all locks".to_owned())
+    Some("none (a coordinator crash would lose all locks)".to_owned())
 }
 
 /// Describes how many voters there are, and how many a quorum needs.
@@ -199,7 +199,7 @@ fn voters(status: &Status) -> String {
 
     let size = node.settings.cluster_size;
     if size > 0 {
-        return format!("{present} of {size}, a quorum needs {}", node.quorum_size);
+        return format!("{present} of {size} ({} needed for a quorum)", node.quorum_size);
     }
 
     // Without a fixed size, only some of the eligible replicas vote.
@@ -228,7 +228,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
     let members: Vec<Member> = view.client.get("/v1/members").await?;
 
     let mut table = Table::with_header(&[
-        "node", "name", "zone", "address", "role", "state", "version", "group",
+        "node", "name", "zone", "address", "role", "state", "version", "voting",
     ]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
@@ -256,7 +256,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
 
 async fn events(view: &View) -> anyhow::Result<()> {
     let mut lines = view.client.lines("/v1/events").await?;
-    crate::output::note(format_args!("quorate: waits for events"));
+    crate::output::note(format_args!("quorate: waiting for events"));
 
     while let Some(line) = lines.next_line().await? {
         if view.json {
@@ -268,7 +268,7 @@ async fn events(view: &View) -> anyhow::Result<()> {
         writeln!(io::stdout(), "{}  {}", time_of_day(event.time_ms), event.text)?;
     }
 
-    anyhow::bail!("the agent has left the cluster")
+    anyhow::bail!("the agent left the cluster")
 }
 
 async fn keys(view: &View) -> anyhow::Result<()> {

@@ -9,13 +9,13 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct Keygen {
-    /// Write the key to this new file, which only its owner can read. Default: standard output.
+    /// Write the key to a new file, readable only by its owner. Default: standard output.
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &Keygen) -> anyhow::Result<()> {
-    let key = SecretKey::generate().context("the system has no random numbers")?;
+    let key = SecretKey::generate().context("failed to get random bytes from the operating system")?;
     let Some(path) = &args.output else {
         return Ok(io::stdout().write_all(key.to_text().as_ref())?);
     };
@@ -29,8 +29,8 @@ pub(crate) fn run(args: &Keygen) -> anyhow::Result<()> {
     options
         .open(path)
         .and_then(|mut file: File| file.write_all(key.to_text().as_ref()))
-        .with_context(|| format!("cannot create {}", path.display()))?;
+        .with_context(|| format!("failed to create {}", path.display()))?;
 
-    writeln!(io::stdout(), "{} has the key {}", path.display(), key.id())?;
+    writeln!(io::stdout(), "wrote key {} to {}", key.id(), path.display())?;
     Ok(())
 }

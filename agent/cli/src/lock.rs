@@ -48,32 +48,32 @@ const NOT_FOUND: u8 = 127;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exits with the code of the command (128 + n if signal n has ended it), or with:
-  1    another holder kept the lock
-  64   wrong arguments
+    after_help = "Exits with the command's exit code (128 + n if it was killed by signal n), or with:
+  1    the lock is held by someone else
+  64   invalid arguments
   69   no agent, no quorum, or leases that are too short
   75   the lock was lost
-  124  the command has exceeded --timeout
-  126  the command cannot be executed
+  124  the command exceeded --timeout
+  126  the command could not be executed
   127  the command was not found"
 )]
 pub(crate) struct Lock {
-    /// Take the lock only if it is free.
+    /// Fail instead of waiting if the lock is held.
     #[arg(long = "try", conflicts_with = "wait")]
     try_once: bool,
-    /// Wait at most this long for other holders, and for an agent that restarts. Default: no limit.
+    /// Maximum time to wait for the lock, including for the agent to restart. Default: no limit.
     #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     wait: Option<Duration>,
     /// Share the lock with other commands that use --shared.
     #[arg(long, conflicts_with = "units")]
     shared: bool,
-    /// Take this number of the units of a semaphore.
+    /// Use the lock as a semaphore, and take this many units.
     #[arg(long, value_name = "N", requires = "capacity")]
     units: Option<u32>,
-    /// Number of units of the semaphore. The same for all commands.
+    /// Total number of units in the semaphore. Must be the same for all commands.
     #[arg(long, value_name = "M", requires = "units")]
     capacity: Option<u32>,
-    /// Exit code if another holder kept the lock.
+    /// Exit code to use if the lock is held by someone else.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]
     conflict_exit_code: u8,
     #[command(flatten)]
@@ -121,7 +121,7 @@ pub(crate) fn exit(
                 if !job.quiet {
                     let text = wait::describe_refusal(&job.client, &job.path(), &job.key)
                         .await
-                        .unwrap_or_else(|| format!("{:?} was not free: {error:#}", job.key));
+                        .unwrap_or_else(|| format!("failed to acquire {:?}: {error:#}", job.key));
                     note(format_args!("quorate: {text}"));
                 }
                 Ok(End::Code(conflict_code))

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 /// The sections that `--help` does not have.
 const END: &str = r".SH ENVIRONMENT
-The command of
+A command run by
 .B quorate lock
 or
 .B quorate once
@@ -16,32 +16,32 @@ gets these variables:
 The name of the lock.
 .TP
 .B QUORATE_LOCK_TOKEN
-The fencing token, a number that rises from holder to holder.
+The fencing token, a number that increases with each new holder.
 .TP
 .B QUORATE_RUN_DUE
 With
 .BR once :
-the time for which the run is planned, in seconds since 1970.
+the run's scheduled time, as a Unix time in seconds.
 .PP
-The command does not get
+The command does not inherit
 .BR QUORATE_KEY ,
-the secret key of an agent.
+the agent's secret key.
 .SH FILES
 .TP
 .I /run/quorate/agent.sock
-The socket of the agent of this machine. An agent that may not create it uses
+The local agent's socket. An agent without permission to create it falls back to
 .I $XDG_RUNTIME_DIR/quorate
 or
 .IR $TMPDIR/quorate\-UID ,
-by default in
-.IR /tmp .
+which is under
+.I /tmp
+by default.
 .TP
 .I /etc/quorate/agent.toml
-The settings of the agent that the unit
-.B quorate\-agent.service
-starts.
+The configuration file used by
+.BR quorate\-agent.service .
 .SH EXAMPLES
-The same line in the crontab of each host runs a job on one of the hosts:
+To run a job on just one host, put the same line in every host's crontab:
 .PP
 .RS
 .nf
@@ -51,7 +51,7 @@ The same line in the crontab of each host runs a job on one of the hosts:
 .SH SEE ALSO
 .BR flock (1),
 .BR crontab (5),
-and docs/guide/agent.md in the repository of quorate.
+and docs/guide/agent.md in the quorate repository.
 ";
 
 /// Writes a single man(7) page that covers all subcommands.

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 /// Writes a value as one line of JSON and flushes it, so that a reader gets each line immediately.
 pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::Result<()> {
-    let line = serde_json::to_string(value).context("cannot write the report as JSON")?;
+    let line = serde_json::to_string(value).context("failed to serialize the output as JSON")?;
     writeln!(out, "{line}")?;
     Ok(out.flush()?)
 }

@@ -57,14 +57,14 @@ pub(crate) fn listen(
     };
     if UnixStream::connect(&path).is_ok() {
         bail!(
-            "another agent uses {}: stop it, or choose another --socket",
+            "another agent is listening on {}; stop it, or choose a different --socket",
             path.display()
         );
     }
 
     let must_stay = match fs::symlink_metadata(&path) {
         Ok(found) if found.file_type().is_socket() => true,
-        Ok(_) => bail!("{} exists, and is no socket", path.display()),
+        Ok(_) => bail!("{} exists and is not a socket", path.display()),
         Err(_) => false,
     };
 
@@ -85,8 +85,7 @@ pub(crate) fn listen(
     if created.is_err() {
         let _ = fs::remove_file(&temporary);
     }
-    let (listener, inode) =
-        created.with_context(|| format!("cannot create the socket {}", path.display()))?;
+    let (listener, inode) = created.with_context(|| format!("failed to create socket {}", path.display()))?;
 
     let file = SocketFile {
         path,
@@ -117,7 +116,7 @@ fn default_path() -> anyhow::Result<PathBuf> {
     }
 
     bail!(
-        "no folder for the socket ({}): choose one with --socket",
+        "no usable directory for the socket ({}); choose a path with --socket",
         errors.join("; ")
     )
 }
@@ -135,7 +134,7 @@ fn create_private(dir: &Path) -> io::Result<()> {
     if !found.is_dir() || !(is_volume || Uid::from_raw(found.uid()) == geteuid()) {
         return Err(io::Error::new(
             ErrorKind::PermissionDenied,
-            "it belongs to another user",
+            "owned by another user",
         ));
     }
 

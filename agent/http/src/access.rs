@@ -113,12 +113,12 @@ impl Access {
         match self.scope {
             Scope::Probes => Ok(()),
             _ if headers.contains_key(ORIGIN) => Err(forbidden(
-                "requests of web pages (with an Origin header) are refused",
+                "requests from web pages (with an Origin header) are not allowed",
             )),
             Scope::Socket => Ok(()),
             _ if self.is_own_host(host) => Ok(()),
             _ => Err(forbidden(format!(
-                "the Host {host:?} is neither an IP address nor a name of this server"
+                "the Host header must be an IP address or one of this server's names, got {host:?}"
             ))),
         }
     }
@@ -131,12 +131,12 @@ impl Access {
             Scope::Token(_) => Err(Problem::new(
                 StatusCode::UNAUTHORIZED,
                 "unauthorized",
-                "send the token of this server in the header `Authorization: Bearer`",
+                "missing or invalid token; send this server's token in an `Authorization: Bearer` header",
             )
             .with_header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
             Scope::Reading if matches!(*method, Method::GET | Method::HEAD) => Ok(()),
             Scope::Reading => Err(forbidden(
-                "this address is read only: use the Unix socket, or give the server a token",
+                "this address is read-only; use the Unix socket, or configure the server with a token",
             )),
         }
     }

@@ -9,7 +9,7 @@ use http::header::RETRY_AFTER;
 
 /// The reason given for a refused request and a failed readiness probe during the drain.
 pub(crate) const REASON: &str =
-    "this node is about to stop: it renews the held locks, and grants further locks only to their holders";
+    "this node is about to stop; it is still renewing held locks, but grants new ones only to their holders";
 
 impl Api {
     /// Starts a drain, which lets holders finish their work before a shutdown. It applies to all clones and

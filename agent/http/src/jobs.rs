@@ -35,7 +35,7 @@ pub(crate) fn plan(
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(Problem::bad_request("due_ms and within_ms cannot be combined")),
         (Some(due_ms), None) if due_ms > MAX_DUE_MS => Err(Problem::bad_request(format!(
-            "due_ms is {due_ms}; it must be 0 to {MAX_DUE_MS} milliseconds since 1970"
+            "due_ms must be 0 to {MAX_DUE_MS} (Unix time in milliseconds), got {due_ms}"
         ))),
         (Some(due_ms), None) => {
             let due = UNIX_EPOCH + Duration::from_millis(due_ms);
@@ -67,7 +67,7 @@ pub(crate) fn outcome(
             ));
         }
         (Some(name), _) => {
-            let detail = format!("outcome is {name:?}; it must be succeeded, failed or interrupted");
+            let detail = format!("outcome must be succeeded, failed or interrupted, got {name:?}");
             return Err(Problem::bad_request(detail));
         }
     };
@@ -81,8 +81,8 @@ pub(crate) async fn failure(cluster: &Cluster, key: &str, due: SystemTime) -> Pr
     let host = last.filter(|last| last.due == due).and_then(|last| last.host);
 
     let detail = format!(
-        "the run of {key:?} for {} has failed{}, and is not repeated: \
-         `quorate jobs rm` allows another attempt",
+        "the run of {key:?} due at {} already failed{} and will not be retried; \
+         use `quorate jobs rm` to allow another attempt",
         WallTime::from(due),
         host.map(|host| format!(" on {host}")).unwrap_or_default(),
     );
@@ -151,7 +151,7 @@ pub(crate) async fn remove(cluster: &Cluster, key: String) -> Result<Response<Bo
         Err(error) => return Err(locks::refusal(cluster, &key, error, Queueing::Allowed).await),
     };
     let Some(last) = last else {
-        return Err(Problem::not_found(format!("no run of {key:?} is recorded")));
+        return Err(Problem::not_found(format!("no run recorded for {key:?}")));
     };
 
     let record = Record::new(key, last);

@@ -251,7 +251,7 @@ impl Leases {
         let held = authorized_lock(&mut locks, token, secret)?;
         if !held.is_run && report.outcome.is_some() {
             return Err(Problem::bad_request(
-                "outcome and finished=true need a lock that was taken with due_ms or within_ms",
+                "outcome and finished=true require a lock that was acquired with due_ms or within_ms",
             ));
         }
 
@@ -325,8 +325,7 @@ const fn has_ended(state: LeaseState) -> bool {
 
 fn unknown_token(token: u64) -> Problem {
     Problem::not_found(format!(
-        "this process holds no lock with the token {token} for a client: it was released, \
-         or its lease has ended"
+        "no client lease with token {token} on this node; it was released or has expired"
     ))
 }
 
@@ -341,8 +340,8 @@ fn authorized_lock<'a>(
         return Ok(held);
     }
 
-    let detail = "the secret of the lease is missing or wrong: add ?secret= from the line `granted`. \
-                  To take a lock from another holder, revoke it";
+    let detail = "missing or invalid lease secret; pass the secret from the `granted` line as ?secret=, \
+                  or revoke the lock to take it from another holder";
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
@@ -350,7 +349,7 @@ fn authorized_lock<'a>(
 fn new_secret() -> Result<String, Problem> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
-        let detail = format!("the system gives no random bytes for the secret of the lease: {error}");
+        let detail = format!("failed to generate a lease secret: {error}");
         Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
     })?;
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
@@ -425,7 +424,7 @@ impl Connection {
                     target: "quorate::locks",
                     key,
                     token,
-                    "a lock is released, because its client has not confirmed the grant"
+                    "releasing a lock because its client did not confirm the grant"
                 );
                 held.guard.give_up();
                 let _ = held.guard.release().await;

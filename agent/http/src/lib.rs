@@ -137,8 +137,8 @@ impl Api {
             Some("true") => true,
             Some(text) => {
                 let name = text.strip_prefix('@').ok_or_else(|| {
-                    let allowed = "true, false, or @ and the abstract name of the client's socket";
-                    Problem::bad_request(format!("release_on_close is {text:?}; it must be {allowed}"))
+                    let allowed = "true, false, or @ followed by the client socket's abstract name";
+                    Problem::bad_request(format!("release_on_close must be {allowed}, got {text:?}"))
                 })?;
                 caller.is_some_and(|caller| caller.has_socket_name(name))
             }
@@ -201,7 +201,7 @@ impl Api {
         }
 
         if self.access.has_only_probes() {
-            return Err(Problem::not_found("there are only probes here"));
+            return Err(Problem::not_found("this address serves only probes and metrics"));
         }
         if is_page {
             return Ok(page());
@@ -218,7 +218,7 @@ impl Api {
                 Method::POST => {
                     let collected = Limited::new(body, MAX_BODY).collect().await;
                     let body = collected
-                        .map_err(|error| Problem::bad_request(format!("the body is not readable: {error}")))?
+                        .map_err(|error| Problem::bad_request(format!("failed to read the body: {error}")))?
                         .to_bytes();
 
                     let on_close = self.on_close(&query, caller)?;
@@ -318,7 +318,7 @@ impl Api {
             "/v1/members" => node::members(&self.cluster).await,
             "/v1/events" if query.text("recent").is_some() => Ok(node::recent_events(&self.cluster)),
             "/v1/events" => Ok(node::events(&self.cluster)),
-            _ => Err(Problem::not_found(format!("there is no {path:?} here"))),
+            _ => Err(Problem::not_found(format!("unknown path {path:?}"))),
         }
     }
 }
@@ -380,7 +380,7 @@ impl Problem {
         Self::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "method",
-            format!("the methods here are {allowed}"),
+            format!("method not allowed; this path supports {allowed}"),
         )
         .with_header(ALLOW, HeaderValue::from_static(allowed))
     }
@@ -390,7 +390,7 @@ impl Problem {
 fn decode(text: &str) -> Result<String, Problem> {
     let decoded = percent_decode_str(text)
         .decode_utf8()
-        .map_err(|_| Problem::bad_request("the URL is not UTF-8 after it was decoded"))?;
+        .map_err(|_| Problem::bad_request("the URL is not valid UTF-8 after percent-decoding"))?;
     Ok(decoded.into_owned())
 }
 
@@ -398,7 +398,7 @@ fn decode(text: &str) -> Result<String, Problem> {
 fn number(name: &str, text: &str) -> Result<u64, Problem> {
     text.parse().map_err(|_| {
         Problem::bad_request(format!(
-            "{name} is {text:?}; it must be a number from 0 to 2^64 - 1"
+            "{name} must be an integer from 0 to 2^64 - 1, got {text:?}"
         ))
     })
 }
@@ -424,7 +424,7 @@ impl<'a> Query<'a> {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(text) => Err(Problem::bad_request(format!(
-                "{name} is {text:?}; it must be true or false"
+                "{name} must be true or false, got {text:?}"
             ))),
         }
     }

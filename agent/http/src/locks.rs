@@ -27,9 +27,9 @@ const LATE_RECORD: &str = "late_record";
 /// of its cluster.
 pub(crate) fn wrong_setting(cluster: &Cluster) -> Option<&'static str> {
     match cluster.config().locks.mode() {
-        LockMode::Off => Some("this node has no setting for locks"),
+        LockMode::Off => Some("no lock mode is configured"),
         LockMode::Alone => Some(
-            "with the setting alone, locks end with this node, and a client could outlive it: \
+            "the `alone` lock mode is unsafe for clients, which can outlive this node and its locks; \
              use a witness, such as a file",
         ),
         _ => None,
@@ -65,14 +65,14 @@ impl LockRequest {
         let request: Self = match body.trim_ascii() {
             b"" => Self::default(),
             body => serde_json::from_slice(body)
-                .map_err(|error| Problem::bad_request(format!("the body: {error}")))?,
+                .map_err(|error| Problem::bad_request(format!("invalid request body: {error}")))?,
         };
 
         if let Some(confirm_ms) = request.confirm_ms
             && !CONFIRM_MS.contains(&confirm_ms)
         {
             let (least, most) = CONFIRM_MS.into_inner();
-            let detail = format!("confirm_ms is {confirm_ms}; it must be {least} to {most}");
+            let detail = format!("confirm_ms must be {least} to {most}, got {confirm_ms}");
             return Err(Problem::bad_request(detail));
         }
 
@@ -90,7 +90,7 @@ impl LockRequest {
         let plan = jobs::plan(self.due_ms, self.within_ms, purpose)?;
         if plan.is_some() && !matches!(self.mode, Mode::Exclusive) {
             return Err(Problem::bad_request(
-                "with due_ms or within_ms, the mode must be exclusive",
+                "mode must be exclusive when due_ms or within_ms is set",
             ));
         }
 
@@ -199,11 +199,11 @@ async fn begin_run(
             return Err(Problem::new(
                 StatusCode::CONFLICT,
                 "finished",
-                "this run, or a later one, has succeeded",
+                "this run or a later one already succeeded",
             ));
         }
         Err(JobError::Work(WorkError::NotAcquired(error))) => error,
-        Err(JobError::FailedBefore { due }) => return Err(jobs::failure(cluster, key, due).await),
+        Err(JobError::FailedBefore { due, .. }) => return Err(jobs::failure(cluster, key, due).await),
         Err(error) => return Err(Problem::of_run(&error)),
     };
 
@@ -271,12 +271,13 @@ pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: LockError, queu
 /// now.
 fn find_holder(info: &LockInfo) -> Option<LockError> {
     let holder = info.holders.first()?;
-    Some(LockError::Held {
+    let held = quorate_core::LockError::Held {
         token: holder.token?,
         owner: holder.owner,
         left: holder.left?,
         waiting: u32::try_from(info.waiters.len()).unwrap_or(u32::MAX),
-    })
+    };
+    Some(held.into())
 }
 
 /// A holder or waiter.
@@ -460,25 +461,25 @@ pub(crate) async fn revoke(
 ) -> Result<Response<Body>, Problem> {
     // Without a token, the revocation could hit a holder that the caller has never seen.
     let Some(token) = token else {
-        return Err(Problem::bad_request("add ?token= with the token of the holder"));
+        return Err(Problem::bad_request("missing ?token= with the holder's token"));
     };
 
     let to_problem = |error| Problem::of_lock(&error, cluster);
     let info = cluster.lock_info(key).await.map_err(to_problem)?;
     let Some(holder) = info.holders.iter().find(|row| row.token == Some(token)) else {
         return Err(Problem::not_found(format!(
-            "{key:?} is not held with the token {token}"
+            "{key:?} is not held with token {token}"
         )));
     };
 
     // Log first, because the caller can cancel this future by closing its connection.
     let caller = caller.map_or("unknown", Caller::as_str);
-    tracing::warn!(target: "quorate::locks", key, token, caller, "a client revokes a lock");
+    tracing::warn!(target: "quorate::locks", key, token, caller, "revoking a lock at a client's request");
 
     let was_revoked = cluster.revoke(token).await.map_err(to_problem)?;
     if !was_revoked {
         return Err(Problem::not_found(format!(
-            "{key:?} was released in the meantime"
+            "{key:?} was released before it could be revoked"
         )));
     }
 

@@ -20,7 +20,7 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// would take yet another voter out of the group.
 pub(crate) async fn live(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     cluster.health().await?;
-    Ok(body::text(StatusCode::OK, TEXT, "the node runs\n"))
+    Ok(body::text(StatusCode::OK, TEXT, "alive\n"))
 }
 
 /// Whether the metrics include the gauge that is labelled with job keys. It is hidden from anonymous clients.
@@ -34,7 +34,7 @@ pub(crate) enum JobKeys {
 pub(crate) async fn metrics(cluster: &Cluster, job_keys: JobKeys) -> Result<Response<Body>, Problem> {
     let mut stats = cluster.stats().await?;
     if job_keys == JobKeys::Hidden {
-        stats.job_successes.clear();
+        stats = stats.without_keys();
     }
 
     Ok(body::text(StatusCode::OK, METRICS, stats.to_string()))

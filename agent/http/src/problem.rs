@@ -9,8 +9,7 @@ use quorate_driver::{Closed, Cluster, JobError, LockError, NodeId};
 use serde::Serialize;
 use std::time::Duration;
 
-const NO_ANSWER: &str =
-    "the coordinator has not answered this node: start the missing voters, or repair the network";
+const NO_ANSWER: &str = "no response from the coordinator; start the missing voters, or check the network";
 
 /// An error response.
 #[derive(Debug, Serialize)]
@@ -76,8 +75,8 @@ const fn whole_seconds(time: Duration) -> u64 {
 /// Explains how long a new group will grant no locks, and why.
 pub(crate) fn describe_grace(left: Duration) -> String {
     format!(
-        "the cluster grants no locks for another {} s, because holders from before its start may still be \
-         at work. A restart can start this wait again, so let a start wait for longer than max_ttl",
+        "locks are unavailable for another {} s while earlier leases expire; restarting can reset this \
+         wait, so set your startup timeout above max_ttl",
         whole_seconds(left)
     )
 }
@@ -171,12 +170,12 @@ impl Problem {
             JobError::Replaced => ("replaced", error.to_string()),
             JobError::Forgotten { .. } => ("forgotten", error.to_string()),
             // This error's own message names a library method, which is of no use to an HTTP client.
-            JobError::InFuture { finished, now } => {
+            JobError::InFuture { finished, now, .. } => {
                 let finished = WallTime::from(finished);
                 let now = WallTime::from(now);
                 let detail = format!(
-                    "a run for {finished} is recorded as finished, but it is only {now} by the voters' \
-                     clocks: correct the clocks if they are behind, or else remove the record with \
+                    "a run due at {finished} is recorded as finished, but the voters' clocks show {now}; \
+                     correct the clocks if they are behind, otherwise remove the record with \
                      `quorate jobs rm`"
                 );
                 ("in-future", detail)

@@ -88,8 +88,8 @@ async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
     let state = State::read(&api.cluster).await?;
     let reason = why_no_locks(api, &state).unwrap_or_else(|| {
         format!(
-            "the coordinator has not answered this node within {PING_LIMIT:?}: \
-             check that UDP passes in both directions"
+            "no response from the coordinator within {PING_LIMIT:?}; \
+             check that UDP traffic is allowed in both directions"
         )
     });
     Ok((state, Some(reason)))
@@ -106,7 +106,7 @@ fn why_no_locks(api: &Api, state: &State) -> Option<String> {
         return Some(describe_not_ready(state));
     }
     if let Some(reason) = locks::wrong_setting(&api.cluster) {
-        return Some(format!("this node takes no locks: {reason}"));
+        return Some(format!("this node cannot take locks: {reason}"));
     }
 
     if health.can_lock() {
@@ -125,7 +125,7 @@ fn describe_not_ready(state: &State) -> String {
         return reason.to_string();
     }
 
-    describe_problem(state).unwrap_or_else(|| "this node is looking for the other members".to_owned())
+    describe_problem(state).unwrap_or_else(|| "this node is looking for other members".to_owned())
 }
 
 fn describe_problem(State { health, status }: &State) -> Option<String> {
@@ -135,10 +135,7 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
         (ConsensusProblem::Grace, Some(left)) => describe_grace(left),
         // The count in this problem omits the voters that still belong to their old group.
         (ConsensusProblem::TooFewVoters { .. }, _) if status.eligible_present < status.quorum_size => {
-            let too_few = ConsensusProblem::NoQuorum {
-                answering: status.eligible_present,
-                needed: status.quorum_size,
-            };
+            let too_few = ConsensusProblem::no_quorum(status.eligible_present, status.quorum_size);
             too_few.to_string()
         }
         // An observer with seeds does not read the witness, so it cannot tell an election from the other
@@ -146,7 +143,8 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
         (ConsensusProblem::InProgress, _)
             if status.role == Role::Observer && health.lock_mode == LockMode::Witness =>
         {
-            "this observer hears of no coordinator: start an eligible node, or check those nodes".to_owned()
+            "this observer has not found a coordinator; start an eligible node, or check the existing ones"
+                .to_owned()
         }
         _ => problem.to_string(),
     };
@@ -211,7 +209,7 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
 
     if matches!(cluster.config().security, Security::Insecure) {
         warnings.push(
-            "this node is insecure: anyone who can reach it can join and read its traffic. Set a key, \
+            "this node is insecure: anyone who can reach it can join and read its traffic; set a key \
              and unset QUORATE_INSECURE"
                 .to_owned(),
         );
@@ -223,8 +221,8 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let late = cluster.stats().await?.runs_late;
     if late > 0 {
         warnings.push(format!(
-            "jobs whose run has not ended although a later run is due: {late}. The log names them, \
-             and `quorate locks` shows their holders"
+            "{late} job(s) still running although a later run is due; see the log for their keys, \
+             and `quorate locks` for their holders"
         ));
     }
 
@@ -249,26 +247,26 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     let absent = absent_voters(cluster);
     if !absent.is_empty() {
         warnings.push(format!(
-            "no member has these names of `voters`: {}. Start these replicas, or correct their `name`",
+            "missing voters: {}; start these replicas, or correct their `name` to match `voters`",
             absent.join(", ")
         ));
     } else if health.has_quorum && present < usize::from(size) {
         warnings.push(format!(
-            "{present} of {size} eligible nodes are members: start the others"
+            "only {present} of {size} eligible nodes are present; start the others"
         ));
     }
 
     if status.members_suspect > 0 {
         let suspects = status.members_suspect;
         warnings.push(format!(
-            "members that do not answer at present: {suspects}. Check their machines and the network"
+            "{suspects} member(s) not responding; check their machines and the network"
         ));
     }
 
     if status.consensus.lacks_standby {
         warnings.push(
-            "the second of two replicas is not the standby, so a crash of the coordinator costs all locks. \
-             If that lasts for more than a minute, check its network and its access to the witness"
+            "the second of two replicas is not the standby, so a coordinator crash would lose all locks; \
+             if this lasts more than a minute, check that replica's network and its access to the witness"
                 .to_owned(),
         );
     }
@@ -280,21 +278,21 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     }
 
     for &addr in &status.narrow_paths {
-        warnings.push(ClusterEvent::LargeDatagramsLost { addr }.to_string());
+        warnings.push(ClusterEvent::large_datagrams_lost(addr).to_string());
     }
     for &(id, addr) in &status.unreachable {
-        warnings.push(ClusterEvent::MemberUnreachable { id, addr }.to_string());
+        warnings.push(ClusterEvent::member_unreachable(id, addr).to_string());
     }
 
     if let Some(reason) = &status.unreachable_seeds
         && status.not_ready.is_none()
     {
         warnings.push(format!(
-            "this node is alone because it reaches none of its seeds: {reason}"
+            "this node is alone because it cannot reach any of its seeds: {reason}"
         ));
     }
     for &addr in &status.virtual_seeds {
-        warnings.push(ClusterEvent::VirtualSeed { addr }.to_string());
+        warnings.push(ClusterEvent::virtual_seed(addr).to_string());
     }
 
     // Unknown keys get no warning, because any host can send a datagram with an unknown key.
@@ -302,11 +300,7 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
         // A quarantine outlasts its process by 30 s. A member at the same address shows that the fault has
         // been fixed.
         if cluster.members().iter().all(|member| member.addr != process.addr) {
-            let event = ClusterEvent::Quarantined {
-                id: process.id,
-                addr: process.addr,
-                reasons: process.reasons.clone(),
-            };
+            let event = ClusterEvent::quarantined(process.id, process.addr, process.reasons.clone());
             warnings.push(event.to_string());
         }
     }

@@ -13,7 +13,7 @@ use tower_service::Service as _;
 
 async fn start_with(config: Config) -> Cluster {
     let config = config.key(SecretKey::generate().expect("random bytes"));
-    let config = config.bind("127.0.0.1:0").local();
+    let config = config.bind("127.0.0.1:0").fast_timings();
     quorate::start(config).await.expect("a free port")
 }
 
@@ -215,7 +215,7 @@ async fn entities_are_listed_with_their_replicas() {
 
     let problem = text(get(&mut api, "/v1/entities?limit=0").await).await;
     assert!(
-        problem.contains("the limit of the list is 0; allowed: 1 to 1000"),
+        problem.contains("list limit must be 1 to 1000, got 0"),
         "{problem}"
     );
 }
@@ -223,7 +223,7 @@ async fn entities_are_listed_with_their_replicas() {
 #[tokio::test]
 async fn only_probes_of_application_stay_ready_without_quorum() {
     let key = SecretKey::generate().expect("random bytes");
-    let config = Config::default().key(key).bind("127.0.0.1:0").local();
+    let config = Config::default().key(key).bind("127.0.0.1:0").fast_timings();
     let config = config.locks(Locks::cluster_size(3));
 
     let first = quorate::start(config.clone()).await.expect("a free port");

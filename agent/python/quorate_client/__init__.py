@@ -174,9 +174,9 @@ def once(
         with _once.alarm(held, timeout):
             result = work(held)
         if inspect.isawaitable(result):
-            raise _once.NotStartedError("`work` is asynchronous: use `quorate_client.aio.once`")
+            raise _once.NotStartedError("`work` is asynchronous; use `quorate_client.aio.once` instead")
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise _once.NotStartedError("`work` is a generator, whose body has not run")
+            raise _once.NotStartedError("`work` is a generator, so its body was not run")
 
     plan = _once.to_plan(due, within, timeout)
     held = Lock(Request(key, **options))

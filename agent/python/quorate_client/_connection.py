@@ -99,12 +99,12 @@ def _reason(error: OSError) -> str:
     if error.errno is None:
         raise error
     if error.errno in (errno.EMFILE, errno.ENFILE):
-        raise UnavailableError(f"this process cannot open a socket: {error.strerror}", "no-files") from error
+        raise UnavailableError(f"failed to open a socket: {error.strerror}", "no-files") from error
     return str(error.strerror)
 
 
 def unavailable(reason: str) -> UnavailableError:
-    return UnavailableError(f"the agent has not answered: {reason}", "no-agent")
+    return UnavailableError(f"request to the agent failed: {reason}", "no-agent")
 
 
 @contextmanager
@@ -125,7 +125,7 @@ def expect_form() -> Iterator[None]:
     try:
         yield
     except (KeyError, OverflowError, RecursionError, TypeError, ValueError) as error:
-        raise unavailable(f"its answer has the wrong form: {error!r}") from error
+        raise unavailable(f"malformed response: {error!r}") from error
 
 
 def _default_sockets() -> list[str]:
@@ -141,7 +141,7 @@ def _default_sockets() -> list[str]:
 
 def _check_owner(what: str, owner: int) -> None:
     if owner not in (0, os.geteuid()):
-        raise PermissionError(errno.EACCES, f"{what} belongs to another user (uid {owner})")
+        raise PermissionError(errno.EACCES, f"{what} is owned by another user (uid {owner})")
 
 
 class Connection:
@@ -247,7 +247,7 @@ class Connection:
             is_trusted = bool(named) or path == _SYSTEM_SOCKET
             try:
                 if not is_trusted:
-                    _check_owner("its folder", os.lstat(os.path.dirname(path)).st_uid)
+                    _check_owner("its directory", os.lstat(os.path.dirname(path)).st_uid)
                     _check_owner("the socket", os.lstat(path).st_uid)
                 stream = await self._open(waiter, socket.AF_UNIX, path)
                 if not is_trusted and hasattr(socket, "SO_PEERCRED"):
@@ -257,7 +257,7 @@ class Connection:
                 return
             except OSError as error:
                 errors.append(f"{path}: {_reason(error)}")
-        detail = f"no agent answers ({'; '.join(errors)}): start one with `quorate agent`, or name its socket"
+        detail = f"failed to connect to an agent ({'; '.join(errors)}); run `quorate agent`, or specify its socket"
         raise UnavailableError(detail, "no-agent")
 
     async def _connect_tcp(self, waiter: Waiter, address: str) -> None:
@@ -285,7 +285,7 @@ class Connection:
             stream = self._socket = socket.socket(family)
         stream.setblocking(False)
         if family == socket.AF_UNIX and len(os.fsencode(peer)) > _MAX_PATH:
-            raise OSError(errno.ENAMETOOLONG, f"the path has more than {_MAX_PATH} bytes")
+            raise OSError(errno.ENAMETOOLONG, f"path is longer than {_MAX_PATH} bytes")
         # The agent recognises a direct connection by this name. Only Linux has abstract names.
         if family == socket.AF_UNIX and sys.platform == "linux":
             name = f"quorate-{os.urandom(16).hex()}"
@@ -306,7 +306,7 @@ class Connection:
     def _time_left(self) -> float:
         left = self._end - time.monotonic()
         if left <= 0:
-            raise unavailable("the time limit has passed; check whether it is paused")
+            raise unavailable("timed out; check whether the agent is paused")
         return min(left, _MAX_WAIT)
 
     async def _wait(self, waiter: Waiter, writes: bool = False) -> None:
@@ -348,7 +348,7 @@ class Connection:
         """Returns the next line of JSON, or `None` if it has not arrived. Raises `UnavailableError` at the end."""
         with state_lock, _expect_connection(), self._reading():
             if not self._socket:
-                raise unavailable("the request has ended")
+                raise unavailable("the connection is already closed")
             while True:
                 line, is_complete, rest = self._unread.partition(b"\n")
                 if is_complete:
@@ -366,9 +366,9 @@ class Connection:
                 except BlockingIOError:
                     return None
                 if not data:
-                    raise unavailable("it has ended, or its answer is incomplete")
+                    raise unavailable("the agent stopped, or its response is incomplete")
                 if max(len(line), self._head_length) > _MAX_LINE:
-                    raise unavailable("its answer is too long: check whether the server is an agent")
+                    raise unavailable("response too long; check that the server is a quorate agent")
                 self.has_answer = True
                 self._unread += data
 

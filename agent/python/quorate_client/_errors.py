@@ -61,7 +61,7 @@ def printable(text: object) -> str:
 def to_number(value: object) -> int:
     """Returns a token or a time of the agent. Raises `ValueError` unless it consists of at most 19 digits."""
     if not re.fullmatch("[0-9]{1,19}", str(value)):
-        raise ValueError("a token or a time is not a number")
+        raise ValueError("token or time is not a number")
     return int(str(value))
 
 

@@ -81,9 +81,9 @@ class Request:
 
     def __post_init__(self) -> None:
         if self.units != 1 and self.capacity is None:
-            raise ValueError("`units` needs `capacity`")
+            raise ValueError("`units` requires `capacity`")
         if self.mode != "exclusive" and self.capacity is not None:
-            raise ValueError(f"a lock with a capacity cannot have the mode {self.mode!r}")
+            raise ValueError(f"`capacity` cannot be combined with mode {self.mode!r}")
 
     @property
     def limit(self) -> float:
@@ -114,7 +114,7 @@ class Request:
 def _release_forgotten(connection: Connection, key: str, process: int) -> None:
     if os.getpid() == process:
         connection.close()
-        warnings.warn(f"the lock {key!r} was released, because nothing refers to it any longer", RuntimeWarning)
+        warnings.warn(f"lock {key!r} was released because it is no longer referenced", RuntimeWarning)
 
 
 class Lease:
@@ -167,7 +167,7 @@ class Lease:
             # The reports are for the parent, and each report can be read only once.
             must_ask = True
         else:
-            raise LostError(f"{self.key!r} is held by the parent of this process: take it with inherit=True", "lost")
+            raise LostError(f"{self.key!r} is held by the parent process; acquire it with inherit=True", "lost")
         if not self._end and (must_ask or self._deadline_ms <= now_ms()):
             await self._ask(waiter)
         left_ms = self._deadline_ms - now_ms()
@@ -180,7 +180,7 @@ class Lease:
 
     def _timeout(self) -> TimeoutError:
         self._has_timed_out = True
-        return TimeoutError(f"the run of {self.key!r} has exceeded its timeout")
+        return TimeoutError(f"the run of {self.key!r} exceeded its timeout")
 
     def _loss(self) -> LostError:
         self._end = self._end or "its lease was not renewed"
@@ -207,7 +207,7 @@ class Lease:
                 self._read_grant(answer, plan)
                 if plan and now_ms() - began_ms - waited_ms >= _QUEUE_TIME * 1000 and await self._must_give_way(waiter):
                     await self._answer_grant(waiter, "DELETE")
-                    raise UnavailableError("another host records a finished run", "leaving")
+                    raise UnavailableError("another host is recording a finished run", "leaving")
                 self._update(await self._answer_grant(waiter, "PUT"))
                 return answer
             except UnavailableError as error:
@@ -229,7 +229,7 @@ class Lease:
 
     def _read_grant(self, granted: dict[str, Any], plan: Mapping[str, int]) -> None:
         if granted.get("event") != "granted":
-            raise unavailable("its answer is not a grant")
+            raise unavailable("the response is not a grant")
         with expect_form():
             self.token = to_number(granted["token"])
             self._secret = quote(str(granted.get("secret", "")))
@@ -249,7 +249,7 @@ class Lease:
             # This process was paused beyond the first deadline, or the agent has ended. The caller asks again.
             has_ended = isinstance(error, UnavailableError) and error.kind != "no-files"
             if has_ended or error.kind in ("not-found", "lost"):
-                raise UnavailableError(f"the lock has ended before it was confirmed: {error}", "leaving") from error
+                raise UnavailableError(f"lock was lost before it was confirmed: {error}", "leaving") from error
             raise
 
     async def _must_give_way(self, waiter: Waiter) -> bool:
@@ -274,7 +274,7 @@ class Lease:
             held = list(_held)
         if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):
             owner = "task" if self._task else "thread"
-            raise DeadlockError(f"this {owner} holds {self.key!r} already: release it first, or set `wait`", "deadlock")
+            raise DeadlockError(f"this {owner} already holds {self.key!r}; release it first or set `wait`", "deadlock")
         # An agent that is about to end grants locks only to jobs that hold a lock. Forked processes belong to the job.
         tokens = re.findall("[0-9]{1,19}", os.environ.get("QUORATE_LOCK_TOKEN", ""))
         tokens += [str(lease.token) for lease in held if not lease._excludes(self)]

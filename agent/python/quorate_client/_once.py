@@ -36,7 +36,7 @@ class NotStartedError(TypeError):
 def to_plan(due: datetime | float | None, within: float | None, timeout: float | None) -> dict[str, int]:
     """Checks the arguments of a run, and returns the fields of the request that name the run."""
     if timeout is not None and not 0 < timeout <= 1e8:
-        raise ValueError(f"`timeout` is {timeout}; it must be above 0 and at most 100,000,000 seconds")
+        raise ValueError(f"`timeout` must be greater than 0 and at most 100,000,000 seconds, got {timeout}")
     if within is not None:
         if due is not None:
             raise ValueError("`due` and `within` cannot be combined")
@@ -171,7 +171,7 @@ async def _end(lease: Lease, waiter: Waiter, outcome: str, must_check: bool) -> 
         lease._close()
         is_recorded = await _record_late(lease, waiter, outcome)
     if not is_recorded:
-        text = f"the run of {lease.key!r} has finished, but may not be recorded: another host may repeat it"
+        text = f"the run of {lease.key!r} finished but may not have been recorded, so another host may repeat it"
         warnings.warn(text, RuntimeWarning)
 
 

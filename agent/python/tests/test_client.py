@@ -140,7 +140,7 @@ class AgentTest(unittest.TestCase):
         token = cls.folder / "token"
         token.write_text("secret\n")
         cls.agent = cls.start("agent", "--dev", "--http", "127.0.0.1:0", "--http-token-file", str(token))
-        wait_until(lambda: "Try:" in cls.agent.log.read_text(), "the agent has printed its address")
+        wait_until(lambda: "try: quorate lock" in cls.agent.log.read_text(), "the agent has printed its address")
         address = re.search("http://(.*)/", cls.agent.log.read_text())
         assert address
         cls.tcp = Agent(address=address[1], token="secret\n")
@@ -221,7 +221,7 @@ class ClientTest(AgentTest):
         agent = Agent(running.socket)
         with quorate_client.lock("k", agent=agent):
             running.process.terminate()
-            wait_until(lambda: "waits up to" in running.log.read_text(), "the agent drains")
+            wait_until(lambda: "waiting up to" in running.log.read_text(), "the agent drains")
             with quorate_client.lock("other", wait=0, agent=agent):
                 pass
             child = os.fork()
@@ -245,7 +245,7 @@ class ClientTest(AgentTest):
                     wait_until(lambda: len(rows("k", "waiters")) == 1, "the request waits")
                     first.process.send_signal(end)
                     if end == signal.SIGTERM:
-                        wait_until(lambda: "waits up to" in first.log.read_text(), "the agent drains")
+                        wait_until(lambda: "waiting up to" in first.log.read_text(), "the agent drains")
                 first.process.wait(TIMEOUT)
                 # Without the old socket, the next agent does not wait for the end of the lease.
                 Path(first.socket).unlink(missing_ok=True)
@@ -483,7 +483,7 @@ class ClientTest(AgentTest):
             quorate_client.lock("any", wait=15).release()
 
     def test_lock_is_released_with_warning_when_nothing_refers_to_it(self) -> None:
-        with self.assertWarnsRegex(RuntimeWarning, "nothing refers"):
+        with self.assertWarnsRegex(RuntimeWarning, "no longer referenced"):
             quorate_client.lock("forgotten")
         quorate_client.lock("forgotten", wait=15).release()
 
@@ -504,7 +504,7 @@ class ClientTest(AgentTest):
             b'{"event":"granted","token":"1; drop table orders"}\n': "token",
             b'{"event":"granted","token":"1","deadline_ms":Infinity}\n': "not a number",
             b'{"type":"held","detail":"","holder":{"node":"","token":"x"}}\n': "token",
-            b'{"type":"lost","detail":"","status":[]}\n': "wrong form",
+            b'{"type":"lost","detail":"","status":[]}\n': "malformed",
             b"<html>\n" * 20_000: "too long",
             b"<html>\n": "incomplete",
         }

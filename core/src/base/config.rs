@@ -52,6 +52,7 @@ impl Display for Role {
 
 /// How the cluster's datagrams are encrypted.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub enum Security {
     /// Not chosen yet. [`Config::validate`] rejects this, so that a forgotten line cannot disable encryption.
     #[default]
@@ -99,9 +100,10 @@ macro_rules! config {
         /// all invalid values at once.
         ///
         /// ```
-        /// use quorate_core::{Config, SecretKey, Locks};
+        /// # use quorate_core as quorate;
+        /// use quorate::{Config, SecretKey, Locks};
         ///
-        /// let config = Config::new("orders.svc.local:5000")
+        /// let config = Config::default().seed("orders.svc.local:5000")
         ///     .key(SecretKey::from_bytes([7; 32]))
         ///     .locks(Locks::witness("kubernetes:orders"))
         ///     .max_locks(1_000);
@@ -281,11 +283,6 @@ pub(crate) const MAX_TTL: RangeInclusive<Duration> = secs(1)..=secs(300);
 const DRIFT_PERMILLE: RangeInclusive<u16> = 1..=100;
 
 impl Config {
-    /// Creates a config with one seed: a host name (`host` or `host:port`) or an IP address.
-    pub fn new(seed: impl Into<String>) -> Self {
-        Self::default().seed(seed)
-    }
-
     /// Adds a seed: a host name (`host` or `host:port`) or an IP address.
     #[must_use]
     pub fn seed(mut self, seed: impl Into<String>) -> Self {
@@ -317,7 +314,8 @@ impl Config {
     /// Changes advanced settings.
     ///
     /// ```
-    /// let config = quorate_core::Config::default().tune(|tuning| tuning.max_members(100));
+    /// # use quorate_core as quorate;
+    /// let config = quorate::Config::default().tune(|tuning| tuning.max_members(100));
     /// assert_eq!(config.tuning.max_members, 100);
     /// ```
     #[must_use]
@@ -328,6 +326,7 @@ impl Config {
 
     /// Returns the port used for seeds that don't specify one: the port of `advertise` or else of `bind`, or
     /// 5000 if neither has a nonzero port.
+    #[doc(hidden)]
     pub fn seed_port(&self) -> u16 {
         match (self.advertise, self.bind_addr()) {
             (Some(advertised), _) if advertised.port() != 0 => advertised.port(),
@@ -340,6 +339,7 @@ impl Config {
     ///
     /// # Errors
     /// [`ConfigError`] if `bind` is neither `ip:port` nor a port.
+    #[doc(hidden)]
     pub fn bind_addr(&self) -> Result<SocketAddr, ConfigError> {
         if let Ok(addr) = self.bind.parse() {
             return Ok(addr);
@@ -354,7 +354,7 @@ impl Config {
 
     /// Shortens intervals and timeouts to about a quarter of the defaults, for a single machine or for tests.
     #[must_use]
-    pub fn local(self) -> Self {
+    pub fn fast_timings(self) -> Self {
         self.tune(|tuning| {
             tuning
                 .heartbeat_interval(ms(125))
@@ -371,7 +371,7 @@ impl Config {
 
     /// Lengthens intervals and timeouts to about three times the defaults, for members that are far apart.
     #[must_use]
-    pub fn wan(self) -> Self {
+    pub fn wan_timings(self) -> Self {
         self.tune(|tuning| {
             tuning
                 .heartbeat_interval(ms(1500))
@@ -389,6 +389,7 @@ impl Config {
 
     /// Returns the maximum time that a shutdown takes once the node has released all its locks: `leave_wait`,
     /// plus half a second for the final acknowledgements.
+    #[doc(hidden)]
     pub fn max_leave_duration(&self) -> Duration {
         self.tuning.leave_wait + self.tuning.leave_timeout
     }

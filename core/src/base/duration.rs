@@ -15,7 +15,7 @@ const UNITS: [(&str, u64); 7] = [
 
 /// The error returned by [`parse_duration`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("write a number and a unit, such as 500ms, 1.5s, 2m or 1h, and at most 584 years")]
+#[error("expected a number and a unit, such as 500ms, 1.5s, 2m or 1h (at most 584 years)")]
 pub struct ParseDurationError;
 
 /// Parses a decimal number with a unit, such as `1.5s`. The units are `h`, `m` or `min`, `s`, `ms`, `us` and

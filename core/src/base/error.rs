@@ -8,19 +8,25 @@ use alloc::string::String;
 #[non_exhaustive]
 pub enum SendRefusal {
     /// The topic name is empty or too long.
-    #[error("the name of the topic has {len} bytes; allowed: 1 to 255")]
+    #[error("topic name must be 1 to 255 bytes long, got {len}")]
+    #[non_exhaustive]
     Topic {
         /// Length of the name in bytes.
         len: usize,
     },
     /// The key is too long, or this kind of message cannot have a key.
-    #[error("the key has {len} bytes; allowed: up to 511 in a request for one node, and otherwise 0")]
+    #[error(
+        "invalid key ({len} bytes): the limit is 511 bytes, and only requests to a single node can have a \
+         key"
+    )]
+    #[non_exhaustive]
     Key {
         /// Length of the key in bytes.
         len: usize,
     },
     /// The message is larger than `max_message_size`.
-    #[error("the message has {size} bytes; the limit is max_message_size = {max}")]
+    #[error("message of {size} bytes exceeds max_message_size ({max})")]
+    #[non_exhaustive]
     TooLarge {
         /// [Size](crate::NewMessage::size) of the message in bytes.
         size: usize,
@@ -28,7 +34,7 @@ pub enum SendRefusal {
         max: usize,
     },
     /// A subscription has more than one receiver.
-    #[error("a subscription needs one node as its receiver")]
+    #[error("a subscription must be addressed to a single node")]
     SubscriptionForAll,
     /// No member has this id.
     #[error("node {0} is not a member")]
@@ -43,6 +49,7 @@ pub enum SendRefusal {
 /// A receiver can [answer](crate::Node::answer) with any of the variants from `Full` to `TooSlow`, and their
 /// strings are truncated to 1,024 bytes. The other variants arise only at the sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum DeliveryError {
     /// The message waited too long in a queue, or the queue is full. It did not run.
     Full,

@@ -37,6 +37,7 @@ pub struct Histogram {
 
 impl Histogram {
     /// Records a duration.
+    #[doc(hidden)]
     pub fn record(&mut self, duration: Duration) {
         // The index is at most `LIMITS.len()`, which is the overflow bucket.
         let bucket = LIMITS.partition_point(|&limit| Duration::from_micros(limit) < duration);

@@ -20,6 +20,7 @@ impl NodeId {
     }
 
     /// Returns the first 32 bits. They are not unique, so they do not identify a node.
+    #[doc(hidden)]
     pub const fn short(self) -> u32 {
         (self.0 >> 96) as u32
     }
@@ -28,6 +29,7 @@ impl NodeId {
     ///
     /// This is only meaningful for voters in a cluster that uses that setting. A voter's id ends in its
     /// index, so that other nodes can work out its name.
+    #[doc(hidden)]
     pub const fn voter_index(self) -> u8 {
         self.0 as u8
     }
@@ -55,7 +57,7 @@ impl fmt::Debug for NodeId {
 
 /// The error returned when a node id is not 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a node id is 32 hexadecimal digits")]
+#[error("node id must be 32 hex digits")]
 pub struct ParseNodeIdError;
 
 impl FromStr for NodeId {
@@ -93,6 +95,7 @@ mod tests {
 /// A process that abandons its group forgets its log and its votes, and continues as the next generation. A
 /// process that restarts gets a new [`NodeId`]. Either way, an id never votes again after losing its log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(hidden)]
 pub struct RaftId {
     /// The process.
     pub node: NodeId,
@@ -121,6 +124,7 @@ impl fmt::Display for RaftId {
 
 /// Identifies one replicated log, from its bootstrap to its end. Each group counts its own terms.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(hidden)]
 pub struct GroupId {
     /// The voter that created the group.
     pub creator: RaftId,

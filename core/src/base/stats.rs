@@ -121,13 +121,19 @@ macro_rules! stats {
     (@value $kind:ident, $field:expr) => { MetricValue::$kind($field) };
     (@add Histogram, $sum:expr, $part:expr) => { $sum.add(&$part) };
     (@add $kind:ident, $sum:expr, $part:expr) => { $sum += $part };
+    (@number Histogram, $field:expr) => { None };
+    (@number $kind:ident, $field:expr) => { Some($field) };
+    (@histogram Histogram, $field:expr) => { Some(&$field) };
+    (@histogram $kind:ident, $field:expr) => { None };
+    (@row $($doc:literal)+, $name:ident: $kind:ident) => {
+        concat!("| `", stringify!($name), "` | ", stringify!($kind), " |", $($doc,)+ " |")
+    };
     (@metric $($doc:literal)+, $name:ident: $kind:ident in $unit:ident, $of:expr) => {
         Metric {
             name: stringify!($name),
             unit: stringify!($unit),
             help: concat!($($doc),+).trim_ascii(),
-            reason: None,
-            topic: None,
+            label: None,
             value: stats!(@value $kind, $of.$name),
             begins_family: true,
         }
@@ -145,62 +151,100 @@ macro_rules! stats {
             $($(#[doc = $topic_doc])+ pub $topic_name: stats!(@type $topic_kind),)+
         }
 
-        /// A node's counters since it started, and some gauges.
+        /// A node's metrics: its counters since it started, its gauges and its histograms.
+        ///
+        /// - `Display` prints all of them in the Prometheus text format, ready to serve at `GET /metrics`.
+        /// - [`get`](Self::get) and [`histogram`](Self::histogram) look one up by name.
+        /// - [`iter`](Self::iter) feeds them to a metrics library.
+        /// - With the `serde` feature, they serialize as one object.
         ///
         /// Only the async API's `Cluster::stats` fills in the gauges, `lock_waits`, `lock_holds`, and the
-        /// counters for runs, shards and entities. If you drive a [`Node`](crate::Node) yourself, these stay
-        /// empty, so get the current values from [`Status`](crate::Status) instead.
+        /// counters for elections, runs, shards and entities. They stay empty if you drive the core yourself.
         ///
-        /// `Display` prints all values in the Prometheus text format, ready to serve at `GET /metrics`.
+        /// # Metrics
+        /// In the Prometheus format, each name starts with `quorate_`. Counters end in `_total`, and
+        /// histograms in `_seconds`. Later versions may add metrics.
+        ///
+        /// | name | type | meaning |
+        /// |---|---|---|
+        $(#[doc = stats!(@row $($doc)+, $name: $kind)])+
+        ///
+        /// The entity metrics have a `topic` label. Topics beyond the first 256 share the empty name.
+        ///
+        /// | name | type | meaning |
+        /// |---|---|---|
+        $(#[doc = stats!(@row $($topic_doc)+, $topic_name: $topic_kind)])+
+        ///
+        /// Three more metrics have a label. The two with a `key` cover the first 256 keys each.
+        ///
+        /// | name | type | label | meaning |
+        /// |---|---|---|---|
+        /// | `drops` | Counter | `reason` | Datagrams, frames and records that were dropped. |
+        /// | `is_leader` | Gauge | `key` | 1 if this node leads the election, and 0 while it is a candidate. |
+        /// | `job_last_success_timestamp_seconds` | Gauge | `key` | When the job last succeeded, as far as this node knows, or 0 if it never has. |
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize))]
         #[non_exhaustive]
         pub struct Stats {
-            $($(#[doc = $doc])+ pub $name: stats!(@type $kind),)+
-            $($(#[doc = $topic_doc])+ pub $topic_name: stats!(@type $topic_kind),)+
+            // The fields are public only for the driver and the simulator.
+            $(#[doc(hidden)] pub $name: stats!(@type $kind),)+
+            $(#[doc(hidden)] pub $topic_name: stats!(@type $topic_kind),)+
             /// Entity statistics for each topic that this node has run. The fields above hold their sums.
-            /// Topics beyond the first 256 share the empty name.
+            #[doc(hidden)]
             pub topics: BTreeMap<String, TopicStats>,
-            /// When each job last succeeded as far as this node knows, in seconds since 1970, or 0 if it
-            /// never has.
-            ///
-            /// This covers the first 256 jobs by key, and is not included in [`iter`](Self::iter). `Display`
-            /// prints it as `quorate_job_last_success_timestamp_seconds`, so clear it first if the reader
-            /// must not see the keys.
+            /// For each election that this node campaigns in, 1 if it leads and 0 otherwise.
+            #[doc(hidden)]
+            pub is_leader: BTreeMap<String, u64>,
+            /// When each job last succeeded, in seconds since 1970.
+            #[doc(hidden)]
             pub job_successes: BTreeMap<String, u64>,
             drops: Drops,
         }
 
         impl Stats {
-            /// Returns all values, for a metrics exporter. Metric names never depend on a peer or a lock.
+            /// Returns a counter or a gauge by its [name](Self#metrics), such as `locks_granted`. Entity
+            /// metrics are summed over all topics, and `drops` over all reasons.
             ///
-            /// Entity metrics appear once for each of the [`topics`](Self::topics), or once without a topic
-            /// if there are none. They are followed by one counter per [`DropReason`], all named `drops`.
+            /// Returns `None` for an unknown name, a histogram, or a metric with a `key` label.
+            pub fn get(&self, name: &str) -> Option<u64> {
+                match name {
+                    $(stringify!($name) => stats!(@number $kind, self.$name),)+
+                    $(stringify!($topic_name) => stats!(@number $topic_kind, self.$topic_name),)+
+                    "drops" => Some(self.drops.0.iter().sum()),
+                    _ => None,
+                }
+            }
+
+            /// Returns a histogram by its [name](Self#metrics), such as `lock_waits`, or `None` if there is
+            /// no such histogram. Entity metrics are summed over all topics.
+            pub fn histogram(&self, name: &str) -> Option<&Histogram> {
+                match name {
+                    $(stringify!($name) => stats!(@histogram $kind, self.$name),)+
+                    $(stringify!($topic_name) => stats!(@histogram $topic_kind, self.$topic_name),)+
+                    _ => None,
+                }
+            }
+
+            /// Returns every value, for a metrics exporter. Values with the same name are adjacent, and
+            /// differ in their [labels](Metric::labels).
+            ///
+            /// Until the node has run entities, each entity metric appears once, without a label.
             pub fn iter(&self) -> impl Iterator<Item = Metric<'_>> {
-                let mut fields = alloc::vec![$(stats!(@metric $($doc)+, $name: $kind in $unit, self),)+];
+                let mut metrics = alloc::vec![$(stats!(@metric $($doc)+, $name: $kind in $unit, self),)+];
                 $(
                     let sum = stats!(@metric $($topic_doc)+, $topic_name: $topic_kind in $topic_unit, self);
                     if self.topics.is_empty() {
-                        fields.push(sum);
+                        metrics.push(sum);
                     }
-                    fields.extend(self.topics.iter().enumerate().map(|(place, (topic, part))| Metric {
-                        topic: Some(topic),
+                    metrics.extend(self.topics.iter().enumerate().map(|(place, (topic, part))| Metric {
+                        label: Some(Label { name: "topic", value: topic }),
                         value: stats!(@value $topic_kind, part.$topic_name),
                         begins_family: place == 0,
                         ..sum
                     }));
                 )+
 
-                let drops = DropReason::ALL.iter().map(|&reason| Metric {
-                    name: "drops",
-                    unit: "drops",
-                    help: "Datagrams, frames and records that were dropped, by reason.",
-                    reason: Some(reason),
-                    topic: None,
-                    value: MetricValue::Counter(self.dropped(reason)),
-                    begins_family: reason == DropReason::ALL[0],
-                });
-                fields.into_iter().chain(drops)
+                metrics.into_iter().chain(self.labelled_metrics())
             }
 
             /// Adds a topic's values. Public only for the driver.
@@ -214,13 +258,13 @@ macro_rules! stats {
 }
 
 stats! {
-    /// Datagrams that the node received.
+    /// Datagrams received.
     datagrams_received: Counter in datagrams,
     /// Bytes received in datagrams.
     bytes_received: Counter in bytes,
     /// Encrypted datagrams that were accepted. Tampered and replayed datagrams do not count.
     datagrams_opened: Counter in datagrams,
-    /// Datagrams that the node produced for sending.
+    /// Datagrams passed to the socket for sending.
     datagrams_sent: Counter in datagrams,
     /// Bytes sent in datagrams.
     bytes_sent: Counter in bytes,
@@ -245,14 +289,14 @@ stats! {
     refutations: Counter in reports,
     /// Timers that fired more than 100 ms late.
     late_timeouts: Counter in timeouts,
-    /// Consensus groups that this node created.
+    /// Times that this node formed a new cluster, with an empty lock table.
     groups_bootstrapped: Counter in groups,
-    /// Consensus groups that this node abandoned.
+    /// Times that this node discarded its lock state to join or form a new cluster.
     groups_abandoned: Counter in groups,
     /// Times that this node took over from the coordinator as its standby. Each also emits a `Promoted`
     /// event.
     promotions: Counter in groups,
-    /// Conflicting consensus groups that this node met. Each also emits a `ConflictDetected` event.
+    /// Split brains that this node detected. Each also emits a `ConflictDetected` event.
     conflicts: Counter in groups,
     /// Witness reads that this node started.
     witness_reads: Counter in calls,
@@ -266,8 +310,8 @@ stats! {
     locks_renewed: Counter in leases,
     /// Locks that this node released.
     locks_released: Counter in locks,
-    /// Locks that this node lost because the lease expired, the lock was revoked or the consensus group
-    /// ended. Includes locks whose work was stopped just before the lease expired.
+    /// Locks that this node lost because the lease expired, the lock was revoked or the cluster
+    /// re-formed. Includes locks whose work was stopped just before the lease expired.
     locks_lost: Counter in locks,
     /// Lost locks that expired after their work had ended or was told to stop, but while a thread, task or
     /// value still had the guard or a `Lease`. That thread or task may have overlapped with the next holder.
@@ -326,10 +370,10 @@ stats! {
     /// 1 if the cluster has two voters and the witness names a standby, so that it survives a crash of either
     /// voter. Otherwise 0.
     has_standby: Gauge in boolean,
-    /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks.
+    /// 1 if a cluster with a witness has two voters and no standby, so that a crash can lose all locks.
     /// Otherwise 0.
     lacks_standby: Gauge in boolean,
-    /// 1 if losing one of three or more zones would cost the quorum, or if only some replicas have a zone.
+    /// 1 if losing one of three or more zones would break quorum, or if only some replicas have a zone.
     /// Otherwise 0.
     zone_risk: Gauge in boolean,
     /// Number of live voters beyond what the settings allow, once the surplus has lasted a minute.
@@ -400,22 +444,31 @@ stats! {
 
 /// One value from [`Stats::iter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Metric<'a> {
-    /// Name of the field in [`Stats`], or `drops`.
+    /// The metric's [name](Stats#metrics), without Prometheus's prefix and suffix.
     pub name: &'static str,
-    /// Unit of the value, for example `bytes`.
+    /// What the metric counts or measures, such as `bytes`, `seconds` or `boolean`.
     pub unit: &'static str,
-    /// A one-line description of the value.
+    /// A description of the metric.
     pub help: &'static str,
-    /// The reason, for a `drops` counter. `None` for all other values.
-    pub reason: Option<DropReason>,
-    /// The topic, for an entity metric. `None` for all other values.
-    pub topic: Option<&'a str>,
     /// The value.
     pub value: MetricValue<'a>,
-    /// Whether this is the first value with its name. Those form a metric family, which has a single header.
+    label: Option<Label<'a>>,
+    /// Whether this is the first value with its name, which is printed with the help text and the type.
     begins_family: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Label<'a> {
+    name: &'static str,
+    value: &'a str,
+}
+
+impl<'a> Metric<'a> {
+    /// Returns the name and the value of each label, such as `("topic", "rooms")`. Most metrics have none.
+    pub fn labels(&self) -> impl Iterator<Item = (&'static str, &'a str)> + use<'a> {
+        self.label.into_iter().map(|label| (label.name, label.value))
+    }
 }
 
 /// Prints the value in the Prometheus text format, without a trailing newline.
@@ -432,10 +485,9 @@ impl fmt::Display for Metric<'_> {
             writeln!(f, "# TYPE quorate_{name}{suffix} {kind}")?;
         }
 
-        let label = match (self.reason, self.topic) {
-            (Some(reason), _) => format!("reason=\"{}\"", reason.name()),
-            (_, Some(topic)) => format!("topic=\"{}\"", escape(topic)),
-            (None, None) => String::new(),
+        let label = match self.label {
+            Some(label) => format!("{}=\"{}\"", label.name, escape(label.value)),
+            None => String::new(),
         };
         let labels = if label.is_empty() {
             String::new()
@@ -479,6 +531,7 @@ fn escape(text: &str) -> String {
 
 /// The value of a [`Metric`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum MetricValue<'a> {
     /// A number that never decreases.
     Counter(u64),
@@ -506,13 +559,47 @@ impl serde::Serialize for Drops {
 }
 
 impl Stats {
+    /// Removes the metrics that name the keys of elections and jobs, for readers who must not see those keys.
+    #[must_use]
+    pub fn without_keys(mut self) -> Self {
+        self.is_leader.clear();
+        self.job_successes.clear();
+        self
+    }
+
+    /// Returns the metrics that have a `reason` or a `key` label.
+    fn labelled_metrics(&self) -> impl Iterator<Item = Metric<'_>> {
+        let drops = DropReason::ALL.iter().map(|&reason| Metric {
+            name: "drops",
+            unit: "drops",
+            help: "Datagrams, frames and records that were dropped, by reason.",
+            value: MetricValue::Counter(self.dropped(reason)),
+            label: Some(Label {
+                name: "reason",
+                value: reason.name(),
+            }),
+            begins_family: reason == DropReason::ALL[0],
+        });
+
+        let help = "1 if this node leads the election, and 0 while it is a candidate.";
+        let elections = gauges_by_key("is_leader", "boolean", help, &self.is_leader);
+
+        let name = "job_last_success_timestamp_seconds";
+        let help = "When the job last succeeded, as far as this node knows, or 0 if it never has.";
+        let jobs = gauges_by_key(name, "seconds", help, &self.job_successes);
+
+        drops.chain(elections).chain(jobs)
+    }
+
     /// Returns how often something was dropped for this reason.
+    #[doc(hidden)]
     pub fn dropped(&self, reason: DropReason) -> u64 {
         // The array has one element for each variant.
         self.drops.0[reason as usize]
     }
 
     /// Returns the reasons that have occurred, with their counts.
+    #[doc(hidden)]
     pub fn drops(&self) -> impl Iterator<Item = (DropReason, u64)> + '_ {
         DropReason::ALL
             .iter()
@@ -528,21 +615,32 @@ impl Stats {
     }
 }
 
+fn gauges_by_key<'a>(
+    name: &'static str,
+    unit: &'static str,
+    help: &'static str,
+    values: &'a BTreeMap<String, u64>,
+) -> impl Iterator<Item = Metric<'a>> {
+    values
+        .iter()
+        .enumerate()
+        .map(move |(place, (key, &value))| Metric {
+            name,
+            unit,
+            help,
+            value: MetricValue::Gauge(value),
+            label: Some(Label {
+                name: "key",
+                value: key,
+            }),
+            begins_family: place == 0,
+        })
+}
+
 impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const NAME: &str = "quorate_job_last_success_timestamp_seconds";
-
         for metric in self.iter() {
             writeln!(f, "{metric}")?;
-        }
-
-        if !self.job_successes.is_empty() {
-            let help = "When the job last succeeded, as far as this node knows. 0 stands for never.";
-            writeln!(f, "# HELP {NAME} {help}\n# TYPE {NAME} gauge")?;
-        }
-        for (key, time) in &self.job_successes {
-            let key = escape(key);
-            writeln!(f, "{NAME}{{key=\"{key}\"}} {time}")?;
         }
         Ok(())
     }
@@ -571,6 +669,47 @@ mod tests {
     }
 
     #[test]
+    fn metrics_are_found_by_name() {
+        let mut stats = Stats {
+            bytes_sent: 7,
+            members: 2,
+            ..Stats::default()
+        };
+        stats.lock_waits.record(Duration::ZERO);
+        stats.drop(DropReason::Replayed);
+        stats.drop(DropReason::BadSeal);
+        for topic in ["a", "b"] {
+            let part = TopicStats {
+                entities_running: 3,
+                ..TopicStats::default()
+            };
+            stats.add_topic(topic.into(), part);
+        }
+
+        assert_eq!(stats.get("bytes_sent"), Some(7));
+        assert_eq!(stats.get("members"), Some(2));
+        assert_eq!(stats.get("drops"), Some(2));
+        assert_eq!(stats.get("entities_running"), Some(6));
+        assert_eq!(stats.histogram("lock_waits").map(Histogram::count), Some(1));
+
+        assert_eq!(stats.get("bytes_snet"), None);
+        assert_eq!(stats.get("lock_waits"), None);
+        assert_eq!(stats.histogram("members"), None);
+    }
+
+    #[test]
+    fn keys_can_be_removed() {
+        let mut stats = Stats::default();
+        stats.is_leader.insert("secret-election".into(), 1);
+        stats.job_successes.insert("secret-job".into(), 9);
+
+        let text = stats.to_string();
+        assert!(text.contains("\nquorate_is_leader{key=\"secret-election\"} 1\n"));
+        assert!(text.contains("secret-job"));
+        assert!(!stats.without_keys().to_string().contains("secret"));
+    }
+
+    #[test]
     fn metrics_print_as_prometheus_text() {
         let mut stats = Stats {
             bytes_sent: 7,
@@ -580,10 +719,10 @@ mod tests {
         stats.round_trips.record(Duration::from_millis(3));
         stats.drop(DropReason::Replayed);
 
-        let find = |name, reason| {
+        let find = |name, label| {
             let mut found = stats
                 .iter()
-                .filter(|metric| (metric.name, metric.reason) == (name, reason));
+                .filter(|metric| metric.name == name && metric.labels().next() == label);
             let metric = found.next().unwrap();
             assert_eq!(found.next(), None);
             (metric.unit, metric.value)
@@ -592,7 +731,7 @@ mod tests {
         assert_eq!(find("members", None), ("members", MetricValue::Gauge(2)));
         let round_trips = MetricValue::Histogram(&stats.round_trips);
         assert_eq!(find("round_trips", None), ("seconds", round_trips));
-        let replayed = Some(DropReason::Replayed);
+        let replayed = Some(("reason", "Replayed"));
         assert_eq!(find("drops", replayed), ("drops", MetricValue::Counter(1)));
         assert!(!stats.to_string().contains("job_last_success"));
         assert!(stats.to_string().contains("\nquorate_entities_dropped_total 0\n"));

@@ -48,6 +48,7 @@ pub struct Member {
     /// Whether the member counts towards quorums.
     pub role: Role,
     /// Newest protocol version that the member supports.
+    #[doc(hidden)]
     pub version: u8,
     /// The quorate release that the member runs, such as `0.1.0`.
     ///
@@ -57,6 +58,7 @@ pub struct Member {
     /// Whether the member is responding.
     pub state: MemberState,
     /// SWIM incarnation. The member raises it to refute a suspicion, and when its address changes.
+    #[doc(hidden)]
     pub incarnation: u32,
 }
 
@@ -64,6 +66,7 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Settings {
     /// How locks are configured.
     pub locks: LockMode,
@@ -101,6 +104,7 @@ impl Settings {
 #[non_exhaustive]
 pub enum QuarantineReason {
     /// The two processes have different `locks` settings.
+    #[non_exhaustive]
     LockMode {
         /// This node's setting.
         ours: LockMode,
@@ -108,11 +112,13 @@ pub enum QuarantineReason {
         theirs: LockMode,
     },
     /// The names in `voters` differ, or the witness URLs do. Nodes compare only their hashes.
+    #[non_exhaustive]
     Names {
         /// Name of the setting.
         setting: &'static str,
     },
     /// A numeric setting differs.
+    #[non_exhaustive]
     Setting {
         /// Name of the setting.
         name: &'static str,
@@ -122,6 +128,7 @@ pub enum QuarantineReason {
         theirs: u64,
     },
     /// There is no common protocol version.
+    #[non_exhaustive]
     Version {
         /// The oldest and newest versions that this node supports.
         ours: (u8, u8),
@@ -134,14 +141,16 @@ impl fmt::Display for QuarantineReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LockMode { ours, theirs } => {
-                write!(f, "the setting for locks is {ours} here and {theirs} there")
+                write!(f, "lock mode is {ours} on this node but {theirs} on the peer")
             }
-            Self::Names { setting } => write!(f, "the setting {setting} has another value there"),
-            Self::Setting { name, ours, theirs } => write!(f, "{name} is {ours} here and {theirs} there"),
+            Self::Names { setting } => write!(f, "{setting} is set differently on the peer"),
+            Self::Setting { name, ours, theirs } => {
+                write!(f, "{name} is {ours} on this node but {theirs} on the peer")
+            }
             Self::Version { ours, theirs } => {
                 write!(
                     f,
-                    "protocol versions {}-{} here and {}-{} there",
+                    "this node supports protocol versions {}-{} but the peer supports {}-{}",
                     ours.0, ours.1, theirs.0, theirs.1
                 )
             }
@@ -184,7 +193,8 @@ pub struct KeyUsage {
 #[non_exhaustive]
 pub enum NotReady {
     /// A seed's name could not be resolved, or has no addresses.
-    #[error("failed to resolve the seed {host}: {reason}")]
+    #[error("failed to resolve seed {host}: {reason}")]
+    #[non_exhaustive]
     NotResolved {
         /// Host name, without the port.
         host: String,
@@ -193,9 +203,10 @@ pub enum NotReady {
     },
     /// Nothing answers at a seed's address.
     #[error(
-        "no answer from {addr}{}: no node with this key runs there, or a firewall drops UDP",
+        "no answer from {addr}{}: no node with this key is running there, or a firewall is blocking UDP",
         and_others(*.others)
     )]
+    #[non_exhaustive]
     NoAnswer {
         /// The seed's address.
         addr: SocketAddr,
@@ -204,9 +215,10 @@ pub enum NotReady {
     },
     /// A seed answers from a different address, so its answers are ignored.
     #[error(
-        "{addr} answers from another address, {from}: \
-         use that one as the seed, or bind the node there to {addr}"
+        "{addr} replied from a different address ({from}); use that address as the seed, or bind that node \
+         to {addr}"
     )]
+    #[non_exhaustive]
     OtherAddress {
         /// The seed's address.
         addr: SocketAddr,
@@ -215,7 +227,8 @@ pub enum NotReady {
     },
     /// A seed uses a key that this node does not have. This is only detected if the seed also dials this
     /// node, because datagrams with an unknown key get no answer.
-    #[error("{addr} uses the unknown key {key}: give all nodes the same keys")]
+    #[error("{addr} is using an unknown key ({key}); give all nodes the same keys")]
+    #[non_exhaustive]
     UnknownKey {
         /// The seed's address.
         addr: SocketAddr,
@@ -223,19 +236,22 @@ pub enum NotReady {
         key: KeyId,
     },
     /// The seed has an IPv6 address, but this node's socket supports only IPv4.
-    #[error("{addr} is an IPv6 address, and this node is bound to IPv4 only: set bind to [::] and a port")]
+    #[error("{addr} is an IPv6 address, but this node is bound to IPv4 only; set bind to [::]:PORT")]
+    #[non_exhaustive]
     AddressFamily {
         /// The seed's address.
         addr: SocketAddr,
     },
     /// The operating system refuses to send to a seed's address.
-    #[error("this machine cannot send to {addr}: it has no route, or a firewall forbids it")]
+    #[error("failed to send to {addr}: no route to host, or blocked by a local firewall")]
+    #[non_exhaustive]
     NoRoute {
         /// The seed's address.
         addr: SocketAddr,
     },
     /// A seed refused this node.
     #[error("{addr} refused this node: {reason}")]
+    #[non_exhaustive]
     Rejected {
         /// The seed's address.
         addr: SocketAddr,
@@ -243,7 +259,8 @@ pub enum NotReady {
         reason: RejectReason,
     },
     /// A process of this cluster answers, but its settings or protocol versions do not match.
-    #[error("{addr} has other settings ({reason}): give all nodes the same settings")]
+    #[error("{addr} has incompatible settings ({reason}); give all nodes the same settings")]
+    #[non_exhaustive]
     OtherSettings {
         /// The process's address.
         addr: SocketAddr,
@@ -251,14 +268,15 @@ pub enum NotReady {
         reason: QuarantineReason,
     },
     /// All seeds lead to this node itself.
-    #[error("the seeds lead to this node itself ({addr}) and to no other one")]
+    #[error("all seeds point to this node itself ({addr})")]
+    #[non_exhaustive]
     OnlyItself {
         /// An address of this node.
         addr: SocketAddr,
     },
     /// The node has not yet verified that it may write to the witness, or has not yet heard from the
     /// coordinator.
-    #[error("this node waits for an answer of the witness, or of the coordinator that its record names")]
+    #[error("waiting for the witness, or for the coordinator listed in it")]
     AwaitsWitness,
     /// The seeds were reached, but the cluster cannot make lock decisions yet.
     #[error(transparent)]
@@ -267,6 +285,7 @@ pub enum NotReady {
 
 impl NotReady {
     /// Returns whether the problem will persist until a setting is changed, here or at the seed.
+    #[doc(hidden)]
     pub const fn is_lasting(&self) -> bool {
         match self {
             Self::Rejected { reason, .. } => matches!(reason, RejectReason::Full),
@@ -282,7 +301,20 @@ fn and_others(others: usize) -> String {
     }
 }
 
-/// A snapshot of a node's state.
+/// A snapshot of a node's identity and of the state of its encryption. To find out whether the node can do
+/// its work, use `Cluster::health` instead.
+///
+/// # Diagnostics
+/// The `Debug` output and, with the `serde` feature, the serialized form have many more fields. They are meant
+/// for people who are investigating a problem, and may change in any version. The `consensus` object describes
+/// Raft:
+///
+/// | field | meaning |
+/// |---|---|
+/// | `role`, `term`, `coordinator`, `voters` | this node's role in Raft, and what it knows about the others |
+/// | `last`, `commit`, `applied` | the indexes of the last, the last committed and the last applied log entry |
+/// | `peers` | on the coordinator, each follower's last known index (`matched`) and the time since it answered (`silent_for`) |
+/// | `locks` | the whole cluster's numbers of `locks`, holders (`held`) and waiters (`waiting`), and their size in `bytes` |
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -298,27 +330,37 @@ pub struct Status {
     /// Address at which other nodes reach this one, or `None` until it is known.
     pub addr: Option<SocketAddr>,
     /// The settings that this node shares with the others.
+    #[doc(hidden)]
     pub settings: Settings,
     /// Whether all seeds have been tried; see [`ClusterEvent::Ready`](crate::ClusterEvent::Ready).
+    #[doc(hidden)]
     pub ready: bool,
     /// Why this node is not ready. `None` if it is ready, or if no reason is known yet.
+    #[doc(hidden)]
     pub not_ready: Option<NotReady>,
     /// Why this node has found no members, even though its seeds point to addresses other than its own.
     ///
     /// Such a node can still be ready, because it may be the first to start. If this persists, the replicas
     /// may be running as separate clusters.
+    #[doc(hidden)]
     pub unreachable_seeds: Option<NotReady>,
     /// Whether [`Node::leave`](crate::Node::leave) was called.
+    #[doc(hidden)]
     pub leaving: bool,
     /// Number of other members that are responding.
+    #[doc(hidden)]
     pub members_alive: usize,
     /// Number of other members that are not responding at the moment.
+    #[doc(hidden)]
     pub members_suspect: usize,
     /// Number of [eligible](Role::Eligible) members, including suspects, and this node if it is eligible.
+    #[doc(hidden)]
     pub eligible_present: usize,
     /// Number of voters in a quorum, or 0 if neither `cluster_size` nor `voters` is set.
+    #[doc(hidden)]
     pub quorum_size: usize,
     /// Whether a quorum is present; see [`Node::has_quorum`](crate::Node::has_quorum).
+    #[doc(hidden)]
     pub has_quorum: bool,
     /// Number of peers with an open session.
     pub sessions: usize,
@@ -330,20 +372,25 @@ pub struct Status {
     pub unknown_keys: Vec<(SocketAddr, KeyId)>,
     /// Seed addresses that lead to a different node from one time to the next; see
     /// [`ClusterEvent::VirtualSeed`](crate::ClusterEvent::VirtualSeed).
+    #[doc(hidden)]
     pub virtual_seeds: Vec<SocketAddr>,
     /// Addresses of voters whose path drops full-size datagrams; see
     /// [`ClusterEvent::LargeDatagramsLost`](crate::ClusterEvent::LargeDatagramsLost).
+    #[doc(hidden)]
     pub narrow_paths: Vec<SocketAddr>,
     /// Ids and addresses of live members that do not answer this node; see
     /// [`ClusterEvent::MemberUnreachable`](crate::ClusterEvent::MemberUnreachable).
+    #[doc(hidden)]
     pub unreachable: Vec<(NodeId, SocketAddr)>,
     /// This node's local health (Lifeguard), from 0 (good) to 8 (worst). Its probe timeouts are multiplied by
     /// 1 + `health`.
+    #[doc(hidden)]
     pub health: u8,
     /// This node's SWIM incarnation.
+    #[doc(hidden)]
     pub incarnation: u32,
-    /// State of the group that grants locks. It is included when the status is serialized or printed, and may
-    /// change in any version.
+    /// Internal consensus state. It is included when the status is serialized or printed, and may change in
+    /// any version.
     #[doc(hidden)]
     pub consensus: ConsensusStatus,
 }
@@ -352,6 +399,7 @@ pub struct Status {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum ConsensusRole {
     /// Belongs to no group. The node is an observer, or is eligible and still looking for one.
     None,
@@ -370,7 +418,7 @@ pub enum ConsensusRole {
 impl fmt::Display for ConsensusRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::None => "without a group",
+            Self::None => "none",
             Self::BootstrapCandidate => "bootstrap candidate",
             Self::Learner => "learner",
             Self::Follower => "follower",
@@ -384,6 +432,7 @@ impl fmt::Display for ConsensusRole {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Replication {
     /// The peer's Raft id.
     pub raft_id: RaftId,
@@ -400,6 +449,7 @@ pub struct Replication {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct ConsensusStatus {
     /// This node's current Raft id.
     pub raft_id: RaftId,
@@ -462,17 +512,18 @@ pub struct ConsensusStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum ZoneRisk {
     /// Some members have a zone, but an eligible member has none.
     #[error(
-        "only some replicas have a zone, so the voters may not be spread over the zones: \
-         set QUORATE_ZONE on all of them"
+        "only some replicas have a zone, so voters may not be spread across zones; set QUORATE_ZONE on \
+         every replica"
     )]
     MissingZones,
     /// The members name three or more zones, but a quorum depends on one of them.
     #[error(
-        "one zone has so many voters that losing it would cost the quorum: \
-         run more eligible replicas in the other zones, or lower max_voters"
+        "one zone has so many voters that losing it would break quorum; run more eligible replicas in the \
+         other zones, or lower max_voters"
     )]
     ConcentratedVoters,
 }
@@ -484,6 +535,7 @@ pub enum ZoneRisk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct LockCounts {
     /// Number of locks that are held or waited for.
     pub locks: usize,
@@ -509,9 +561,10 @@ pub struct LockCounts {
 pub enum ConsensusProblem {
     /// Too few eligible nodes are ready to form a cluster.
     #[error(
-        "too few eligible nodes are ready to form a group ({ready} of {needed}): \
-         start more, or check that they reach each other"
+        "too few eligible nodes are ready to form a cluster ({ready} of {needed}); start more, or check \
+         that they can reach each other"
     )]
+    #[non_exhaustive]
     TooFewVoters {
         /// Number of voters that are ready, including this node.
         ready: usize,
@@ -519,17 +572,18 @@ pub enum ConsensusProblem {
         needed: usize,
     },
     /// This node refuses to form a cluster, for the given reason.
-    #[error("no group may be formed: {0}")]
+    #[error("refusing to form a cluster: {0}")]
     Refused(BootstrapRefusal),
     /// The voters are forming a cluster or electing a coordinator.
-    #[error("an election is under way")]
+    #[error("electing a coordinator")]
     InProgress,
     /// Too few voters are responding. A node's health also reports this if too few eligible nodes are
     /// members.
     #[error(
-        "too few voters answer for a quorum ({answering}, and {needed} are needed): \
-         start the others, or repair the network between them"
+        "too few voters are responding for a quorum (have {answering}, need {needed}); start the others, or \
+         check the network between them"
     )]
+    #[non_exhaustive]
     NoQuorum {
         /// Number of voters that have responded recently, including this node.
         answering: usize,
@@ -537,13 +591,11 @@ pub enum ConsensusProblem {
         needed: usize,
     },
     /// The cluster is waiting for all earlier leases to expire.
-    #[error(
-        "earlier leases may still be valid: locks are granted when all of them have ended. \
-         A restart can start this wait again"
-    )]
+    #[error("waiting for earlier leases to expire before granting locks; a restart can reset this wait")]
     Grace,
     /// The witness is very slow, does not respond, rejects a call, or holds an unusable record.
-    #[error("the witness fails ({error}): {}", effect_on_locks(*.locks_lost_in))]
+    #[error("the witness is failing ({error}); {}", effect_on_locks(*.locks_lost_in))]
+    #[non_exhaustive]
     WitnessFails {
         /// The witness's error.
         error: String,
@@ -555,37 +607,42 @@ pub enum ConsensusProblem {
     /// A coordinator keeps rewriting the witness record, but this node has not heard from it over the
     /// network.
     #[error(
-        "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the \
-         same key, allow UDP in both directions, and set advertise or seeds if none of these addresses is \
-         the right one. If it belongs to another service, give each service a record of its own"
+        "coordinator {coordinator} is writing to the witness, but this node cannot reach it; check that \
+         both use the same key and that UDP is allowed in both directions, and set advertise or seeds if \
+         these addresses are wrong. If it belongs to another service, give each service its own witness \
+         record"
     )]
+    #[non_exhaustive]
     CoordinatorUnreachable {
         /// The coordinator's `name`, and the addresses in the record that this node has tried.
         coordinator: String,
     },
     /// A coordinator with a different `cluster_name` keeps rewriting the witness record.
     #[error(
-        "the cluster {cluster_name:?} uses the record of the witness: give each service a record of its own, \
-         such as ?row=NAME in Postgres. To change cluster_name, stop all replicas"
+        "the witness record is in use by cluster {cluster_name:?}; give each service its own record, such \
+         as ?row=NAME in Postgres. To change cluster_name, stop all replicas first"
     )]
+    #[non_exhaustive]
     WitnessShared {
         /// The `cluster_name` in the record.
         cluster_name: String,
     },
     /// Another process's witness record is a copy of this node's. The cluster still grants locks.
     #[error(
-        "the record of the process at {addr} is a copy of the one that this service writes. \
-         For another service, use another key. After a move of the database, stop the old replicas"
+        "the witness record of the node at {addr} is a copy of this cluster's; if that node belongs to \
+         another service, give it a different key, and if you moved the database, stop the old replicas"
     )]
+    #[non_exhaustive]
     WitnessCopied {
         /// The address of that process.
         addr: SocketAddr,
     },
     /// Other members hear from the coordinator, but its datagrams do not reach this node.
     #[error(
-        "this node does not hear the coordinator {coordinator}, although other members do: \
-         let UDP pass from there to this node"
+        "coordinator {coordinator} can reach other members but not this node; allow UDP from the \
+         coordinator to this node"
     )]
+    #[non_exhaustive]
     CoordinatorNotHeard {
         /// The coordinator's `name` and address, or its id if it is not a member.
         coordinator: String,
@@ -593,9 +650,10 @@ pub enum ConsensusProblem {
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`,
     /// or two with the same name in `voters`. The cluster still grants locks.
     #[error(
-        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: \
-         a network failure can give one lock to two holders. Stop the surplus nodes"
+        "{seen} eligible nodes are running, but cluster_size or voters allows only {allowed}, so a network \
+         partition could give a lock two holders; stop the extra nodes"
     )]
+    #[non_exhaustive]
     SurplusVoters {
         /// Number of live voters.
         seen: usize,
@@ -617,10 +675,10 @@ impl ConsensusProblem {
 
 fn effect_on_locks(lost_in: Option<Duration>) -> String {
     match lost_in {
-        None => "locks work, but this node could not take over as the coordinator".into(),
-        Some(Duration::ZERO) => "no locks are granted until it works again".into(),
+        None => "locks still work, but this node would be unable to take over as coordinator".into(),
+        Some(Duration::ZERO) => "locks are unavailable until it recovers".into(),
         Some(left) => alloc::format!(
-            "all locks are lost in {} ms unless it works again",
+            "all locks will be lost in {} ms unless it recovers",
             left.as_millis()
         ),
     }
@@ -634,9 +692,10 @@ pub enum BootstrapRefusal {
     /// More eligible nodes are alive than `cluster_size` or `voters` allows, so two clusters could form side
     /// by side.
     #[error(
-        "{seen} eligible nodes are alive, and cluster_size or their names in voters allow {allowed}: \
-         stop the surplus ones"
+        "{seen} eligible nodes are running, but cluster_size or voters allows only {allowed}; stop the \
+         extra nodes"
     )]
+    #[non_exhaustive]
     TooManyVoters {
         /// Number of live voters, including this node.
         seen: usize,
@@ -645,15 +704,15 @@ pub enum BootstrapRefusal {
     },
     /// A voter of this cluster has different settings, or no common protocol version.
     #[error(
-        "node {id} has other settings, or no protocol version in common: \
-         give all eligible nodes the same ones"
+        "node {id} has incompatible settings or protocol versions; make them match on all eligible nodes"
     )]
+    #[non_exhaustive]
     OtherSettings {
         /// The voter's id.
         id: NodeId,
     },
     /// The wall clock, or an earlier fencing token, is so far in the future that tokens could run out.
-    #[error("the wall clock, or a token of an earlier group, is too far in the future: correct the clock")]
+    #[error("the system clock or an earlier fencing token is too far in the future; correct the clock")]
     TokensExhausted,
 }
 
@@ -663,20 +722,20 @@ pub enum BootstrapRefusal {
 #[non_exhaustive]
 pub enum RejectReason {
     /// Its `cluster_name` is different.
-    #[error("its cluster_name is another one")]
+    #[error("it has a different cluster_name")]
     OtherCluster,
     /// It already has `max_members` members.
-    #[error("it has max_members members")]
+    #[error("it has reached max_members")]
     Full,
     /// It is leaving the cluster.
     #[error("it is leaving the cluster")]
     Leaving,
     /// It dialled a different process, or cannot tell yet that both use the same witness record. This is
     /// routine and is not reported.
-    #[error("it has expected another process")]
+    #[error("it expected a different process at this address")]
     NotExpected,
     /// Its witness record is a copy of this node's. This is reported as
     /// [`ClusterEvent::WitnessCopied`](crate::ClusterEvent::WitnessCopied).
-    #[error("its record is a copy")]
+    #[error("its witness record is a copy")]
     CopiedRecord,
 }

@@ -59,7 +59,7 @@ impl Rig {
 
 #[test]
 fn name_is_resolved_and_each_address_dialled_once() {
-    let mut rig = Rig::new(Config::new("db.local"));
+    let mut rig = Rig::new(Config::default().seed("db.local"));
     let request = rig.discovery.poll_resolve().unwrap();
     assert_eq!((request.host.as_str(), request.port), ("db.local", 5000));
     let answer = [
@@ -77,7 +77,7 @@ fn name_is_resolved_and_each_address_dialled_once() {
 
 #[test]
 fn empty_answers_keep_earlier_addresses() {
-    let mut rig = Rig::new(Config::new("db.local"));
+    let mut rig = Rig::new(Config::default().seed("db.local"));
     let first = rig.discovery.poll_resolve().unwrap();
     rig.with(at(1), |d, cx| d.resolved(cx, first.id, Ok(&[addr(1)])));
     rig.dials();
@@ -88,7 +88,7 @@ fn empty_answers_keep_earlier_addresses() {
         rig.events.pop_front(),
         Some(Event::Cluster(ClusterEvent::ResolveFailed {
             host: "db.local".into(),
-            reason: "the name has no usable address".into(),
+            reason: "no usable address found".into(),
         }))
     );
     assert!(rig.discovery.is_seed(addr(1)));
@@ -96,7 +96,11 @@ fn empty_answers_keep_earlier_addresses() {
 
 #[test]
 fn resolution_fails_after_timeout_and_is_repeated() {
-    let mut rig = Rig::new(Config::new("db.local").tune(|tuning| tuning.refresh_interval(None)));
+    let mut rig = Rig::new(
+        Config::default()
+            .seed("db.local")
+            .tune(|tuning| tuning.refresh_interval(None)),
+    );
     assert!(rig.discovery.poll_resolve().is_some());
     let due = rig.discovery.poll_timeout().unwrap();
     assert!(due <= at(200));
@@ -109,7 +113,7 @@ fn resolution_fails_after_timeout_and_is_repeated() {
 
 #[test]
 fn late_answer_is_used_unless_a_newer_lookup_has_succeeded() {
-    let mut rig = Rig::new(Config::new("db.local"));
+    let mut rig = Rig::new(Config::default().seed("db.local"));
     let [first, second, third] = [10_000, 20_000, 30_000].map(|now| {
         let request = rig.discovery.poll_resolve().unwrap();
         rig.with(at(now), |d, cx| d.handle_timeout(cx, true, |_, _| false));
@@ -128,7 +132,7 @@ fn late_answer_is_used_unless_a_newer_lookup_has_succeeded() {
 
 #[test]
 fn requests_do_not_pile_up_while_the_adapter_is_busy() {
-    let mut rig = Rig::new(Config::new("a.local").seed("b.local"));
+    let mut rig = Rig::new(Config::default().seed("a.local").seed("b.local"));
     for now in (0..300_000).step_by(1_000) {
         rig.with(at(now), |d, cx| d.handle_timeout(cx, true, |_, _| false));
     }
@@ -140,7 +144,7 @@ fn requests_do_not_pile_up_while_the_adapter_is_busy() {
 
 #[test]
 fn ready_waits_for_seeds_and_exchanges() {
-    let mut rig = Rig::new(Config::new("10.0.0.1").seed("10.0.0.2"));
+    let mut rig = Rig::new(Config::default().seed("10.0.0.1").seed("10.0.0.2"));
     assert_eq!(rig.dials(), [addr(1), addr(2)]);
     rig.discovery.reached(at(1), addr(1), NodeId::MIN);
     assert!(!rig.discovery.check_ready(at(300), false));
@@ -167,7 +171,8 @@ fn node_without_seeds_is_ready_after_delay() {
 #[test]
 fn only_silent_seeds_are_redialled_with_backoff() {
     let mut rig = Rig::new(
-        Config::new("10.0.0.1")
+        Config::default()
+            .seed("10.0.0.1")
             .seed("10.0.0.2")
             .tune(|tuning| tuning.refresh_interval(None)),
     );
@@ -197,7 +202,8 @@ fn configuration_faults_are_reported_before_timeouts() {
     let late = addr(2);
     let moved = addr(3);
     let mut rig = Rig::new(
-        Config::new("10.0.0.1")
+        Config::default()
+            .seed("10.0.0.1")
             .seed("10.0.0.2")
             .seed("10.0.0.3")
             .seed("10.0.0.4"),
@@ -227,13 +233,13 @@ fn configuration_faults_are_reported_before_timeouts() {
 
 #[test]
 fn own_and_unresolved_seeds_are_reported() {
-    let mut rig = Rig::new(Config::new("10.0.0.1"));
+    let mut rig = Rig::new(Config::default().seed("10.0.0.1"));
     rig.discovery.dialed_self(at(1), addr(1));
     assert_eq!(
         rig.discovery.problem(),
         Some(NotReady::OnlyItself { addr: addr(1) })
     );
-    let mut rig = Rig::new(Config::new("db.local"));
+    let mut rig = Rig::new(Config::default().seed("db.local"));
     assert_eq!(rig.discovery.problem(), None);
     let request = rig.discovery.poll_resolve().unwrap();
     rig.with(at(1), |d, cx| d.resolved(cx, request.id, Err("no such host")));
@@ -248,7 +254,8 @@ fn own_and_unresolved_seeds_are_reported() {
 #[test]
 fn second_address_of_member_is_not_dialled() {
     let mut rig = Rig::new(
-        Config::new("10.0.0.1")
+        Config::default()
+            .seed("10.0.0.1")
             .seed("10.0.0.2")
             .tune(|tuning| tuning.refresh_interval(None)),
     );
@@ -268,7 +275,11 @@ fn second_address_of_member_is_not_dialled() {
 
 #[test]
 fn own_address_is_redialled_without_members() {
-    let mut rig = Rig::new(Config::new("10.0.0.1").tune(|tuning| tuning.refresh_interval(None)));
+    let mut rig = Rig::new(
+        Config::default()
+            .seed("10.0.0.1")
+            .tune(|tuning| tuning.refresh_interval(None)),
+    );
     rig.dials();
     rig.discovery.dialed_self(at(10), addr(1));
     let mut dials = |now, alone| {
@@ -288,7 +299,8 @@ fn seed_without_port_uses_own_port() {
         ("0.0.0.0:0", None, 5000),
         ("7946", Some(8000), 8000),
     ] {
-        let mut config = Config::new("db.local")
+        let mut config = Config::default()
+            .seed("db.local")
             .seed("10.0.0.1")
             .seed("10.0.0.2:5000")
             .bind(bind);

@@ -25,6 +25,7 @@ pub enum ClusterEvent {
     /// A member's address changed, or this node learned its name, zone, metadata or release.
     MemberUpdated(Member),
     /// A process is no longer a member.
+    #[non_exhaustive]
     MemberLeft {
         /// The member's last known state.
         member: Member,
@@ -32,6 +33,7 @@ pub enum ClusterEvent {
         reason: LeaveReason,
     },
     /// A quorum was reached or lost; see [`Node::has_quorum`](crate::Node::has_quorum).
+    #[non_exhaustive]
     QuorumChanged {
         /// Whether a quorum is present now.
         has_quorum: bool,
@@ -47,6 +49,7 @@ pub enum ClusterEvent {
     /// This can happen if this process was paused, was disconnected, or reads its messages too slowly. Later
     /// messages either arrive or are reported lost in the same way. One sender's reports are at least a second
     /// apart, and one always follows its last loss.
+    #[non_exhaustive]
     MessagesLost {
         /// The sender, which can be this node.
         from: NodeId,
@@ -60,6 +63,7 @@ pub enum ClusterEvent {
     },
     /// A seed name could not be resolved, has no addresses, or is taking more than 10 s to resolve. The node
     /// retries after `refresh_interval`, and still accepts a late answer.
+    #[non_exhaustive]
     ResolveFailed {
         /// The host name, without the port.
         host: String,
@@ -69,12 +73,14 @@ pub enum ClusterEvent {
     /// A seed address leads to a different node from one time to the next, as the ClusterIP of a Kubernetes
     /// Service does. Each node reaches only one other node through it, so the replicas may form several
     /// clusters. Reported once per address.
+    #[non_exhaustive]
     VirtualSeed {
         /// The seed's address.
         addr: SocketAddr,
     },
     /// A process of this cluster is excluded because its settings or protocol versions differ. It is not a
     /// member.
+    #[non_exhaustive]
     Quarantined {
         /// The process.
         id: NodeId,
@@ -84,12 +90,14 @@ pub enum ClusterEvent {
         reasons: Vec<QuarantineReason>,
     },
     /// A quarantined process has departed, or its settings and versions now match.
+    #[non_exhaustive]
     QuarantineEnded {
         /// The process.
         id: NodeId,
     },
     /// A process at this address encrypts with a key that this node does not have, so one of the two missed a
     /// key rotation. Reported at most once every 10 s per address.
+    #[non_exhaustive]
     UnknownKey {
         /// The process's address.
         addr: SocketAddr,
@@ -100,6 +108,7 @@ pub enum ClusterEvent {
     /// ready.
     NotReady(NotReady),
     /// A process refused this node's connection.
+    #[non_exhaustive]
     Rejected {
         /// The process's address.
         addr: SocketAddr,
@@ -107,6 +116,7 @@ pub enum ClusterEvent {
         reason: RejectReason,
     },
     /// The coordinator changed, or is no longer known.
+    #[non_exhaustive]
     CoordinatorChanged {
         /// The coordinator, which can be this node. `None` if no coordinator is known.
         coordinator: Option<NodeId>,
@@ -117,6 +127,7 @@ pub enum ClusterEvent {
     },
     /// This node was the standby in a cluster with two voters, and has taken over from the coordinator
     /// through the witness. All locks are kept.
+    #[non_exhaustive]
     Promoted {
         /// The term in which this node is the coordinator.
         term: u64,
@@ -125,6 +136,7 @@ pub enum ClusterEvent {
     },
     /// A node became a voter, or stopped being one. Not reported for the voters that already exist when this
     /// node joins; `status` lists all voters.
+    #[non_exhaustive]
     VoterChanged {
         /// The node.
         #[doc(hidden)]
@@ -132,38 +144,42 @@ pub enum ClusterEvent {
         /// Whether it is a voter now.
         is_voter: bool,
     },
-    /// This node abandoned its consensus group (the voters and the lock table that they share), and deleted
-    /// its copy of that state. It will join another group or form a new one.
+    /// This node discarded its lock state: the list of voters and its copy of the lock table. It will get new
+    /// state from the current coordinator, or help to re-form the cluster.
     ///
     /// All lock holders on this node have to stop.
+    #[non_exhaustive]
     GroupAbandoned {
-        /// The abandoned group.
+        /// Identifies the discarded state.
         #[doc(hidden)]
         group: GroupId,
-        /// Why the node abandoned it.
+        /// Why the node discarded it.
         reason: AbandonReason,
     },
-    /// The cluster had split into two consensus groups, each with a quorum, and they have now met. One of
-    /// them yields.
+    /// A split brain was detected: the cluster had split into two sides, each with its own quorum and
+    /// coordinator, and they have now reconnected. One side yields.
     ///
     /// This means that, at some point, more voters were alive than `cluster_size` or `voters` allows. With
     /// best-effort locks, it means that the network was partitioned.
+    #[non_exhaustive]
     ConflictDetected {
-        /// This node's group.
+        /// This node's side.
         #[doc(hidden)]
         ours: GroupId,
-        /// The other group.
+        /// The other side.
         #[doc(hidden)]
         theirs: GroupId,
     },
     /// This node is ready to form a cluster, but refuses to. Each reason is reported once for as long as it
     /// applies.
+    #[non_exhaustive]
     BootstrapRefused {
         /// Why the node refuses.
         reason: BootstrapRefusal,
     },
     /// For a minute, more voters have been alive than `cluster_size` or `voters` allows, so a network failure
     /// could give a lock two holders. Reported again only if the surplus goes away and comes back.
+    #[non_exhaustive]
     SurplusVoters {
         /// Number of live voters.
         seen: usize,
@@ -183,12 +199,14 @@ pub enum ClusterEvent {
     /// with the oldest runs. Only the coordinator reports this.
     WitnessFull,
     /// Another process's witness record is a copy of this node's; see [`ConsensusProblem::WitnessCopied`].
+    #[non_exhaustive]
     WitnessCopied {
         /// The address of that process.
         addr: SocketAddr,
     },
     /// A voter answers small datagrams, but full-size ones are lost in at least one direction. Large messages
     /// and the lock log cannot get through.
+    #[non_exhaustive]
     LargeDatagramsLost {
         /// The voter's address.
         addr: SocketAddr,
@@ -199,6 +217,7 @@ pub enum ClusterEvent {
     /// A member is alive, but has not acknowledged this node's messages for 5 s. Messages and requests
     /// between the two nodes fail, because they are not relayed. Reported again only if the path recovers and
     /// then breaks again.
+    #[non_exhaustive]
     MemberUnreachable {
         /// The member.
         id: NodeId,
@@ -209,6 +228,7 @@ pub enum ClusterEvent {
     ///
     /// Only fencing tokens and job runs depend on wall clocks. Tokens can decrease if all voters stop and the
     /// first to restart is the one whose clock is behind.
+    #[non_exhaustive]
     ClockSkewed {
         /// The peer.
         id: NodeId,
@@ -217,6 +237,7 @@ pub enum ClusterEvent {
         by: Duration,
     },
     /// One of this node's locks is at risk, because no renewal was answered for two thirds of its lease.
+    #[non_exhaustive]
     LockAtRisk {
         /// The lock's key.
         key: String,
@@ -229,6 +250,7 @@ pub enum ClusterEvent {
     },
     /// This node lost a lock without releasing it. If the lease is still running, the next holder gets the
     /// lock only once the guard and each `Lease` are dropped, or the lease expires.
+    #[non_exhaustive]
     LockLost {
         /// The lock's key.
         key: String,
@@ -240,6 +262,7 @@ pub enum ClusterEvent {
     },
     /// A job's run succeeded on this node.
     #[cfg(feature = "std")]
+    #[non_exhaustive]
     RunFinished {
         /// The job's key.
         key: String,
@@ -253,6 +276,7 @@ pub enum ClusterEvent {
     /// This node's attempt at a run failed, because the work returned an error or timed out. A scheduled job
     /// also reports this when its record prevents the run from starting.
     #[cfg(feature = "std")]
+    #[non_exhaustive]
     RunFailed {
         /// The job's key.
         key: String,
@@ -267,6 +291,7 @@ pub enum ClusterEvent {
     /// This node's attempt at a run was interrupted, because it lost the lock or the process had to stop.
     /// Another replica can retry the run.
     #[cfg(feature = "std")]
+    #[non_exhaustive]
     RunInterrupted {
         /// The job's key.
         key: String,
@@ -276,6 +301,7 @@ pub enum ClusterEvent {
     },
     /// A run is still in progress or waiting on this node, even though a later run of the same job is due.
     #[cfg(feature = "std")]
+    #[non_exhaustive]
     RunOverdue {
         /// The job's key.
         key: String,
@@ -286,6 +312,7 @@ pub enum ClusterEvent {
     /// No replica finished these scheduled runs, and it is too late to start them. Several replicas may
     /// report the same run.
     #[cfg(feature = "std")]
+    #[non_exhaustive]
     RunsMissed {
         /// The job's key.
         key: String,
@@ -303,13 +330,9 @@ pub enum ClusterEvent {
 impl fmt::Display for ClusterEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::MemberJoined(member) => write!(f, "{} at {} became a member", member.id, member.addr),
+            Self::MemberJoined(member) => write!(f, "member {} joined at {}", member.id, member.addr),
             Self::MemberUpdated(member) => {
-                write!(
-                    f,
-                    "the details of {} were updated; it is at {}",
-                    member.id, member.addr
-                )
+                write!(f, "member {} at {} was updated", member.id, member.addr)
             }
             Self::MemberLeft { member, reason } => {
                 write!(
@@ -321,44 +344,43 @@ impl fmt::Display for ClusterEvent {
             Self::QuorumChanged {
                 has_quorum: true,
                 present,
-            } => write!(f, "a quorum is present (voters that answer: {present})"),
+            } => write!(f, "quorum reached (live voters: {present})"),
             Self::QuorumChanged { present, .. } => {
                 write!(
                     f,
-                    "the quorum was lost (voters that answer: {present}): \
-                     start the others, or check the witness"
+                    "quorum lost (live voters: {present}); start the other voters, or check the witness"
                 )
             }
-            Self::Ready => f.write_str("all seeds were tried"),
+            Self::Ready => f.write_str("discovery finished"),
             Self::MessagesLost { from, topic } => {
                 write!(f, "messages from {from}")?;
                 if let Some(topic) = topic {
-                    write!(f, " on the topic {topic:?}")?;
+                    write!(f, " on topic {topic:?}")?;
                 }
                 f.write_str(" may have been lost; reload any state that depends on them")
             }
             Self::ResolveFailed { host, reason } => write!(
                 f,
-                "failed to resolve the seed {host} ({reason}); check the name and the DNS servers"
+                "failed to resolve seed {host} ({reason}); check the name and your DNS settings"
             ),
             Self::VirtualSeed { addr } => write!(
                 f,
-                "the seed {addr} leads to changing nodes, as a ClusterIP does: use a name with the address \
-                 of each replica, such as a headless Service. With a witness, you can also remove the seed"
+                "seed {addr} appears to be load-balanced, like a ClusterIP; use a name that resolves to \
+                 every replica, such as a headless Service, or remove the seed if you use a witness"
             ),
             Self::Quarantined { id, addr, reasons } => {
-                write!(f, "{id} at {addr} cannot be a member")?;
+                write!(f, "quarantined node {id} at {addr}")?;
                 for (index, reason) in reasons.iter().enumerate() {
                     let separator = if index == 0 { ":" } else { ";" };
                     write!(f, "{separator} {reason}")?;
                 }
                 Ok(())
             }
-            Self::QuarantineEnded { id } => write!(f, "{id} can be a member again, or has departed"),
+            Self::QuarantineEnded { id } => write!(f, "node {id} is no longer quarantined"),
             Self::UnknownKey { addr, key } => {
                 write!(
                     f,
-                    "{addr} uses the unknown key {key}: give all nodes the same keys"
+                    "{addr} is using an unknown key ({key}); give all nodes the same keys"
                 )
             }
             Self::NotReady(reason) => write!(f, "this node is not ready: {reason}"),
@@ -367,9 +389,9 @@ impl fmt::Display for ClusterEvent {
                 coordinator: Some(coordinator),
                 term,
                 ..
-            } => write!(f, "{coordinator} coordinates the group in term {term}"),
+            } => write!(f, "{coordinator} is the coordinator in term {term}"),
             Self::CoordinatorChanged { term, reason, .. } => {
-                write!(f, "the group has no known coordinator in term {term}")?;
+                write!(f, "no known coordinator in term {term}")?;
                 if let Some(reason) = reason {
                     write!(f, ": {reason}")?;
                 }
@@ -378,69 +400,69 @@ impl fmt::Display for ClusterEvent {
             Self::Promoted { term, reason } => {
                 write!(
                     f,
-                    "this node was the standby, and coordinates the group in term {term}: {reason}"
+                    "this node was promoted from standby to coordinator in term {term}: {reason}"
                 )
             }
             Self::VoterChanged {
                 voter,
                 is_voter: true,
-            } => write!(f, "{voter} has become a voter"),
+            } => write!(f, "{voter} became a voter"),
             Self::VoterChanged { voter, .. } => write!(f, "{voter} is no longer a voter"),
             Self::GroupAbandoned { group, reason } => {
-                write!(f, "this node abandoned the group {group}: {reason}")
+                write!(f, "this node discarded its lock state ({group}): {reason}")
             }
             Self::ConflictDetected { ours, theirs } => write!(
                 f,
-                "the groups {ours} and {theirs} have met, and may have granted the same lock: \
-                 use a witness, or run no more voters than the settings allow"
+                "split brain: this cluster had two coordinators ({ours} and {theirs}), which may have \
+                 granted the same lock; use a witness, or run no more voters than configured"
             ),
-            Self::BootstrapRefused { reason } => write!(f, "this node must not form a group: {reason}"),
+            Self::BootstrapRefused { reason } => write!(f, "refusing to form a cluster: {reason}"),
             &Self::SurplusVoters { seen, allowed } => {
                 ConsensusProblem::SurplusVoters { seen, allowed }.fmt(f)
             }
             Self::WitnessFailed(problem) => problem.fmt(f),
             Self::WitnessFull => f.write_str(
-                "the witness has no room for all jobs, so a full shutdown forgets the oldest runs: \
-                 use fewer or shorter keys",
+                "too many jobs to fit in the witness, so the oldest runs will be forgotten if all replicas \
+                 stop; use fewer or shorter job keys",
             ),
             &Self::WitnessCopied { addr } => ConsensusProblem::WitnessCopied { addr }.fmt(f),
             Self::WitnessMoved => f.write_str(
                 "the witness failed over or was restored; \
                  if the coordinator was interrupted too, locks will be unavailable for max_ttl",
             ),
-            Self::WitnessRecovered => f.write_str("the witness works again"),
+            Self::WitnessRecovered => f.write_str("the witness recovered"),
             Self::LargeDatagramsLost { addr } => write!(
                 f,
-                "datagrams of 1200 bytes are lost between this node and {addr}, although small ones arrive: \
-                 raise the MTU of the network or VPN to 1280"
+                "1200-byte datagrams to or from {addr} are being dropped, while small ones get through; \
+                 raise the network or VPN MTU to at least 1280"
             ),
             Self::OffloadDisabled => f.write_str(
-                "turned off segmentation offload, because batched datagrams were being lost; \
-                 set segmentation_offload to false on this host",
+                "disabled segmentation offload because batched datagrams were being dropped; set \
+                 segmentation_offload to false on this host",
             ),
             Self::MemberUnreachable { id, addr } => write!(
                 f,
-                "{id} at {addr} is alive, but does not answer this node: \
-                 allow UDP between the two in both directions"
+                "member {id} at {addr} is alive but unreachable from this node; allow UDP between them in \
+                 both directions"
             ),
             Self::ClockSkewed { id, by } => write!(
                 f,
-                "the wall clock of {id} differs by {} s: set both clocks",
+                "the clock on node {id} differs from this node's by {} s; synchronize the clocks",
                 by.as_secs()
             ),
             Self::LockAtRisk { key, token, left } => write!(
                 f,
-                "the lock {key:?} (token {token}) is lost in {} ms unless it is renewed",
+                "lock {key:?} (token {token}) will be lost in {} ms unless it is renewed",
                 left.as_millis()
             ),
             Self::LockLost { key, token, reason } => {
-                write!(f, "the lock {key:?} (token {token}) was lost: {reason}")
+                write!(f, "lock {key:?} (token {token}) was lost: {reason}")
             }
             #[cfg(feature = "std")]
             Self::RunFinished { key, due, took } => {
                 write!(
                     f,
-                    "the run of {key:?} for {} has succeeded in {} ms",
+                    "job {key:?} (due {}) succeeded in {} ms",
                     WallTime::from(*due),
                     took.as_millis()
                 )
@@ -454,33 +476,29 @@ impl fmt::Display for ClusterEvent {
             } => {
                 write!(
                     f,
-                    "attempt {attempt} at the run of {key:?} for {} has failed: {error}",
+                    "job {key:?} (due {}) failed on attempt {attempt}: {error}",
                     WallTime::from(*due)
                 )
             }
             #[cfg(feature = "std")]
             Self::RunInterrupted { key, due } => {
-                write!(
-                    f,
-                    "the run of {key:?} for {} was interrupted",
-                    WallTime::from(*due)
-                )
+                write!(f, "job {key:?} (due {}) was interrupted", WallTime::from(*due))
             }
             #[cfg(feature = "std")]
             Self::RunOverdue { key, due } => write!(
                 f,
-                "the run of {key:?} for {} has not ended, and a later run is due: \
-                 check whether the job hangs, and give it a timeout",
+                "job {key:?} (due {}) has not finished, and its next run is already due; check whether it \
+                 is stuck, and give it a timeout",
                 WallTime::from(*due)
             ),
             #[cfg(feature = "std")]
             Self::RunsMissed { key, last, count } => write!(
                 f,
-                "runs of {key:?} were missed (number: {count}), the last of them for {}: \
-                 look for failed attempts, and for a time without locks or replicas",
+                "job {key:?} missed {count} of its runs, the last one due {}; check for failed attempts, \
+                 and for periods when locks or replicas were unavailable",
                 WallTime::from(*last)
             ),
-            Self::Lagged(count) => write!(f, "events were lost, because they were read too slowly: {count}"),
+            Self::Lagged(count) => write!(f, "events were read too slowly ({count} dropped)"),
         }
     }
 }
@@ -506,9 +524,12 @@ impl fmt::Display for LeaveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Left => "it left the cluster",
-            Self::Failed => "it stopped answering",
-            Self::Replaced => "another process answers at its address",
-            Self::Quarantined => "it has other settings or protocol versions: give all nodes the same ones",
+            Self::Failed => "it stopped responding",
+            Self::Replaced => "another process took over its address",
+            Self::Quarantined => {
+                "it has incompatible settings or protocol versions; make them match on all \
+                nodes"
+            }
         })
     }
 }
@@ -533,7 +554,7 @@ pub enum CoordinatorLostReason {
     NoQuorum,
     /// Another voter started an election.
     Election,
-    /// This node abandoned its consensus group; see [`ClusterEvent::GroupAbandoned`].
+    /// This node discarded its lock state; see [`ClusterEvent::GroupAbandoned`].
     Abandoned,
     /// The coordinator responds but cannot renew locks, because it does not hear from its standby or cannot
     /// write to the witness.
@@ -543,29 +564,29 @@ pub enum CoordinatorLostReason {
 impl fmt::Display for CoordinatorLostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Left => "the coordinator has handed over, or has left the cluster",
-            Self::Silent => "the coordinator stopped answering",
-            Self::NoQuorum => "this node was the coordinator, and too few voters answered it",
-            Self::Election => "another voter has begun an election",
-            Self::Abandoned => "this node has abandoned the group",
-            Self::Stalled => "the coordinator does not hear this node, or cannot write to the witness",
+            Self::Left => "the coordinator stepped down or left the cluster",
+            Self::Silent => "the coordinator stopped responding",
+            Self::NoQuorum => "this node stepped down as coordinator because too few voters responded",
+            Self::Election => "another voter started an election",
+            Self::Abandoned => "this node discarded its lock state",
+            Self::Stalled => "the coordinator is not hearing from this node, or cannot write to the witness",
         })
     }
 }
 
-/// Why a node abandoned its consensus group; see [`ClusterEvent::GroupAbandoned`].
+/// Why a node discarded its lock state; see [`ClusterEvent::GroupAbandoned`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum AbandonReason {
-    /// The group did not finish forming in time.
+    /// The cluster did not finish forming in time.
     NotBootstrapped,
-    /// The group has lost its quorum or its witness for good, and a new group replaces it.
+    /// The cluster has permanently lost its quorum or its witness, and is re-forming.
     QuorumLost,
-    /// Another group has taken over from this group.
+    /// The cluster has re-formed with new lock state.
     Superseded,
-    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, it means
-    /// that this node has heard of a newer group that the witness record does not name; see
+    /// This node's side of a split brain yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, it
+    /// means that this node has heard of newer lock state that the witness record does not show; see
     /// [`ClusterEvent::WitnessFailed`].
     Conflict,
 }
@@ -573,10 +594,10 @@ pub enum AbandonReason {
 impl fmt::Display for AbandonReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotBootstrapped => "its bootstrap was not completed in time",
-            Self::QuorumLost => "it had lost its quorum for good",
-            Self::Superseded => "another group has taken over",
-            Self::Conflict => "it met another group and yielded",
+            Self::NotBootstrapped => "the cluster did not finish forming in time",
+            Self::QuorumLost => "quorum was permanently lost",
+            Self::Superseded => "the cluster re-formed",
+            Self::Conflict => "its side of a split brain yielded to the other",
         })
     }
 }

@@ -157,7 +157,7 @@ impl Participant {
         };
 
         if leader.has_lost_quorum(view!(self, cx)) {
-            debug!("group", "the leader no longer hears a quorum");
+            debug!("group", "leader lost contact with a quorum");
             self.drive(cx, |raft, _| raft.step_down());
             self.restart_election_timer(cx);
             return;

@@ -8,13 +8,13 @@ use crate::base::{BootstrapRefusal, Duration, NodeId, WallTime};
 #[non_exhaustive]
 pub enum LockError {
     /// The key is empty or longer than 255 bytes.
-    #[error("key has {len} bytes; it must have 1 to 255")]
+    #[error("key must be 1 to 255 bytes long, got {len}")]
     Key {
         /// Length of the key, in bytes.
         len: usize,
     },
     /// The ttl is shorter than 1 s or longer than `max_ttl`.
-    #[error("ttl is {ttl_ms} ms; it must be 1000 ms to max_ttl ({max_ms} ms)")]
+    #[error("ttl must be 1000 ms to max_ttl ({max_ms} ms), got {ttl_ms} ms")]
     Ttl {
         /// Requested ttl, in milliseconds.
         ttl_ms: u128,
@@ -23,8 +23,8 @@ pub enum LockError {
     },
     /// The metadata is too large, or a name is empty or too long.
     #[error(
-        "metadata has {len} bytes (number of pairs: {pairs}); \
-         at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
+        "invalid lock metadata ({len} bytes, {pairs} pairs): the limits are 16 pairs and 511 bytes, \
+         counting 3 extra bytes per pair, and names must be 1 to 255 bytes"
     )]
     Metadata {
         /// Total size of all names and values in bytes, plus three per pair. The maximum is 511.
@@ -33,7 +33,7 @@ pub enum LockError {
         pairs: usize,
     },
     /// `units` is 0 or higher than the capacity.
-    #[error("units is {units}; it must be 1 to the capacity ({capacity}), which is at least 1")]
+    #[error("units must be at least 1 and at most the capacity ({capacity}), got {units}")]
     Units {
         /// Requested units.
         units: u32,
@@ -41,7 +41,7 @@ pub enum LockError {
         capacity: u32,
     },
     /// A [filter](crate::LockFilter) pattern is too short or too long.
-    #[error("{field} of the filter has {len} bytes; it must have {least} to 255")]
+    #[error("filter {field} must be {least} to 255 bytes long, got {len}")]
     Pattern {
         /// The filter field that contains the pattern.
         field: &'static str,
@@ -51,7 +51,7 @@ pub enum LockError {
         least: usize,
     },
     /// The lock is held or has waiters, and the request was not allowed to wait.
-    #[error("held by {owner}, length of the queue: {waiting}")]
+    #[error("lock is held by {owner} ({waiting} waiting)")]
     Held {
         /// The first holder's token, or 0 if the lock has only waiters.
         token: u64,
@@ -64,30 +64,29 @@ pub enum LockError {
         waiting: u32,
     },
     /// The lock already exists with this capacity. All users of a key must specify the same capacity.
-    #[error("this lock has a capacity of {}{}", .0, describe_capacity(*.0))]
+    #[error("lock already exists with a capacity of {}{}", .0, describe_capacity(*.0))]
     OtherCapacity(u32),
     /// The lock is taken, and there is no room for another waiter. The limit that was reached is given here:
     /// `max_waiters` for the lock, 512 for the lock on this node, or 1,024 for all locks on this node.
     #[error(
-        "too many requests are waiting (limit {0}); queue tasks locally, or check whether a holder hangs. \
-         The limits are max_waiters per lock, {MAX_REQUESTS_PER_KEY} per lock on one node, and \
+        "too many requests are waiting (limit {0}); queue tasks locally, or check for a stuck holder. The \
+         limits are max_waiters per lock, {MAX_REQUESTS_PER_KEY} per lock on one node, and \
          {MAX_OWN_WAITERS} per node"
     )]
     TooManyWaiters(u32),
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
-    #[error("the table of locks is full (max_locks, max_lock_bytes)")]
+    #[error("lock table is full (reached max_locks or max_lock_bytes)")]
     TableFull,
     /// This node has too many requests in flight. The limits are 1,024 unanswered lock requests, 1,024
     /// watches, and 1,024 lists and revocations combined.
     #[error("too many lock requests, queries or watches in flight (limit {MAX_OPEN_REQUESTS} each)")]
     TooManyRequests,
     /// This run, or a later one with the same key, has finished.
-    #[error("this run, or a later one, has finished")]
+    #[error("this run or a later one has already finished")]
     RunFinished,
     /// The run is planned for more than 5 s after the cluster time.
     #[error(
-        "the run is planned for {due}, and it is {now} by the voters' clocks; \
-         a run begins at most 5 s early: wait, or correct the clock that is wrong"
+        "the run is due at {due}, more than 5 s after the cluster time ({now}); wait, or check the clocks"
     )]
     RunTooEarly {
         /// When the run is planned.
@@ -96,10 +95,7 @@ pub enum LockError {
         now: WallTime,
     },
     /// The run would begin later than the caller allows.
-    #[error(
-        "the run is planned for {due}, and it is {now} by the voters' clocks; \
-         it may begin at most {max_delay:?} late"
-    )]
+    #[error("the run was due at {due}, more than {max_delay:?} before the cluster time ({now})")]
     RunTooLate {
         /// When the run is planned.
         due: WallTime,
@@ -112,8 +108,8 @@ pub enum LockError {
     /// ahead when that run started. In the second case, no run starts before that time, unless the record is
     /// removed.
     #[error(
-        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by \
-         the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
+        "a run due at {finished} is recorded as finished, but the cluster time is only {now}; correct the \
+         voters' clocks if they are behind, or else delete the record with remove_run"
     )]
     RunInFuture {
         /// When the recorded run was planned.
@@ -123,8 +119,8 @@ pub enum LockError {
     },
     /// The run may have finished already, but records that old were evicted for lack of space.
     #[error(
-        "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped \
-         for lack of room. Use one key for each job, or raise max_lock_bytes"
+        "the run due at {due} may have finished already, but run records up to {forgotten} were evicted; \
+         use one key per job, or raise max_lock_bytes"
     )]
     RunForgotten {
         /// When the run is planned.
@@ -136,7 +132,7 @@ pub enum LockError {
     #[error("the group does not grant locks yet: leases of an earlier group may still be valid")]
     NotOpen,
     /// Too few voters are present to grant a lock.
-    #[error("no quorum: too few voters answer ({answering}, and {needed} are needed)")]
+    #[error("no quorum: too few voters are responding (have {answering}, need {needed})")]
     NoQuorum {
         /// Number of voters that are responding, including this node.
         answering: usize,
@@ -148,7 +144,7 @@ pub enum LockError {
     #[error("the cluster cannot start granting locks: {0}")]
     CannotStart(BootstrapRefusal),
     /// Locks are not configured on this node.
-    #[error("this node has no setting for locks")]
+    #[error("locks are not configured on this node")]
     NotConfigured,
     /// The request was not granted or answered before its deadline.
     #[error("not granted in time")]
@@ -160,7 +156,7 @@ pub enum LockError {
     #[error("this node is leaving the cluster")]
     Leaving,
     /// This node has no request and no lock with this id.
-    #[error("this node has no lock with this id")]
+    #[error("unknown lock id")]
     UnknownId,
 }
 
@@ -203,7 +199,7 @@ impl LockError {
 /// Describes the kind of lock that has this capacity.
 const fn describe_capacity(capacity: u32) -> &'static str {
     match capacity {
-        u32::MAX => ": it is not a semaphore",
+        u32::MAX => " (it is not a semaphore)",
         _ => "",
     }
 }

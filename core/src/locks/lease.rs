@@ -494,7 +494,7 @@ impl Leases {
             // Append the expiry even if another end is already in the log, since that one may have no effect.
             self.end(cx, token);
             actions.changes.push(Change::Expire { token });
-            debug!("locks", ?token, "a lease has expired");
+            debug!("locks", ?token, "lease expired");
 
             if let Some((key, _)) = cx.table.holder(token) {
                 freed.insert(key);

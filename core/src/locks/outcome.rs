@@ -18,9 +18,9 @@ pub enum LostReason {
     Expired,
     /// The lock was revoked; see [`Node::revoke_lock`](crate::Node::revoke_lock).
     Revoked,
-    /// This node abandoned the consensus group that granted the lock, because another group has replaced it.
+    /// The cluster re-formed after it granted the lock, so this node discarded its lock state.
     Abandoned,
-    /// The cluster had split into two consensus groups. When they met, the one that granted the lock yielded.
+    /// The cluster had a split brain. When the two sides reconnected, the one that granted the lock yielded.
     Conflict,
     /// This node is leaving the cluster, or has stopped.
     Leaving,
@@ -31,8 +31,8 @@ impl fmt::Display for LostReason {
         f.write_str(match self {
             Self::Expired => "its lease expired before it was renewed",
             Self::Revoked => "it was revoked",
-            Self::Abandoned => "the group that had granted it has ended",
-            Self::Conflict => "the group that had granted it has yielded to another one",
+            Self::Abandoned => "the cluster re-formed after granting it",
+            Self::Conflict => "it was granted by the losing side of a split brain",
             Self::Leaving => "this node is leaving the cluster or has stopped",
         })
     }
@@ -45,6 +45,7 @@ impl fmt::Display for LostReason {
 #[non_exhaustive]
 pub enum LockEvent {
     /// The lock was granted.
+    #[non_exhaustive]
     Granted {
         /// The request's id, which now identifies the lock.
         id: LockId,
@@ -60,6 +61,7 @@ pub enum LockEvent {
     },
     /// The lease was renewed. `until` is later than before, unless the ttl was shortened before this event
     /// was read.
+    #[non_exhaustive]
     Renewed {
         /// The lock's id.
         id: LockId,
@@ -67,6 +69,7 @@ pub enum LockEvent {
         until: Instant,
     },
     /// The request failed.
+    #[non_exhaustive]
     Failed {
         /// The request's id.
         id: LockId,
@@ -74,6 +77,7 @@ pub enum LockEvent {
         error: LockError,
     },
     /// Two thirds of the lease have passed without a renewal.
+    #[non_exhaustive]
     AtRisk {
         /// The lock's id.
         id: LockId,
@@ -86,6 +90,7 @@ pub enum LockEvent {
     /// [`Renewed`](Self::Renewed) follows if no other holder has had the lock in the meantime, and
     /// [`Lost`](Self::Lost) otherwise. The node gives up on the lock once it has known a working coordinator
     /// for twice the ttl.
+    #[non_exhaustive]
     Suspended {
         /// The lock's id.
         id: LockId,
@@ -94,6 +99,7 @@ pub enum LockEvent {
     /// this node is leaving.
     ///
     /// The lease is not renewed. The next holder gets the lock when it is released, or else after `until`.
+    #[non_exhaustive]
     Stop {
         /// The lock's id.
         id: LockId,
@@ -103,6 +109,7 @@ pub enum LockEvent {
         until: Instant,
     },
     /// The lock was lost before its holder released it.
+    #[non_exhaustive]
     Lost {
         /// The lock's id.
         id: LockId,
@@ -112,12 +119,14 @@ pub enum LockEvent {
         reason: LostReason,
     },
     /// The lock was released at this node. The group may not know yet.
+    #[non_exhaustive]
     Released {
         /// The lock's id.
         id: LockId,
     },
     /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has committed the
     /// end of the lock, so it is no longer held.
+    #[non_exhaustive]
     ReleaseConfirmed {
         /// The lock's id.
         id: LockId,
@@ -126,11 +135,13 @@ pub enum LockEvent {
     },
     /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has not answered in
     /// time, or has ended. The lock may stay held until its lease ends.
+    #[non_exhaustive]
     ReleaseUnconfirmed {
         /// The lock's id.
         id: LockId,
     },
     /// Result of [`Node::read_run`](crate::Node::read_run).
+    #[non_exhaustive]
     RunRead {
         /// The id of the request, not of its lock.
         id: LockId,
@@ -138,6 +149,7 @@ pub enum LockEvent {
         state: RunState,
     },
     /// Result of [`Node::list_runs`](crate::Node::list_runs).
+    #[non_exhaustive]
     RunsListed {
         /// The request's id.
         id: LockId,
@@ -145,6 +157,7 @@ pub enum LockEvent {
         runs: Vec<(Key, RunRecord)>,
     },
     /// Result of [`Node::list_locks`](crate::Node::list_locks).
+    #[non_exhaustive]
     Listed {
         /// The request's id.
         id: LockId,
@@ -155,6 +168,7 @@ pub enum LockEvent {
     ///
     /// Several quick changes may cause only one event. [`Node::list_locks`](crate::Node::list_locks) returns
     /// the current state.
+    #[non_exhaustive]
     Changed {
         /// The watch's id, from [`Node::watch_lock`](crate::Node::watch_lock).
         id: LockId,
@@ -163,6 +177,7 @@ pub enum LockEvent {
     ///
     /// The holder may use the lock until it has stopped or its lease ends. No other process gets the lock
     /// before then.
+    #[non_exhaustive]
     Revoked {
         /// The request's id.
         id: LockId,

@@ -319,7 +319,7 @@ impl Membership {
                     peer = %id,
                     datagrams_sent = cx.stats.datagrams_sent,
                     datagrams_received = cx.stats.datagrams_received,
-                    "a member does not answer"
+                    "member is not responding"
                 );
                 cx.stats.suspicions += 1;
 

@@ -111,7 +111,7 @@ pub(super) fn decode_answer(status: u8, payload: Bytes) -> CallResult {
         10 => DeliveryError::TooSlow,
         11 => DeliveryError::Disconnected,
         12 => DeliveryError::Moved,
-        _ => DeliveryError::BadReply("its status is not known to this version".into()),
+        _ => DeliveryError::BadReply("unknown status code".into()),
     })
 }
 

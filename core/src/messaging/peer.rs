@@ -183,7 +183,7 @@ impl Peer {
     /// Fails the calls that were waiting for an answer or a value that is too large for this node.
     fn on_oversized(&mut self, cx: &mut Context<'_>, common: &mut Common, begin: Begin) {
         let error = DeliveryError::BadReply(format!(
-            "it has {} bytes; the limit of the caller is max_message_size = {}",
+            "{} bytes exceeds the caller's max_message_size ({})",
             begin.total, common.limits.max_message
         ));
 
@@ -195,8 +195,7 @@ impl Peer {
     }
 
     fn on_report(&mut self, cx: &mut Context<'_>, common: &mut Common, report: Report) {
-        let too_large =
-            || DeliveryError::BadReply("it is larger than the max_message_size of the subscriber".into());
+        let too_large = || DeliveryError::BadReply("value exceeds the subscriber's max_message_size".into());
 
         match report {
             Report::Acknowledged(Head::Response { id, .. }) | Report::Refused(Head::Response { id, .. }) => {

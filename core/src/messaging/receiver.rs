@@ -195,7 +195,7 @@ impl Receiver {
                 "messaging",
                 got = ?open.generation,
                 current = ?self.generation,
-                "ignoring OPEN of an old generation"
+                "ignoring OPEN from an old generation"
             );
             stats.drop(DropReason::StaleFrame);
             return;
@@ -224,7 +224,7 @@ impl Receiver {
     ) {
         if !self.is_current(fragment.epoch) {
             self.stale_due = Some(fragment.epoch);
-            trace!("messaging", epoch = ?fragment.epoch, "ignoring a fragment of another epoch");
+            trace!("messaging", epoch = ?fragment.epoch, "ignoring a fragment from a different epoch");
             stats.drop(DropReason::StaleFrame);
             return;
         }
@@ -476,7 +476,7 @@ impl Receiver {
     pub(super) fn on_skip(&mut self, limits: &Limits, stats: &mut Stats, skip: Skip) {
         if !self.is_current(skip.epoch) {
             self.stale_due = Some(skip.epoch);
-            trace!("messaging", epoch = ?skip.epoch, "ignoring SKIP of another epoch");
+            trace!("messaging", epoch = ?skip.epoch, "ignoring SKIP from a different epoch");
             stats.drop(DropReason::StaleFrame);
             return;
         }

@@ -193,12 +193,7 @@ impl Sender {
                 epoch: known,
             } if own == generation => {
                 if known != epoch {
-                    debug!(
-                        "messaging",
-                        ?known,
-                        ?epoch,
-                        "the receiver has started another epoch"
-                    );
+                    debug!("messaging", ?known, ?epoch, "receiver started a new epoch");
                     self.close();
                 }
             }
@@ -208,7 +203,7 @@ impl Sender {
 
     pub(super) fn on_stale(&mut self, stats: &mut Stats, epoch: Epoch) {
         if self.current_epoch() == Some(epoch) {
-            debug!("messaging", ?epoch, "the receiver has lost its epoch");
+            debug!("messaging", ?epoch, "receiver lost its epoch");
             self.close();
         } else {
             stats.drop(DropReason::StaleFrame);

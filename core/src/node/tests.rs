@@ -122,7 +122,10 @@ fn node_grants_at_once_and_hears_nobody_when_it_is_alone() {
         (addr(1), node(alone(), 1)),
         (
             addr(2),
-            node(Config::new("10.0.0.1").insecure().role(Role::Observer), 2),
+            node(
+                Config::default().seed("10.0.0.1").insecure().role(Role::Observer),
+                2,
+            ),
         ),
     ];
 
@@ -459,7 +462,7 @@ quickcheck! {
     }
 
     fn timeouts_at_any_time_never_panic(steps: Vec<u16>) -> bool {
-        let mut node = node(config().seed("10.0.0.1").local(), 1);
+        let mut node = node(config().seed("10.0.0.1").fast_timings(), 1);
         let mut now = Instant::ZERO;
         let mut buf = Vec::new();
         for step in steps {

@@ -52,6 +52,7 @@ impl Node {
     /// once every few hundred inputs rather than after each one.
     ///
     /// Events are not included: their queue is unbounded.
+    #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::default();
         self.sessions.usage(&self.config, &mut usage);

@@ -208,7 +208,7 @@ impl Dialer {
             trace!("session", %addr, "dialling with the next key");
             self.restart(cx, addr, dial.key + 1);
         } else {
-            trace!("session", %addr, "a dial has timed out");
+            trace!("session", %addr, "dial timed out");
             self.fail_dial(cx, addr);
         }
     }
@@ -300,7 +300,7 @@ impl Dialer {
 
         // The dial carries on, but if it fails, this is the reason to report.
         if addr != from {
-            trace!("session", %addr, %from, "a dial was answered from another address");
+            trace!("session", %addr, %from, "dial answered from a different address");
             dial.reason = Some(NotReady::OtherAddress { addr, from });
             return Err(DropReason::Unexpected);
         }

@@ -139,15 +139,12 @@ mod tests {
         assert!(reasons(&voters(["a", "b"]), &voters(["b", "a"])).is_empty());
         assert_eq!(
             reasons(&voters(["a", "b"]), &voters(["a", "c"])),
-            ["the setting voters has another value there"]
+            ["voters is set differently on the peer"]
         );
         let [old, new, other] = ["me:old@db", "me:new@db", "me:old@other"]
             .map(|place| Config::default().locks(Locks::witness(alloc::format!("postgres://{place}/shop"))));
         assert!(reasons(&old, &new).is_empty());
-        assert_eq!(
-            reasons(&old, &other),
-            ["the setting witness has another value there"]
-        );
+        assert_eq!(reasons(&old, &other), ["witness is set differently on the peer"]);
     }
 
     #[test]
@@ -159,7 +156,7 @@ mod tests {
         assert!(reasons(&voter, &observer).is_empty() && reasons(&observer, &voter).is_empty());
         assert_eq!(
             reasons(&voter, &observer.locks(Locks::cluster_size(3))),
-            ["the setting for locks is witness here and cluster_size there"]
+            ["lock mode is witness on this node but cluster_size on the peer"]
         );
     }
 }

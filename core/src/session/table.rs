@@ -328,7 +328,7 @@ impl SessionTable {
 
                 // To the rest of the node, a quarantined peer is down already.
                 if standing == Standing::Admitted {
-                    debug!("session", peer = %id, "the last session with a peer has ended");
+                    debug!("session", peer = %id, "last session with a peer closed");
                     cx.out.report(SessionEvent::Down { peer: id });
                 }
             }

@@ -54,6 +54,7 @@ impl Alarm {
 
 /// Asks the application for one page of [alarms](Entities::alarms).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AlarmQuery {
     /// The page begins with the first row after this time and key, or with the very first row if it is `None`.
     ///
@@ -62,6 +63,13 @@ pub struct AlarmQuery {
     pub after: Option<Alarm>,
     /// The latest time to include.
     pub until: SystemTime,
+}
+
+impl AlarmQuery {
+    /// Creates a query, so that you can test the function that answers it.
+    pub const fn new(after: Option<Alarm>, until: SystemTime) -> Self {
+        Self { after, until }
+    }
 }
 
 /// Rounds a time down to a whole second.

@@ -74,7 +74,7 @@ impl Cluster {
     pub async fn list_entities(&self, topic: Option<&str>, limit: usize) -> Result<EntityList, MessageError> {
         if !(1..=MAX_ROWS).contains(&limit) {
             return Err(MessageError::Invalid(format!(
-                "the limit of the list is {limit}; allowed: 1 to {MAX_ROWS}"
+                "list limit must be 1 to {MAX_ROWS}, got {limit}"
             )));
         }
 
@@ -107,5 +107,5 @@ impl Cluster {
 }
 
 fn decode_list(reply: Bytes) -> Result<Vec<Row>, MessageError> {
-    Row::decode_all(reply).ok_or_else(|| MessageError::BadReply("it is no list".into()))
+    Row::decode_all(reply).ok_or_else(|| MessageError::BadReply("malformed entity list".into()))
 }

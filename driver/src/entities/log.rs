@@ -15,7 +15,7 @@ pub(super) fn entity_span(topic: &str, key: &str) -> Span {
 pub(super) fn entity_failed(cluster: &Cluster, topic: &str, key: &str, error: &str) {
     let shared = &cluster.handle.shared;
     let node = cluster.id();
-    warn_limited!(shared, ENTITIES, topic, "an entity has failed", %node, topic, key, error);
+    warn_limited!(shared, ENTITIES, topic, "entity failed", %node, topic, key, error);
 }
 
 pub(super) fn entity_overlaps(cluster: &Cluster, topic: &str, key: &str) {
@@ -36,7 +36,7 @@ pub(super) fn entity_stuck(cluster: &Cluster, topic: &str, key: &str, limit: Dur
         cluster.handle.shared,
         ENTITIES,
         topic,
-        "an entity is stuck: it takes no requests",
+        "entity is stuck and not taking requests",
         node = %cluster.id(),
         topic,
         key,
@@ -57,14 +57,14 @@ pub(super) fn entity_dropped(cluster: &Cluster, topic: &str, key: &str, cause: D
     }
 
     match cause {
-        DropCause::Overdue => log!("an entity was dropped after its time to save"),
-        DropCause::Stuck => log!("an entity was dropped, because it was stuck"),
+        DropCause::Overdue => log!("dropped an entity that did not finish in time"),
+        DropCause::Stuck => log!("dropped a stuck entity"),
         DropCause::Alarm => log!(
-            "dropped an entity that neither answered its alarm nor asked its inbox, and will retry the alarm; \
-             raise stuck_after if alarms take longer"
+            "dropped an entity that neither answered its alarm nor polled its inbox; the alarm will be \
+             retried, so raise stuck_after if it needs more time"
         ),
         DropCause::Asleep => {
-            log!("an entity was dropped, because it slept inside a step while its shard was suspended")
+            log!("dropped an entity that stayed suspended in the middle of a step for too long")
         }
     }
 }
@@ -73,14 +73,14 @@ pub(super) fn entities_dropped(cluster: &Cluster, topic: &str, lease: &Lease, co
     let reason = if lease.must_stop_work() {
         &lease.latest().stop_reason().to_string()
     } else {
-        "the future of `run` has ended"
+        "the `run` future ended"
     };
 
     warn_limited!(
         cluster.handle.shared,
         ENTITIES,
         topic,
-        "entities were dropped without a save",
+        "dropped entities without saving",
         node = %cluster.id(),
         topic,
         shard = lease.key(),
@@ -92,7 +92,7 @@ pub(super) fn entities_dropped(cluster: &Cluster, topic: &str, lease: &Lease, co
 pub(super) fn query_failed(cluster: &Cluster, topic: &str, error: &str) {
     let shared = &cluster.handle.shared;
     let node = cluster.id();
-    warn_limited!(shared, ENTITIES, topic, "the query for alarms has failed", %node, topic, error);
+    warn_limited!(shared, ENTITIES, topic, "alarm query failed", %node, topic, error);
 }
 
 pub(super) fn alarm_skipped(cluster: &Cluster, topic: &str, key: &str, error: &str) {
@@ -101,7 +101,7 @@ pub(super) fn alarm_skipped(cluster: &Cluster, topic: &str, key: &str, error: &s
 
     let shared = &cluster.handle.shared;
     let node = cluster.id();
-    warn_limited!(shared, ENTITIES, topic, "an alarm is skipped", %node, topic, key, error);
+    warn_limited!(shared, ENTITIES, topic, "skipping an invalid alarm", %node, topic, key, error);
 }
 
 /// Not rate-limited, because the one line that matters must not be suppressed. The caller bounds these lines.

@@ -370,12 +370,12 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
                 target: crate::log::ENTITIES,
                 shard = self.lease.key(),
                 ?reason,
-                "a shard does not wait for its turn"
+                "moving shard out of turn"
             );
 
-            // A step older than `save_within` has had its time, and would keep the whole shard closed.
+            // A step older than `finish_within` has had its time, and would keep the whole shard closed.
             if matches!(reason, Hurry::ShutdownNearsLimit) {
-                let began_by = self.owner.cluster().instant() - self.owner.limits.save_within;
+                let began_by = self.owner.cluster().instant() - self.owner.limits.finish_within;
                 self.owner
                     .table()
                     .drop_busy(self.id, began_by, DropCause::Overdue);
@@ -404,7 +404,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
 
         // Let another shard have the turn while the slow steps get their time.
         drop(turn);
-        let limit = self.lease.awake_time() + owner.limits.save_within;
+        let limit = self.lease.awake_time() + owner.limits.finish_within;
         while has_slow_step() && self.lease.awake_time() < limit {
             if cluster.sleep(SLOW_STEP_POLL).await.is_err() {
                 break;
@@ -423,7 +423,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
         let near_limit = async {
             shared.leaving().await;
             let left = shared.works.time_left(shared.now());
-            let pause = left.saturating_sub(self.owner.limits.save_within).max(left / 2);
+            let pause = left.saturating_sub(self.owner.limits.finish_within).max(left / 2);
             let _ = cluster.sleep(pause).await;
             Hurry::ShutdownNearsLimit
         };
@@ -462,7 +462,9 @@ fn start_error(instance: &Instance, result: Result<(), String>) -> Option<Delive
         return None;
     }
 
-    let text = result.err().unwrap_or_else(|| "its function has returned".into());
+    let text = result
+        .err()
+        .unwrap_or_else(|| "its function returned before taking a request".into());
     Some(DeliveryError::StartFailed(text))
 }
 

@@ -22,7 +22,7 @@ const MIN_RECHECK: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) idle_after: Duration,
-    pub(super) save_within: Duration,
+    pub(super) finish_within: Duration,
     pub(super) stuck_after: Duration,
     pub(super) max_instances: usize,
 }
@@ -30,7 +30,7 @@ pub(super) struct Limits {
 impl Limits {
     pub(super) const fn of(self, cause: DropCause) -> Duration {
         match cause {
-            DropCause::Overdue => self.save_within,
+            DropCause::Overdue => self.finish_within,
             DropCause::Stuck | DropCause::Asleep | DropCause::Alarm => self.stuck_after,
         }
     }
@@ -262,7 +262,7 @@ impl Table {
         };
         if let Some(shard) = self.shards.get_mut(&id.shard) {
             let earlier = shard.instances.insert(id.key, instance);
-            debug_assert!(earlier.is_none(), "a key has one instance");
+            debug_assert!(earlier.is_none(), "key already has an instance");
         }
     }
 
@@ -380,7 +380,10 @@ impl Table {
         // For an empty list, assume that an instance joins it right now.
         let first_idle = self.serving.keys().next().map_or(now, |position| position.at);
         let next_idle = first_idle + self.limits.idle_after;
-        let next_overdue = self.ending.next_check().unwrap_or(now + self.limits.save_within);
+        let next_overdue = self
+            .ending
+            .next_check()
+            .unwrap_or(now + self.limits.finish_within);
         let next_stuck = self.stuck.next_check().unwrap_or(now + self.limits.stuck_after);
 
         next_idle.min(next_overdue).min(next_stuck)
@@ -508,8 +511,8 @@ impl Table {
 
     /// Ends an instance's inbox, and starts its time to save.
     fn stop(&mut self, now: Instant, id: InstanceId, end: End) {
-        let position = self.position_at(now + self.limits.save_within);
-        let limit = self.shards[&id.shard].lease.awake_time() + self.limits.save_within;
+        let position = self.position_at(now + self.limits.finish_within);
+        let limit = self.shards[&id.shard].lease.awake_time() + self.limits.finish_within;
         let Some(instance) = self.get_mut(&id) else {
             return;
         };
@@ -582,7 +585,7 @@ mod tests {
             ));
             let mut table = Table::new(Limits {
                 idle_after: Duration::from_secs(100),
-                save_within: Duration::from_secs(10),
+                finish_within: Duration::from_secs(10),
                 stuck_after: Duration::MAX,
                 max_instances: 3,
             });

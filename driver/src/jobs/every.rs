@@ -96,11 +96,11 @@ impl Job<Schedule> {
 
     fn validate(&self) -> Result<(), WorkError> {
         if let Some(period) = self.schedule.period() {
-            check_at_least("the period", period, MIN_DURATION)?;
+            check_at_least("period", period, MIN_DURATION)?;
         }
         check_at_least("max_delay", self.effective_max_delay(), MIN_DURATION)?;
-        check_at_least("the first backoff", self.first_backoff, MIN_DURATION)?;
-        check_at_least("the longest backoff", self.longest_backoff, self.first_backoff)
+        check_at_least("initial backoff", self.first_backoff, MIN_DURATION)?;
+        check_at_least("maximum backoff", self.longest_backoff, self.first_backoff)
     }
 
     /// Returns how long after its planned time a run may still start.
@@ -184,7 +184,7 @@ impl Job<Schedule> {
 /// Fails if the setting called `name` is below its minimum.
 fn check_at_least(name: &str, value: Duration, min: Duration) -> Result<(), WorkError> {
     if value < min {
-        let text = format!("{name} is {value:?}; it must be at least {min:?}");
+        let text = format!("{name} must be at least {min:?}, got {value:?}");
         return Err(WorkError::Invalid(text));
     }
     Ok(())

@@ -29,9 +29,10 @@ enum Kind {
 pub enum ScheduleError {
     /// A cron expression is invalid, or matches no date.
     #[error(
-        "the cron expression {expression:?} is invalid ({reason}); \
-         its fields are second (optional), minute, hour, day, month and weekday, as in \"30 2 * * MON-FRI\""
+        "invalid cron expression {expression:?} ({reason}); the fields are second (optional), minute, hour, \
+         day, month and weekday, as in \"30 2 * * MON-FRI\""
     )]
+    #[non_exhaustive]
     Cron {
         /// The expression.
         expression: String,
@@ -39,10 +40,7 @@ pub enum ScheduleError {
         reason: String,
     },
     /// No time zone has this name.
-    #[error(
-        "the time zone {0:?} is unknown; use a name of the IANA database, such as \
-         \"Europe/Berlin\" or \"UTC\""
-    )]
+    #[error("unknown time zone {0:?}; use an IANA name such as \"Europe/Berlin\" or \"UTC\"")]
     TimeZone(String),
 }
 

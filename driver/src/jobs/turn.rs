@@ -185,12 +185,12 @@ impl TurnFacts<'_> {
 
     /// Returns the event that reports a failed attempt.
     fn failure(&self, attempt: Attempt, error: &JobError<&str>) -> ClusterEvent {
-        ClusterEvent::RunFailed {
-            key: self.key.into(),
-            due: attempt.planned,
-            attempt: attempt.number,
-            error: error.to_string(),
-        }
+        ClusterEvent::run_failed(
+            self.key.into(),
+            attempt.planned,
+            attempt.number,
+            error.to_string(),
+        )
     }
 
     /// Returns the event that reports the runs after `known` and up to `until` as missed, if there are any.
@@ -202,10 +202,10 @@ impl TurnFacts<'_> {
 
         let runs = successors(self.schedule.after(known), |&run| self.schedule.after(run));
         let counted = runs.take_while(|&run| run <= last).zip(1..=MAX_MISSED).last();
-        Some(ClusterEvent::RunsMissed {
-            key: self.key.into(),
-            last: system_time(last)?,
-            count: counted.map_or(1, |(_, count)| count),
-        })
+        Some(ClusterEvent::runs_missed(
+            self.key.into(),
+            system_time(last)?,
+            counted.map_or(1, |(_, count)| count),
+        ))
     }
 }

@@ -18,8 +18,9 @@ impl Cluster {
     /// cannot deadlock, unless a caller already holds other locks while it waits.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn store(lease: quorate_driver::Lease) {}
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn store(lease: quorate::Lease) {}
     /// let guards = cluster.lock_all(["accounts/bob", "accounts/alice"]).await?;
     /// for guard in &guards {
     ///     store(guard.lease()).await;
@@ -136,8 +137,9 @@ impl LockAllBuilder {
 /// locks at once.
 ///
 /// ```compile_fail
+/// # use quorate_driver as quorate;
 /// # #![deny(unused_must_use)]
-/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), quorate_driver::LockError> {
+/// # async fn example(cluster: quorate::Cluster) -> Result<(), quorate::LockError> {
 /// cluster.lock_all(["a", "b"]).await?;
 /// # Ok(())
 /// # }

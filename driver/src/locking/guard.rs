@@ -32,7 +32,8 @@ use std::sync::Arc;
 /// It is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// ```no_run
-/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+/// # use quorate_driver as quorate;
+/// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 /// let guard = cluster.lock("orders/export").acquire().await?;
 /// println!("held under token {} for {:?}", guard.token(), guard.remaining());
 /// guard.release().await?;
@@ -43,7 +44,8 @@ use std::sync::Arc;
 /// A guard cannot be cloned. To keep the lock in another task, move the guard there, or share it in an `Arc`.
 ///
 /// ```compile_fail,E0277
-/// # fn example(guard: quorate_driver::LockGuard) {
+/// # use quorate_driver as quorate;
+/// # fn example(guard: quorate::LockGuard) {
 /// let copy = guard.clone();
 /// # }
 /// ```
@@ -85,8 +87,9 @@ impl LockGuard {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn work(lease: quorate_driver::Lease) {}
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn work(lease: quorate::Lease) {}
     /// use futures_lite::future;
     ///
     /// let guard = cluster.lock("orders/export").acquire().await?;
@@ -137,7 +140,9 @@ impl LockGuard {
         // The node refuses a lost lock and one that it no longer renews alike. The lease can tell them apart.
         match (refusal, self.check()) {
             (Refusal::UnknownId, Err(lost)) => Err(lost),
-            (Refusal::UnknownId, Ok(_)) => Err(LockError::Invalid("the lock is no longer renewed".into())),
+            (Refusal::UnknownId, Ok(_)) => {
+                Err(LockError::Invalid("the lock is no longer being renewed".into()))
+            }
             _ => Err(refusal.into()),
         }
     }
@@ -252,9 +257,9 @@ impl LockGuard {
     /// Without a quorum, the call returns when the lease ends.
     pub async fn finish_run(self, outcome: RunOutcome) -> Result<(), JobError> {
         let Some(mut run) = self.open_run().take() else {
-            return Err(WorkError::Invalid("this lock is not the lock of a run".into()).into());
+            return Err(WorkError::Invalid("this lock does not belong to a job run".into()).into());
         };
-        run.set_outcome(outcome, "the work has failed".into());
+        run.set_outcome(outcome, "the work failed".into());
 
         // Record the outcome even if the lock was lost, and only report the loss afterwards.
         let held = self.hold.begin_release();
@@ -286,8 +291,8 @@ impl LockGuard {
     /// # Errors
     /// - [`LockError::Lost`], immediately, if another holder may already have had the lock. Log this error,
     ///   because the two holders' work may have overlapped.
-    /// - [`LockError::Unconfirmed`] if the cluster did not answer in time, the consensus group that granted
-    ///   the lock has ended, or this node has left. **The work under the lock is valid**, but the lock may
+    /// - [`LockError::Unconfirmed`] if the cluster did not answer in time, the cluster has lost its lock
+    ///   table since the grant, or this node has left. **The work under the lock is valid**, but the lock may
     ///   stay taken until its lease expires.
     ///
     /// # Cancel safety

@@ -33,7 +33,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// only valid at the moment of the check.** If two holders must never write to the same resource, the
 /// resource has to compare their [tokens](Lease::token).
 ///
-/// If the lock is revoked, the consensus group that granted it ends, or the node shuts down, the lock
+/// If the lock is revoked, the cluster loses its lock table, or the node shuts down, the lock
 /// immediately counts as lost, so that the work under it stops. Even then, no other holder gets the lock
 /// until the guard and all leases are dropped, or [`Lease::remaining`] has passed.
 ///
@@ -42,7 +42,8 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// waits for those that have a lease:
 ///
 /// ```no_run
-/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+/// # use quorate_driver as quorate;
+/// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 /// # async fn spawn_blocking<T>(work: impl FnOnce() -> T + Send + 'static) -> T { work() }
 /// let backup = cluster.lock("backup").run(|lease| {
 ///     spawn_blocking(move || {
@@ -154,6 +155,7 @@ impl State {
 /// All times refer to the node's clock, [`Cluster::now`](crate::Cluster::now).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum LeaseState {
     /// The lock is held.
     Held {
@@ -182,8 +184,8 @@ impl fmt::Display for LeaseState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Held { .. } => f.write_str("the lock is held"),
-            Self::AtRisk { .. } => f.write_str("the lock is at risk: its renewals are not answered"),
-            Self::Stopping { reason, .. } => write!(f, "the holder has to stop: {reason}"),
+            Self::AtRisk { .. } => f.write_str("the lock is at risk: its renewals are going unanswered"),
+            Self::Stopping { reason, .. } => write!(f, "the holder must stop: {reason}"),
             Self::Released => LockError::Released.fmt(f),
             Self::Lost(reason) => LockError::Lost(*reason).fmt(f),
         }
@@ -370,6 +372,7 @@ impl Lease {
     }
 
     /// Returns the state of the lease.
+    #[doc(hidden)]
     pub fn state(&self) -> LeaseState {
         // If the lease has ended, this check makes the end permanent.
         let is_held = self.is_held();
@@ -398,6 +401,7 @@ impl Lease {
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
+    #[doc(hidden)]
     pub async fn changed(&self, known: LeaseState) -> LeaseState {
         self.wait(|lease| Some(lease.state()).filter(|&state| state != known))
             .await

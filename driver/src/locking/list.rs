@@ -15,7 +15,8 @@ impl Cluster {
     /// Lists the holders and waiters of all locks that match a filter, page by page.
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # use quorate_driver as quorate;
     /// use quorate::locks::LockFilter;
     ///

@@ -19,18 +19,18 @@ pub(crate) fn lock_granted(node: NodeId, span: &Span, lease: &Lease, waited: Dur
     let key = lease.key();
     let token = lease.token();
     let waited_ms = ms(waited);
-    debug!(target: LOCKS, parent: span, %node, key, token, waited_ms, "a lock was granted");
+    debug!(target: LOCKS, parent: span, %node, key, token, waited_ms, "lock acquired");
 }
 
 pub(crate) fn lock_refused(node: NodeId, span: &Span, error: &LockError, waited: Duration) {
-    debug!(target: LOCKS, parent: span, %node, %error, waited_ms = ms(waited), "a lock request was refused");
+    debug!(target: LOCKS, parent: span, %node, %error, waited_ms = ms(waited), "lock request refused");
 }
 
 pub(crate) fn lock_at_risk(shared: &Shared, node: NodeId, lease: &Lease, left: Duration) {
     let key = lease.key();
     let token = lease.token();
     let left_ms = ms(left);
-    warn_limited!(shared, LOCKS, "", "a lock is at risk: its renewal is late", %node, key, token, left_ms);
+    warn_limited!(shared, LOCKS, "", "lock at risk: renewal is overdue", %node, key, token, left_ms);
 }
 
 pub(crate) fn lock_suspended(shared: &Shared, node: NodeId, lease: &Lease) {
@@ -38,7 +38,7 @@ pub(crate) fn lock_suspended(shared: &Shared, node: NodeId, lease: &Lease) {
     let token = lease.token();
     warn_limited!(
         shared, LOCKS, "",
-        "a lease is suspended: its work sleeps until it is renewed or lost",
+        "lease suspended: pausing its work until it is renewed or lost",
         %node, key, token
     );
 }
@@ -50,9 +50,9 @@ pub(crate) fn lock_lost(shared: &Shared, node: NodeId, lease: &Lease, reason: Lo
 
     match reason {
         LostReason::Revoked | LostReason::Leaving => {
-            info!(target: LOCKS, %node, key, token, %reason, held_ms, "a lock was taken from its holder");
+            info!(target: LOCKS, %node, key, token, %reason, held_ms, "lock taken from its holder");
         }
-        _ => warn_limited!(shared, LOCKS, "", "a lock was lost", %node, key, token, %reason, held_ms),
+        _ => warn_limited!(shared, LOCKS, "", "lock lost", %node, key, token, %reason, held_ms),
     }
 }
 
@@ -63,19 +63,23 @@ pub(crate) fn request_refused(
     error: &LockError,
     most_requested: impl FnOnce() -> Option<(LockKey, usize)>,
 ) {
-    const MESSAGE: &str = "refusing lock requests because too many are open";
+    const MESSAGE: &str = "refusing lock requests because too many are in flight";
 
     // The search is too slow for each of a flood of refusals, so `warn_limited!` would not do.
     if shared.warnings.admit(shared.now(), LOCKS, MESSAGE, "") {
-        let (largest, requests) = most_requested().unzip();
-        let largest = largest.as_deref();
-        tracing::warn!(target: LOCKS, %node, %error, largest, requests, "{MESSAGE}");
+        let (key, requests) = most_requested().unzip();
+        let key = key.as_deref();
+        tracing::warn!(target: LOCKS, %node, %error, key, requests, "{MESSAGE}");
     }
 }
 
 pub(crate) fn too_many_queries(shared: &Shared, node: NodeId, kind: &str) {
     let error = LockError::TooManyRequests;
-    warn_limited!(shared, LOCKS, "", "refusing lock queries because too many are open", %node, kind, %error);
+    warn_limited!(
+        shared, LOCKS, "",
+        "refusing lock queries because too many are in flight",
+        %node, kind, %error
+    );
 }
 
 pub(crate) fn waiting_for_own_reader(shared: &Shared, node: NodeId, lease: &Lease, waited: Duration) {
@@ -84,8 +88,8 @@ pub(crate) fn waiting_for_own_reader(shared: &Shared, node: NodeId, lease: &Leas
     let waited_ms = ms(waited);
     warn_limited!(
         shared, LOCKS, "",
-        "a request is waiting for a lock that this node holds shared; if one task does both, it is deadlocked, \
-         so release the shared lock first",
+        "possible deadlock: waiting for a lock that this node holds in shared mode; if the same task holds \
+         it, release it first",
         %node, key, token, waited_ms
     );
 }
@@ -141,5 +145,5 @@ pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
     let key = lease.key();
     let token = lease.token();
     let held_ms = ms(held);
-    debug!(target: LOCKS, %node, key, token, held_ms, "a lock was released");
+    debug!(target: LOCKS, %node, key, token, held_ms, "lock released");
 }

@@ -113,7 +113,7 @@ impl Reporter {
         }
         drop(state);
 
-        log::cluster_event(self.node, event);
+        log::run_event(self.node, event);
         self.shared.publish(event);
     }
 
@@ -133,10 +133,7 @@ impl Reporter {
     }
 
     fn report_overdue(&self, key: &LockKey, due: WallTime) {
-        self.report(&ClusterEvent::RunOverdue {
-            key: String::from(&**key),
-            due: time(due),
-        });
+        self.report(&ClusterEvent::run_overdue(String::from(&**key), time(due)));
     }
 
     fn is_due(&self, time: WallTime) -> bool {
@@ -296,18 +293,11 @@ impl OpenRun {
         let key = String::from(&*self.id.key);
         let due = time(self.due);
         let event = match self.outcome {
-            RunOutcome::Succeeded => ClusterEvent::RunFinished {
-                key,
-                due,
-                took: self.took().unwrap_or_default(),
-            },
-            RunOutcome::Failed { .. } => ClusterEvent::RunFailed {
-                key,
-                due,
-                attempt: self.attempt,
-                error: mem::take(&mut self.error),
-            },
-            RunOutcome::Interrupted => ClusterEvent::RunInterrupted { key, due },
+            RunOutcome::Succeeded => ClusterEvent::run_finished(key, due, self.took().unwrap_or_default()),
+            RunOutcome::Failed { .. } => {
+                ClusterEvent::run_failed(key, due, self.attempt, mem::take(&mut self.error))
+            }
+            _ => ClusterEvent::run_interrupted(key, due),
         };
         self.reporter.report(&event);
     }

@@ -27,7 +27,8 @@ impl Cluster {
     /// # Examples
     ///
     /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let mut watch = cluster.watch_lock("orders/export").await?;
     /// while let Some(info) = watch.next().await {
     ///     match info.holders.first() {

@@ -92,7 +92,7 @@ impl Limiter {
                 ($target:ident) => {
                     tracing::warn!(
                         target: $target, %node, warning, topic, count,
-                        "further warnings of one kind were left out"
+                        "suppressed repeated warnings"
                     )
                 };
             }

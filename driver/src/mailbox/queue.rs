@@ -324,6 +324,11 @@ impl Queue {
 
     /// Logs the failure of a confirmed message, whose sender can no longer be told.
     fn report_failure(&self, ledger: &mut Ledger, to: ReplyTo, error: DeliveryError) {
+        // The reader has already logged a message that it failed to decode.
+        if matches!(error, DeliveryError::BadRequest(_)) {
+            return;
+        }
+
         if let Address::Topic(topic) = &self.address {
             ledger.warn(Warning::Unhandled {
                 topic: topic.name.clone(),

@@ -375,7 +375,7 @@ impl Routes {
     /// Answers a [`Query`] with the encoded list of the highest-ranking named mailboxes.
     fn overview(&self, now: Instant, payload: Bytes) -> CallResult {
         let Some(query) = Query::decode(payload) else {
-            return Err(DeliveryError::BadRequest("it has no limit".into()));
+            return Err(DeliveryError::BadRequest("malformed entity query".into()));
         };
 
         let mut rows = Vec::new();
@@ -752,5 +752,5 @@ fn split_key(key: &[u8]) -> Option<(&str, &str)> {
 }
 
 fn invalid_key() -> DeliveryError {
-    DeliveryError::BadRequest("its key is not valid".into())
+    DeliveryError::BadRequest("malformed key".into())
 }

@@ -20,7 +20,10 @@ pub struct Clock {
 
 impl Clock {
     /// Creates the clock.
-    #[allow(clippy::new_without_default, reason = "where it has an origin, that is now")]
+    #[allow(
+        clippy::new_without_default,
+        reason = "on some platforms, creating a clock sets its origin"
+    )]
     pub fn new() -> Self {
         Self {
             #[cfg(not(unix))]

@@ -9,15 +9,15 @@ use quorate_core::NodeId;
 use tracing::{debug, info, warn};
 
 pub(super) fn shards_settled(node: NodeId, shards: &str, count: usize) {
-    info!(target: SHARDS, %node, shards, count, "the number of shards on this replica has changed");
+    info!(target: SHARDS, %node, shards, count, "shards rebalanced");
 }
 
 pub(super) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, reason: &str) {
-    debug!(target: SHARDS, %node, shards, shard, token, reason, "the work of a shard begins");
+    debug!(target: SHARDS, %node, shards, shard, token, reason, "starting shard");
 }
 
 pub(super) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
-    debug!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
+    debug!(target: SHARDS, %node, shards, shard, reason, "shard stopped");
 }
 
 pub(super) fn shard_failed(cluster: &Cluster, shards: &str, lease: &Lease, error: &HandlerError) {
@@ -35,8 +35,8 @@ pub(super) fn shard_failed(cluster: &Cluster, shards: &str, lease: &Lease, error
 pub(super) fn too_few_shards(node: NodeId, shards: &str, count: usize, replicas: usize) {
     warn!(
         target: SHARDS, %node, shards, count, replicas,
-        "there are fewer than two shards per replica, so the load is uneven. \
-         Stop all replicas, and start them with more shards"
+        "load is uneven with fewer than two shards per replica; stop all replicas and restart them with \
+         more shards"
     );
 }
 
@@ -46,8 +46,8 @@ pub(super) fn table_full(cluster: &Cluster, shards: &str, count: usize) {
     let max_lock_bytes = cluster.config().max_lock_bytes;
     warn_limited!(
         cluster.handle.shared, SHARDS, shards,
-        "the lock table is full, so shards cannot get an owner. \
-         Raise max_locks or max_lock_bytes on all replicas, or use fewer shards",
+        "failed to acquire shards because the lock table is full; raise max_locks or max_lock_bytes on all \
+         replicas, or use fewer shards",
         %node, shards, count, max_locks, max_lock_bytes
     );
 }
@@ -55,7 +55,7 @@ pub(super) fn table_full(cluster: &Cluster, shards: &str, count: usize) {
 pub(super) fn shard_dropped(shared: &Shared, node: NodeId, shards: &str, shard: &str) {
     warn_limited!(
         shared, SHARDS, "",
-        "the work of a shard with an inbox was dropped before it had ended",
+        "dropped the work of a shard with an inbox before it finished",
         %node, shards, shard
     );
 }

@@ -89,7 +89,7 @@ impl<'a> Planner<'a> {
 
             // Log only the settled count, because a line per shard would flood the log at every start.
             let count = self.running.count();
-            if count != logged_count && !self.running.has_requests() {
+            if is_large_change(logged_count, count) && !self.running.has_requests() {
                 log::shards_settled(cluster.id(), &self.set.name, count);
                 logged_count = count;
             }
@@ -227,5 +227,26 @@ impl<'a> Planner<'a> {
         self.running.set_unowned(decision.unowned);
         self.replicas = replicas;
         decision.unsettled + usize::from(self.running.has_requests())
+    }
+}
+
+/// Returns whether a shard count differs from the last logged one by more than a quarter. Each replica that
+/// joins or leaves moves a few shards everywhere, which is not worth a line on every replica.
+const fn is_large_change(logged: usize, count: usize) -> bool {
+    logged.abs_diff(count) * 4 > logged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_changes_of_the_shard_count_are_logged() {
+        for (logged, count) in [(0, 1), (1, 0), (43, 64), (64, 43), (8, 11)] {
+            assert!(is_large_change(logged, count), "{logged} to {count}");
+        }
+        for (logged, count) in [(0, 0), (42, 43), (43, 42), (4, 5), (8, 6)] {
+            assert!(!is_large_change(logged, count), "{logged} to {count}");
+        }
     }
 }

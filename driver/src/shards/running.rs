@@ -10,7 +10,7 @@ use crate::shared::slot::lock;
 use crate::shared::work::{RESTART_PAUSE, Work};
 use crate::shared::{Extension, Shared};
 use crate::sync::{AtomicU64, AtomicUsize, Event, Mutex, Ordering};
-use crate::topics::{HandlerError, SAVE_WITHIN};
+use crate::topics::{FINISH_WITHIN, HandlerError};
 use async_lock::Semaphore;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::{Duration, Stats, fair_share};
@@ -360,7 +360,7 @@ impl Running {
             guard.request_finish();
 
             let default = if endpoint.has_inbox() {
-                SAVE_WITHIN
+                FINISH_WITHIN
             } else {
                 Duration::ZERO
             };
@@ -385,15 +385,15 @@ impl Running {
 
         let stop = self.with_entry(name, |entry| entry.stop).flatten();
         report.reason = if self.shared.works.is_finishing() {
-            "this replica stops"
+            "this replica is shutting down"
         } else if end == WorkEnd::LockLost {
             "its lock was lost"
         } else {
             match stop {
-                Some(StopReason::EvensOut) => "it moves to a replica that has fewer shards",
+                Some(StopReason::EvensOut) => "moving to a replica with fewer shards",
                 Some(StopReason::Removed) => "its name was removed",
-                Some(StopReason::NoShare) => "this replica has lost contact with the cluster",
-                None => "the work has returned",
+                Some(StopReason::NoShare) => "this replica lost contact with the cluster",
+                None => "its work returned",
             }
         };
         end
@@ -438,7 +438,7 @@ impl<'a> Report<'a> {
         counts.moved.fetch_add(is_move.into(), Ordering::Relaxed);
 
         let reason = if is_move {
-            "it has moved here"
+            "moved from another replica"
         } else {
             "it had no owner"
         };
@@ -448,7 +448,7 @@ impl<'a> Report<'a> {
             running,
             set,
             name,
-            reason: "the future of `run` has ended",
+            reason: "the `run` future ended",
         }
     }
 }

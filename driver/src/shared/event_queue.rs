@@ -162,7 +162,7 @@ mod tests {
         let queue = EventQueue::default();
         let id = |i: u128| NodeId::from_bytes(i.to_be_bytes());
         for i in 0..MAX_UNREAD as u128 + 3 {
-            queue.push(ClusterEvent::QuarantineEnded { id: id(i) });
+            queue.push(ClusterEvent::quarantine_ended(id(i)));
         }
         queue.close();
         let mut cx = Context::from_waker(Waker::noop());
@@ -171,7 +171,7 @@ mod tests {
             Poll::Ready(Some(ClusterEvent::Lagged(3)))
         );
         for i in 3..MAX_UNREAD as u128 + 3 {
-            let event = ClusterEvent::QuarantineEnded { id: id(i) };
+            let event = ClusterEvent::quarantine_ended(id(i));
             assert_eq!(queue.poll_next(&mut cx), Poll::Ready(Some(event)));
         }
         assert_eq!(queue.poll_next(&mut cx), Poll::Ready(None));

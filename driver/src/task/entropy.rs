@@ -53,8 +53,8 @@ impl Entropy {
                 self.is_failing = true;
                 warn!(
                     target: CLUSTER, node = %node.id(), %error,
-                    "the system's random number generator fails: \
-                     a memory dump could open the traffic sent until it recovers"
+                    "the system's random number generator is failing; traffic sent until it recovers could \
+                     be decrypted from a memory dump"
                 );
             }
             Err(_) => {}

@@ -340,11 +340,11 @@ impl LockCalls {
     fn emit_lost(&mut self, lease: &Lease, reason: LostReason, held_for: Duration) {
         self.lost += 1;
         log::lock_lost(&self.shared, self.node_id, lease, reason, held_for);
-        self.shared.publish(&ClusterEvent::LockLost {
-            key: lease.key().into(),
-            token: lease.token(),
+        self.shared.publish(&ClusterEvent::lock_lost(
+            lease.key().into(),
+            lease.token(),
             reason,
-        });
+        ));
     }
 
     /// Passes one of the node's lock events to the call or holder that it concerns.
@@ -356,6 +356,7 @@ impl LockCalls {
                 token,
                 until,
                 ttl,
+                ..
             } => {
                 let entry = self.entries.remove(&id);
                 let Some(Entry::Acquire(pending)) = entry else {
@@ -368,14 +369,14 @@ impl LockCalls {
                 let lease = Lease::new(id, key, token, ttl, pending.is_resumable, shared);
                 self.on_granted(now, pending, lease, until);
             }
-            LockEvent::Renewed { id, until } => {
+            LockEvent::Renewed { id, until, .. } => {
                 if let Some(Entry::Held(held)) = self.entries.get_mut(&id) {
                     let stop_at = held.lease.extend(now, until, node.is_lock_at_risk(id));
                     held.move_stop_timer(&mut self.stop_timers, stop_at);
                 }
             }
-            LockEvent::AtRisk { id, until } => self.on_at_risk(now, id, until),
-            LockEvent::Suspended { id } => {
+            LockEvent::AtRisk { id, until, .. } => self.on_at_risk(now, id, until),
+            LockEvent::Suspended { id, .. } => {
                 if let Some(Entry::Held(held)) = self.entries.get(&id) {
                     held.lease.set_at_risk();
                     log::lock_suspended(&self.shared, self.node_id, &held.lease);
@@ -391,37 +392,37 @@ impl LockCalls {
                 }
                 None => {}
             },
-            LockEvent::Failed { id, error } => self.on_failed(now, id, error),
-            LockEvent::Listed { id, page } => {
+            LockEvent::Failed { id, error, .. } => self.on_failed(now, id, error),
+            LockEvent::Listed { id, page, .. } => {
                 if let Some(Entry::List(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(page)));
                 }
             }
-            LockEvent::Changed { id } => {
+            LockEvent::Changed { id, .. } => {
                 if let Some(Entry::Watch(slot)) = self.entries.get(&id) {
                     slot.signal(Ok(()));
                 }
             }
-            LockEvent::Revoked { id, revoked } => {
+            LockEvent::Revoked { id, revoked, .. } => {
                 if let Some(Entry::Revoke(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(revoked)));
                 }
             }
-            LockEvent::RunsListed { id, runs } => {
+            LockEvent::RunsListed { id, runs, .. } => {
                 if let Some(Entry::ListRuns(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(runs)));
                 }
             }
-            LockEvent::RunRead { id, state } => {
+            LockEvent::RunRead { id, state, .. } => {
                 if let Some(Entry::ReadRun(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(Ok(state)));
                 }
             }
             LockEvent::ReleaseConfirmed { id, .. } => self.finish_release(id, true),
-            LockEvent::ReleaseUnconfirmed { id } => self.finish_release(id, false),
+            LockEvent::ReleaseUnconfirmed { id, .. } => self.finish_release(id, false),
             // All other releases were requested by `cancel` or `release`, which have already removed their
             // entries.
-            LockEvent::Released { id } => {
+            LockEvent::Released { id, .. } => {
                 if let Some(Entry::FinishRun(slot)) = self.entries.remove(&id) {
                     slot.finish(Some(true));
                 }
@@ -464,11 +465,11 @@ impl LockCalls {
 
         let left = until.saturating_since(now);
         log::lock_at_risk(&self.shared, self.node_id, lease, left);
-        self.shared.publish(&ClusterEvent::LockAtRisk {
-            key: lease.key().into(),
-            token: lease.token(),
+        self.shared.publish(&ClusterEvent::lock_at_risk(
+            lease.key().into(),
+            lease.token(),
             left,
-        });
+        ));
     }
 
     /// Tells a holder to stop. The entry stays, because the node keeps the lock until it is released or

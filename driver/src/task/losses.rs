@@ -22,10 +22,7 @@ struct Gap {
 
 impl Gap {
     fn to_event(&self) -> ClusterEvent {
-        ClusterEvent::MessagesLost {
-            from: self.from,
-            topic: Some(self.topic.clone()),
-        }
+        ClusterEvent::messages_lost(self.from, Some(self.topic.clone()))
     }
 }
 
@@ -57,6 +54,7 @@ impl PendingLosses {
         if let ClusterEvent::MessagesLost {
             from,
             topic: Some(topic),
+            ..
         } = &event
             && let Some(last) = mailboxes.latest_from(topic, *from)
         {
@@ -108,10 +106,7 @@ impl PendingLosses {
                 backlog.count = count;
                 backlog.overdue_at = Some(now + PATIENCE);
             } else if backlog.overdue_at.take_if(|at| *at <= now).is_some() {
-                publish(ClusterEvent::MessagesLost {
-                    from: gap.from,
-                    topic: None,
-                });
+                publish(ClusterEvent::messages_lost(gap.from, None));
             }
             true
         });

@@ -123,10 +123,10 @@ impl Messages {
                 Some(caller) => caller.slot.push(Outcome::Departed),
                 None => {}
             },
-            Event::Mark { id, feed } => self.on_mark(id, feed),
-            Event::SharedValue { feed, value } => self.unread.push_shared(feed, value),
-            Event::Value { id, value } => self.on_private_value(id, value),
-            Event::Outcome { id, from, result } => match self.callers.get(&id) {
+            Event::Mark { id, feed, .. } => self.on_mark(id, feed),
+            Event::SharedValue { feed, value, .. } => self.unread.push_shared(feed, value),
+            Event::Value { id, value, .. } => self.on_private_value(id, value),
+            Event::Outcome { id, from, result, .. } => match self.callers.get(&id) {
                 Some(caller) => caller
                     .slot
                     .push(Outcome::Answer(from, result.map_err(Into::into))),
@@ -136,7 +136,7 @@ impl Messages {
                     self.unread.end(id, error.into());
                 }
             },
-            Event::Finished { id, result } => {
+            Event::Finished { id, result, .. } => {
                 let last = result.err().map(|error| Outcome::Refused(error.into()));
                 self.finish(id, last);
             }
@@ -149,7 +149,7 @@ impl Messages {
                 }
                 log::pressure(&self.shared, node, &pressure);
             }
-            event => debug_assert!(false, "the driver does not know {event:?}"),
+            event => debug_assert!(false, "unexpected event: {event:?}"),
         }
 
         self.cancel_slow_subscriptions(node, now);

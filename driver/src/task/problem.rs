@@ -125,7 +125,12 @@ impl ProblemLog {
                 }
                 _ => true,
             };
-            log::problem_changed(status.id, problem, is_urgent);
+
+            // `check_grace` logs a grace period whose length is known.
+            let is_grace = problem == Some(&ConsensusProblem::Grace);
+            if !is_grace || remaining_grace(status).is_none() {
+                log::problem_changed(status.id, problem, is_urgent);
+            }
             self.problem = problem.cloned();
         }
 
@@ -134,7 +139,7 @@ impl ProblemLog {
 
     /// Logs the start of a grace period.
     fn check_grace(&mut self, status: &Status) {
-        let grace_left = status.consensus.grace_left.filter(|left| !left.is_zero());
+        let grace_left = remaining_grace(status);
         if let Some(left) = grace_left
             && !self.is_in_grace
         {
@@ -171,4 +176,9 @@ impl ProblemLog {
             );
         }
     }
+}
+
+/// Returns the rest of the grace period, if one is running and this node knows its length.
+fn remaining_grace(status: &Status) -> Option<Duration> {
+    status.consensus.grace_left.filter(|left| !left.is_zero())
 }

@@ -233,7 +233,7 @@ fn idle_node() -> (Cluster, Driver<FakeIo>, FakeIo) {
 fn flood_delays_neither_timers_nor_commands() {
     let io = FakeIo::default();
     // The seed never answers, so it is dialled again and again.
-    let config = Config::new(PEER).insecure().local();
+    let config = Config::default().seed(PEER).insecure().fast_timings();
     let (cluster, mut driver) = Driver::new(Setup::new(config, [7; 32]), io.clone()).unwrap();
     assert!(pass(&mut driver).0.is_pending());
 
@@ -477,7 +477,7 @@ fn only_slow_subscriber_loses_oldest_events() {
     drop(unused);
 
     let id = |i: u128| NodeId::from_bytes(i.to_be_bytes());
-    let event = |i| ClusterEvent::QuarantineEnded { id: id(i) };
+    let event = |i| ClusterEvent::quarantine_ended(id(i));
     block_on(async {
         for i in 0..5000 {
             driver

@@ -1,7 +1,7 @@
 //! Maintains the state that handles can read at any time, and notifies subscribers.
 
 use super::joins::PendingJoins;
-use crate::log;
+use crate::log::EventLog;
 use crate::shared::{Shared, View};
 use quorate_core::{ClusterEvent, Duration, Instant, Node, NotReady};
 
@@ -18,6 +18,7 @@ pub(crate) struct ViewUpdater {
     misconfigured: Option<NotReady>,
     copied_at: Instant,
     joins: PendingJoins,
+    log: EventLog,
 }
 
 impl ViewUpdater {
@@ -29,6 +30,7 @@ impl ViewUpdater {
             misconfigured: None,
             copied_at: now,
             joins: PendingJoins::default(),
+            log: EventLog::default(),
         }
     }
 
@@ -50,7 +52,7 @@ impl ViewUpdater {
         }
 
         self.joins
-            .handle_event(now, event, |event| announce(node, shared, &event));
+            .handle_event(now, event, |event| announce(&mut self.log, node, shared, &event));
     }
 
     /// Returns when [`Self::publish`] must be called next.
@@ -61,7 +63,7 @@ impl ViewUpdater {
     /// Updates the values that change without an event.
     pub(crate) fn publish(&mut self, node: &Node, shared: &Shared, now: Instant) {
         self.joins
-            .handle_timeout(now, |event| announce(node, shared, &event));
+            .handle_timeout(now, |event| announce(&mut self.log, node, shared, &event));
         self.set_quorum(shared, node.has_quorum());
         self.set_readiness(node, shared, now, self.ready);
 
@@ -115,7 +117,7 @@ impl ViewUpdater {
     }
 }
 
-fn announce(node: &Node, shared: &Shared, event: &ClusterEvent) {
-    log::cluster_event(node.id(), event);
+fn announce(log: &mut EventLog, node: &Node, shared: &Shared, event: &ClusterEvent) {
+    log.log(node, event);
     shared.publish(event);
 }

@@ -46,7 +46,8 @@ impl WitnessCaller {
         let Poll::Ready(answer) = future.poll(cx) else {
             return false;
         };
-        let answer = answer.unwrap_or_else(|panic| WitnessAnswer::Failed(format!("it panicked: {panic}")));
+        let answer =
+            answer.unwrap_or_else(|panic| WitnessAnswer::Failed(format!("client panicked: {panic}")));
 
         // Every write follows an answer, so refreshing the addresses here keeps them current in each write.
         node.set_local_addrs(&reachable_addrs(self.bound, &self.witness));

@@ -29,8 +29,9 @@ pub struct Answer<R> {
 /// them, so the compiler warns if you ignore the list:
 ///
 /// ```compile_fail
+/// # use quorate_driver as quorate;
 /// # #![deny(unused_must_use)]
-/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), quorate_driver::MessageError> {
+/// # async fn example(cluster: quorate::Cluster) -> Result<(), quorate::MessageError> {
 /// cluster.byte_topic("news").broadcast(&"hello".into()).await?;
 /// # Ok(())
 /// # }

@@ -10,7 +10,8 @@ use quorate_core::DeliveryError;
 /// This codec sends strings as plain UTF-8:
 ///
 /// ```
-/// use quorate_driver::{Bytes, Cluster, Codec, Topic, messages::HandlerError};
+/// # use quorate_driver as quorate;
+/// use quorate::{Bytes, Cluster, Codec, Topic, messages::HandlerError};
 ///
 /// struct Utf8;
 ///

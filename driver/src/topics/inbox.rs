@@ -1,6 +1,6 @@
 //! The inbox, through which the holder of a lock takes its requests.
 
-use super::{Format, Topic};
+use super::{Caller, Format, Topic};
 #[cfg(doc)]
 use crate::MessageError;
 use crate::locking::{Borrower, Lease};
@@ -11,7 +11,7 @@ use crate::sync::{AtomicBool, EventListener, Ordering};
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::task::AtomicWaker;
-use quorate_core::{DeliveryError, Duration, NodeId};
+use quorate_core::{DeliveryError, Duration};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 /// The default time that work with an inbox gets to save its state.
-pub(crate) const SAVE_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const FINISH_WITHIN: Duration = Duration::from_secs(10);
 
 impl<Q, R> Topic<Q, R> {
     /// Opens the inbox for this topic's requests to a [shard](crate::Shards::request) or a
@@ -35,12 +35,13 @@ impl<Q, R> Topic<Q, R> {
     /// opened an inbox, [`shutdown_within`](crate::Cluster::shutdown_within) waits until it is dropped.
     ///
     /// ```no_run
+    /// # use quorate_driver as quorate;
     /// # #[cfg(feature = "serde")]
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn load(lease: &quorate_driver::Lease) -> std::io::Result<u64> { Ok(0) }
-    /// # async fn save(lease: &quorate_driver::Lease, last: u64) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(cluster: quorate::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn load(lease: &quorate::Lease) -> std::io::Result<u64> { Ok(0) }
+    /// # async fn save(lease: &quorate::Lease, last: u64) -> std::io::Result<()> { Ok(()) }
     /// let ids = &cluster.topic::<(), u64>("next id");
-    /// let work = |lease: quorate_driver::Lease| async move {
+    /// let work = |lease: quorate::Lease| async move {
     ///     let mut last = load(&lease).await?;
     ///     let mut inbox = ids.inbox(&lease);
     ///     while let Some(((), reply)) = inbox.next().await {
@@ -62,7 +63,7 @@ impl<Q, R> Topic<Q, R> {
                 target: MESSAGES,
                 topic,
                 key = lease.key(),
-                "an inbox ends at once, because its lease is not that of a shard or a leader"
+                "closing an inbox whose lease does not belong to a shard or a leader"
             );
         }
 
@@ -330,9 +331,11 @@ pub struct Reply<R> {
 }
 
 impl<R> Reply<R> {
-    /// Returns the node that sent the request, which can be this node.
-    pub const fn sender(&self) -> NodeId {
-        self.responder.sender()
+    /// Returns where the request came from.
+    pub const fn caller(&self) -> Caller {
+        Caller {
+            from: self.responder.sender(),
+        }
     }
 
     /// Sends the reply without waiting. The value is discarded if the work has ended or the lock is not held.
@@ -355,7 +358,7 @@ impl<R> Reply<R> {
 impl<R> fmt::Debug for Reply<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reply")
-            .field("sender", &self.sender())
+            .field("caller", &self.caller())
             .finish_non_exhaustive()
     }
 }

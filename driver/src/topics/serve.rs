@@ -18,7 +18,8 @@ use std::task::{Context, Poll, ready};
 /// with `.into()`.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Tells a handler where its message came from.
+/// Where a message or a request came from. Handlers get it as an argument, and the readers of an inbox from
+/// [`Reply::caller`](crate::Reply::caller).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Caller {

@@ -27,7 +27,8 @@ pub struct SubscriberId(ReplyTo);
 /// cannot miss a change in between.
 ///
 /// ```no_run
-/// use quorate_driver::{Inbox, Subscribers, messages::HandlerError};
+/// # use quorate_driver as quorate;
+/// use quorate::{Inbox, Subscribers, messages::HandlerError};
 ///
 /// /// A request adds its amount to the counter. The amount 0 subscribes.
 /// async fn counter(_name: String, mut inbox: Inbox<i64, i64>) -> Result<(), HandlerError> {

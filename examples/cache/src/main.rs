@@ -3,10 +3,10 @@
 //!     cargo run -p cache
 //!
 //! ```text
-//! replica 3 reads "draft" 1000 times; queries to the database so far: 1
+//! replica 3 reads "draft" 1000 times; database queries so far: 1
 //! replica 3 is paused, and replica 1 writes "final"
-//! replica 3 continues, and notices after 27 ms that it has missed messages
-//! replica 3 reads "final" 1000 times; queries to the database so far: 2
+//! replica 3 resumes, and notices after 27 ms that it missed messages
+//! replica 3 reads "final" 1000 times; database queries so far: 2
 //! ```
 //!
 //! To keep the example small, all replicas run in this process, each on its own runtime.
@@ -69,7 +69,7 @@ impl Replica {
         }
 
         let queries = database.queries.get();
-        println!("replica 3 reads {row:?} 1000 times; queries to the database so far: {queries}");
+        println!("replica 3 reads {row:?} 1000 times; database queries so far: {queries}");
     }
 }
 
@@ -121,7 +121,7 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
         sleep(Duration::from_millis(1));
     }
     let elapsed = resumed.elapsed().as_millis();
-    println!("replica 3 continues, and notices after {elapsed} ms that it has missed messages");
+    println!("replica 3 resumes, and notices after {elapsed} ms that it missed messages");
     third.read_often(&database);
 
     // The nodes leave together, because one that left first would wait for a replacement.

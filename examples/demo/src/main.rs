@@ -11,7 +11,7 @@
 //!    replica 1 runs as process 6914 on 127.0.0.1:44602
 //!    replica 2 runs as process 6918 on 127.0.0.1:48572
 //!    replica 3 runs as process 6921 on 127.0.0.1:42319
-//!    replica 3 is elected as the coordinator, which orders the requests for locks
+//!    replica 3 is elected coordinator, and now orders all lock requests
 //!    replica 1 sends an encrypted request to the others, and both reply
 //!
 //! 2. They take turns at a lock. Each holder gets a higher number, its fencing token.
@@ -23,15 +23,15 @@
 //!    replica 2 writes to the store, which remembers the token
 //!    replica 2 releases the lock
 //!
-//! 3. A holder is killed. The lock becomes free when its lease of 2 s ends.
+//! 3. A holder is killed. The lock becomes free when its 2 s lease expires.
 //!    replica 1 gets the lock with token 1798254169025738
 //!    replica 2 waits for the lock
 //!    replica 1 is killed
 //!    replica 2 gets the lock with token 1798254169025739
 //!    replica 2 releases the lock
-//!    replica 1 starts again as process 7061
+//!    replica 1 restarts as process 7061
 //!
-//! 4. The coordinator is killed. The other two are a majority, so they go on.
+//! 4. The coordinator is killed. The other two are a majority, so they carry on.
 //!    replica 1 gets the lock with token 1798254169025740
 //!    replica 3 is killed
 //!    replica 2 waits for the lock
@@ -39,7 +39,7 @@
 //!    replica 1 releases the lock
 //!    replica 2 gets the lock with token 1798254169025741
 //!    replica 2 releases the lock
-//!    replica 3 starts again as process 7092
+//!    replica 3 restarts as process 7092
 //!
 //! 5. A holder freezes just before a write. Its token protects the store.
 //!    replica 2 gets the lock with token 1798254169025742
@@ -51,7 +51,7 @@
 //!    the store REFUSES that write, because it has seen a higher token
 //!    replica 2 checks again, and sees that it has lost the lock
 //!
-//! All promises held: one lease at a time, rising tokens, and no write of a stale holder.
+//! All promises held: one lease at a time, increasing tokens, and no writes by a stale holder.
 //! ```
 
 mod process;
@@ -116,16 +116,16 @@ fn play(witness: PathBuf) -> Result {
     println!("\n2. They take turns at a lock. Each holder gets a higher number, its fencing token.");
     demo.take_turns()?;
 
-    println!("\n3. A holder is killed. The lock becomes free when its lease of 2 s ends.");
+    println!("\n3. A holder is killed. The lock becomes free when its 2 s lease expires.");
     demo.kill_holder()?;
 
-    println!("\n4. The coordinator is killed. The other two are a majority, so they go on.");
+    println!("\n4. The coordinator is killed. The other two are a majority, so they carry on.");
     demo.kill_coordinator()?;
 
     println!("\n5. A holder freezes just before a write. Its token protects the store.");
     demo.freeze_holder()?;
 
-    println!("\nAll promises held: one lease at a time, rising tokens, and no write of a stale holder.");
+    println!("\nAll promises held: one lease at a time, increasing tokens, and no writes by a stale holder.");
     Ok(())
 }
 
@@ -163,7 +163,7 @@ impl Demo {
         }
 
         let [coordinator, other, _] = demo.await_roles()?;
-        demo.replicas[coordinator].say("is elected as the coordinator, which orders the requests for locks");
+        demo.replicas[coordinator].say("is elected coordinator, and now orders all lock requests");
 
         let replies: usize = demo.replicas[other].ask("greet")?;
         ensure(replies == 2, "all replicas answer a request")?;
@@ -199,7 +199,7 @@ impl Demo {
         self.await_grant(waiter)?;
         ensure(
             Instant::now() >= lease_end,
-            "the next grant waits for the end of the lease",
+            "the next grant waits for the lease to expire",
         )?;
 
         self.release(waiter)?;
@@ -215,7 +215,7 @@ impl Demo {
         self.replicas[holder].ask::<String>("await-new-coordinator")?;
 
         let is_kept = self.replicas[holder].ask("is-held")? && self.replicas[waiter].is_silent();
-        ensure(is_kept, "a lock survives the coordinator")?;
+        ensure(is_kept, "a lock survives a coordinator crash")?;
         self.replicas[holder].say("still holds the lock after a new coordinator is elected");
 
         self.release(holder)?;
@@ -237,7 +237,7 @@ impl Demo {
         self.await_grant(waiter)?;
         ensure(
             Instant::now() >= lease_end,
-            "the next grant waits for the end of the lease",
+            "the next grant waits for the lease to expire",
         )?;
         self.write(waiter)?;
 
@@ -247,7 +247,7 @@ impl Demo {
         println!("   the store REFUSES that write, because it has seen a higher token");
         ensure(
             !self.replicas[holder].ask::<bool>("is-held")?,
-            "a holder notices its loss",
+            "a holder notices that it lost the lock",
         )?;
         self.replicas[holder].say("checks again, and sees that it has lost the lock");
         Ok(())
@@ -275,7 +275,7 @@ impl Demo {
     fn restart(&mut self, index: usize) -> Result {
         let old = self.replicas.remove(index);
         let new = Process::start(index + 1, old.addr(), &self.witness, &self.key)?;
-        new.say(format!("starts again as process {}", new.id()));
+        new.say(format!("restarts as process {}", new.id()));
         self.replicas.insert(index, new);
         Ok(())
     }

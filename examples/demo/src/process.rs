@@ -31,8 +31,8 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let orders = child.stdin.take().ok_or("the replica has no input")?;
-        let output = child.stdout.take().ok_or("the replica has no output")?;
+        let orders = child.stdin.take().ok_or("failed to open the replica's stdin")?;
+        let output = child.stdout.take().ok_or("failed to open the replica's stdout")?;
 
         // A read from a pipe cannot time out, so a thread forwards the lines to a channel.
         let (sender, answers) = mpsc::channel();
@@ -84,7 +84,7 @@ impl Process {
             .map_err(|error| format!("replica {number} did not answer: {error}"))?;
 
         line.parse()
-            .map_err(|_| format!("replica {number} answered {line:?}").into())
+            .map_err(|_| format!("unexpected reply from replica {number}: {line:?}").into())
     }
 
     /// Waits briefly, and returns whether the replica is still running and has not answered.

@@ -47,7 +47,7 @@ async fn serve(cluster: Cluster) -> Result {
                 let guard = cluster.lock("orders/export").ttl(lease).acquire().await?;
                 hold(&cluster, guard, &mut orders).await?;
             }
-            _ => return Err(format!("unknown order {order:?}").into()),
+            _ => return Err(format!("unknown command {order:?}").into()),
         }
     }
     Ok(())
@@ -82,7 +82,7 @@ async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceive
                 println!("elected");
             }
             "release" => break,
-            _ => return Err(format!("unknown order {order:?}").into()),
+            _ => return Err(format!("unknown command {order:?}").into()),
         }
     }
 
@@ -98,6 +98,7 @@ async fn coordinator(cluster: &Cluster) -> Result<Option<NodeId>> {
 /// Returns this replica's role. That is `starting` until it knows a coordinator and three live voters, and is
 /// one of those voters.
 async fn role(cluster: &Cluster) -> Result<&'static str> {
+    // A service has no use for these hidden diagnostics. The demo reads them to time its faults.
     let consensus = cluster.status().await?.consensus;
 
     let is_alive = |node| node == cluster.id() || cluster.member(node).is_some();

@@ -13,7 +13,7 @@ const SCHEMA: &str = "
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Another replica has held the lock since this token was granted.
-    #[error("token {0} is refused: a later holder was here")]
+    #[error("token {0} is stale: the database has seen a newer one")]
     Stale(u64),
     /// The database failed.
     #[error(transparent)]

@@ -3,13 +3,13 @@
 //!     cargo run -p nightly_job
 //!
 //! ```text
-//! night 1: replica 2 calculates
-//! night 2: replica 1 calculates
-//! replica 1 is killed
-//! night 2: replica 3 calculates
-//! night 3: replica 3 calculates
-//! a late write of replica 1: token 1797987331429044 is refused: a later holder was here
-//! reports of the nights [1, 2, 3]
+//! night 1: replica 2 is computing the report
+//! night 2: replica 1 is computing the report
+//! killing replica 1
+//! night 2: replica 3 is computing the report
+//! night 3: replica 3 is computing the report
+//! late write by replica 1 rejected: token 1797987331429044 is stale: the database has seen a newer one
+//! nights with a report: [1, 2, 3]
 //! ```
 //!
 //! To keep the example small, all replicas run in this process, each on its own runtime.
@@ -131,11 +131,14 @@ fn play() -> Result<(), Box<dyn std::error::Error>> {
     // This loop ends when all replicas have ended, and so dropped their senders.
     let mut killed = None;
     for begun in begun {
-        println!("night {}: replica {} calculates", begun.night, begun.replica);
+        println!(
+            "night {}: replica {} is computing the report",
+            begun.night, begun.replica
+        );
         if begun.night == 2 && killed.is_none() {
             // Dropping the runtime stops the replica in the middle of its work.
             drop(runtimes.remove(&begun.replica));
-            println!("replica {} is killed", begun.replica);
+            println!("killing replica {}", begun.replica);
             killed = Some(begun);
         }
     }
@@ -144,10 +147,10 @@ fn play() -> Result<(), Box<dyn std::error::Error>> {
     if let Some(killed) = killed
         && let Err(refused) = database.insert_report(killed.token, killed.night, 42)
     {
-        println!("a late write of replica {}: {refused}", killed.replica);
+        println!("late write by replica {} rejected: {refused}", killed.replica);
     }
 
-    println!("reports of the nights {:?}", database.nights()?);
+    println!("nights with a report: {:?}", database.nights()?);
     fs::remove_dir_all(directory)?;
     Ok(())
 }

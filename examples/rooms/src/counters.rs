@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub static REQUESTS_FAILED: Counter = Counter::new(
     "rooms_requests_failed_total",
-    "Messages and visits that their room did not answer.",
+    "Posts and visits that got no reply from their room.",
 );
 pub static WATCHERS_REFUSED: Counter = Counter::new(
     "rooms_watchers_refused_total",
-    "Watchers that were told to try again, because of their limit or because the room was unavailable.",
+    "Watchers that were told to retry, because the watcher limit was reached or the room was unavailable.",
 );
 pub static CONNECTION_LIMIT_REACHED: Counter = Counter::new(
     "rooms_connection_limit_reached_total",
-    "Times that a port stopped accepting clients, because all of its connections were in use.",
+    "Number of times a port stopped accepting clients because all of its connections were in use.",
 );
 
 /// Returns all counters in the Prometheus text format.

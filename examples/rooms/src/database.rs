@@ -88,7 +88,7 @@ impl Database {
         // A room without a row is empty, and has no version yet.
         let (highest, version, messages, visits) = row.unwrap_or((token, None, 0, 0));
         if highest > token {
-            return Err("the room has a later owner".into());
+            return Err("the room has a newer owner".into());
         }
 
         Ok(Room {
@@ -133,7 +133,7 @@ impl Database {
             .fetch_optional(&self.pool)
             .await?;
 
-        room.version = Some(version.ok_or("another instance has the room")?);
+        room.version = Some(version.ok_or("another instance owns the room")?);
         Ok(())
     }
 
@@ -181,7 +181,7 @@ impl Database {
             if parked {
                 tracing::error!(
                     id = message.id,
-                    "a message is parked after three attempts; reset `parked` and `attempts` to retry it"
+                    "parked a message after three attempts; reset `parked` and `attempts` to retry it"
                 );
                 continue;
             }

@@ -73,7 +73,7 @@ pub fn router(service: Service) -> Router {
 /// batch.
 fn check(field: &str, text: &str, max: usize) -> Result<(), Refusal> {
     if !(1..=max).contains(&text.len()) || text.contains(['\0', '\r']) {
-        let error = format!("the {field} is {text:?}; allowed: 1 to {max} bytes without U+0000 and U+000D\n");
+        let error = format!("{field} must be 1 to {max} bytes long, without NUL or CR, got {text:?}\n");
         return Err((StatusCode::BAD_REQUEST, error));
     }
     Ok(())
@@ -123,12 +123,12 @@ async fn ask(service: &Service, name: &str, request: Request) -> Result<String, 
         // quorate's errors name replicas and can quote the database, so they are not for anonymous clients.
         Err(error) => {
             REQUESTS_FAILED.increment();
-            tracing::debug!(%error, "a request has failed");
+            tracing::debug!(%error, "request failed");
 
             if error.may_have_run() {
                 Err((
                     StatusCode::INTERNAL_SERVER_ERROR,
-                    "the room has not answered\n".into(),
+                    "the room did not respond\n".into(),
                 ))
             } else {
                 Err((
@@ -168,7 +168,7 @@ async fn watch(
         Ok(events) => events,
         Err(error) => {
             WATCHERS_REFUSED.increment();
-            tracing::debug!(%error, "cannot watch a room");
+            tracing::debug!(%error, "failed to watch a room");
             stream::once(ready(Event::default().retry(RETRY_AFTER_ERROR))).boxed()
         }
     };
@@ -188,7 +188,7 @@ async fn subscribe(
 
     let mut values = service.rooms.subscribe(&name, &Request::Watch { user }).await?;
     let Some(Response::Welcome { messages, people }) = values.next().await.transpose()? else {
-        return Err("the first value is not a welcome".into());
+        return Err("expected a welcome as the first value".into());
     };
     let welcome = Event::default().retry(RETRY).event("people").json_data(people)?;
 
@@ -210,7 +210,7 @@ async fn subscribe(
         .chain(old)
         .chain(stream::once(ready(Ok(caught_up))))
         .chain(new)
-        .inspect_err(|error| tracing::debug!(%error, "a watcher's stream has ended"))
+        .inspect_err(|error| tracing::debug!(%error, "watcher stream ended"))
         .scan(permit, |_permit, event| ready(event.ok()));
     Ok(events.boxed())
 }

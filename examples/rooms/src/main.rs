@@ -67,7 +67,7 @@ async fn run() -> Result<(), HandlerError> {
 
     let cluster = &quorate::start(Config::from_env()?).await?;
     println!(
-        "serves {}, node at {}",
+        "listening on {}, node at {}",
         public.local_addr()?,
         cluster.local_addr()
     );
@@ -117,7 +117,7 @@ async fn run() -> Result<(), HandlerError> {
 fn setting<T: FromStr<Err: Display>>(name: &str, default: &str) -> Result<T, String> {
     let text = env::var(name).unwrap_or(default.into());
     text.parse()
-        .map_err(|error| format!("{name} is {text:?}: {error}"))
+        .map_err(|error| format!("invalid {name} {text:?}: {error}"))
 }
 
 /// Raises the limit on open files, which Kubernetes cannot do for a pod. Returns how many clients fit into it.
@@ -127,13 +127,13 @@ fn max_connections() -> Result<u32, HandlerError> {
 
     let minimum = 2 * RESERVED_FILES;
     if limit < minimum {
-        return Err(format!("OPEN_FILES and the system allow {limit} open files; needed: {minimum}").into());
+        return Err(format!("need {minimum} open files, but OPEN_FILES and the system allow {limit}").into());
     }
     if limit < wanted {
         tracing::warn!(
             limit,
             wanted,
-            "the system allows fewer open files than OPEN_FILES"
+            "the system's open file limit is lower than OPEN_FILES"
         );
     }
     Ok(u32::try_from(limit - RESERVED_FILES)?)

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! 40 runs: 371 nights have a report, and none has two
-//! 5 late calls of former holders were refused
+//! 5 late calls from former holders were refused
 //! ```
 //!
 //! With `-- --forget`, the database accepts late calls. The simulator then finds a night that was done twice,
@@ -123,7 +123,8 @@ fn check_reports(env: Env) -> Result<(), String> {
 
 fn run(forget: bool) -> Result<Summary, Box<Failure>> {
     // Many faults outlast this lease, so a holder can lose the lock.
-    let config = Config::new("reports.svc.local")
+    let config = Config::default()
+        .seed("reports.svc.local")
         .locks(Locks::cluster_size(3))
         .max_ttl(Duration::from_secs(2));
 
@@ -144,7 +145,7 @@ fn main() -> ExitCode {
             let runs = summary.runs;
             let reports = count(REPORTS);
             println!("{runs} runs: {reports} nights have a report, and none has two");
-            println!("{} late calls of former holders were refused", count(REFUSED));
+            println!("{} late calls from former holders were refused", count(REFUSED));
             ExitCode::SUCCESS
         }
         Err(failure) => {

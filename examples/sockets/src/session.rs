@@ -43,7 +43,7 @@ impl Session {
         let code = match result {
             Ok(()) => close_code::RESTART,
             Err(error) => {
-                eprintln!("closing the socket of {:?}: {error}", self.client);
+                eprintln!("closing the socket for {:?}: {error}", self.client);
                 close_code::ERROR
             }
         };
@@ -64,7 +64,7 @@ impl Session {
             // Each subscription starts with a snapshot, which makes up for any missed events.
             let mut events = match self.boards.subscribe(&self.board, &watch).await {
                 Ok(events) => events,
-                Err(error) if error.is_transient() => {
+                Err(error) if error.retry_after().is_some() => {
                     sleep(RETRY_PAUSE).await;
                     continue;
                 }
@@ -75,7 +75,7 @@ impl Session {
                 let message = tokio::select! {
                     event = events.next() => match event {
                         Some(Ok(event)) => Message::text(serde_json::to_string(&event)?),
-                        Some(Err(error)) if !error.is_transient() => return Err(error.into()),
+                        Some(Err(error)) if error.retry_after().is_none() => return Err(error.into()),
                         Some(Err(_)) | None => break,
                     },
                     _ = pings.tick() => Message::Ping(Default::default()),
@@ -117,9 +117,9 @@ impl Session {
         loop {
             match self.boards.request(&self.board, &request).await {
                 Ok(Event::Saved { seq: saved }) if saved >= seq => return Ok(()),
-                Ok(_) => return Err(format!("edit {seq} has arrived before an earlier one").into()),
+                Ok(_) => return Err(format!("edit {seq} arrived out of order").into()),
                 // The edit may have run, but the board ignores a duplicate.
-                Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
+                Err(error) if error.retry_after().is_some() => sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(error.into()),
             }
         }

@@ -57,7 +57,7 @@ async fn start() -> [Replica; 3] {
     }
 
     for replica in &replicas {
-        while replica.cluster.stats().await.unwrap().shards_running < SHARDS / 3 {
+        while replica.cluster.stats().await.unwrap().get("shards_running") < Some(SHARDS / 3) {
             sleep(Duration::from_millis(50)).await;
         }
     }

@@ -540,11 +540,11 @@ impl Consensus {
                     observed.quarantined.insert(*id);
                 }
             }
-            ClusterEvent::QuarantineEnded { id } => {
+            ClusterEvent::QuarantineEnded { id, .. } => {
                 observed.quarantined.remove(id);
             }
             ClusterEvent::ConflictDetected { .. } => self.tally.count(Situation::Conflict),
-            ClusterEvent::BootstrapRefused { reason } => self.tally.count(match reason {
+            ClusterEvent::BootstrapRefused { reason, .. } => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
                 _ => Situation::RefusedForSettings,
             }),

@@ -277,13 +277,15 @@ impl LockChecker {
                 until,
                 ..
             } => self.on_granted(world, node, id, key, token, until),
-            LockEvent::Renewed { id, until } => self.on_renewed(world, node, id, until),
-            LockEvent::Suspended { id } => self.on_suspended(world, node, id),
-            LockEvent::Changed { id } => self.on_changed(world, node, id),
-            LockEvent::Failed { id, error } if self.has_query(node, id) => self.query_failed(node, id, error),
-            LockEvent::Failed { id, error } => self.on_failed(world, node, id, error),
-            LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
-            LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
+            LockEvent::Renewed { id, until, .. } => self.on_renewed(world, node, id, until),
+            LockEvent::Suspended { id, .. } => self.on_suspended(world, node, id),
+            LockEvent::Changed { id, .. } => self.on_changed(world, node, id),
+            LockEvent::Failed { id, error, .. } if self.has_query(node, id) => {
+                self.query_failed(node, id, error)
+            }
+            LockEvent::Failed { id, error, .. } => self.on_failed(world, node, id, error),
+            LockEvent::Listed { id, ref page, .. } => self.on_listed(world, node, id, page),
+            LockEvent::Revoked { id, revoked, .. } => self.on_revoked(world, node, id, revoked),
             LockEvent::RunRead { id, .. } => self.on_run_read(node, id),
             LockEvent::RunsListed { id, .. } => self.on_runs_listed(node, id),
             LockEvent::ReleaseConfirmed { token, .. } => self.on_release_confirmed(world, node, token),
@@ -293,7 +295,9 @@ impl LockChecker {
                 Ok(())
             }
             // The application may continue until it releases the lock or the lease ends.
-            LockEvent::Stop { id, reason, until } => {
+            LockEvent::Stop {
+                id, reason, until, ..
+            } => {
                 self.count_end(reason);
                 let local_lease = self.local_lease(node, id)?;
                 local_lease.must_stop = true;
@@ -303,8 +307,10 @@ impl LockChecker {
                     "{node} must stop using {id:?} only after its local lease expires"
                 )
             }
-            LockEvent::Lost { id, token, reason } => self.on_lost(world, node, id, token, reason),
-            LockEvent::Released { id } => self.on_released(node, id),
+            LockEvent::Lost {
+                id, token, reason, ..
+            } => self.on_lost(world, node, id, token, reason),
+            LockEvent::Released { id, .. } => self.on_released(node, id),
             _ => Ok(()),
         }
     }

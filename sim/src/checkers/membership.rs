@@ -48,12 +48,12 @@ impl Reported {
                     "{node} reports that {subject} changed, which it does not list"
                 )
             }
-            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason, .. }) => {
                 self.on_left(world, node, member.id, *reason)
             }
-            &Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, present }) => {
-                self.on_quorum(world, node, has_quorum, present)
-            }
+            &Event::Cluster(ClusterEvent::QuorumChanged {
+                has_quorum, present, ..
+            }) => self.on_quorum(world, node, has_quorum, present),
             Event::Cluster(ClusterEvent::Ready) => {
                 let was_ready = std::mem::replace(&mut self.is_ready, true);
                 check!(

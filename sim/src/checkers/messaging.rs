@@ -255,9 +255,11 @@ impl Messaging {
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) -> Result<(), String> {
         match event {
             Event::Departed(id) => return self.on_departed(world, node, *id),
-            Event::Outcome { id, from, result } => return self.on_outcome(world, node, *id, *from, result),
+            Event::Outcome { id, from, result, .. } => {
+                return self.on_outcome(world, node, *id, *from, result);
+            }
             Event::Value { id, .. } => return self.on_received_value(node, *id),
-            Event::Finished { id, result } => return self.on_finished(world, node, *id, result),
+            Event::Finished { id, result, .. } => return self.on_finished(world, node, *id, result),
             Event::Cluster(ClusterEvent::MessagesLost { from, .. }) => {
                 if let Some(from) = world.find(*from) {
                     self.state(from).channel(node).unreported_loss = None;
@@ -269,7 +271,7 @@ impl Messaging {
                     self.state(node).channel(other).is_absent = false;
                 }
             }
-            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason, .. }) => {
                 self.state(node).members.remove(&member.id);
                 if let Some(other) = world.find(member.id) {
                     self.state(node).channel(other).is_absent = *reason != LeaveReason::Left;

@@ -168,7 +168,7 @@ impl Promises {
                     .insert(HolderId { node, id });
                 self.check(world, key)
             }
-            LockEvent::Renewed { id, until } => {
+            LockEvent::Renewed { id, until, .. } => {
                 let holder = HolderId { node, id };
                 let Some(promise) = self.promises.get(&holder) else {
                     return Ok(());

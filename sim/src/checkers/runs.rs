@@ -323,8 +323,8 @@ impl Runs {
                 };
                 self.held.insert((node, id), held);
             }
-            LockEvent::RunRead { id, state } => return self.on_read(world, node, id, state.finished),
-            LockEvent::Released { id } => self.on_released(world, node, id),
+            LockEvent::RunRead { id, state, .. } => return self.on_read(world, node, id, state.finished),
+            LockEvent::Released { id, .. } => self.on_released(world, node, id),
             LockEvent::Lost { id, .. } => {
                 if let Some(held) = self.held.remove(&(node, id))
                     && let Some(due) = held.finished

@@ -6,7 +6,7 @@ const MAX_LISTED_FAULTS = 4;
 
 /** Fills the header. `goTo` is called with a violation or a fault that the reader chooses. */
 function showHeader(goTo) {
-  document.title = run.title || "A run of quorate";
+  document.title = run.title || "quorate simulation";
   $("title").textContent = document.title;
   const fact = (name, value) => make("span", "", `${name} `, make("b", "", String(value)));
   $("facts").append(fact("seed", run.seed), fact("trace hash", run.traceHash));

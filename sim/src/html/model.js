@@ -113,10 +113,10 @@ function viewAt(process, t) {
 /** How right a view can be, the worst first. */
 const VIEWS = ["alone", "misses", "ghost", "suspects", "right"];
 const VIEW_TEXTS = {
-  right: "lists exactly the members that live",
-  suspects: "lists the right ones, and suspects some",
-  ghost: "lists somebody who is gone, or is no member",
-  misses: "misses a running member",
+  right: "lists exactly the live members",
+  suspects: "lists the right members, but suspects some",
+  ghost: "lists a process that is gone or is not a member",
+  misses: "is missing a running member",
   alone: "lists nobody",
 };
 
@@ -228,14 +228,14 @@ function particulars(entry) {
   if (entry.type === "fault") {
     return [
       ["from", at],
-      ["to", entry.open ? "goes on" : timeText(entry.end, 1_000)],
+      ["to", entry.open ? "ongoing" : timeText(entry.end, 1_000)],
       ["lasting", spanText(entry.end - entry.at)],
       ["particulars", entry.text],
     ];
   }
   const rows = [
     ["number", `${entry.number} (copies have the same)`],
-    ["from", `${entry.sender === NONE ? "nobody of this run" : labelOf(entry.sender)}, address ${entry.source}`],
+    ["from", `${entry.sender === NONE ? "outside this run" : labelOf(entry.sender)}, address ${entry.source}`],
     ["to", `${endText(entry.receiver, entry.to)}, address ${entry.target}`],
     ["sent", at],
     ["outcome", run.outcomes[entry.outcome]],

@@ -35,7 +35,7 @@ function showLegend(colours, hidden, changed) {
     if (present.length === 0) return;
     const set = hidden[key];
     const all = make("button", "all", title);
-    all.title = "Show all of these, or none";
+    all.title = "Show or hide all";
     all.onclick = () => {
       const none = present.every(({ number }) => !set.has(number));
       present.forEach(({ number }) => (none ? set.add(number) : set.delete(number)));
@@ -75,8 +75,8 @@ function showLegend(colours, hidden, changed) {
 
 const CELLS = { self: "·", right: "●", suspect: "◐", misses: "○", ghost: "✝", absent: "" };
 const CELL_TEXTS = {
-  self: "itself", right: "lists it", suspect: "lists it, and suspects it", misses: "does not list it, although it runs",
-  ghost: "lists it, though it is gone or no member", absent: "does not list it, rightly",
+  self: "itself", right: "lists it", suspect: "lists it, but suspects it", misses: "does not list it, but should",
+  ghost: "lists it, but it is gone or not a member", absent: "correctly does not list it",
 };
 /** More processes than these have no room in a table. */
 const MAX_TABLE = 16;

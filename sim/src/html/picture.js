@@ -108,7 +108,7 @@ class Picture {
   labelGaps(at, colours) {
     for (const [from, to] of run.gaps) {
       const style = { colour: colours.dim, until: at(to), gap: 6 };
-      this.labels.add(["datagrams left out"], Math.max(this.left, at(from)) + 4, this.top + 9, style);
+      this.labels.add(["datagrams omitted"], Math.max(this.left, at(from)) + 4, this.top + 9, style);
     }
   }
 

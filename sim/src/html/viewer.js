@@ -228,20 +228,20 @@ const ACTIONS = {
 
 /** Keys, what they do, and how that is said in the help. */
 const KEYS = [
-  [["ArrowRight"], "next", "→", "next thing that is shown"],
+  [["ArrowRight"], "next", "→", "next visible item"],
   [["ArrowLeft"], "previous", "←", "previous one"],
   [["Shift+ArrowRight"], "nextOnHost", "Shift →", "next one on the same host"],
   [["Shift+ArrowLeft"], "previousOnHost", "Shift ←", "previous one on the same host"],
-  [["+", "="], "zoomIn", "+", "zoom in (also the wheel, and a double click)"],
+  [["+", "="], "zoomIn", "+", "zoom in (or scroll, or double-click)"],
   [["-", "_"], "zoomOut", "−", "zoom out"],
   [["0"], "whole", "0", "the whole run"],
-  [["a", ","], "left", "A", "move left (also drag, and Shift with the wheel)"],
-  [["d", "."], "right", "D", "move right"],
-  [["f"], "nextFault", "F", "next begin or end of a fault"],
+  [["a", ","], "left", "A", "pan left (or drag, or Shift-scroll)"],
+  [["d", "."], "right", "D", "pan right"],
+  [["f"], "nextFault", "F", "next start or end of a fault"],
   [["Shift+F"], "previousFault", "Shift F", "previous one"],
   [["v"], "violation", "V", "the violation"],
   [["/"], "search", "/", "filter"],
-  [["Escape"], "clear", "Esc", "choose nothing"],
+  [["Escape"], "clear", "Esc", "clear the selection"],
   [["?", "Shift+?"], "help", "?", "this help"],
 ];
 

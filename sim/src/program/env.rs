@@ -177,7 +177,7 @@ impl Env {
     /// # Panics
     /// If called outside a simulated task.
     pub fn current() -> Self {
-        Self::try_current().expect("a simulated task is running on this thread")
+        Self::try_current().expect("must be called from a simulated task")
     }
 
     /// Returns the environment of the current task, if any. Must not panic, because the panic hook calls it.
@@ -414,7 +414,7 @@ impl Env {
             context.spawned.push(NewTask { turn, task });
             true
         });
-        assert!(is_in_task, "a simulated task is running on this thread");
+        assert!(is_in_task, "must be called from a simulated task");
 
         Task { shared, waker }
     }
@@ -510,7 +510,7 @@ impl std::fmt::Debug for Env {
 
 /// A future that waits until a given time. See [`Env::sleep`].
 #[derive(Debug)]
-#[must_use = "a future does not wait before its first poll"]
+#[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Sleep {
     env: Env,
     at: Instant,
@@ -547,7 +547,7 @@ impl Drop for Sleep {
 
 /// A future that starts a node. See [`Env::start`]. Nothing starts before the first poll.
 #[derive(Debug)]
-#[must_use = "a future starts nothing before its first poll"]
+#[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Start {
     hub: Arc<Hub>,
     /// `None` once the request has been sent.

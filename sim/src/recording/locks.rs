@@ -38,7 +38,7 @@ impl Recording {
                 let number = self.start_period(key, token, node, Source::LocalLease);
                 self.open_periods.local_leases.insert((node, id), number);
             }
-            LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
+            LockEvent::Lost { id, .. } | LockEvent::Released { id, .. } => {
                 if let Some(number) = self.open_periods.local_leases.remove(&(node, id)) {
                     self.end_period(number);
                 }

@@ -329,8 +329,8 @@ fn texts_are_short_and_name_processes() {
     let find = |label: &str| recording(&sim).traffic.iter().find(|item| item.label == label);
     let sent = find("send to 1a").expect("the command was seen");
     assert!(sent.detail.contains("100000 bytes \"\\xff"), "{}", sent.detail);
-    assert!(find("answer of 1a").is_some_and(|item| item.class == Class::Outcome));
-    assert!(find("message of 0a").is_some_and(|item| item.node == Some(b)));
+    assert!(find("reply from 1a").is_some_and(|item| item.class == Class::Outcome));
+    assert!(find("message from 0a").is_some_and(|item| item.node == Some(b)));
     assert!(recording(&sim).events.iter().all(|item| item.detail.len() <= 410));
 
     let long = text::short("é".repeat(1_000));
@@ -352,16 +352,12 @@ fn texts_are_short_and_name_processes() {
 fn label_says_what_happened_when_event_is_rare() {
     use quorate_core::{ClusterEvent, LostReason};
     let describe = |event| text::event(&Event::Cluster(event), |_| unreachable!("no process is named"));
-    let lost = ClusterEvent::LockLost {
-        key: "report".into(),
-        token: 7,
-        reason: LostReason::Expired,
-    };
+    let lost = ClusterEvent::lock_lost("report".into(), 7, LostReason::Expired);
     assert_eq!(describe(lost).label, "loses report");
     assert_eq!(describe(ClusterEvent::Lagged(3)).label, "lagged");
     let Description { label, detail, .. } = describe(ClusterEvent::WitnessRecovered);
     assert_eq!(label, "witness recovered");
-    assert_eq!(detail, "the witness works again");
+    assert_eq!(detail, "the witness recovered");
 }
 
 #[test]
@@ -371,7 +367,7 @@ fn change_of_watched_lock_is_not_trouble() {
     let id = sim
         .with(NodeIndex(0), |cx| cx.lock(LockRequest::new("report")))
         .unwrap();
-    let changed = Event::Lock(LockEvent::Changed { id });
+    let changed = Event::Lock(LockEvent::changed(id));
     let Description { class, label, .. } = text::event(&changed, |_| unreachable!("no process is named"));
     assert_eq!((class, label.as_str()), (Class::Outcome, "watched lock changed"));
 }

@@ -106,14 +106,16 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> Descripti
             id,
             from,
             result: Ok(reply),
+            ..
         } => {
             let detail = format!("{id:?}: {}", payload(reply));
-            Description::new(Class::Outcome, format!("answer of {}", name(*from)), detail)
+            Description::new(Class::Outcome, format!("reply from {}", name(*from)), detail)
         }
         Event::Outcome {
             id,
             from,
             result: Err(error),
+            ..
         } => Description::new(
             Class::Failure,
             format!("message to {} failed", name(*from)),
@@ -122,6 +124,7 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> Descripti
         Event::Finished {
             id,
             result: Err(error),
+            ..
         } => Description::new(
             Class::Failure,
             "broadcast failed".into(),
@@ -143,6 +146,7 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> Descr
         ClusterEvent::MemberLeft {
             member: subject,
             reason,
+            ..
         } => {
             let text = match reason {
                 LeaveReason::Left => "left",
@@ -157,60 +161,63 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> Descr
                 member(subject),
             )
         }
-        ClusterEvent::QuorumChanged { has_quorum, present } => {
+        ClusterEvent::QuorumChanged {
+            has_quorum, present, ..
+        } => {
             let text = if *has_quorum { "quorum" } else { "no quorum" };
             let detail = format!("{present} live voters known");
             Description::new(Class::Quorum, format!("{text} ({present})"), detail)
         }
-        ClusterEvent::Ready => {
-            Description::new(Class::Process, "ready".into(), "all seeds were tried".into())
-        }
+        ClusterEvent::Ready => Description::new(Class::Process, "ready".into(), "discovery finished".into()),
         ClusterEvent::ResolveFailed { host, .. } => {
             Description::new(Class::Trouble, "name not resolved".into(), host.clone())
         }
-        ClusterEvent::Quarantined { id, addr, reasons } => {
+        ClusterEvent::Quarantined {
+            id, addr, reasons, ..
+        } => {
             let reasons: Vec<_> = reasons.iter().map(ToString::to_string).collect();
             let detail = format!("{id} at {addr}: {}", reasons.join("; "));
             Description::new(Class::Trouble, format!("quarantines {}", name(*id)), detail)
         }
-        ClusterEvent::QuarantineEnded { id } => Description::new(
+        ClusterEvent::QuarantineEnded { id, .. } => Description::new(
             Class::Trouble,
             format!("quarantine of {} ended", name(*id)),
             id.to_string(),
         ),
-        ClusterEvent::UnknownKey { addr, key } => {
+        ClusterEvent::UnknownKey { addr, key, .. } => {
             Description::new(Class::Trouble, "unknown key".into(), format!("{key:?} at {addr}"))
         }
         ClusterEvent::NotReady(reason) => {
             Description::new(Class::Trouble, "not ready".into(), reason.to_string())
         }
-        ClusterEvent::Rejected { addr, reason } => {
+        ClusterEvent::Rejected { addr, reason, .. } => {
             Description::new(Class::Trouble, "rejected".into(), format!("{reason:?} by {addr}"))
         }
         ClusterEvent::CoordinatorChanged {
             coordinator: leader,
             term,
             reason,
+            ..
         } => {
             let leader =
                 leader.map_or_else(|| "no leader".into(), |leader| format!("leader {}", name(leader)));
             let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
             Description::new(Class::Quorum, leader, format!("term {term}{reason}"))
         }
-        ClusterEvent::VoterChanged { voter, is_voter } => {
+        ClusterEvent::VoterChanged { voter, is_voter, .. } => {
             let verb = if *is_voter { "gets" } else { "loses" };
             let label = format!("{} {verb} a seat", name(voter.node));
             Description::new(Class::Quorum, label, voter.to_string())
         }
-        ClusterEvent::GroupAbandoned { group, reason } => Description::new(
+        ClusterEvent::GroupAbandoned { group, reason, .. } => Description::new(
             Class::Quorum,
             "abandons".into(),
-            format!("the group {group}: {reason:?}"),
+            format!("group {group}: {reason:?}"),
         ),
-        ClusterEvent::ConflictDetected { ours, theirs } => {
+        ClusterEvent::ConflictDetected { ours, theirs, .. } => {
             Description::new(Class::Trouble, "conflict".into(), format!("{ours} and {theirs}"))
         }
-        ClusterEvent::BootstrapRefused { reason } => {
+        ClusterEvent::BootstrapRefused { reason, .. } => {
             Description::new(Class::Trouble, "bootstrap refused".into(), format!("{reason:?}"))
         }
         ClusterEvent::LockAtRisk { key, .. } => {
@@ -243,7 +250,7 @@ pub(super) fn message(message: &Message, name: impl Fn(NodeId) -> String) -> Des
     let text = if message.is_request { "request" } else { "message" };
     Description::new(
         Class::Message,
-        format!("{text} of {}", name(message.reply_to.sender())),
+        format!("{text} from {}", name(message.reply_to.sender())),
         payload(&message.payload),
     )
 }
@@ -278,7 +285,7 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> Des
                 .map_or_else(|error| short(format!("{error:?}")), payload);
             Description::new(
                 Class::Message,
-                format!("answer to {}", name(to.sender())),
+                format!("reply to {}", name(to.sender())),
                 format!("{:?}: {content}", to.id()),
             )
         }
@@ -380,51 +387,57 @@ fn lock_event(event: &LockEvent) -> Description {
             format!("holds {key}"),
             format!("{id:?}: token {token}, until {until:?}"),
         ),
-        LockEvent::Renewed { id, until } => Description::new(
+        LockEvent::Renewed { id, until, .. } => Description::new(
             Class::Outcome,
             "renewed".into(),
             format!("{id:?}: until {until:?}"),
         ),
-        LockEvent::Failed { id, error } => {
+        LockEvent::Failed { id, error, .. } => {
             Description::new(Class::Failure, "no lock".into(), format!("{id:?}: {error}"))
         }
-        LockEvent::Suspended { id } => {
+        LockEvent::Suspended { id, .. } => {
             Description::new(Class::Trouble, "lock suspended".into(), format!("{id:?}"))
         }
-        LockEvent::AtRisk { id, until } => Description::new(
+        LockEvent::AtRisk { id, until, .. } => Description::new(
             Class::Trouble,
             "lock at risk".into(),
             format!("{id:?}: until {until:?}"),
         ),
-        LockEvent::Stop { id, reason, until } => Description::new(
+        LockEvent::Stop {
+            id, reason, until, ..
+        } => Description::new(
             Class::Trouble,
-            "has to stop".into(),
+            "told to stop".into(),
             format!("{id:?}: {reason:?}, until {until:?}"),
         ),
-        LockEvent::Lost { id, token, reason } => Description::new(
+        LockEvent::Lost {
+            id, token, reason, ..
+        } => Description::new(
             Class::Failure,
             "lock lost".into(),
             format!("{id:?}: token {token}, {reason:?}"),
         ),
-        LockEvent::Released { id } => Description::new(Class::Outcome, "released".into(), format!("{id:?}")),
+        LockEvent::Released { id, .. } => {
+            Description::new(Class::Outcome, "released".into(), format!("{id:?}"))
+        }
         LockEvent::ReleaseConfirmed { id, .. } => {
             Description::new(Class::Outcome, "release confirmed".into(), format!("{id:?}"))
         }
-        LockEvent::ReleaseUnconfirmed { id } => {
+        LockEvent::ReleaseUnconfirmed { id, .. } => {
             Description::new(Class::Trouble, "release not confirmed".into(), format!("{id:?}"))
         }
-        LockEvent::RunRead { id, state } => {
+        LockEvent::RunRead { id, state, .. } => {
             Description::new(Class::Outcome, "run read".into(), format!("{id:?}: {state:?}"))
         }
-        LockEvent::RunsListed { id, runs } => {
+        LockEvent::RunsListed { id, runs, .. } => {
             Description::new(Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))
         }
-        LockEvent::Listed { id, page } => Description::new(
+        LockEvent::Listed { id, page, .. } => Description::new(
             Class::Outcome,
             format!("{} holders and waiters", page.rows.len()),
             format!("{id:?}: next page after {:?}", page.next),
         ),
-        LockEvent::Revoked { id, revoked } => {
+        LockEvent::Revoked { id, revoked, .. } => {
             let text = if *revoked {
                 "lock revoked"
             } else {
@@ -432,7 +445,7 @@ fn lock_event(event: &LockEvent) -> Description {
             };
             Description::new(Class::Outcome, text.into(), format!("{id:?}"))
         }
-        LockEvent::Changed { id } => {
+        LockEvent::Changed { id, .. } => {
             Description::new(Class::Outcome, "watched lock changed".into(), format!("{id:?}"))
         }
         other => Description::new(Class::Outcome, variant_name(other), format!("{other:?}")),

@@ -129,29 +129,29 @@ fn invalid_schedules_are_refused_by_all_functions() {
                 faults: Vec::new(),
                 ..ring()
             },
-            "hosts is 0: must be 1 to 64",
+            "hosts must be 1 to 64, got 0",
         ),
-        (Schedule { hosts: 65, ..ring() }, "hosts is 65"),
+        (Schedule { hosts: 65, ..ring() }, "hosts must be 1 to 64, got 65"),
         (
             Schedule {
                 cluster_size: 16,
                 ..ring()
             },
-            "cluster_size is 16: must be 0 to 15",
+            "cluster_size must be 0 to 15, got 16",
         ),
         (
             Schedule {
                 witness: true,
                 ..ring()
             },
-            "cluster_size is 5: must be 0 with a witness",
+            "cluster_size must be 0 with a witness, got 5",
         ),
         (
             Schedule {
                 chaos: secs(10),
                 ..ring()
             },
-            "fault 0: the end is 15s",
+            "fault 0: end time must be no later than the end of chaos (10s), got 15s",
         ),
     ];
 

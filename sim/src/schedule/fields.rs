@@ -154,7 +154,7 @@ impl Field<'_> {
     /// Describes the allowed values. The text follows "must be".
     pub(super) fn allowed(&self) -> String {
         match self {
-            Self::Seed(_) => "a number of 64 bits such as 42 or 0x2a".to_owned(),
+            Self::Seed(_) => "a 64-bit number such as 42 or 0x2a".to_owned(),
             Self::Number(_, range) => format!("{} to {}", range.start(), range.end()),
             Self::Time(_, max) => format!("a time from 0s to {} such as 1.5s or 200ms", time::write(*max)),
             Self::Delay(_) => format!(
@@ -164,7 +164,7 @@ impl Field<'_> {
             ),
             Self::Flag(_) => "true or false".to_owned(),
             Self::Choice(choice) => format!("one of {}", choice.names().join(", ")),
-            Self::Host(_) => "a host, 0 to 63".to_owned(),
+            Self::Host(_) => "0 to 63".to_owned(),
             Self::Hosts(_) => "hosts such as 0,2 (0 to 63), * for all, or - for none".to_owned(),
         }
     }

@@ -65,7 +65,7 @@ impl Draw {
         let low = *self.hosts.start();
         let high = *self.hosts.end();
         if low < 1 || low > high || high > MAX_HOSTS {
-            let allowed = format!("a range within 1-{MAX_HOSTS}, the smaller number first");
+            let allowed = format!("an ascending range within 1-{MAX_HOSTS}");
             return Err(Invalid::new("hosts", format!("{low}-{high}"), allowed));
         }
 

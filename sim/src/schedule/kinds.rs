@@ -94,7 +94,7 @@ impl FromStr for Kinds {
             if one.is_empty() {
                 let known = FaultKind::NAMES.join(", ");
                 return Err(format!(
-                    "'{name}' is no kind of fault: must be all, none, or some of {known}"
+                    "unknown fault kind '{name}', expected all, none, or any of {known}"
                 ));
             }
             kinds = kinds | one;
@@ -125,7 +125,7 @@ mod tests {
         for text in ["", "los", "loss,", "loss, crash", "all,loss", "LOSS"] {
             let error = text.parse::<Kinds>().unwrap_err();
             assert!(
-                error.contains("must be all, none, or some of loss, burst-loss"),
+                error.contains("expected all, none, or any of loss, burst-loss"),
                 "{error}"
             );
         }

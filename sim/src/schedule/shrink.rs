@@ -10,6 +10,7 @@ use quorate_core::Duration;
 
 /// Result of [`shrink`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Shrunk {
     /// The smallest failing schedule that was found.
     pub schedule: Schedule,

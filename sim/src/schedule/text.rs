@@ -13,6 +13,7 @@ use std::str::FromStr;
 
 /// An error in the text of a schedule, with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ParseError {
     /// Line, counted from 1.
     pub line: usize,
@@ -143,7 +144,7 @@ impl FromStr for Schedule {
                 .starts_with(|character: char| character.is_ascii_digit())
             {
                 if schedule.faults.len() == MAX_FAULTS {
-                    let message = format!("a schedule has at most {MAX_FAULTS} faults");
+                    let message = format!("a schedule can have at most {MAX_FAULTS} faults");
                     return Err(first.error(message).in_line(number));
                 }
                 let fault = read_fault(&words).map_err(|error| error.in_line(number))?;
@@ -151,7 +152,7 @@ impl FromStr for Schedule {
                 fault_lines.push(number);
             } else {
                 if given.contains(&first.text) {
-                    let message = format!("{} is given twice", first.text);
+                    let message = format!("duplicate setting '{}'", first.text);
                     return Err(first.error(message).in_line(number));
                 }
                 schedule
@@ -194,9 +195,8 @@ impl Schedule {
 
         result.unwrap_or_else(|| {
             let names = names.join(", ");
-            let message = format!(
-                "'{name}' is neither a time, where a fault begins, nor a setting: must be one of {names}"
-            );
+            let message =
+                format!("unknown setting '{name}', expected a fault's start time or one of {names}");
             Err(setting.error(message))
         })
     }
@@ -211,17 +211,17 @@ fn read_value(
 ) -> Result<(), LineError> {
     match *values {
         [] => {
-            let message = format!("{name} has no value: must be {}", field.allowed());
+            let message = format!("missing value for {name}, expected {}", field.allowed());
             Err(LineError { column, message })
         }
         [value] => {
             if field.read(value.text) {
                 Ok(())
             } else {
-                Err(value.error(format!("{name} is {}: must be {}", value.text, field.allowed())))
+                Err(value.error(format!("{name} must be {}, got {}", field.allowed(), value.text)))
             }
         }
-        [_, extra, ..] => Err(extra.error(format!("{name} has one value; '{}' is too much", extra.text))),
+        [_, extra, ..] => Err(extra.error(format!("unexpected '{}': {name} takes one value", extra.text))),
     }
 }
 
@@ -238,12 +238,12 @@ impl FromStr for Fault {
 fn read_fault(words: &[Word<'_>]) -> Result<Fault, LineError> {
     let mut words = words.iter().copied().peekable();
     let start = words.next().unwrap_or(Word { column: 1, text: "" });
-    let at = read_time("the beginning", start)?;
+    let at = read_time("start time", start)?;
 
     let mut duration = Duration::ZERO;
     if let Some(word) = words.next_if(|word| word.text.starts_with('+')) {
         let text = &word.text[1..];
-        duration = read_time("the length", Word { text, ..word })?;
+        duration = read_time("duration", Word { text, ..word })?;
     }
 
     let kind_word = words.next().unwrap_or(Word { text: "", ..start });
@@ -253,11 +253,11 @@ fn read_fault(words: &[Word<'_>]) -> Result<Fault, LineError> {
     let mut on = None;
     for word in words {
         let Some((key, text)) = word.text.split_once('=') else {
-            let message = format!("'{}' must be a name, '=' and a value, without spaces", word.text);
+            let message = format!("expected name=value without spaces, got '{}'", word.text);
             return Err(word.error(message));
         };
         if given.contains(&key) {
-            return Err(word.error(format!("{key} is given twice")));
+            return Err(word.error(format!("duplicate field '{key}'")));
         }
         given.push(key);
 
@@ -290,7 +290,7 @@ fn read_kind(word: Word<'_>) -> Result<FaultKind, LineError> {
     found.ok_or_else(|| {
         let names = FaultKind::NAMES.join(", ");
         word.error(format!(
-            "'{}' is no kind of fault: must be one of {names}",
+            "unknown fault kind '{}', expected one of {names}",
             word.text
         ))
     })
@@ -303,7 +303,7 @@ fn missing_field(mut kind: FaultKind, given: &[&str]) -> Option<String> {
     kind.each_field(&mut |name, field| {
         if missing.is_none() && !given.contains(&name) && !field.is_optional(name) {
             missing = Some(format!(
-                "{kind_name} needs {name}=, which must be {}",
+                "missing field '{name}' for {kind_name}, expected {}",
                 field.allowed()
             ));
         }
@@ -335,9 +335,9 @@ fn read_field(kind: &mut FaultKind, key: &str, value: Word<'_>) -> Result<(), Li
 
     result.unwrap_or_else(|| {
         let allowed = match names.len() {
-            0 => "it has none".to_owned(),
-            _ => format!("must be one of {}", names.join(", ")),
+            0 => "which has no fields".to_owned(),
+            _ => format!("expected one of {}", names.join(", ")),
         };
-        Err(value.error(format!("{name} has no '{key}': {allowed}")))
+        Err(value.error(format!("unknown field '{key}' for {name}, {allowed}")))
     })
 }

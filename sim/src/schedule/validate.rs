@@ -19,6 +19,7 @@ pub const MAX_CHAOS: Duration = Duration::from_secs(86_400);
 
 /// The first invalid value of a [`Schedule`] or of a [`Draw`](crate::Draw).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Invalid {
     /// The zero-based index of the fault with this value, or `None` if the value belongs to no fault.
     pub fault: Option<usize>,
@@ -47,7 +48,7 @@ impl fmt::Display for Invalid {
         if let Some(fault) = self.fault {
             write!(f, "fault {fault}: ")?;
         }
-        write!(f, "{} is {}: must be {}", self.field, self.value, self.allowed)
+        write!(f, "{} must be {}, got {}", self.field, self.allowed, self.value)
     }
 }
 
@@ -76,7 +77,7 @@ impl Schedule {
         }
 
         if self.observers >= self.hosts {
-            let allowed = format!("0 to {}, fewer than hosts", self.hosts - 1);
+            let allowed = format!("0 to {} (fewer than hosts)", self.hosts - 1);
             return Err(Invalid::new("observers", self.observers.to_string(), allowed));
         }
         if self.max_ttl < MIN_TTL {
@@ -139,7 +140,7 @@ impl Schedule {
     /// If the schedule is not valid.
     pub(crate) fn expect_valid(&self) {
         if let Err(error) = self.validate() {
-            panic!("the schedule is not valid: {error}");
+            panic!("invalid schedule: {error}");
         }
     }
 
@@ -161,7 +162,7 @@ impl Schedule {
             if !field.is_allowed() {
                 report(name, field.to_string(), field.allowed());
             } else if !exists {
-                let allowed = format!("among the {} hosts, counted from 0", self.hosts);
+                let allowed = format!("among the {} hosts (numbered from 0)", self.hosts);
                 report(name, field.to_string(), allowed);
             }
         });
@@ -169,17 +170,17 @@ impl Schedule {
         if let FaultKind::ZoneOutage { zone } = fault.kind
             && zone >= self.zones
         {
-            let allowed = format!("among the {} zones, counted from 0", self.zones);
+            let allowed = format!("among the {} zones (numbered from 0)", self.zones);
             report("zone", zone.to_string(), allowed);
         }
 
         if fault.at > self.chaos || fault.duration > self.chaos - fault.at {
             let end = super::time::write(fault.end());
             let allowed = format!(
-                "no later than the end of chaos, {}",
+                "no later than the end of chaos ({})",
                 super::time::write(self.chaos)
             );
-            report("the end", end, allowed);
+            report("end time", end, allowed);
         }
         first_error.map_or(Ok(()), Err)
     }

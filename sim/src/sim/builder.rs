@@ -307,7 +307,7 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
     }
 
     if schedule.fast {
-        config = config.local();
+        config = config.fast_timings();
     }
     if schedule.small {
         // Names and metadata of maximum size test the small limits.

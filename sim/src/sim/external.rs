@@ -107,9 +107,9 @@ impl<A: App> Sim<A> {
         match self.violations.first() {
             Some(violation) => panic!("seed {seed:#x}: {violation}"),
             None if self.due().earliest() == Instant::FAR_FUTURE => {
-                panic!("seed {seed:#x}: deadlock: the future is not done, and nothing is left to happen")
+                panic!("seed {seed:#x}: deadlock: the future is pending, but nothing is left to wake it")
             }
-            None => panic!("seed {seed:#x}: the future is not done after {MAX_BLOCK_ON:?} of the run"),
+            None => panic!("seed {seed:#x}: the future timed out after {MAX_BLOCK_ON:?} of virtual time"),
         }
     }
 

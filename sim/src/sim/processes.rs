@@ -99,7 +99,7 @@ impl<A: App> Sim<A> {
         if let Some(program) = self.program_of(host) {
             let (index, cluster) = self
                 .start_driven(host, membership, None)
-                .expect("the config of a simulated node is valid");
+                .expect("invalid config for a simulated node");
             self.begin_program(index, cluster, &program);
             return index;
         }
@@ -113,7 +113,7 @@ impl<A: App> Sim<A> {
             }
             Crypto::Real => quorate_core::Node::new(config, params.seed, params.local, params.wall),
         };
-        let mut node = Node::new(node.expect("the config of a simulated node is valid"));
+        let mut node = Node::new(node.expect("invalid config for a simulated node"));
         node.keep(Keep::Commands);
 
         let index = self.add_process(params, membership, Engine::Plain(Box::new(node)));
@@ -342,7 +342,7 @@ impl<A: App> Sim<A> {
         self.world
             .process(index)
             .node()
-            .expect("the process has not crashed")
+            .expect("the process is no longer running")
     }
 
     /// Returns a process's application. It keeps its last state after the process has ended.
@@ -389,6 +389,6 @@ impl<A: App> Sim<A> {
     pub fn with_app<T>(&mut self, index: NodeIndex, act: impl FnOnce(&mut A, &mut Cx<'_>) -> T) -> T {
         let result = self.call_app(index, act);
         self.flush(index);
-        result.expect("the process has not crashed")
+        result.expect("the process is no longer running")
     }
 }

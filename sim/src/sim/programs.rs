@@ -291,8 +291,8 @@ impl<A: App> Sim<A> {
         if turns.turns_without_wait >= MAX_TURNS_WITHOUT_WAIT {
             let name = self.task_name(turn);
             let message = format!(
-                "{name} wakes itself, or is woken, again and again: {MAX_TURNS_WITHOUT_WAIT} turns of the \
-                 tasks there without a moment at which all of them wait"
+                "{name} is in a busy loop: it keeps waking itself or being woken, and the tasks there \
+                 ran {MAX_TURNS_WITHOUT_WAIT} times without going idle"
             );
             self.report_violation("program", message);
         }
@@ -317,8 +317,8 @@ impl<A: App> Sim<A> {
     pub(super) fn process_hub(&mut self) {
         let reports = self.hub.take_reports();
         if reports.started_thread {
-            let message = "a task started a thread, with `spawn_blocking`, `tokio::fs` or the lookup of a \
-                           name: threads are not simulated, so replace that call in the test";
+            let message = "a task started a thread through `spawn_blocking`, `tokio::fs` or a DNS lookup; \
+                           threads are not simulated, so replace that call in the test";
             self.report_violation("determinism", message.to_owned());
         }
         self.check_threads();
@@ -351,7 +351,7 @@ impl<A: App> Sim<A> {
     /// Reports a violation if another thread has woken a task.
     fn check_threads(&mut self) {
         if self.hub.was_woken_by_other_thread() {
-            let message = "a task was woken from another thread: what threads do, and when, is not simulated";
+            let message = "a task was woken from another thread, but threads are not simulated";
             self.report_violation("determinism", message.to_owned());
         }
     }
@@ -394,10 +394,7 @@ impl<A: App> Sim<A> {
             return Ok(None);
         }
 
-        let bind_error = |kind: io::ErrorKind| StartError::Bind {
-            addr,
-            error: kind.into(),
-        };
+        let bind_error = |kind: io::ErrorKind| StartError::bind(addr, kind.into());
         match host_of(addr).filter(|host| host.0 < self.world.hosts.len()) {
             None => Err(bind_error(io::ErrorKind::AddrNotAvailable)),
             Some(host) if self.is_occupied(host) => Err(bind_error(io::ErrorKind::AddrInUse)),
@@ -603,7 +600,7 @@ impl<A: App> Sim<A> {
         if let Some((task, panic)) = tasks.end() {
             let name = self.name_of(Some(index));
             let message = panic_message(&*panic);
-            let message = format!("task {task} of {name} panicked while it was dropped: {message}");
+            let message = format!("task {task} of {name} panicked while being dropped: {message}");
             self.report_violation("program", message);
         }
         self.process_hub();

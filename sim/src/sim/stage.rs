@@ -108,7 +108,7 @@ impl Stage {
         let mut stage = Self::new(seed);
         let nodes = stage.join_all(count, config);
         let is_whole = stage.run_until(Duration::from_secs(5), Self::is_whole);
-        assert!(is_whole, "seed {seed}: the members do not list each other");
+        assert!(is_whole, "seed {seed}: the members failed to find each other");
         (stage, nodes)
     }
 
@@ -116,7 +116,7 @@ impl Stage {
     pub fn departures(&self, node: NodeIndex) -> Vec<(NodeId, LeaveReason)> {
         let mut departures = Vec::new();
         for (_, event) in self.events(node) {
-            if let Event::Cluster(ClusterEvent::MemberLeft { member, reason }) = event {
+            if let Event::Cluster(ClusterEvent::MemberLeft { member, reason, .. }) = event {
                 departures.push((member.id, *reason));
             }
         }
@@ -196,7 +196,7 @@ impl<A: App> Stage<A> {
                 return Ok(value);
             }
             if !self.step(end) {
-                let error = || format!("after {within:?}, this is still false: {description}");
+                let error = || format!("timed out after {within:?} waiting for: {description}");
                 return find(self).ok_or_else(error);
             }
         }
@@ -238,7 +238,7 @@ impl<A: App> Stage<A> {
     pub fn running_on(&self, host: Host) -> StepResult<NodeIndex> {
         self.sim
             .running(host)
-            .ok_or_else(|| format!("no process runs on host {}", host.0))
+            .ok_or_else(|| format!("no process is running on host {}", host.0))
     }
 
     /// Returns all running voters, in the order of their starts.
@@ -288,7 +288,7 @@ impl<A: App> Stage<A> {
         others.retain(|&node| node != leader);
         others
             .try_into()
-            .map_err(|others| format!("these voters do not lead: {others:?}"))
+            .map_err(|others| format!("expected two followers, got {others:?}"))
     }
 
     /// Returns the leader that all these nodes follow, in one group.
@@ -323,13 +323,13 @@ impl<A: App> Stage<A> {
     pub fn request_lock(&mut self, node: NodeIndex, request: LockRequest) -> StepResult<LockId> {
         let description = format!("{request:?}");
         self.with(node, |cx| cx.lock(request))
-            .map_err(|error| format!("{description} is refused: {error}"))
+            .map_err(|error| format!("{description} was refused: {error}"))
     }
 
     /// Releases a lock, or cancels a request.
     pub fn release(&mut self, node: NodeIndex, id: LockId) -> StepResult {
         self.with(node, |cx| cx.unlock(id))
-            .map_err(|error| format!("{node} cannot release {id:?}: {error}"))
+            .map_err(|error| format!("{node} failed to release {id:?}: {error}"))
     }
 
     /// Returns the outcome of a request, if it has one.
@@ -350,7 +350,9 @@ impl<A: App> Stage<A> {
                     token,
                     until,
                 })),
-                LockEvent::Failed { id: event_id, error } if event_id == id => Some(Err(error)),
+                LockEvent::Failed {
+                    id: event_id, error, ..
+                } if event_id == id => Some(Err(error)),
                 _ => None,
             })
     }
@@ -399,7 +401,9 @@ impl<A: App> Stage<A> {
     pub fn lease_end(&self, grant: Grant) -> Instant {
         let mut until = grant.until;
         for (_, event) in self.lock_events(grant.node) {
-            if let LockEvent::Renewed { id, until: renewed } = *event
+            if let LockEvent::Renewed {
+                id, until: renewed, ..
+            } = *event
                 && id == grant.id
             {
                 until = until.max(renewed);
@@ -458,7 +462,7 @@ impl<A: App> Stage<A> {
     /// Returns whether a granted lock was neither released nor lost.
     pub fn is_held(&self, grant: Grant) -> bool {
         let ended = self.lock_events(grant.node).iter().any(|(_, event)| {
-            matches!(*event, LockEvent::Lost { id, .. } | LockEvent::Released { id } if id == grant.id)
+            matches!(*event, LockEvent::Lost { id, .. } | LockEvent::Released { id, .. } if id == grant.id)
         });
         !ended
     }

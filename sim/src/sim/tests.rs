@@ -302,7 +302,7 @@ fn stopped_processes_are_replaced_on_same_host() {
 
         let other = sim.world.process_at_home(Host(0)).unwrap();
         let reported = sim.events(other).iter().any(|(_, event)| {
-            matches!(event, Event::Cluster(ClusterEvent::MemberLeft { member, reason: left_reason }) if member.id == sim.id(old) && *left_reason == reason)
+            matches!(event, Event::Cluster(ClusterEvent::MemberLeft { member, reason: left_reason, .. }) if member.id == sim.id(old) && *left_reason == reason)
         });
         assert!(reported, "{kind:?}");
         sim.run_for(secs(2));

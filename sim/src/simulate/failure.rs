@@ -11,7 +11,7 @@ use std::{env, fmt, fs, io};
 
 /// Advice for when two runs of a seed differ.
 pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
-    "The section \"Determinism\" of docs/guide/simulator.md lists the causes"
+    "See \"Determinism\" in docs/guide/simulator.md for possible causes"
 } else {
     "tokio's `select!` and `watch` are random too, unless you build with RUSTFLAGS=\"--cfg tokio_unstable\""
 };
@@ -45,7 +45,7 @@ impl Failure {
             violation,
             schedule,
             faults,
-            page: Err(io::Error::other("no second run failed in the same way")),
+            page: Err(io::Error::other("the failure did not reproduce")),
             repeats: false,
             command: check::command(),
         })
@@ -106,7 +106,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Schedule { seed, hosts, .. } = &self.schedule;
         writeln!(f, "seed {seed:#x}: {}\n", self.violation)?;
-        writeln!(f, "replicas at the start: {hosts}")?;
+        writeln!(f, "initial replicas: {hosts}")?;
         writeln!(f, "faults: {}", self.faults.len())?;
         for fault in &self.faults {
             writeln!(f, "    {fault}")?;
@@ -115,7 +115,7 @@ impl fmt::Display for Failure {
         if !self.repeats {
             writeln!(
                 f,
-                "\nTwo runs of this seed differ, so a failure may not repeat. {SEED_TOKIO}."
+                "\nTwo runs of this seed diverged, so the failure may not reproduce. {SEED_TOKIO}."
             )?;
         }
 
@@ -126,7 +126,7 @@ impl fmt::Display for Failure {
                 let file = check::quote(&page.with_extension("txt").to_string_lossy());
                 writeln!(f, "to run only these faults: SIM_SCHEDULE={file} {command}")?;
             }
-            Err(error) => writeln!(f, "\nno page: {error}")?,
+            Err(error) => writeln!(f, "\nno page was written: {error}")?,
         }
         write!(f, "to run only this seed: SIM_SEED={seed:#x} {command}")
     }

@@ -19,7 +19,7 @@ pub(super) fn warning() -> Option<String> {
 
     Some(format!(
         "this process uses real timers or sockets (thread `{}`). If the simulated service waits for one, \
-         such as `smol::Timer`, the code after that wait is not tested. Use `Cluster::sleep` instead",
+         such as `smol::Timer`, the code after that wait goes untested. Use `Cluster::sleep` instead",
         name.trim()
     ))
 }

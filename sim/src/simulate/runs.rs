@@ -232,7 +232,7 @@ impl Service<'_> {
                 }
                 announce(&format!(
                     "seed {:#x} failed, shrinking: run {runs} of at most {SHRINK_RUNS}, \
-                     faults left: {faults_left}",
+                     {faults_left} faults left",
                     smaller.seed
                 ));
             }

@@ -432,9 +432,9 @@ impl LockUsers {
     pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
         let now = cx.now();
         match *event {
-            LockEvent::Listed { id, ref page } => self.on_listed(cx, id, page),
+            LockEvent::Listed { id, ref page, .. } => self.on_listed(cx, id, page),
             LockEvent::Granted { id, token, ttl, .. } => self.on_granted(cx, id, token, ttl),
-            LockEvent::Failed { id, error } => {
+            LockEvent::Failed { id, error, .. } => {
                 let Some(trial) = self.close(id) else {
                     return;
                 };
@@ -467,7 +467,7 @@ impl LockUsers {
                     self.failures.push(format!("{}: lost: {reason:?}", trial.key));
                 }
             }
-            LockEvent::Released { id } => {
+            LockEvent::Released { id, .. } => {
                 self.open.remove(&id);
             }
             _ => {}

@@ -96,8 +96,9 @@ impl Probe {
             | LockEvent::Failed {
                 id,
                 error: LockError::Timeout,
+                ..
             } => self.open.retain(|&open| open != id),
-            LockEvent::Failed { id, error } if self.open.contains(&id) => {
+            LockEvent::Failed { id, error, .. } if self.open.contains(&id) => {
                 self.error = Some(error);
             }
             LockEvent::Stop { id, reason, .. } | LockEvent::Lost { id, reason, .. }

@@ -137,11 +137,11 @@ impl Runs {
                     Err(error) => self.fail(cx, &error),
                 }
             }
-            (LockEvent::RunRead { id, state }, Step::Read(read, run)) if *id == read => {
+            (LockEvent::RunRead { id, state, .. }, Step::Read(read, run)) if *id == read => {
                 self.decide(cx, state, run)
             }
-            (LockEvent::Failed { id, error }, Step::Lock) if *id == attempt.lock => self.fail(cx, error),
-            (LockEvent::Failed { id, error }, Step::Read(read, _)) if *id == read => self.fail(cx, error),
+            (LockEvent::Failed { id, error, .. }, Step::Lock) if *id == attempt.lock => self.fail(cx, error),
+            (LockEvent::Failed { id, error, .. }, Step::Read(read, _)) if *id == read => self.fail(cx, error),
             // Work that has begun carries on after its lock is lost, like a step that blocks its thread.
             _ => {}
         }

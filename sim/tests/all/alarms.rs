@@ -557,7 +557,7 @@ fn instances_that_only_alarms_have_woken_do_not_pile_up() {
 #[test]
 fn alarm_ends_no_instance_that_is_busy_or_has_had_a_request() {
     run(async {
-        let patient = |node: &Cluster| clocks(node).idle_after(secs(120)).save_within(ms(100));
+        let patient = |node: &Cluster| clocks(node).idle_after(secs(120)).finish_within(ms(100));
         let (replicas, table) = start_with(1, patient).await;
         let clocks = clocks(&replicas[0]);
         let due = replicas[0].system_time() + secs(1);

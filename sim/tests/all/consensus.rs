@@ -111,7 +111,7 @@ fn group_opens_when_grace_ends() {
 #[test]
 fn pause_during_bootstrap_costs_no_group() {
     for seed in 0..10 {
-        let local = || start(seed, 3, voter(3).local());
+        let local = || start(seed, 3, voter(3).fast_timings());
 
         // Find the moment of the bootstrap in an undisturbed run, to pause the same seed around it.
         let mut observed = local();
@@ -174,10 +174,7 @@ fn too_few_voters_bootstrap_no_group() {
     for node in cluster.voters() {
         let status = status(&cluster, node);
         assert_eq!(status.group, None);
-        assert_eq!(
-            status.problem,
-            Some(ConsensusProblem::TooFewVoters { ready: 2, needed: 3 })
-        );
+        assert_eq!(status.problem, Some(ConsensusProblem::too_few_voters(2, 3)));
     }
 }
 
@@ -447,13 +444,7 @@ fn only_isolated_voter_reports_problem() {
         cluster.run_for(secs(15));
 
         let own = status(&cluster, victim);
-        assert_eq!(
-            own.problem,
-            Some(ConsensusProblem::NoQuorum {
-                answering: 1,
-                needed: 2
-            })
-        );
+        assert_eq!(own.problem, Some(ConsensusProblem::no_quorum(1, 2)));
         assert_eq!(own.locks.own_unanswered, 1);
         for node in others {
             assert_eq!(status(&cluster, node).problem, None);
@@ -478,7 +469,7 @@ fn seat_changes_are_reported() {
     let changes = |node| {
         let events = cluster.events(node).iter();
         let changes = events.filter_map(|(_, event)| match *event {
-            Event::Cluster(ClusterEvent::VoterChanged { voter, is_voter }) => Some((voter, is_voter)),
+            Event::Cluster(ClusterEvent::VoterChanged { voter, is_voter, .. }) => Some((voter, is_voter)),
             _ => None,
         });
         changes.collect::<Vec<_>>()
@@ -627,13 +618,13 @@ fn too_many_voters_bootstrap_no_group() {
     cluster.run_for(secs(30));
 
     for node in cluster.voters() {
-        let refusal = BootstrapRefusal::TooManyVoters { seen: 4, allowed: 3 };
+        let refusal = BootstrapRefusal::too_many_voters(4, 3);
         assert_eq!(
             status(&cluster, node).problem,
             Some(ConsensusProblem::Refused(refusal))
         );
 
-        let expected = Event::Cluster(ClusterEvent::BootstrapRefused { reason: refusal });
+        let expected = Event::Cluster(ClusterEvent::bootstrap_refused(refusal));
         let times = cluster
             .events(node)
             .iter()
@@ -655,7 +646,7 @@ fn voter_with_other_settings_prevents_bootstrap() {
     let nodes = [(); 3].map(|()| cluster.start(voter(3).seed(&seeds[0]).seed(&seeds[1])));
     cluster.run_for(secs(20));
     let id = cluster.id(stranger);
-    let refusal = BootstrapRefusal::OtherSettings { id };
+    let refusal = BootstrapRefusal::other_settings(id);
     for node in nodes {
         assert_eq!(
             status(&cluster, node).problem,

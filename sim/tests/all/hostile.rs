@@ -9,7 +9,7 @@ const GRANTED: u8 = 1;
 const BLOCK: u64 = 1 << 32;
 
 fn voter(size: u8) -> Config {
-    let config = config().local().max_ttl(Duration::from_secs(2));
+    let config = config().fast_timings().max_ttl(Duration::from_secs(2));
     config.locks(crate::locks_of(size))
 }
 

@@ -224,6 +224,25 @@ fn failed_leader_and_shard_are_logged_with_sources_and_restarted() {
 }
 
 #[test]
+fn voter_changes_are_logged_by_the_coordinator_and_by_that_voter() {
+    run_logged(async |log| {
+        let replicas = Replicas::start(3, settings()).await;
+        let ids = [0, 1, 2].map(|number| replicas[number].id().to_string());
+        let added_by = |node: &str| -> Vec<String> {
+            let lines = log.find(node, "voter added").into_iter();
+            lines
+                .filter(|line| line.level == Some(Level::INFO))
+                .map(|line| line.fields["voter"].clone())
+                .collect()
+        };
+
+        assert_eq!(added_by(&ids[0]), ids[1..]);
+        assert_eq!(added_by(&ids[1]), ids[1..2]);
+        assert_eq!(added_by(&ids[2]), ids[2..]);
+    });
+}
+
+#[test]
 fn best_effort_node_warns_of_unreachable_seeds() {
     in_own_process("logs::best_effort_node_warns_of_unreachable_seeds", || {
         let log = Log::default();
@@ -235,7 +254,7 @@ fn best_effort_node_warns_of_unreachable_seeds() {
             let cluster = env.start(config).await.unwrap();
             env.sleep(Duration::from_secs(30)).await;
 
-            let message = "this node is alone because it reaches none of its seeds";
+            let message = "failed to reach any seed, so this node is on its own";
             let warning = log.only(&cluster.id().to_string(), Level::WARN, CLUSTER, message);
             assert!(warning.fields["reason"].contains("127.0.0.1:9"));
         });
@@ -319,12 +338,12 @@ fn owner_warns_of_each_kind_of_value_that_is_too_large() {
                     let _ = docs.subscribe(key, &Bytes::new()).await;
                 }
 
-                let lines = log.find(&replicas[0].id().to_string(), "a reply or a value cannot be sent");
+                let lines = log.find(&replicas[0].id().to_string(), "failed to send a reply or value");
                 assert_eq!(Vec::from_iter(lines.iter().map(|line| &line.fields["key"])), keys);
                 assert_eq!(lines[0].fields["topic"], "docs");
                 assert_eq!(
                     lines[0].fields["error"],
-                    "the message has 1001 bytes; the limit is max_message_size = 1000"
+                    "message of 1001 bytes exceeds max_message_size (1000)"
                 );
             });
         },
@@ -375,8 +394,8 @@ fn replica_warns_once_of_too_few_shards() {
             }
             replicas.env.sleep(Duration::from_secs(60)).await;
 
-            let message = "there are fewer than two shards per replica, so the load is uneven. \
-                           Stop all replicas, and start them with more shards";
+            let message = "load is uneven with fewer than two shards per replica; stop all replicas and \
+                           restart them with more shards";
             let warning = log.only(&replicas[0].id().to_string(), Level::WARN, SHARDS, message);
             assert_eq!(warning.fields["shards"], "few");
             assert_eq!(warning.number("count"), 5);
@@ -401,8 +420,8 @@ fn replica_warns_when_lock_table_has_no_room_for_shards() {
                 replicas.env.sleep(Duration::from_secs(8)).await;
 
                 // Forty shards have been refused twice each.
-                let message = "the lock table is full, so shards cannot get an owner. \
-                           Raise max_locks or max_lock_bytes on all replicas, or use fewer shards";
+                let message = "failed to acquire shards because the lock table is full; raise max_locks or \
+                               max_lock_bytes on all replicas, or use fewer shards";
                 let warnings = log.find(&replicas[0].id().to_string(), message);
                 assert_eq!(warnings.len(), 5);
                 assert_eq!(warnings[0].fields["shards"], "many");
@@ -477,7 +496,7 @@ fn entities_scenario(log: &Log) {
         for _ in 0..100 {
             let error = rooms.request("fails", &"".into()).await.unwrap_err().to_string();
             assert!(
-                error.starts_with(r#"the request for the entity "fails" of the topic "rooms" at"#),
+                error.starts_with(r#"request to entity "fails" of topic "rooms" on"#),
                 "{error}"
             );
         }
@@ -488,23 +507,18 @@ fn entities_scenario(log: &Log) {
         replicas[0].id().to_string()
     });
 
-    assert_eq!(log.find(&node, "an entity has failed").len(), 5);
-    let rest = log.only(
-        &node,
-        Level::WARN,
-        ENTITIES,
-        "further warnings of one kind were left out",
-    );
+    assert_eq!(log.find(&node, "entity failed").len(), 5);
+    let rest = log.only(&node, Level::WARN, ENTITIES, "suppressed repeated warnings");
     assert_eq!(
         (&*rest.fields["warning"], rest.number("count")),
-        ("an entity has failed", 95)
+        ("entity failed", 95)
     );
 
     let stuck = log.only(
         &node,
         Level::WARN,
         ENTITIES,
-        "an entity is stuck: it takes no requests",
+        "entity is stuck and not taking requests",
     );
     assert_eq!([&stuck.fields["topic"], &stuck.fields["key"]], ["rooms", "hangs"]);
 
@@ -542,22 +556,29 @@ fn scenario(log: &Log) {
     let node = sim.id(nodes[0]).to_string();
     sim.run_for(Duration::from_secs(50));
 
-    log.only(&node, Level::INFO, CLUSTER, "this node starts");
-    let joined = log.find(&node, "a process became a member");
+    log.only(&node, Level::INFO, CLUSTER, "node starting");
+    let joined = log.find(&node, "member joined");
     assert_eq!(joined.len(), 2);
     assert_eq!(joined[0].fields["role"], "eligible");
-    log.only(&node, Level::INFO, CLUSTER, "a quorum of voters is present");
-    assert!(!log.find(&node, "the group has a new coordinator").is_empty());
+    log.only(&node, Level::INFO, CLUSTER, "quorum reached");
+    assert!(!log.find(&node, "new coordinator").is_empty());
+
+    // The grace period has one line.
+    let message = "waiting for earlier leases to expire before granting locks; a restart can reset this wait";
+    log.only(&node, Level::INFO, CLUSTER, message);
+    let grace = quorate_core::ConsensusProblem::Grace.to_string();
+    let obstacles = log.find(&node, "locks are not available yet");
+    assert!(obstacles.iter().all(|line| line.fields["problem"] != grace));
 
     // The span of a request ends before the lock is released.
-    let granted = log.find(&node, "a lock was granted");
+    let granted = log.find(&node, "lock acquired");
     assert_eq!((granted.len(), &*granted[0].fields["key"]), (2, "released"));
     assert!((29_000..40_000).contains(&granted[0].number("waited_ms")));
     let span = granted[0].span;
     let request = log.0.lock().unwrap()[span.unwrap() as usize - 1].clone();
     assert_eq!((request.target, &*request.fields["key"]), (LOCKS, "released"));
 
-    let released = log.only(&node, Level::DEBUG, LOCKS, "a lock was released");
+    let released = log.only(&node, Level::DEBUG, LOCKS, "lock released");
     assert!((2_000..3_000).contains(&released.number("held_ms")));
     let closed = log.position(|record| record.level.is_none() && record.span == span);
     let end = log.position(|record| record.fields.contains_key("held_ms"));
@@ -567,32 +588,27 @@ fn scenario(log: &Log) {
     sim.crash(nodes[1]);
     sim.crash(nodes[2]);
     sim.run_for(Duration::from_secs(40));
-    assert_eq!(log.find(&node, "a member was lost").len(), 2);
-    log.only(&node, Level::WARN, CLUSTER, "the quorum of voters was lost");
-    let losses = log.find(&node, "the group has no known coordinator");
+    assert_eq!(log.find(&node, "member lost").len(), 2);
+    log.only(&node, Level::WARN, CLUSTER, "quorum lost");
+    let losses = log.find(&node, "no known coordinator");
     assert!(
         losses
             .last()
             .is_some_and(|loss| loss.fields.contains_key("reason"))
     );
 
-    let problems = log.find(&node, "the group cannot decide");
+    let problems = log.find(&node, "locks are unavailable");
     assert!(
-        problems[0].fields["problem"].contains("(1, and 2 are needed)"),
+        problems[0].fields["problem"].contains("(have 1, need 2)"),
         "{problems:?}"
     );
 
-    log.only(
-        &node,
-        Level::WARN,
-        LOCKS,
-        "a lock is at risk: its renewal is late",
-    );
-    let lost = log.only(&node, Level::WARN, LOCKS, "a lock was lost");
+    log.only(&node, Level::WARN, LOCKS, "lock at risk: renewal is overdue");
+    let lost = log.only(&node, Level::WARN, LOCKS, "lock lost");
     assert!(lost.number("held_ms") > 10_000 && lost.fields["key"] == "lost");
 
     // One warning for both calls, and another one each minute.
-    let warning = "lock calls wait, and the group does not answer";
+    let warning = "lock calls are still waiting for the cluster to respond";
     let waiting = log.only(&node, Level::WARN, LOCKS, warning);
     assert_eq!((waiting.number("calls"), waiting.number("quorum")), (2, 2));
     assert!(waiting.fields.contains_key("problem"));

@@ -214,7 +214,7 @@ fn request_from_a_replaced_inbox_fails_when_its_leadership_ends() {
             taken
         };
         let (result, _taken) = zip(election.request(&topic, &Bytes::new()), keep_reply).await;
-        assert_eq!(result, Err(MessageError::Dropped));
+        assert_eq!(result.unwrap_err().cause, MessageError::Dropped);
     });
 }
 

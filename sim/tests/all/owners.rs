@@ -292,7 +292,7 @@ fn caller_with_other_count_reaches_no_shard() {
 
         // The owners that a handle with the right count has found are of no use to the other handle. Half of
         // that one's shards do not even exist.
-        let other_count = MessageError::Lookup(LockError::OtherShardCount { own: 8, others: 4 });
+        let other_count = MessageError::Lookup(LockError::other_shard_count(8, 4));
         for key in 0..40 {
             assert_eq!(send_key(replicas[1].clone(), 4, key).await, Ok(()));
             assert_eq!(
@@ -325,10 +325,7 @@ fn no_request_runs_in_wrong_shard_when_count_changes() {
         replicas.env.sleep(secs(2)).await;
         replicas.env.spawn(check_keys(new.clone(), NEW));
 
-        let other_count = MessageError::Lookup(LockError::OtherShardCount {
-            own: OLD,
-            others: NEW,
-        });
+        let other_count = MessageError::Lookup(LockError::other_shard_count(OLD, NEW));
         let requests = requests.await;
         assert_eq!(requests[0].result, Ok(()));
         assert_eq!(requests[99].result, Err(other_count.clone()));

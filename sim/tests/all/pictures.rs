@@ -39,6 +39,7 @@ impl App for Talker {
         if let Event::Cluster(ClusterEvent::QuorumChanged {
             has_quorum: false,
             present,
+            ..
         }) = event
             && self.reports_loss
         {

@@ -354,7 +354,7 @@ fn time_passes_when_task_never_waits() {
 }
 
 /// Part of the violation for a task that never waits.
-const NEVER_WAITS: &str = "wakes itself, or is woken, again and again";
+const NEVER_WAITS: &str = "is in a busy loop";
 
 #[test]
 fn endless_task_is_detected() {

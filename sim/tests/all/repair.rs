@@ -197,8 +197,8 @@ fn nodes_with_common_member_find_each_other() {
 #[test]
 fn slow_link_causes_no_handshake_storm() {
     let mut sim = Stage::new(3);
-    let mut nodes = sim.join_all(3, config().local());
-    nodes.push(sim.join(config().local().role(Role::Observer)));
+    let mut nodes = sim.join_all(3, config().fast_timings());
+    nodes.push(sim.join(config().fast_timings().role(Role::Observer)));
     assert!(sim.run_until(secs(5), Stage::is_whole));
     sim.run_for(secs(5));
     let handshake_count = handshakes(&sim, &nodes);
@@ -283,7 +283,7 @@ fn paused_process_is_notified_of_lost_messages() {
 
         let from = sim.id(sender);
         let loss_reports = |node: NodeIndex| {
-            let lost = Event::Cluster(ClusterEvent::MessagesLost { from, topic: None });
+            let lost = Event::Cluster(ClusterEvent::messages_lost(from, None));
             sim.events(node)
                 .iter()
                 .filter(|(_, event)| *event == lost)

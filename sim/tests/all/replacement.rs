@@ -49,7 +49,7 @@ fn replace() -> (Option<Duration>, [u64; 2]) {
     let builder = Sim::builder().seed(7).link(link).checkers(false);
     let mut sim = Stage::build(builder, |_| User::default());
 
-    let voter = config().wan().locks(Locks::cluster_size(3));
+    let voter = config().wan_timings().locks(Locks::cluster_size(3));
     sim.join_all(3, voter.clone());
     sim.run_for(voter.max_ttl + TIME);
 

@@ -488,7 +488,7 @@ fn key_is_served_again_after_its_load_has_failed() {
 
 #[test]
 fn failing_save_delays_a_move_by_at_most_its_limit_and_costs_no_other_save() {
-    const SAVE_WITHIN: Duration = secs(2);
+    const FINISH_WITHIN: Duration = secs(2);
 
     for outage in Outage::ALL {
         run(async {
@@ -498,7 +498,7 @@ fn failing_save_delays_a_move_by_at_most_its_limit_and_costs_no_other_save() {
 
             for number in [1, 0] {
                 let saved = Rc::clone(&saved);
-                let owner = sleepers(&replicas[number]).save_within(SAVE_WITHIN);
+                let owner = sleepers(&replicas[number]).finish_within(FINISH_WITHIN);
                 env.spawn(owner.run(move |key, inbox| {
                     let saved = Rc::clone(&saved);
                     async move {
@@ -527,7 +527,7 @@ fn failing_save_delays_a_move_by_at_most_its_limit_and_costs_no_other_save() {
 
             let expected = match outage {
                 Outage::Error => ms(50)..ms(300),
-                Outage::Hang | Outage::Retries => SAVE_WITHIN - ms(50)..SAVE_WITHIN + ms(300),
+                Outage::Hang | Outage::Retries => FINISH_WITHIN - ms(50)..FINISH_WITHIN + ms(300),
             };
             assert!(expected.contains(&waited), "{outage:?}: {waited:?}");
             assert_eq!(*saved.borrow(), ["neighbour"], "{outage:?}");

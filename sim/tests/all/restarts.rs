@@ -216,7 +216,7 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
             async move {
                 let mut events = cluster.events();
                 while let Some(event) = events.next().await {
-                    if event == (ClusterEvent::SurplusVoters { seen: 5, allowed: 3 }) {
+                    if event == ClusterEvent::surplus_voters(5, 3) {
                         env.cover("reported");
                     }
                 }
@@ -228,7 +228,7 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
     sim.run_for(secs(10));
 
     (0..2).for_each(|_| add_voter(&mut sim));
-    let surplus = ConsensusProblem::SurplusVoters { seen: 5, allowed: 3 };
+    let surplus = ConsensusProblem::surplus_voters(5, 3);
     for (wait, problem, count) in [(55, None, 0), (100, Some(surplus), 2)] {
         sim.run_for(secs(wait));
         for cluster in clusters.borrow().clone() {

@@ -13,7 +13,10 @@ use tokio::time::sleep;
 
 /// Returns a config of a real service, without a setting for locks.
 fn service() -> Config {
-    Config::new("orders.svc.local").name("pod").max_ttl(secs(4))
+    Config::default()
+        .seed("orders.svc.local")
+        .name("pod")
+        .max_ttl(secs(4))
 }
 
 /// Returns a test with one seed, these faults and a short calm.
@@ -190,7 +193,7 @@ fn cluster_sleep_follows_virtual_time_until_node_leaves() {
 #[test]
 fn locks_are_available_for_most_of_chaos() {
     for locks in [Locks::cluster_size(3), Locks::witness("kubernetes:orders")] {
-        let summary = simulate(Config::new("orders.svc.local").locks(locks))
+        let summary = simulate(Config::default().seed("orders.svc.local").locks(locks))
             .seeds(1..5)
             .calm(ms(1))
             .run(|cluster, _| async move { cluster.leaving().await })
@@ -387,11 +390,7 @@ fn differing_runs_are_detected() {
     assert_eq!(test(false).unwrap().differing_seeds, [0]);
     let failure = test(true).unwrap_err();
     assert_eq!(failure.violation.source, "determinism");
-    assert!(
-        failure
-            .to_string()
-            .contains("the same seed gave two different runs")
-    );
+    assert!(failure.to_string().contains("two runs of the same seed diverged"));
 }
 
 #[test]
@@ -420,15 +419,15 @@ fn invalid_settings_are_refused() {
 
     let three = || simulate(service().locks(Locks::cluster_size(3)));
     for (simulation, expected) in [
-        (three().replicas(2..=8), "replicas is 2..=8: must be at most 3"),
+        (three().replicas(2..=8), "replicas must be at most 3"),
         (three().replicas(1..=1), "must be a range that reaches 2"),
         (simulate(service()).replicas(0..=0), "a maximum of 1 to 64"),
         (simulate(service()).replicas(2..=65), "a maximum of 1 to 64"),
-        (three().chaos(Duration::MAX), "chaos is"),
-        (three().calm(Duration::MAX), "calm is"),
-        (three().stop_timeout(Duration::MAX), "stop_timeout is"),
-        (three().seeds([]), "seeds has 0 items"),
-        (three().schedule(Schedule::calm(0, 0)), "hosts is 0"),
+        (three().chaos(Duration::MAX), "chaos must be"),
+        (three().calm(Duration::MAX), "calm must be"),
+        (three().stop_timeout(Duration::MAX), "stop_timeout must be"),
+        (three().seeds([]), "seeds must not be empty"),
+        (three().schedule(Schedule::calm(0, 0)), "hosts must be 1 to 64"),
         (simulate(service().max_ttl(Duration::MAX)), "max_ttl"),
     ] {
         let refusal = refusal(simulation);
@@ -462,8 +461,12 @@ async fn report(due: SystemTime, _lease: Lease) -> std::io::Result<()> {
 #[test]
 fn job_of_lock_guide_passes() {
     let new_year = SystemTime::UNIX_EPOCH + secs(1_767_225_600);
-    simulate(Config::new("orders.svc.local").locks(Locks::cluster_size(3)))
-        .calm(secs(120))
-        .run(|cluster, _| scheduler(cluster))
-        .finally(|env| assert_eq!(*env.shared::<Reports>().lock().unwrap(), [new_year].into()));
+    simulate(
+        Config::default()
+            .seed("orders.svc.local")
+            .locks(Locks::cluster_size(3)),
+    )
+    .calm(secs(120))
+    .run(|cluster, _| scheduler(cluster))
+    .finally(|env| assert_eq!(*env.shared::<Reports>().lock().unwrap(), [new_year].into()));
 }

@@ -72,7 +72,7 @@ async fn end_within(time: Duration, values: &mut Subscription<Bytes>) -> Message
         .flatten()
         .expect("an item")
         .unwrap_err();
-    assert!(error.is_transient() && error.key.is_some() && values.next().await.is_none());
+    assert!(error.retry_after().is_some() && error.key.is_some() && values.next().await.is_none());
     error.cause
 }
 
@@ -208,7 +208,10 @@ fn request_and_plain_reply_give_one_value() {
             [next(&mut values).await, next(&mut values).await],
             [Some(Ok(to_bytes(0))), None]
         );
-        assert!(!boards.subscribe("", &WATCH).await.unwrap_err().is_transient());
+        assert_eq!(
+            boards.subscribe("", &WATCH).await.unwrap_err().retry_after(),
+            None
+        );
     });
 }
 
@@ -477,7 +480,7 @@ fn stream_ends_with_closed_when_its_own_node_leaves() {
         let mut values = watch(&replicas[1], "k").await;
         replicas[1].shutdown().await;
         let error = values.next().await.unwrap().unwrap_err();
-        assert!(error.cause == MessageError::Closed && !error.is_transient());
+        assert!(error.cause == MessageError::Closed && error.retry_after().is_none());
         assert_eq!(count(&replicas[0]).await, 0);
     });
 }

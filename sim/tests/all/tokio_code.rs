@@ -207,7 +207,7 @@ fn endless_task_is_reported() {
         });
     }));
     assert!(
-        text.contains("a tokio task of process 0 on host 0 wakes itself"),
+        text.contains("a tokio task of process 0 on host 0 is in a busy loop"),
         "{text}"
     );
 }

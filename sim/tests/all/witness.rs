@@ -460,7 +460,7 @@ fn no_group_begins_when_two_processes_have_name_of_one_voter() {
     let mut sim = Stage::new(1);
     let nodes = [0, 1, 1].map(|number| sim.join(named(number)));
     sim.run_for(secs(60));
-    let refusal = BootstrapRefusal::TooManyVoters { seen: 3, allowed: 2 };
+    let refusal = BootstrapRefusal::too_many_voters(3, 2);
     for node in nodes {
         assert_eq!(problem(&sim, node), Some(ConsensusProblem::Refused(refusal)));
         assert_eq!(sim.replica(node).group(), None);
@@ -476,9 +476,9 @@ fn second_process_with_name_of_voter_is_reported_and_gets_no_seat() {
     let kept = hold(&mut sim, voters[1]);
     let twin = sim.join(named(1));
     sim.run_for(secs(70));
-    let reported = Event::Cluster(ClusterEvent::SurplusVoters { seen: 4, allowed: 3 });
+    let reported = Event::Cluster(ClusterEvent::surplus_voters(4, 3));
     for node in sim.voters() {
-        let surplus = ConsensusProblem::SurplusVoters { seen: 4, allowed: 3 };
+        let surplus = ConsensusProblem::surplus_voters(4, 3);
         assert_eq!(problem(&sim, node), Some(surplus));
         assert!(sim.events(node).iter().any(|(_, event)| *event == reported));
     }

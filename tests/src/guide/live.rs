@@ -6,7 +6,6 @@ use quorate::messages::HandlerError;
 use quorate::{Config, Entities, Inbox, Locks, RequestError, Subscribers, Subscription};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 mod ticker {
     use super::*;
@@ -45,14 +44,13 @@ mod ticker {
     }
 
     async fn keep_printing(prices: &Entities<Request, u64>) -> Result<(), RequestError> {
-        loop {
-            match print_prices(prices).await {
-                Err(error) if error.is_transient() => {
-                    tokio::time::sleep(Duration::from_millis(250)).await;
-                }
-                result => return result,
+        while let Err(error) = print_prices(prices).await {
+            match error.retry_after() {
+                Some(delay) => tokio::time::sleep(delay).await,
+                None => return Err(error),
             }
         }
+        Ok(())
     }
 
     fn events(prices: Entities<Request, u64>, symbol: String, sigterm: impl Future) -> impl Stream {

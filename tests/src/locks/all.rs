@@ -1,4 +1,4 @@
-//! Requests for several locks.
+//! Acquiring several locks at once.
 
 use super::{LONG, acquire, group, group_with_holder, wait_for_counts};
 use crate::{Runtime, finish, shutdown, wait_until_async};
@@ -12,7 +12,7 @@ scenarios! {
     lock_all_begins_again_when_lock_is_lost_during_wait,
 }
 
-/// Two nodes name the same keys in opposite orders. Each key is locked once, and the guards are sorted.
+/// Two nodes request the same keys in opposite orders. Each key is locked once, and the guards are sorted.
 async fn lock_all_has_no_deadlock_when_orders_differ(rt: Runtime) {
     let nodes = group(rt).await;
     let rounds = async |node: usize, keys: [&str; 4]| {
@@ -28,7 +28,7 @@ async fn lock_all_has_no_deadlock_when_orders_differ(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A request that fails releases the locks that it has taken. An invalid key fails before any wait.
+/// A failed request releases the locks that it already took. An invalid key fails without waiting.
 async fn lock_all_holds_no_lock_when_it_fails(rt: Runtime) {
     let (nodes, held) = group_with_holder(rt).await;
     for wait in [Duration::ZERO, Duration::from_millis(200)] {
@@ -40,7 +40,7 @@ async fn lock_all_holds_no_lock_when_it_fails(rt: Runtime) {
     }
     let invalid = nodes[1].lock_all(["k".to_owned(), "z".repeat(256)]);
     let error = finish(rt, "a refusal", invalid.acquire()).await.err();
-    assert!(matches!(error, Some(LockError::Invalid(text)) if text.contains("256 bytes")));
+    assert!(matches!(error, Some(LockError::Invalid(text)) if text.contains("got 256")));
     drop(held);
     shutdown(rt, nodes).await;
 }
@@ -58,7 +58,7 @@ async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
         assert_eq!(nodes[1].revoke(token).await, Ok(true));
         while !matches!(events.next().await, Some(ClusterEvent::LockLost { .. }) | None) {}
 
-        // The lost lock is released although the call still waits for the other lock.
+        // The lost lock is released even though the call is still waiting for the other one.
         wait_until_async(rt, "the lock is granted again", async || {
             let info = nodes[1].lock_info("a").await.expect("an answer");
             info.holders.iter().any(|holder| holder.token > Some(token))

@@ -21,7 +21,8 @@ scenarios! {
     acquire_can_be_cancelled_at_any_poll,
 }
 
-/// Polls a future when it is woken, and drops it after `polls` polls. Returns its output if it has completed by then.
+/// Polls a future each time it is woken, and drops it after `polls` polls. Returns its output if it
+/// completed.
 async fn poll_up_to<F: Future>(polls: usize, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut left = polls;
@@ -36,7 +37,7 @@ async fn poll_up_to<F: Future>(polls: usize, future: F) -> Option<F::Output> {
     .await
 }
 
-/// A request for a free lock that is dropped after any number of polls leaves no holder and no waiter behind.
+/// Dropping a request for a free lock leaves no holder or waiter behind, however often it was polled.
 async fn acquire_can_be_cancelled_at_any_poll(rt: Runtime) {
     let nodes = group(rt).await;
     for node in &nodes {
@@ -51,7 +52,7 @@ async fn acquire_can_be_cancelled_at_any_poll(rt: Runtime) {
                 .await;
                 ended = granted.is_some();
 
-                // Releases the lock if it was granted.
+                // Release the lock if it was granted.
                 drop(granted);
                 wait_for_counts(rt, node, "k", (0, 0)).await;
 
@@ -110,8 +111,8 @@ async fn work_can_be_cancelled_at_any_poll(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Queries about a held lock can be cancelled after any number of polls, and the lock remains held. After a cancelled
-/// revocation, it may be held or revoked.
+/// Cancelling a query after any number of polls leaves the lock held. A cancelled revocation may or may not
+/// take effect.
 async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
 
@@ -160,7 +161,7 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
                 finish(rt, "the loss of the lock", guard.lost()).await,
                 LostReason::Revoked
             );
-            // An earlier, cancelled attempt may have revoked the lock. Then this one finds no lock with the token.
+            // An earlier, cancelled attempt may have revoked the lock, in which case this one finds nothing.
             let revoked = revoked.expect("an answer");
             assert!(revoked || polls > 1);
             drop(guard);

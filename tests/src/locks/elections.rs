@@ -4,13 +4,15 @@ use super::{LONG, group, group_with_faulty_node, wait_for_counts};
 use crate::{Runtime, finish, poll_once, shutdown, wait_until};
 use core::pin::pin;
 use core::time::Duration;
-use quorate::LostReason;
+use quorate::status::MetricValue;
+use quorate::{Cluster, LostReason};
 use smol::future::zip;
 
 scenarios! {
     candidate_leads_again_after_loss,
     candidates_lead_by_priority,
     disconnected_leader_stops_before_next_election,
+    metrics_say_who_leads,
     requests_reach_leader_when_it_changes,
 }
 
@@ -20,7 +22,39 @@ scenarios! {
     request_waits_for_inbox_which_ends_with_leadership,
 }
 
-/// A candidate that loses the leadership campaigns again.
+/// The gauge is 1 only while the lease is held, and exists only while the node campaigns or leads.
+async fn metrics_say_who_leads(rt: Runtime) {
+    let gauge = async |node: &Cluster| {
+        let stats = node.stats().await.expect("the node runs");
+        let metric = stats.iter().find(|metric| metric.name == "is_leader")?;
+        assert!(metric.labels().eq([("key", "boss")]));
+        Some(metric.value == MetricValue::Gauge(1))
+    };
+
+    let nodes = group(rt).await;
+    let first = finish(rt, "a leader", nodes[0].elect("boss").campaign()).await;
+    let first = first.expect("elected");
+    let mut campaign = pin!(nodes[1].elect("boss").campaign());
+    assert!(poll_once(campaign.as_mut()).await.is_pending());
+    assert_eq!(gauge(&nodes[0]).await, Some(true));
+    assert_eq!(gauge(&nodes[1]).await, Some(false));
+    assert_eq!(gauge(&nodes[2]).await, None);
+
+    // The old leader keeps its `Leadership`, as if it hadn't noticed.
+    assert_eq!(nodes[2].revoke(first.token()).await, Ok(true));
+    finish(rt, "the loss", first.lost()).await;
+    assert_eq!(gauge(&nodes[0]).await, Some(false));
+
+    drop(first);
+    let second = finish(rt, "the next leader", campaign).await.expect("elected");
+    assert_eq!(gauge(&nodes[0]).await, None);
+    assert_eq!(gauge(&nodes[1]).await, Some(true));
+
+    drop(second);
+    shutdown(rt, nodes).await;
+}
+
+/// A candidate that loses leadership campaigns again.
 async fn candidate_leads_again_after_loss(rt: Runtime) {
     let nodes = group(rt).await;
     let (sender, tokens) = async_channel::unbounded();
@@ -52,7 +86,7 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Candidates lead in the order of their priority. A cancelled campaign leaves the queue.
+/// Candidates are elected in priority order. A cancelled campaign leaves the queue.
 async fn candidates_lead_by_priority(rt: Runtime) {
     let nodes = group(rt).await;
     let election = |i: usize| nodes[i].elect("boss").value(format!("node-{i}")).ttl(LONG);
@@ -99,7 +133,7 @@ async fn candidates_lead_by_priority(rt: Runtime) {
     })
     .await;
 
-    // The next leader may finish before the previous one has the confirmation of its release.
+    // The next leader may finish before the previous one's release is confirmed.
     done.sort_by_key(|&(_, token)| token);
     assert_eq!(done.iter().map(|done| done.0).collect::<Vec<_>>(), [2, 1]);
     assert!(token < done[0].1 && done[0].1 < done[1].1, "{token}, {done:?}");
@@ -109,7 +143,7 @@ async fn candidates_lead_by_priority(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A leader that is cut off stops its work before another one is elected. The other nodes see the new leader.
+/// A partitioned leader stops working before its successor is elected. The other nodes see the new leader.
 async fn disconnected_leader_stops_before_next_election(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
     let mut leaders = finish(rt, "an observer", nodes[0].elect("boss").observe())
@@ -147,7 +181,8 @@ async fn disconnected_leader_stops_before_next_election(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Each node sends requests to the leader while the leadership moves twice. Each request runs once, under a valid lease.
+/// Every node sends requests to the leader while leadership changes twice. Each request runs once, under a
+/// valid lease.
 async fn requests_reach_leader_when_it_changes(rt: Runtime) {
     let nodes = group(rt).await;
     let topic = |i: usize| nodes[i].topic::<u32, u64>("token");
@@ -158,7 +193,7 @@ async fn requests_reach_leader_when_it_changes(rt: Runtime) {
 
     for (n, leader) in (0..).zip(0..3) {
         for (i, election) in elections.iter().enumerate() {
-            // The request begins while the last leader has stepped down, and its successor is not elected.
+            // Send the request after the old leader has stepped down, but before the new one is elected.
             let lead = async {
                 rt.sleep(Duration::from_millis(20)).await;
                 let leadership = elections[leader].clone().campaign().await.expect("elected");
@@ -197,11 +232,15 @@ async fn request_waits_for_inbox_which_ends_with_leadership(rt: Runtime) {
         assert!(inbox.next().await.is_none());
     };
     let reply = zip(election.request(&topic, &()), step_down).await.0;
-    assert_eq!(reply, Err(quorate::MessageError::Dropped));
+    assert_eq!(reply.expect_err("no reply").cause, quorate::MessageError::Dropped);
     let plain = super::acquire(rt, &nodes[0], "plain").await;
     assert!(own.inbox(&plain).next().await.is_none());
     drop(plain);
-    let reply = election.request(&topic, &()).await;
-    assert_eq!(reply, Err(quorate::MessageError::NoHolder));
+    let error = election.request(&topic, &()).await.expect_err("no leader");
+    assert_eq!(error.cause, quorate::MessageError::NoHolder);
+    assert!(
+        error.to_string().starts_with("request to the leader of"),
+        "{error}"
+    );
     shutdown(rt, nodes).await;
 }

@@ -1,4 +1,4 @@
-//! Entities, and the inboxes of shards.
+//! Entities and shard inboxes.
 
 use super::{LONG, SHORT, group, group_with_faulty_node};
 use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until, wait_until_async};
@@ -58,7 +58,7 @@ async fn cause(counters: &Counters, key: &str, amount: u64) -> Result<u64, Messa
     counters.request(key, &amount).await.map_err(|error| error.cause)
 }
 
-/// Sends this number of requests for one key at once.
+/// Sends `count` concurrent requests for one key.
 fn request_many(rt: Runtime, counters: &Counters, key: &'static str, count: usize) -> Results {
     let (sender, results) = async_channel::unbounded();
     for _ in 0..count {
@@ -69,7 +69,7 @@ fn request_many(rt: Runtime, counters: &Counters, key: &'static str, count: usiz
     results
 }
 
-/// A database of counters, each of which is saved only at the end of its instance.
+/// A database of counters, each of which is only saved when its instance stops.
 #[derive(Clone)]
 struct Database {
     rt: Runtime,
@@ -82,12 +82,12 @@ struct Rows {
     saved: BTreeMap<String, u64>,
     running: BTreeSet<String>,
     overlaps: usize,
-    /// The shards of the saves in progress, and the most shards that have saved at once.
+    /// The saves in progress for each shard, and the most shards that were ever saving at once.
     saving: BTreeMap<String, usize>,
     most_saving: usize,
 }
 
-/// Records that an instance runs, until it is dropped.
+/// Marks an instance as running until dropped.
 struct Running(Database, String);
 
 impl Drop for Running {
@@ -107,7 +107,7 @@ impl Database {
     }
 
     fn total(&self) -> u64 {
-        assert_eq!(self.rows().overlaps, 0, "a key has had two instances");
+        assert_eq!(self.rows().overlaps, 0, "a key had two instances at once");
         self.rows().saved.values().sum()
     }
 
@@ -210,7 +210,7 @@ async fn entities_lose_nothing_when_replicas_join_and_stop(rt: Runtime) {
     assert_eq!(database.total(), confirmed);
 }
 
-/// The work has no `finish_within`.
+/// The work doesn't use `finish_within`.
 async fn shard_saves_each_confirmed_request_when_replicas_stop(rt: Runtime) {
     let nodes = group(rt).await;
     let database = Database::new(rt, ms(20));
@@ -263,7 +263,7 @@ async fn failure_ends_one_instance(rt: Runtime) {
                 taken += 1;
                 match order {
                     0 => return Err("no disk".into()),
-                    // This function does not print the panic.
+                    // Unlike `panic!`, this prints nothing.
                     2 => std::panic::resume_unwind(Box::new("a bug")),
                     3 => drop(reply),
                     4 => return Ok(keep.try_send(reply)?),
@@ -279,13 +279,13 @@ async fn failure_ends_one_instance(rt: Runtime) {
     assert_eq!(cause(&caller, "other", 1).await, Ok(1));
 
     for order in [0, 2, 4] {
-        // The second request waits in the inbox of the instance that ends, and is the first one of the next instance.
+        // The second request waits in the old instance's inbox, and is the first that the next one gets.
         let results = zip(cause(&caller, "other", order), cause(&caller, "other", 1)).await;
         assert_eq!(results, (Err(MessageError::Dropped), Ok(1)));
     }
 
     let late = kept.try_recv().expect("a reply");
-    assert_eq!(late.sender(), nodes[1].id());
+    assert_eq!(late.caller().from, nodes[1].id());
     late.send(7);
 
     assert_eq!(cause(&caller, "other", 3).await, Err(MessageError::Dropped));
@@ -312,14 +312,14 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
     let nodes = group(rt).await;
     let database = Database::new(rt, ms(0));
 
-    // The locks of the entities are not those of the application.
+    // Entity locks don't collide with the application's locks.
     let guard = super::acquire(rt, &nodes[1], "counters/0").await;
     let _owner = database.own(counters(&nodes[0]).shards(1));
     let caller = counters(&nodes[1]).shards(1);
 
     assert_eq!(cause(&caller, &"k".repeat(255), 1).await, Ok(1));
     for len in [0, 256] {
-        let text = format!("the key of the entity has {len} bytes; allowed: 1 to 255");
+        let text = format!("entity key must be 1 to 255 bytes long, got {len}");
         assert_eq!(
             cause(&caller, &"k".repeat(len), 1).await,
             Err(MessageError::Invalid(text))
@@ -330,7 +330,7 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
     let error = texts.request("k", &"one".into()).await.expect_err("a text");
     assert!(matches!(error.cause, MessageError::BadRequest(_)), "{error}");
 
-    let other_count = LockError::OtherShardCount { own: 12, others: 1 };
+    let other_count = LockError::other_shard_count(12, 1);
     let refused = cause(&counters(&nodes[1]), "k", 1).await;
     assert_eq!(refused, Err(MessageError::Lookup(other_count.clone())));
     assert_eq!(
@@ -347,7 +347,7 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
                 .may_have_run()
         );
         let error = invalid.run(|_, _| pending()).await.expect_err("invalid");
-        assert!(error.to_string().contains("; allowed: 1 to "), "{error}");
+        assert!(error.to_string().contains(" must be 1 to "), "{error}");
     }
 
     assert_eq!(cause(&caller, "k", 0).await, Ok(0));
@@ -400,7 +400,7 @@ async fn idle_instance_makes_room_for_new_key(rt: Runtime) {
     assert_eq!(cause(&caller, "b", 1).await, Ok(2));
     assert_eq!(stats(&nodes[0]).await.entities_evicted, 2);
 
-    // An instance with an open reply is not idle.
+    // An instance with a pending reply is not idle.
     let (hold, held) = async_channel::unbounded();
     let function = move |_, mut inbox: Inbox<u64, u64>| {
         let hold = hold.clone();
@@ -433,7 +433,7 @@ async fn instance_ends_when_idle_and_is_dropped_after_its_time_to_save(rt: Runti
     let nodes = group(rt).await;
     for (save_time, value) in [(ms(900), 2), (ms(1100), 1)] {
         let database = Database::new(rt, save_time);
-        let counters = counters(&nodes[0]).idle_after(ms(3000)).save_within(ms(1000));
+        let counters = counters(&nodes[0]).idle_after(ms(3000)).finish_within(ms(1000));
         let _owner = database.own(counters.clone());
 
         assert_eq!(cause(&counters, "k", 1).await, Ok(1));
@@ -448,7 +448,7 @@ async fn instance_ends_when_idle_and_is_dropped_after_its_time_to_save(rt: Runti
 
     rt.sleep(ms(10)).await;
     let stats = stats(&nodes[0]).await;
-    // The second instance of each round is dropped with the future of `run`.
+    // Each round's second instance is dropped along with the `run` future.
     assert_eq!((stats.entities_idled, stats.entities_dropped), (1, 3));
 
     shutdown(rt, nodes).await;
@@ -465,7 +465,7 @@ async fn few_shards_save_at_a_time_unless_the_limit_is_near(rt: Runtime) {
         }
         let late = async {
             rt.sleep(ms(100)).await;
-            // Only the shards that save have stopped serving.
+            // Only the shards that are saving have stopped serving.
             stats(node).await.entities_running - database.rows().saving.values().sum::<usize>() as u64
         };
         assert!(zip(node.shutdown_within(limit), late).await.1 > 50);
@@ -489,7 +489,7 @@ async fn keys_that_become_idle_together_end_in_turns(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// In turns, the saves would outlast the leases, which nothing renews after the other voters have left.
+/// Saving one after another would outlast the leases, which can't be renewed once the other voters have left.
 async fn all_shards_save_at_once_when_the_quorum_has_left(rt: Runtime) {
     let config = || {
         crate::local_config()
@@ -507,7 +507,7 @@ async fn all_shards_save_at_once_when_the_quorum_has_left(rt: Runtime) {
     assert_eq!(database.total(), 200);
 }
 
-/// The replica that leaves has run a request, and its replies are lost: first for a moment, then for good.
+/// A departing replica has handled a request, but its replies are lost: first briefly, then for good.
 async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) {
     for (silence, expected) in [(ms(300), Ok(2)), (ms(1500), Err(MessageError::Disconnected))] {
         let (nodes, third) = group_with_faulty_node(rt).await;
@@ -530,7 +530,7 @@ async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) 
         };
 
         let result = zip(cause(&caller, "k", 1), leave).await.0;
-        // A reply that the replica still retransmits while it leaves may arrive.
+        // A reply that the replica retransmits while leaving may still arrive.
         assert!(result == expected || result == Ok(2), "{result:?}");
         assert_eq!(cause(&caller, "k", 0).await, Ok(2));
 
@@ -566,7 +566,7 @@ async fn leave_notice_keeps_request_from_a_replica_that_leaves(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Holds for entities and for handlers, on this node and on another node.
+/// This applies to both entities and handlers, whether local or remote.
 async fn dropped_requests_leave_their_queue(rt: Runtime) {
     let nodes = group(rt).await;
     for (is_entity, caller) in [true, false].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
@@ -620,7 +620,7 @@ async fn dropped_requests_leave_their_queue(rt: Runtime) {
                 assert_eq!(crate::within(rt, ms(5), request()).await, None);
             }
 
-            // This answer follows all cancellations.
+            // This reply arrives after all the cancellations.
             let unserved = nodes[caller]
                 .byte_topic("none")
                 .request(nodes[0].id(), &quorate::Bytes::new())
@@ -650,7 +650,7 @@ async fn stream_ends_with_the_reason_when_a_value_cannot_be_read(rt: Runtime) {
         Ok(())
     });
 
-    // An executor moves a future on its stack several times.
+    // Executors copy a future on the stack several times.
     assert!(size_of_val(&run) < 16 << 10, "{}", size_of_val(&run));
     let _owner = spawn_until_dropped(rt, run);
 
@@ -672,7 +672,7 @@ async fn stream_ends_with_the_reason_when_a_value_cannot_be_read(rt: Runtime) {
         .expect("an end")
         .expect_err("256 does not fit");
     assert!(
-        matches!(error.cause, MessageError::BadReply(_)) && !error.is_transient(),
+        matches!(error.cause, MessageError::BadReply(_)) && error.retry_after().is_none(),
         "{error}"
     );
     assert_eq!(values.next().await, None);

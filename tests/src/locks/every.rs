@@ -1,4 +1,4 @@
-//! Jobs with a schedule.
+//! Scheduled jobs.
 
 use super::group;
 use crate::{Runtime, config, finish, shutdown, start, wait_until, wait_until_async};
@@ -34,15 +34,15 @@ scenarios! {
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Returns a period whose latest run was planned for `ago`, and whose next run is decades away.
+/// Returns a period for which the latest run was due `ago` in the past, and the next one is decades away.
 pub(super) fn one_run(node: &Cluster, ago: Duration) -> Duration {
     let since_epoch = (node.system_time() - ago).duration_since(UNIX_EPOCH);
     Duration::from_secs(since_epoch.expect("a time after 1970").as_secs())
 }
 
-/// Runs the loop of a job until `check` has ended.
+/// Runs a job's loop until `check` completes.
 async fn while_running<T>(job: impl Future<Output: core::fmt::Debug>, check: impl Future<Output = T>) -> T {
-    or(check, async { panic!("the job has ended: {:?}", job.await) }).await
+    or(check, async { panic!("the job ended early: {:?}", job.await) }).await
 }
 
 async fn next_outcome(rt: Runtime, events: &mut Events) -> ClusterEvent {
@@ -100,7 +100,7 @@ async fn scheduled_runs_are_done_once_when_all_replicas_take_part(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A run fails three times. The waits between the attempts double, and each outcome is reported.
+/// A run fails three times. The backoff doubles after each attempt, and every outcome is reported.
 async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];
@@ -147,7 +147,7 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Last night's run does not begin, unless `max_delay` allows it. It counts as missed only if the job has run before.
+/// Last night's run only starts if `max_delay` allows it. It only counts as missed if the job has run before.
 async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];
@@ -180,12 +180,12 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Settings that can never work end the loop at once.
+/// The loop fails immediately if its settings can never work.
 async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
     let nodes = group(rt).await;
 
     let error_of = async |job: Job<Schedule>| {
-        // A task of its own needs a future that is `Send`, although the error of this work is not.
+        // Spawning requires the future to be `Send`, even though the work's error type is not.
         let (sender, result) = async_channel::bounded(1);
         rt.spawn(async move {
             let ended = job.run(|_, _| async { Ok::<_, Box<dyn Error>>(()) }).await;
@@ -201,13 +201,19 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
     for (job, text) in [
         (
             nodes[0].job("job").every(Duration::ZERO),
-            "the period is 0ns; it must be at least 1ms",
+            "period must be at least 1ms, got 0ns",
         ),
-        (job().max_delay(Duration::ZERO), "max_delay is 0ns"),
-        (job().backoff(Duration::ZERO, MINUTE), "the first backoff is 0ns"),
+        (
+            job().max_delay(Duration::ZERO),
+            "max_delay must be at least 1ms, got 0ns",
+        ),
+        (
+            job().backoff(Duration::ZERO, MINUTE),
+            "initial backoff must be at least 1ms, got 0ns",
+        ),
         (
             job().backoff(MINUTE, MINUTE / 2),
-            "the longest backoff is 30s; it must be at least 60s",
+            "maximum backoff must be at least 60s, got 30s",
         ),
         (nodes[0].job("").every(MINUTE), "key has 0 bytes"),
     ] {
@@ -224,7 +230,7 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Each node lists the last run of each job, also if the list has several pages.
+/// Every node lists each job's last run, even if the list spans several pages.
 async fn all_nodes_list_last_runs(rt: Runtime) {
     let nodes = group(rt).await;
     let mut expected = BTreeMap::new();
@@ -308,15 +314,16 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
     let failed = guard.finish_run(RunOutcome::Failed { retry: false });
     assert_eq!(finish(rt, "a record", failed).await, Ok(()));
     let skipped = nodes[2].job("job").once(due, async |_| Ok::<_, ()>(()));
-    assert_eq!(
-        finish(rt, "a run", skipped).await,
-        Err(JobError::FailedBefore { due })
+    let result = finish(rt, "a run", skipped).await;
+    assert!(
+        matches!(result, Err(JobError::FailedBefore { due: failed, .. }) if failed == due),
+        "{result:?}"
     );
 
     shutdown(rt, nodes).await;
 }
 
-/// The first run succeeds, the second fails in each attempt, and the third takes three and a half periods.
+/// The first run succeeds, the second fails on every attempt, and the third takes three and a half periods.
 async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
     const PERIOD: Duration = Duration::from_secs(1);
     let nodes = group(rt).await;

@@ -47,7 +47,7 @@ scenarios! {
     revoked_lease_is_stopping_until_it_ends,
 }
 
-/// A holder that is cut off loses its lock by its own clock, before the next holder gets it.
+/// A partitioned holder's lease expires by its own clock before the next holder gets the lock.
 async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
     let mut events = third.cluster.events();
@@ -123,10 +123,10 @@ async fn work_is_dropped_when_lock_is_lost(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A leaving node waits until its guard is dropped. Then the next holder gets the lock, long before the
-/// lease would end.
+/// A leaving node waits until its guard is dropped. The next holder then gets the lock long before the lease
+/// would have expired.
 async fn leaving_node_releases_lock_at_once(rt: Runtime) {
-    // A leaving node waits for the confirmation of a release for at most `leave_wait`.
+    // A leaving node waits at most `leave_wait` for a release to be confirmed.
     let nodes = group_of(rt, || {
         group_config().tune(|tuning| tuning.leave_wait(TIMEOUT / 3))
     })
@@ -166,7 +166,7 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A panic in the work of `run` releases the lock.
+/// A panic inside `run` releases the lock.
 async fn panic_in_work_releases_lock(rt: Runtime) {
     let nodes = group(rt).await;
     {
@@ -185,7 +185,7 @@ async fn panic_in_work_releases_lock(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A shorter lease applies at once, a longer one after the next renewal.
+/// Shortening a lease takes effect immediately, and extending it takes effect at the next renewal.
 async fn lease_can_be_shortened_and_extended(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
     let short = Duration::from_secs(60);
@@ -216,7 +216,7 @@ async fn lease_can_be_shortened_and_extended(rt: Runtime) {
 }
 
 async fn revoked_lease_is_stopping_until_it_ends(rt: Runtime) {
-    use quorate::LeaseState;
+    use quorate_driver::LeaseState;
     let nodes = group(rt).await;
     let guard = acquire(rt, &nodes[0], "k").await;
     assert_eq!(nodes[1].revoke(guard.token()).await, Ok(true));
@@ -230,7 +230,7 @@ async fn revoked_lease_is_stopping_until_it_ends(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A lock without successful renewals is first at risk, then lost. Events report both.
+/// When renewals fail, a lock is first at risk and then lost. Both are reported as events.
 async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
     let mut events = third.cluster.events();
@@ -256,7 +256,7 @@ async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
         }
     };
     let at_risk = finish(rt, "the event that the lock is at risk", was_at_risk).await;
-    // After a long pause of the process, the lease may have ended at once, without a time at risk.
+    // If the process was paused for long, the lease may have expired without ever being at risk.
     assert!(at_risk || left.is_zero());
 
     drop((guard, events));
@@ -264,7 +264,7 @@ async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The revoked lock of a holder that does not answer stays taken until its lease ends.
+/// If the holder is unresponsive, a revoked lock stays taken until its lease expires.
 async fn revoke_waits_for_lease_of_crashed_holder(rt: Runtime) {
     let (mut nodes, third) = group_with_faulty_node(rt).await;
     let long = third.cluster.lock("k").ttl(LONG).acquire();
@@ -281,8 +281,8 @@ async fn revoke_waits_for_lease_of_crashed_holder(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The lock of a dead process is granted again when its lease ends, and not earlier. A new process at the
-/// same address is another owner.
+/// A dead process's lock is granted again when its lease expires, and no earlier. A new process at the same
+/// address counts as a different owner.
 async fn lock_of_crashed_holder_expires(rt: Runtime) {
     let (mut nodes, third) = group_with_faulty_node(rt).await;
     let guard = acquire(rt, &third.cluster, "k").await;
@@ -293,7 +293,7 @@ async fn lock_of_crashed_holder_expires(rt: Runtime) {
     third.cut_off();
     let waiting = nodes[0].lock("k").ttl(LONG).acquire();
     let next = finish(rt, "the next grant", waiting).await.expect("granted");
-    // The nodes may have different clocks, which differ a little.
+    // Allow for a small difference between the nodes' clocks.
     assert!(rt.now() + left / 20 >= now + left, "granted too early");
     assert!(next.token() > token);
     nodes.pop();
@@ -313,8 +313,8 @@ async fn lock_of_crashed_holder_expires(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A guard keeps its node running after all other handles are dropped. When the guard is dropped too, the lock is
-/// free at once and the node leaves.
+/// A guard keeps its node running after all other handles are dropped. Dropping the guard then frees the lock
+/// immediately, and the node leaves.
 async fn guard_keeps_node_running(rt: Runtime) {
     let (mut nodes, guard) = group_with_holder(rt).await;
     let mut events = nodes[1].events();
@@ -330,7 +330,7 @@ async fn guard_keeps_node_running(rt: Runtime) {
     let departure = async {
         loop {
             let event = events.next().await.expect("the node runs");
-            if let ClusterEvent::MemberLeft { member, reason } = event
+            if let ClusterEvent::MemberLeft { member, reason, .. } = event
                 && reason == LeaveReason::Left
             {
                 return member.id;
@@ -342,7 +342,7 @@ async fn guard_keeps_node_running(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Many locks that a node releases at the same time are all free at once.
+/// When a node releases many locks together, they all become free immediately.
 async fn many_locks_are_released_at_once(rt: Runtime) {
     let nodes = group(rt).await;
     let mut guards = Vec::new();
@@ -363,7 +363,7 @@ async fn many_locks_are_released_at_once(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// If all nodes leave at the same time, all guards are lost and all pending requests end with an error.
+/// If all nodes leave at the same time, all guards are lost and all pending requests fail.
 async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
     let nodes = group(rt).await;
     let mut guards = Vec::new();
@@ -412,7 +412,7 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
     let mut refused = 0;
     wait_until(rt, "the end of every call", || {
         for (lock, work) in ends.try_iter() {
-            // A node that does not leave yet may still get a lock that another node releases.
+            // A node that hasn't started leaving may still get a lock that another node releases.
             let late = Err(WorkError::NotAcquired(LockError::Closed));
             let lost = Err(WorkError::Lost(LostReason::Leaving));
             match lock {
@@ -426,6 +426,6 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
     })
     .await;
 
-    // Each node waits for a lock of the next one, so the first node to leave cannot have got its lock.
+    // Each node waits for the next one's lock, so the first node to leave can't have acquired it.
     assert!(refused > 0);
 }

@@ -1,4 +1,4 @@
-//! Planned runs of a job, each on one replica.
+//! Running each of a job's planned runs on a single replica.
 
 use super::group;
 use crate::{Runtime, finish, shutdown};
@@ -29,11 +29,12 @@ async fn once(
     finish(rt, "a run", node.job("job").once(due, |_| async move { result })).await
 }
 
-/// Three replicas begin each run at the same time, and one of them does it. If its work fails, another one does the run.
+/// Three replicas attempt each run at the same time, and only one executes it. If it fails, another takes
+/// over.
 async fn each_planned_run_is_done_once(rt: Runtime) {
     let nodes = group(rt).await;
 
-    // The error shows the time of the cluster, which a simulator invents.
+    // The error shows the cluster's time, which is made up in the simulator.
     let in_2100 = SystemTime::UNIX_EPOCH + Duration::from_secs(4_102_444_800);
     let refused = once(rt, &nodes[0], in_2100, Ok(0)).await;
     let Err(JobError::TooEarly { now, .. }) = refused else {
@@ -49,7 +50,7 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
         assert_eq!(done.iter().flatten().count(), 1, "run {run}: {done:?}");
     }
 
-    // An earlier run is not done after a later one.
+    // An earlier run is skipped once a later one has finished.
     assert_eq!(once(rt, &nodes[1], due(4), Ok(1)).await, Ok(None));
 
     let failed = once(rt, &nodes[0], due(6), Err("no disk")).await;
@@ -57,7 +58,7 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     assert_eq!(once(rt, &nodes[1], due(6), Ok(1)).await, Ok(Some(1)));
     assert_eq!(once(rt, &nodes[0], due(6), Ok(0)).await, Ok(None));
 
-    // The caller decides how late a run may begin. A finished run is not late.
+    // The caller decides how late a run may start. A finished run is never reported as late.
     let within_a_day = |run| {
         nodes[2]
             .job("job")

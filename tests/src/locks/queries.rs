@@ -1,4 +1,4 @@
-//! Lists, watches and counters of locks, and revocations.
+//! Listing, watching, counting and revoking locks.
 
 use super::{LONG, acquire, group, group_config, group_of, group_with_holder, wait_for_counts};
 use crate::{Runtime, finish, poll_once, shutdown, wait_until_async, within};
@@ -20,7 +20,7 @@ scenarios! {
     watch_reports_release_when_its_futures_are_dropped,
 }
 
-/// Each node can list all locks, and revoke them.
+/// Any node can list and revoke all locks.
 async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
     let nodes = group(rt).await;
 
@@ -62,8 +62,8 @@ async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A long list has several pages, ordered by key. It contains each lock that is held all the time exactly once,
-/// although other locks change meanwhile.
+/// A long list is paginated and ordered by key. Each lock that is held throughout appears exactly once, even
+/// while other locks change.
 async fn long_list_has_several_pages(rt: Runtime) {
     let nodes = group(rt).await;
 
@@ -192,7 +192,7 @@ async fn watch_reports_release_when_its_futures_are_dropped(rt: Runtime) {
     drop(guard);
     for mut watch in watches {
         let mut last = None;
-        // Each future has less than a round trip, so most are dropped before they are done.
+        // Each future gets less than a round trip, so most are dropped before they complete.
         for _ in 0..200 {
             let next = within(rt, Duration::from_micros(50), watch.next()).await;
             last = next.flatten().or(last);

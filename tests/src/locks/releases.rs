@@ -1,4 +1,4 @@
-//! Confirmed releases, and the ages of locks.
+//! Confirmed releases and lock ages.
 
 use super::{LONG, acquire, group, group_config, wait_for_counts, wait_for_locks};
 use crate::{FaultyNode, Runtime, finish, shutdown, start, wait_for_members};
@@ -11,7 +11,7 @@ scenarios! {
     ages_continue_when_leader_leaves,
 }
 
-/// After `release`, `run` and `step_down`, the lock is free on the next node, although datagrams are lost.
+/// After `release`, `run` or `step_down` returns, another node finds the lock free, even with packet loss.
 async fn try_lock_succeeds_on_any_node_when_release_has_returned(rt: Runtime) {
     let mut nodes: Vec<Cluster> = Vec::new();
     for number in 0..3 {
@@ -57,7 +57,8 @@ fn seeded(config: Config, seed: Option<&Cluster>) -> Config {
     }
 }
 
-/// Without a quorum, `release` fails long before the lease ends, and `run` returns the output of its work.
+/// Without a quorum, `release` fails long before the lease expires, and `run` still returns its work's
+/// output.
 async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Runtime) {
     let config = || {
         group_config()
@@ -88,7 +89,7 @@ async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Run
     shutdown(rt, nodes).await;
 }
 
-/// The ages of a holder and of a waiter do not begin again at a new leader.
+/// Holder and waiter ages are not reset by a leader change.
 async fn ages_continue_when_leader_leaves(rt: Runtime) {
     const AGE: Duration = Duration::from_secs(2);
     let mut nodes = group(rt).await;

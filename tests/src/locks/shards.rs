@@ -39,14 +39,14 @@ struct Board(Arc<Mutex<Record>>);
 #[derive(Default)]
 struct Record {
     running: BTreeMap<usize, NodeId>,
-    /// The token and the end of the last work of each shard.
+    /// The token and end time of each shard's last run.
     last: BTreeMap<usize, (u64, Duration)>,
     starts: usize,
     overlaps: usize,
     longest_pause: Duration,
 }
 
-/// The work of a shard, which ends when it is dropped.
+/// Marks a shard as running until dropped.
 struct Running(Board, usize, u64, Runtime);
 
 impl Drop for Running {
@@ -72,7 +72,7 @@ impl Board {
         Running(self.clone(), shard, lease.token(), rt)
     }
 
-    /// Lets a node take part until the result is dropped. Its work answers requests with the key of its lock.
+    /// Runs shards on a node until the result is dropped. Each shard replies to requests with its lock key.
     fn join(&self, rt: Runtime, node: &Cluster, count: usize, ttl: Duration) -> async_channel::Sender<()> {
         let board = self.clone();
         let id = node.id();
@@ -93,7 +93,8 @@ impl Board {
         )
     }
 
-    /// Waits until all shards run on these nodes, evenly divided. Returns the number of starts since the last call.
+    /// Waits until the shards are spread evenly over `nodes`. Returns the number of starts since the last
+    /// call.
     async fn settle(&self, rt: Runtime, nodes: &[Cluster], count: usize) -> usize {
         let shards = nodes[0].shards("s", count);
         wait_until_async(rt, "the shards are divided", async || {
@@ -119,7 +120,7 @@ impl Board {
     }
 }
 
-/// Only nodes that call `run` get shards. Any node finds their owners, and reaches them with requests.
+/// Only nodes that call `run` get shards, but any node can look up their owners and send them requests.
 async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();
@@ -159,7 +160,7 @@ async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The work on a replica that is cut off ends before the other replicas begin.
+/// A partitioned replica's work stops before the other replicas take it over.
 async fn shards_move_when_replica_is_cut_off(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
     let board = Board::default();
@@ -171,7 +172,7 @@ async fn shards_move_when_replica_is_cut_off(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Work learns that its shard moves or its node stops, and keeps its lock until it has finished.
+/// Work is notified when its shard moves or its node shuts down, and keeps its lock until it finishes.
 async fn shard_finishes_before_it_moves(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();
@@ -208,7 +209,8 @@ async fn shard_finishes_before_it_moves(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A replica that finishes its work is no longer in the plan. It still keeps replicas with another number of shards out.
+/// A replica that is finishing its work has left the plan, but still keeps out replicas with a different
+/// shard count.
 async fn finishing_replica_keeps_its_number(rt: Runtime) {
     let nodes = group(rt).await;
     let running = spawn_until_dropped(rt, nodes[0].shards("s", 1).ttl(LONG).run(|_, _| pending()));
@@ -227,10 +229,7 @@ async fn finishing_replica_keeps_its_number(rt: Runtime) {
         })
         .await;
         let other = nodes[2].shards("s", 2).run(|_, _| pending()).await;
-        assert_eq!(
-            other,
-            Err(LockError::OtherShardCount { own: 2, others: 1 }.into())
-        );
+        assert_eq!(other, Err(LockError::other_shard_count(2, 1).into()));
         drop(running);
     };
 
@@ -244,7 +243,7 @@ async fn finishing_replica_keeps_its_number(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A node may have 1,024 open requests.
+/// A node can only have 1,024 requests in flight.
 async fn one_replica_runs_more_shards_than_it_may_request(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();
@@ -261,14 +260,14 @@ async fn one_replica_runs_more_shards_than_it_may_request(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Numbers out of range, and a number that differs from that of the earlier replicas, are errors.
+/// An out-of-range number is an error, and so is a shard count that differs from the existing replicas'.
 async fn shards_report_wrong_numbers(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();
     let _replica = board.join(rt, &nodes[0], 4, LONG);
     board.settle(rt, &nodes[..1], 4).await;
 
-    let other = LockError::OtherShardCount { own: 5, others: 4 };
+    let other = LockError::other_shard_count(5, 4);
     for count in [0, 10_001, 5] {
         let shards = nodes[1].shards("s", count);
         let error = shards.owner(0).await.expect_err("a wrong number");
@@ -294,7 +293,7 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A shard runs if any replica has its name, and stops when no replica has it.
+/// A shard runs as long as at least one replica lists its name.
 async fn named_shards_follow_their_names(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();
@@ -313,7 +312,7 @@ async fn named_shards_follow_their_names(rt: Runtime) {
         (shards, spawn_until_dropped(rt, run))
     };
 
-    // The board knows a shard by the length of its name.
+    // The board identifies a shard by the length of its name.
     let names = ["a", "/*", "???", "replicas"];
     let [first, second] = [0, 1].map(|node| join(&nodes[node], names));
     let settle = async |expected: &[usize], loads: [usize; 2]| {
@@ -337,7 +336,7 @@ async fn named_shards_follow_their_names(rt: Runtime) {
     settle(&[1, 4], [1, 1]).await;
 
     let error = first.0.set_names(["a", ""]).expect_err("an empty name");
-    assert!(error.to_string().contains("allowed: 1 to 253"), "{error}");
+    assert!(error.to_string().contains("must be 1 to 253"), "{error}");
 
     // The first replica has kept its only shard, so it may not have published its new names yet.
     wait_until_async(rt, "the list has the new names", async || {
@@ -348,10 +347,7 @@ async fn named_shards_follow_their_names(rt: Runtime) {
     assert_eq!(board.record().overlaps, 0);
 
     let numbered = nodes[2].shards("s", 2).run(|_, _| pending()).await;
-    assert_eq!(
-        numbered,
-        Err(LockError::OtherShardCount { own: 2, others: 0 }.into())
-    );
+    assert_eq!(numbered, Err(LockError::other_shard_count(2, 0).into()));
 
     shutdown(rt, nodes).await;
 }
@@ -388,7 +384,7 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
     let error = shards.request("hangs", &topic, &()).await.expect_err("no inbox");
     let text = error.to_string();
     assert!(
-        text.contains("\"s/hangs\" at the replica") && !error.may_have_run(),
+        text.contains("\"s/hangs\" on replica") && !error.may_have_run(),
         "{text}"
     );
 
@@ -401,7 +397,7 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Replicas that have settled, for the scenarios that measure time.
+/// A settled set of replicas, for the scenarios that measure time.
 struct Fleet {
     rt: Runtime,
     count: usize,
@@ -493,7 +489,7 @@ async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runti
     shutdown(rt, fleet.nodes).await;
 }
 
-/// A replica that keeps crashing gets no shard: not to even out, and not from a replica that dies meanwhile.
+/// A crash-looping replica gets no shards, either from rebalancing or from a replica that dies meanwhile.
 async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
     let mut fleet = Fleet::start(rt, 3, 24).await;
 
@@ -522,7 +518,8 @@ async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
     shutdown(rt, fleet.nodes).await;
 }
 
-/// A list of 300 shards is much larger than the renewals of their locks, so frequent lists show in the traffic.
+/// A list of 300 shards is much larger than their lock renewals, so frequent listing would show up in the
+/// traffic.
 async fn shards_are_seldom_listed_when_nothing_changes(rt: Runtime) {
     let fleet = Fleet::start(rt, 3, 300).await;
     let bytes_sent = async || {
@@ -535,12 +532,12 @@ async fn shards_are_seldom_listed_when_nothing_changes(rt: Runtime) {
     let before = bytes_sent().await;
     rt.sleep(Duration::from_secs(30)).await;
     let per_second = (bytes_sent().await - before) / 30;
-    // The nodes send about 22,000 bytes a second. With one list a second, they would send four times as much.
-    assert!(per_second < 45_000, "{per_second} bytes a second");
+    // The nodes send about 22,000 bytes per second. Listing every second would quadruple that.
+    assert!(per_second < 45_000, "{per_second} bytes per second");
     shutdown(rt, fleet.nodes).await;
 }
 
-/// The other replica stands for a version with another plan: it takes part, and requests none of its shards.
+/// The other replica mimics a version with a different plan: it takes part, but never claims its shards.
 async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runtime) {
     let nodes = group(rt).await;
     let board = Board::default();

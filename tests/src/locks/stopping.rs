@@ -1,4 +1,4 @@
-//! The phase of `shutdown_within`, in which work finishes before its node leaves.
+//! The grace period of `shutdown_within`, during which work finishes before the node leaves.
 
 use super::every::one_run;
 use super::{LONG, acquire, group, wait_for_counts};
@@ -29,7 +29,7 @@ scenarios! {
 /// Long enough for a node to leave if it does not wait for its work.
 const MOMENT: Duration = Duration::from_millis(300);
 
-/// Runs `call`, and shuts the node down as soon as `has_begun` is set. The limit is longer than any test.
+/// Runs `call`, and shuts the node down as soon as `has_begun` is set. The grace period outlasts any test.
 async fn stop_during<T>(
     rt: Runtime,
     node: &Cluster,
@@ -43,7 +43,7 @@ async fn stop_during<T>(
     finish(rt, "the call and the shutdown", zip(call, stop)).await.0
 }
 
-/// Work that needs a moment after it is asked to finish.
+/// Work that takes a moment to finish once asked to.
 async fn finish_slowly(rt: Runtime, lease: Lease, has_begun: &Cell<bool>) -> Result<(), &'static str> {
     assert!(!lease.should_finish());
     has_begun.set(true);
@@ -54,12 +54,12 @@ async fn finish_slowly(rt: Runtime, lease: Lease, has_begun: &Cell<bool>) -> Res
     Ok(())
 }
 
-/// Work that must not begin.
+/// Work that must never start.
 async fn forbidden(lease: Lease) -> Result<(), &'static str> {
-    panic!("work has begun under {}", lease.key())
+    panic!("work started under {}", lease.key())
 }
 
-/// Work under `run` finishes, and still uses messages and locks. Then its lock is free.
+/// Work under `run` gets to finish, and can still use messages and locks. Its lock is free afterwards.
 async fn run_finishes_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];
@@ -79,7 +79,7 @@ async fn run_finishes_when_node_stops(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The work of a leader finishes.
+/// A leader's work gets to finish.
 async fn lead_finishes_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
@@ -93,7 +93,7 @@ async fn lead_finishes_when_node_stops(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The run of `once` finishes, and is recorded before the node leaves.
+/// A `once` run finishes, and is recorded before the node leaves.
 async fn once_is_recorded_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
@@ -106,7 +106,7 @@ async fn once_is_recorded_when_node_stops(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The run of a schedule finishes and is recorded. The next run is due by then, but does not begin.
+/// A scheduled run finishes and is recorded. The next run is due by then, but doesn't start.
 async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
     for is_nested in [false, true] {
         let nodes = group(rt).await;
@@ -115,7 +115,7 @@ async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
         let planned = &Cell::new(None);
 
         let job = node.job("job").every(MOMENT / 10).run(|due, lease| {
-            assert_eq!(planned.replace(Some(due)), None, "a second run has begun");
+            assert_eq!(planned.replace(Some(due)), None, "a second run started");
             finish_slowly(rt, lease, has_begun)
         });
         let call = async {
@@ -152,7 +152,7 @@ async fn lease_is_renewed_while_node_stops(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Work that ignores the request is dropped at the earliest limit of all calls.
+/// Work that ignores the request to finish is dropped at the earliest deadline of any shutdown call.
 async fn work_is_dropped_when_limit_of_shutdown_passes(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];
@@ -181,7 +181,7 @@ async fn work_is_dropped_when_limit_of_shutdown_passes(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A guard that belongs to no work does not delay the shutdown until its limit.
+/// A guard that is not tied to any work doesn't hold up the shutdown.
 async fn guard_is_lost_at_once_when_no_work_runs(rt: Runtime) {
     let nodes = group(rt).await;
     let guard = acquire(rt, &nodes[0], "k").await;
@@ -193,7 +193,7 @@ async fn guard_is_lost_at_once_when_no_work_runs(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Each loop returns `Ok`, whether it works or waits, and no loop ends the others early in a `try_join!`.
+/// Every loop returns `Ok`, whether it is working or waiting, so none cuts the others short in a `try_join!`.
 async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
     for is_working in [false, true] {
         let nodes = group(rt).await;
@@ -239,7 +239,8 @@ async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
     }
 }
 
-/// While work finishes, any task may call `run` and `once`, but loops begin no work. Calls that still wait end with the node.
+/// During the grace period, any task may call `run` and `once`, but loops start no new work. Calls that are
+/// still waiting fail when the node stops.
 async fn single_calls_continue_until_node_leaves(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];

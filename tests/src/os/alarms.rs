@@ -1,4 +1,4 @@
-//! Alarms beside a node that runs on its own thread.
+//! Alarms on a node that runs on its own thread.
 
 use crate::TIMEOUT;
 use quorate::{Alarm, Bytes, Config, Locks};

@@ -1,4 +1,4 @@
-//! Code of the application that blocks its thread, beside a node with a thread of its own.
+//! Application code that blocks its thread while the node runs on its own.
 
 use crate::locks::group;
 use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until_async};
@@ -18,7 +18,7 @@ scenarios! {
 }
 
 const WATCHDOG: Duration = Duration::from_secs(3);
-/// Time within which a blocked step has cost its locks.
+/// An upper bound on how long it takes for blocked work to lose its locks.
 const GIVEN_UP: Duration = Duration::from_secs(60);
 
 fn gates(node: &Cluster) -> Entities<bool, ()> {
@@ -26,7 +26,7 @@ fn gates(node: &Cluster) -> Entities<bool, ()> {
         .timeout(GIVEN_UP)
         .entities()
         .shards(2)
-        // A shard moves only when its last lease has run out.
+        // A shard only moves once its last lease has expired.
         .ttl(TIMEOUT / 3)
 }
 
@@ -37,12 +37,12 @@ struct Gate {
 }
 
 impl Gate {
-    /// Blocks its thread for each request that is `true`, until the door is free.
+    /// On each `true` request, blocks the thread until the door is unlocked.
     async fn serve(self: Arc<Self>, mut inbox: Inbox<bool, ()>) -> Result<(), HandlerError> {
         while let Some((blocks, reply)) = inbox.next().await {
             if blocks {
                 self.reached.notify_one();
-                // Unlike a plain block, this hands the other tasks of the worker to another thread.
+                // Unlike plain blocking, this hands the worker's other tasks to another thread.
                 tokio::task::block_in_place(|| drop(self.door.blocking_lock()));
             }
             reply.send(());
@@ -50,7 +50,8 @@ impl Gate {
         Ok(())
     }
 
-    /// Makes the instance of the key `a` block until the result is dropped. So a test that panics can still stop its runtime.
+    /// Blocks the instance for key `a` until the result is dropped, so that a panicking test can still stop
+    /// its runtime.
     async fn block(&self, rt: Runtime, caller: &Cluster) -> OwnedMutexGuard<()> {
         let door = Arc::clone(&self.door).lock_owned().await;
         let gates = gates(caller);
@@ -116,7 +117,7 @@ async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
     let door = gate.block(rt, &nodes[1]).await;
     let caller = gates(&nodes[1]);
     assert_eq!(finish(rt, "a reply", caller.request("d", &false)).await, Ok(()));
-    // The shard of the blocked step begins again under a new lock, and its waiting requests follow it.
+    // The blocked shard restarts under a new lock, and its queued requests follow it.
     assert_eq!(caller.request("b", &false).await, Ok(()));
     assert!(is_blocked(&nodes[0]).await);
     drop(door);
@@ -125,7 +126,7 @@ async fn parallel_shards_go_on_beside_a_step_that_blocks(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Returns a runtime with one thread, which runs only during `block_on`.
+/// Returns a current-thread runtime, which only makes progress during `block_on`.
 fn single_thread() -> tokio::runtime::Runtime {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
     built.expect("a runtime")

@@ -17,7 +17,7 @@ scenarios! {
     killed_process_can_be_replaced,
 }
 
-/// Environment variables of a child process: its seed, and the scenario whose key it uses.
+/// Environment variables that tell a child process its seed and which scenario's key to use.
 const SEED_ENV: &str = "QUORATE_TEST_CHILD_SEED";
 const SCENARIO_ENV: &str = "QUORATE_TEST_CHILD_SCENARIO";
 
@@ -28,8 +28,8 @@ async fn child(rt: Runtime) {
     let scenario = std::env::var(SCENARIO_ENV).expect("both variables are set");
     SCENARIO.set(scenario.parse().expect("a number"));
 
-    // The child is stopped for longer than this. The timeout is long because the parent can be delayed
-    // too, and must not count as failed.
+    // The child is stopped for longer than this. The timeout is long because the parent may stall too, and
+    // must not be declared failed.
     let timeout = Duration::from_secs(6);
     let node = start(
         rt,
@@ -44,20 +44,22 @@ async fn child(rt: Runtime) {
     while let Some(event) = events.next().await {
         match event {
             ClusterEvent::MemberJoined(member) => println!("CHILD joined {}", member.id),
-            ClusterEvent::MemberLeft { member, reason } => println!("CHILD left {} {reason:?}", member.id),
+            ClusterEvent::MemberLeft { member, reason, .. } => {
+                println!("CHILD left {} {reason:?}", member.id)
+            }
             _ => {}
         }
     }
 }
 
-/// A child process. It is killed when this value is dropped.
+/// A child process, which is killed on drop.
 struct Process {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Process {
-    /// Starts this test program again, with only the scenario `child`.
+    /// Re-executes this test binary to run only the `child` scenario.
     fn start(rt: Runtime, seed: &str) -> Self {
         let mut child = test_command("os::children::child", rt)
             .env(SEED_ENV, seed)
@@ -94,7 +96,8 @@ impl Drop for Process {
     }
 }
 
-/// A process that continues after a stop of about 10 s reports no member as failed, and becomes a member again.
+/// A process that resumes after being stopped for about 10 s rejoins, and doesn't report any member as
+/// failed.
 async fn resumed_process_reports_no_failure(rt: Runtime) {
     let nodes = crate::cluster(rt, 3, config).await;
     let process = Process::start(rt, &nodes[0].local_addr().to_string());

@@ -20,13 +20,14 @@ scenarios! {
     dead_seeds,
 }
 
-/// Environment variable of a process that runs a single scenario.
+/// The environment variable that marks a process as running a single scenario.
 const CHILD_ENV: &str = "QUORATE_TEST_ALONE";
-/// Permitted growth of the memory during a scenario. Allocators keep some memory, but a leak would be much larger.
+/// How much memory use may grow during a scenario. Allocators retain some memory, but a leak would be much
+/// larger.
 const GROWTH_KIB: u64 = 24 << 10;
 
-/// Returns whether this process runs only the given scenario, so that it can count its files, threads and memory.
-/// Otherwise runs the scenario in such a process, and returns `false` at its end.
+/// Returns whether this process is running only the given scenario, so that it can count its files, threads
+/// and memory. If not, runs the scenario to completion in such a process and returns `false`.
 async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
     if std::env::var_os(CHILD_ENV).is_some() {
         return true;
@@ -42,7 +43,7 @@ async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
     loop {
         if let Some(status) = child.try_wait().expect("a child") {
             assert!(status.success(), "{scenario} failed in its process: {status}");
-            // A program that finds no test with this name succeeds too.
+            // A test binary also succeeds if no test matches the name.
             let output = std::io::read_to_string(child.stdout.take().expect("piped")).expect("text");
             assert!(output.contains(" 1 passed"), "{output}");
             return false;
@@ -51,13 +52,13 @@ async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
         if began.elapsed() > 10 * TIMEOUT {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("{scenario} hangs in its process");
+            panic!("{scenario} hung in its process");
         }
         rt.sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Returns the number of open files of this process.
+/// Returns how many files this process has open.
 fn open_files() -> usize {
     std::fs::read_dir("/proc/self/fd")
         .expect("/proc is mounted")
@@ -73,7 +74,7 @@ fn read_status(name: &str) -> u64 {
         .expect("the field is a number")
 }
 
-/// Returns the CPU time of this process in ticks of 10 ms.
+/// Returns this process's CPU time in 10 ms ticks.
 fn cpu_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("/proc is mounted");
     // The process name can contain spaces and parentheses, so this counts from the last parenthesis. User and system
@@ -86,11 +87,11 @@ fn cpu_ticks() -> u64 {
         .sum()
 }
 
-/// Number of tasks that have succeeded. Each driver and each task owns a clone, so the reference count
-/// shows whether some still exist.
+/// Counts the tasks that succeeded. Every driver and task owns a clone, so the reference count shows whether
+/// any are still alive.
 type Live = Arc<AtomicUsize>;
 
-/// Starts a node whose driver owns a clone of `live`, in its filter.
+/// Starts a node whose driver holds a clone of `live` in its filter.
 async fn start_counted(rt: Runtime, config: Config, live: &Live) -> Cluster {
     let live = live.clone();
     let filter = PacketFilter::new(move |_, _| Arc::strong_count(&live) > 0);
@@ -120,7 +121,7 @@ async fn run_pair(rt: Runtime, live: Live) {
     .await;
     assert_eq!(answer.expect("answered"), "yes");
 
-    // These are handles too. The node ends when all of them are dropped.
+    // These count as handles too, and the node only stops once all of them are dropped.
     let events = first.events();
     let topic = first.byte_topic("t");
     drop((first, events, topic));
@@ -129,10 +130,10 @@ async fn run_pair(rt: Runtime, live: Live) {
     live.fetch_add(1, Ordering::SeqCst);
 }
 
-/// A single node ends while one lock is held and another request waits for it. If `graceful`, it is shut
-/// down, otherwise dropped.
+/// Stops a single node while one request holds a lock and another waits for it. The node is shut down if
+/// `graceful` is set, and dropped otherwise.
 async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
-    let config = Config::default().local().locks(quorate::Locks::alone());
+    let config = Config::default().fast_timings().locks(quorate::Locks::alone());
     let node = start_counted(rt, config, &live).await;
     let guard = finish(rt, "a lock", node.lock("k").acquire())
         .await
@@ -161,7 +162,7 @@ async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
     live.fetch_add(1, Ordering::SeqCst);
 }
 
-/// After hundreds of clusters have started and ended, no driver, task, thread or file is left, and no memory is lost.
+/// Starting and stopping hundreds of clusters leaks no drivers, tasks, threads, files or memory.
 async fn hundreds_of_clusters(rt: Runtime) {
     if !is_own_process(rt, "hundreds_of_clusters").await {
         return;
@@ -189,7 +190,7 @@ async fn hundreds_of_clusters(rt: Runtime) {
         }
     }
 
-    assert_eq!(live.load(Ordering::SeqCst), 220, "a task has panicked");
+    assert_eq!(live.load(Ordering::SeqCst), 220, "a task panicked");
     let (files, threads, memory) = before.expect("two warm-up rounds have run");
     wait_until(rt, "all files are closed", || open_files() <= files).await;
     wait_until(rt, "all threads are gone", || read_status("Threads:") <= threads).await;
@@ -198,7 +199,7 @@ async fn hundreds_of_clusters(rt: Runtime) {
     assert!(after <= memory + GROWTH_KIB, "{memory}, then {after} KiB");
 }
 
-/// Cancelled requests leave no memory behind, neither at the sender nor at the receiver.
+/// Cancelled requests leak no memory at either the sender or the receiver.
 async fn requests_that_are_given_up(rt: Runtime) {
     if !is_own_process(rt, "requests_that_are_given_up").await {
         return;
@@ -254,7 +255,7 @@ async fn dead_seeds(rt: Runtime) {
         return;
     }
 
-    // The sockets are closed again at once, which leaves addresses where nothing listens.
+    // Close the sockets immediately, to get addresses where nothing is listening.
     let closed: Vec<String> = (0..8)
         .map(|_| std::net::UdpSocket::bind("127.0.0.1:0").expect("a port"))
         .collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! Services whose replicas all have the same settings: `voters`, or a witness in a file.
+//! Services whose replicas all share one config, with either `voters` or a file witness.
 
 use crate::locks::acquire;
 use crate::{Runtime, finish, local_config, shutdown, start, wait_for_members, wait_until_async};
@@ -20,10 +20,10 @@ scenarios! {
     replicas_find_each_other_without_seeds,
 }
 
-/// The first start of a service waits this long. It is much longer than a write takes on a busy machine.
+/// A service waits this long on its first start. It is much longer than a write takes on a busy machine.
 const MAX_TTL: Duration = Duration::from_secs(10);
 
-/// A temporary directory for a witness. It is removed at the end.
+/// A temporary directory for a witness, which is removed on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -60,7 +60,7 @@ async fn wait_for_seats(rt: Runtime, node: &Cluster, count: usize) {
     .await;
 }
 
-/// Adds replicas to a single replica, until the service has `count` replicas and as many seats.
+/// Scales up from a single replica until the service has `count` replicas, all of them voters.
 async fn grow(rt: Runtime, first: Cluster, count: usize, config: &Config) -> Vec<Cluster> {
     let config = config.clone().seed(first.local_addr().to_string());
     let mut nodes = vec![first];
@@ -72,7 +72,7 @@ async fn grow(rt: Runtime, first: Cluster, count: usize, config: &Config) -> Vec
     nodes
 }
 
-/// Shuts down these replicas at the same time, as a platform does.
+/// Shuts these replicas down simultaneously, as an orchestrator would.
 async fn stop_together(rt: Runtime, nodes: Vec<Cluster>) {
     for node in nodes.clone() {
         rt.spawn(async move { node.shutdown().await });
@@ -80,7 +80,7 @@ async fn stop_together(rt: Runtime, nodes: Vec<Cluster>) {
     shutdown(rt, nodes).await;
 }
 
-/// Checks that the holder still has the lock, and that the group refuses the lock to this node.
+/// Checks that the holder still has the lock, and that `node` can't acquire it.
 async fn assert_held(rt: Runtime, node: &Cluster, guard: &LockGuard) {
     let result = finish(rt, "an answer", node.lock("kept").try_acquire()).await;
     assert!(
@@ -90,8 +90,8 @@ async fn assert_held(rt: Runtime, node: &Cluster, guard: &LockGuard) {
     assert!(guard.is_held());
 }
 
-/// A service goes from 1 to 5 to 1 replicas, once around its leader and once around another replica. After a clean
-/// stop of all replicas, the next start does not wait for earlier leases.
+/// A service scales from 1 to 5 replicas and back twice, first keeping its leader and then another replica.
+/// After all replicas shut down cleanly, the next start doesn't wait for earlier leases.
 async fn staying_replica_keeps_lock_when_service_is_scaled(rt: Runtime) {
     let directory = Directory::new();
     let config = directory.config();
@@ -125,7 +125,7 @@ async fn staying_replica_keeps_lock_when_service_is_scaled(rt: Runtime) {
     shutdown(rt, vec![node]).await;
 }
 
-/// While the witness hangs, messages work and `health` counts down to the loss of all locks.
+/// While the witness hangs, messaging still works and `health` counts down to the loss of all locks.
 async fn health_reports_witness_when_it_hangs(rt: Runtime) {
     let directory = Directory::new();
     let first = start(rt, directory.config()).await;
@@ -178,7 +178,7 @@ async fn health_reports_witness_when_it_hangs(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Returns a witness in a file whose record is released, so that its first group begins at once.
+/// Returns a file witness whose record is already released, so that locks are available immediately.
 fn released(directory: &Directory) -> File {
     let path = directory.0.join("record");
     fs::write(
@@ -189,13 +189,13 @@ fn released(directory: &Directory) -> File {
     File::new(path).expect("a valid path")
 }
 
-/// Returns whether a node reports that its record is not that of its coordinator.
+/// Returns whether a node reports that its witness record differs from its coordinator's.
 async fn has_other_record(rt: Runtime, node: &Cluster) -> bool {
     let problem = health(rt, node).await.problem;
     problem.is_some_and(|problem| problem.to_string().contains("different records"))
 }
 
-/// The same URL leads to two files, as on two machines.
+/// The same URL refers to two different files, as it would on two machines.
 async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runtime) {
     let directories = [Directory::new(), Directory::new()];
     let config = || {
@@ -224,7 +224,7 @@ async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runti
     rt.sleep(MAX_TTL).await;
     assert!(record(1).contains("group=none"), "{}", record(1));
 
-    // The coordinator has heard of that, so it has no successor, and releases its record.
+    // The coordinator knows about the mismatch, so it has no successor and releases its record.
     shutdown(rt, vec![nodes.remove(0)]).await;
     assert!(record(0).contains("hold_ms=0 "), "{}", record(0));
     wait_until_async(rt, "a takeover", async || {
@@ -236,7 +236,7 @@ async fn replica_with_another_record_takes_over_only_after_the_goodbye(rt: Runti
     shutdown(rt, nodes).await;
 }
 
-/// The first node is bound to all addresses, so it has to find the address that it writes into the record.
+/// The first node binds to the wildcard address, so it has to work out which address to put in the record.
 async fn replicas_find_each_other_without_seeds(rt: Runtime) {
     let directory = Directory::new();
     drop(released(&directory));

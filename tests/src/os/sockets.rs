@@ -14,7 +14,7 @@ scenarios! {
     bind_error_contains_address,
 }
 
-/// Nodes meet over IPv6, if the machine has it.
+/// Nodes connect over IPv6, if it is available.
 async fn nodes_join_over_ipv6(rt: Runtime) {
     if UdpSocket::bind("[::1]:0").is_err() {
         eprintln!("no IPv6 on this machine; skipped");
@@ -42,7 +42,7 @@ async fn nodes_join_over_both_families_by_default(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A seed can be any address of a host, for example 127.0.1.1, which Debian assigns to the host name.
+/// A seed can be any of a host's addresses, such as 127.0.1.1, which Debian assigns to the host name.
 async fn nodes_join_when_seeds_are_second_addresses(rt: Runtime) {
     if UdpSocket::bind("127.0.1.1:0").is_err() {
         eprintln!("127.0.1.1 is not an address of this machine; skipped");
@@ -61,25 +61,20 @@ async fn nodes_join_when_seeds_are_second_addresses(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// `health` and an event report the reason. `ready` returns it as an error if only another setting can help.
+/// `health` and an event report the reason. `ready` also fails with it if only a config change can help.
 async fn node_reports_why_it_is_not_ready(rt: Runtime) {
     let addr_of = |socket: &UdpSocket| socket.local_addr().expect("the socket is bound");
     let silent = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    // This port is free again at once. It is for a node that has only itself as a seed.
+    // This port is freed immediately, for a node whose only seed is itself.
     let own = addr_of(&UdpSocket::bind("127.0.0.1:0").expect("a port"));
 
     let addr = addr_of(&silent);
-    let other_family = NotReady::AddressFamily {
-        addr: "[::1]:9".parse().expect("an address"),
-    };
+    let other_family = NotReady::address_family("[::1]:9".parse().expect("an address"));
     let cases = [
-        (
-            config().seed(addr.to_string()),
-            NotReady::NoAnswer { addr, others: 0 },
-        ),
+        (config().seed(addr.to_string()), NotReady::no_answer(addr, 0)),
         (
             config().bind(own.to_string()).seed(own.to_string()),
-            NotReady::OnlyItself { addr: own },
+            NotReady::only_itself(own),
         ),
         (config().seed("[::1]:9"), other_family.clone()),
     ];
@@ -133,7 +128,9 @@ async fn bind_error_contains_address(rt: Runtime) {
         .await
         .expect_err("not of this machine");
     assert!(
-        foreign.to_string().starts_with("bind = 203.0.113.1:5000"),
+        foreign
+            .to_string()
+            .starts_with("failed to bind to 203.0.113.1:5000"),
         "{foreign}"
     );
     shutdown(rt, vec![first]).await;

@@ -1,4 +1,4 @@
-//! Handles in threads without a runtime.
+//! Using handles from threads without a runtime.
 
 use crate::locks::{acquire, group_with_holder};
 use crate::messages::echo;
@@ -49,7 +49,7 @@ async fn calls_work_outside_runtime(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Work that blocks its thread beyond the lease learns of the loss and returns. That does not end the campaign.
+/// Work that blocks its thread until the lease expires sees the loss and returns, but the campaign continues.
 async fn candidate_leads_again_when_lease_ends_during_step(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
     drop(guard);

@@ -168,9 +168,9 @@ impl Postgres {
         let limit = self.url.connect_timeout;
         let failure = tokio::select! {
             session = attempt.run() => return session,
-            () = attempt.silence() => format!("no answer for {MAX_SILENCE:?}"),
+            () = attempt.silence() => format!("no response for {MAX_SILENCE:?}"),
             () = sleep(limit.unwrap_or_default()), if limit.is_some() => {
-                "no connection within connect_timeout".to_owned()
+                "failed to connect within connect_timeout".to_owned()
             }
         };
 
@@ -186,7 +186,7 @@ impl Postgres {
         // No call fails while an old connection still works, so this may be the only warning before an outage.
         let has_warned = self.has_warned_of_pooler.swap(true, Relaxed);
         if !has_warned {
-            tracing::warn!(target: "quorate::cluster", %error, "a new witness connection gets no answer");
+            tracing::warn!(target: "quorate::cluster", %error, "new witness connection is not responding");
         }
         Err(error)
     }
@@ -392,7 +392,7 @@ impl Session {
 
         if column(4) != Some("f") {
             return Err(Error::new(
-                "the server is a read-only standby: name the primary in the URL",
+                "the server is a read-only standby: point the URL at the primary",
             ));
         }
         if column(0) != Some("off") {

@@ -26,7 +26,12 @@ pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> 
         }
         // A service often has a home directory that it may not read.
         Err(_) if !url.has_named_passfile => return Ok(None),
-        Err(error) => return Err(Error::new(format_args!("passfile {}: {error}", path.display()))),
+        Err(error) => {
+            return Err(Error::new(format_args!(
+                "failed to read passfile {}: {error}",
+                path.display()
+            )));
+        }
     };
 
     let port = host.port.to_string();

@@ -70,13 +70,14 @@ impl Row {
         let table = self.table();
         let obstacle = if is_published {
             format!(
-                "a publication would contain the table {table}, and each subscriber without it would stop"
+                "a publication would include the table {table}, and subscribers that lack it would stop \
+                 replicating"
             )
         } else {
             format!("permission denied to create the table {table}")
         };
         Err(Error::new(format_args!(
-            "{obstacle}. Create it, at each subscriber of a publication first: {statements}; {}",
+            "{obstacle}. Create it manually, on any subscribers first: {statements}; {}",
             self.grant()
         )))
     }
@@ -131,8 +132,8 @@ impl Row {
         );
         if let Some(names) = self.select(&writers).await? {
             risks.push(format!(
-                "these other roles may write to the table {table}, and so can stop all locks or give one \
-                 two holders: {names}. Revoke that right, unless a service needs it"
+                "other roles can write to the table {table}, so they could block all locks or give a lock \
+                 two holders: {names}. Revoke that privilege unless a service needs it"
             ));
         }
 

@@ -58,7 +58,7 @@ pub(super) fn connector(url: &Url, host: &Host) -> Result<Option<MakeRustlsConne
     {
         let path = path.display();
         return Err(Error::new(format_args!(
-            "{path}: lists of revoked certificates are not supported"
+            "{path}: certificate revocation lists are not supported"
         )));
     }
 
@@ -94,7 +94,7 @@ fn read_key(url: &Url, provider: &crypto::CryptoProvider) -> Result<Arc<dyn Sign
     // Leave out the original error, which could quote the key.
     let path = path.display();
     Err(Error::new(format_args!(
-        "sslkey {path}: must be a readable PEM file with a key that is not encrypted"
+        "sslkey {path}: must be a readable PEM file with an unencrypted key"
     )))
 }
 
@@ -111,7 +111,9 @@ fn read_roots(url: &Url) -> Result<Option<Vec<CertificateDer<'static>>>, Error> 
         }
         (Roots::Default(_), SslMode::VerifyFull) => system(),
         // Anybody can get a certificate for some name from the system's authorities.
-        (Roots::Default(_), SslMode::VerifyCa) => Err(Error::new("sslmode=verify-ca needs sslrootcert=PATH")),
+        (Roots::Default(_), SslMode::VerifyCa) => {
+            Err(Error::new("sslmode=verify-ca requires sslrootcert=PATH"))
+        }
         _ => Ok(None),
     }
 }
@@ -122,7 +124,7 @@ fn read_certificates(parameter: &str, path: &Path) -> Result<Vec<CertificateDer<
     let text = std::fs::read(path).map_err(|error| failed(&error))?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(failed(&"must have certificates in the format PEM")),
+        _ => Err(failed(&"must contain PEM certificates")),
     }
 }
 

@@ -128,9 +128,7 @@ impl Host {
             Ok(port @ 1..) => port,
             _ if port.is_empty() => DEFAULT_PORT,
             _ => {
-                return Err(Error::new(format_args!(
-                    "{FORM}, with ports from 1 to 65535 after the hosts"
-                )));
+                return Err(Error::new(format_args!("{FORM}, where each port is 1 to 65535")));
             }
         };
 
@@ -347,8 +345,7 @@ impl Parameters {
             Some(value) if value.len() <= MAX_NAME_LEN => Ok(value.to_owned()),
             Some(_) => Err(invalid_parameter(name, "a name of at most 63 bytes")),
             None if name == "row" => Err(Error::new(
-                "a URL that names a row for this service, such as ?row=orders, \
-                 because two services must not share one",
+                "a URL with a row parameter that is unique to this service, such as ?row=orders",
             )),
             None => Err(Error::new(format_args!("{FORM}, with a database"))),
         }
@@ -364,9 +361,7 @@ impl Parameters {
             return Err(Error::new(format_args!("{FORM}, with a host")));
         }
         if ![1, names.len()].contains(&ports.len()) || (addrs != [""] && addrs.len() != names.len()) {
-            return Err(Error::new(
-                "a URL with as many values of port and hostaddr as of host",
-            ));
+            return Err(Error::new("a URL with one port and one hostaddr per host"));
         }
 
         // A single port applies to every host, and so does an empty `hostaddr`.
@@ -589,7 +584,7 @@ impl Url {
         }
 
         Some(
-            "the URL does not insist on a verified certificate of the server: add sslmode=verify-full, and \
+            "the URL does not require verifying the server's certificate: add sslmode=verify-full, and \
              sslrootcert=PATH unless the system trusts that certificate",
         )
     }

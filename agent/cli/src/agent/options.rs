@@ -17,38 +17,40 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Options {
-    /// Run alone on this machine, without any configuration, also none from variables. Its locks hold on this machine only.
+    /// Run a standalone agent for development. It ignores settings in the environment, and its locks apply to
+    /// this machine only.
     #[arg(long, conflicts_with_all = [
         "seed", "witness", "voters", "max_voters", "eligible", "cluster_size", "bind", "advertise", "key_file"
     ])]
     pub(crate) dev: bool,
-    /// Time that running jobs get to finish after SIGTERM. Default: 5s.
+    /// How long running jobs get to finish after SIGTERM. Default: 5s.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     #[serde(deserialize_with = "duration")]
     pub(crate) drain: Option<Duration>,
-    /// Least important events in the log on standard error. Default: info.
+    /// Log level. The log goes to standard error. Default: info.
     #[arg(long, value_name = "LEVEL", ignore_case = true)]
     pub(crate) log: Option<LogLevel>,
-    /// Form of the lines of the log. Default: text.
+    /// Log format. Default: text.
     #[arg(long, value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Unix socket for clients. Default: /run/quorate/agent.sock, or a folder of this user.
+    /// Unix socket for clients. Default: /run/quorate/agent.sock, falling back to a per-user directory.
     #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET")]
     pub(crate) socket: Option<PathBuf>,
-    /// Also let this group use the socket: its name or its number.
+    /// Also give this Unix group (name or ID) access to the socket.
     #[arg(long, value_name = "GROUP")]
     #[serde(deserialize_with = "group")]
     socket_group: Option<String>,
-    /// Also serve HTTP at this address. Without a token, a loopback address is read only, and others serve only probes.
+    /// Also serve HTTP on this address. Without a token, a loopback address is read-only, and any other
+    /// address serves only the probes.
     #[arg(long, value_name = "ADDR")]
     http: Option<SocketAddr>,
-    /// File with the token that HTTP clients have to send.
+    /// File containing the bearer token that HTTP clients must send.
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
-    /// Serve /metrics without the token, except for the gauge that names jobs.
+    /// Serve /metrics without requiring the token, omitting the gauge that reveals job names.
     #[arg(long)]
     http_public_metrics: bool,
-    /// A name under which HTTP clients reach this machine. Can be repeated.
+    /// Host name that HTTP clients may use to reach this machine. Can be repeated.
     #[arg(long, value_name = "NAME")]
     http_host: Vec<String>,
 }
@@ -80,7 +82,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 
 fn group<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected the name or the number of a group")]
+    #[serde(untagged, expecting = "expected a group name or ID")]
     enum Given {
         Name(String),
         Number(u32),
@@ -133,7 +135,7 @@ impl Options {
             return Ok(Some(Gid::from_raw(number)));
         }
 
-        let find = || Group::from_name(name)?.context("there is no such group");
+        let find = || Group::from_name(name)?.context("no such group");
         let group = find().with_context(|| format!("--socket-group {name}"))?;
         Ok(Some(group.gid))
     }
@@ -143,7 +145,7 @@ impl Options {
         let Some(addr) = self.http else {
             ensure!(
                 self.http_token_file.is_none() && !self.http_public_metrics && self.http_host.is_empty(),
-                "--http-token-file, --http-public-metrics and --http-host need --http"
+                "--http-token-file, --http-public-metrics and --http-host require --http"
             );
             return Ok(None);
         };
@@ -154,7 +156,7 @@ impl Options {
                 let token = std::fs::read_to_string(path).context(flag.clone())?;
                 ensure!(
                     !token.trim().is_empty(),
-                    "{flag}: the file is empty; it must have a token"
+                    "{flag}: expected a token, but the file is empty"
                 );
                 Access::token(token.trim())
             }

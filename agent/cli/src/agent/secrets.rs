@@ -16,7 +16,7 @@ pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
 
     let short = format!("line {}: {}", index + 1, error.message());
     let description = if hide_keys(line) != line {
-        format!("{short}. If this line has a key, move the key to a file, and name that file in `key_file`")
+        format!("{short}; if this line contains a key, move the key to its own file and set `key_file`")
     } else if may_have_secret(line) {
         short
     } else {

@@ -113,18 +113,18 @@ pub(super) fn spawn_tcp(listener: TcpListener, api: Api, cluster: Cluster) -> an
         thread::Builder::new().name("tcp".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             if let Err(error) = runtime.and_then(|runtime| runtime.block_on(tcp(listener, api, cluster))) {
-                tracing::error!(%error, "the address of --http is not served");
+                tracing::error!(%error, "failed to serve the --http address");
             }
         })
     };
 
-    spawn().context("cannot serve the address of --http")?;
+    spawn().context("failed to serve the --http address")?;
     Ok(())
 }
 
 async fn tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
-    let server = Server::new("the address of --http", capacities().tcp, api, cluster);
+    let server = Server::new("the --http address", capacities().tcp, api, cluster);
 
     while let Some(((stream, addr), slot)) = server.admit(|| listener.accept()).await {
         // Without these options, a partitioned client would keep its lock for a quarter of an hour. That is
@@ -175,7 +175,7 @@ impl Server {
                     Ok(connection) => return (connection, self.slots.take().await),
                     Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                     Err(error) => {
-                        tracing::warn!(%error, "a connection was not accepted");
+                        tracing::warn!(%error, "failed to accept a connection");
                         sleep(ACCEPT_PAUSE).await;
                     }
                 }
@@ -335,7 +335,7 @@ impl hyper::body::Body for TimelyBody {
     ) -> Poll<Option<anyhow::Result<Frame<Bytes>>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         if frame.is_pending() && self.end.as_mut().poll(cx).is_ready() {
-            let error = anyhow::anyhow!("it has not arrived within {} s", REQUEST_TIME.as_secs());
+            let error = anyhow::anyhow!("not received within {} s", REQUEST_TIME.as_secs());
             return Poll::Ready(Some(Err(error)));
         }
         frame.map_err(Into::into)

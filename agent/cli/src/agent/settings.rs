@@ -14,45 +14,48 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer, ValueDeserializer};
 
-pub(crate) const NEEDS_LOCK_SETTING: &str = "locks need an agent with --witness, --voters or --cluster-size";
+pub(crate) const NEEDS_LOCK_SETTING: &str =
+    "locks require an agent with --witness, --voters or --cluster-size";
 
 /// The options of `agent` and `doctor` for the settings of a node.
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
-    /// TOML file with settings, such as voters = ["a", "b", "c"]. Flags and variables come first.
+    /// TOML file with settings, such as voters = ["a", "b", "c"]. Flags and environment variables override
+    /// it.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Look for other members at this name or address. Can be repeated.
+    /// Host name or address at which to look for other members. Can be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     seed: Vec<String>,
-    /// Keep locks safe with this witness, for any number of agents: kubernetes:NAME, file:PATH or
-    /// postgres://HOST/DATABASE?row=NAME. Put a URL with a password into QUORATE_WITNESS or the file of --config, because other users can
-    /// see flags.
+    /// Witness that keeps locks safe for any number of agents: kubernetes:NAME, file:PATH or
+    /// postgres://HOST/DATABASE?row=NAME. Other users can see flags, so if the URL contains a password, put
+    /// it in QUORATE_WITNESS or the --config file.
     // The variable is read with all others. If clap knew it, `--help` would print its value.
     #[arg(long, value_name = "URL")]
     witness: Option<WitnessUrl>,
-    /// Maximum number of agents that vote about locks with --witness, 1 to 13. Default: 5.
+    /// Maximum number of voters when using --witness, 1 to 13. Default: 5.
     #[arg(long, value_name = "N")]
     max_voters: Option<u8>,
-    /// Names of the agents that vote about locks, separated by commas. All other agents take locks too.
+    /// Comma-separated names of the voters. Other agents can still take locks.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     voters: Vec<String>,
-    /// Number of voters in the cluster. All other agents take locks too.
+    /// Number of voters in the cluster. Other agents can still take locks.
     #[arg(long, value_name = "N")]
     cluster_size: Option<u8>,
-    /// Be one of the voters of --cluster-size. Without it, the agent is an observer of such a cluster.
+    /// With --cluster-size, make this agent one of the voters instead of an observer.
     #[arg(long)]
     eligible: bool,
-    /// UDP address, or port, of this node.
+    /// UDP address or port to listen on.
     #[arg(long, value_name = "ADDR")]
     bind: Option<String>,
-    /// IP address and port at which other members reach this node, if they cannot see that, as behind NAT.
+    /// Address that other members use to reach this node. Needed only if they cannot detect it, such as
+    /// behind NAT.
     #[arg(long, value_name = "IP:PORT")]
     advertise: Option<SocketAddr>,
-    /// File with the keys of the cluster, as `quorate keygen` writes it. It is read again on SIGHUP.
+    /// The cluster's key file, as written by `quorate keygen`. Reloaded on SIGHUP.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Name of this node, for people and for --voters. Default: the host name.
+    /// Name of this node, for display and for --voters. Default: the host name.
     #[arg(long)]
     name: Option<String>,
 }
@@ -172,12 +175,12 @@ fn choose_locks(values: impl Iterator<Item = Locks>) -> anyhow::Result<Locks> {
         let mode = locks.mode();
         ensure!(
             mode != LockMode::Alone,
-            "an agent cannot have the setting alone, because its clients outlive it: use --dev"
+            "an agent cannot use the `alone` lock mode, because its clients outlive it; use --dev instead"
         );
         ensure!(
             before == LockMode::Off || before == mode,
-            "both {before} and {mode} are set: give the agent one setting for locks, in its flags, \
-             variables and file"
+            "both {before} and {mode} are set; use only one lock mode across the flags, the environment and \
+             the --config file"
         );
 
         chosen = locks;
@@ -200,7 +203,7 @@ const fn default_role(mode: LockMode) -> Role {
 pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
     match fault.field {
         "security" => {
-            "there is no key: make one with `quorate keygen -o FILE`, and use it with --key-file".to_owned()
+            "no key is set; create one with `quorate keygen -o FILE` and pass it with --key-file".to_owned()
         }
         "seeds" => format!("{fault} (--seed)"),
         "witness" | "max_voters" | "voters" | "cluster_size" | "bind" | "advertise" | "name" => {
@@ -215,8 +218,8 @@ pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
 /// Rewrites a library error in terms of the command's flags.
 pub(super) fn name_flags(error: anyhow::Error) -> anyhow::Error {
     let faults = match error.downcast_ref::<StartError>() {
-        Some(StartError::Bind { addr, error }) => {
-            return anyhow!("UDP {addr}: {error}. Choose another --bind");
+        Some(StartError::Bind { addr, error, .. }) => {
+            return anyhow!("failed to bind UDP {addr}: {error}; choose a different --bind address");
         }
         Some(StartError::Config(ConfigError { faults, .. })) => faults,
         _ => match error.downcast_ref::<ConfigError>() {
@@ -241,7 +244,7 @@ fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
     parse(&text).map_err(|error| {
         // This error lists only the fields of `Config`.
         let hint = if error.message().starts_with("unknown field") {
-            ". The file can also have each flag of `quorate agent --help`, with _ for -"
+            ". The file also accepts any flag from `quorate agent --help`, with _ instead of -"
         } else {
             ""
         };
@@ -445,7 +448,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("quorate-settings-{}.toml", std::process::id()));
         for (line, reason) in [
             ("cluster_sise = 3", "unknown field `cluster_sise`"),
-            ("log-format = 'json'", "with _ for -"),
+            ("log-format = 'json'", "with _ instead of -"),
             ("max_ttl = 15", "expected a duration such as 500ms"),
             ("drain = 'soon'", "a number and a unit"),
             ("key_file = 3", "expected path string"),

@@ -44,7 +44,7 @@ pub(super) async fn run(client: &Client) -> anyhow::Result<ExitCode> {
 /// Reads the agent's status, with a timeout.
 pub(super) async fn status(client: &Client) -> anyhow::Result<Status> {
     let status = tokio::time::timeout(TIMEOUT, client.get("/v1/status")).await;
-    status.context("the agent has not answered within 5 s")?
+    status.context("the agent did not respond within 5 s")?
 }
 
 fn severity(status: &Status) -> Severity {

@@ -57,7 +57,7 @@ impl Report {
     /// Adds a fault. Its text should include the remedy.
     fn wrong(&mut self, subject: &str, text: impl Into<String>) {
         self.has_faults = true;
-        self.add("wrong", subject, text);
+        self.add("error", subject, text);
     }
 }
 
@@ -147,7 +147,7 @@ fn examine_settings(report: &mut Report, config: &Config) {
         _ => config.clone(),
     };
     match with_key.validate() {
-        Ok(()) => report.good("settings", "all values are allowed"),
+        Ok(()) => report.good("settings", "all values are valid"),
         Err(error) => add_faults(report, &error.into()),
     }
 }
@@ -160,7 +160,8 @@ fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
             "-",
             "locks",
             format!(
-                "this agent takes locks but does not vote, because its name {:?} (--name) is not in --voters",
+                "this agent can take locks but does not vote, because its name {:?} (--name) is not in \
+                 --voters",
                 config.name
             ),
         ),
@@ -168,7 +169,7 @@ fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
         // mode.
         LockMode::Off if has_agent => {}
         LockMode::Off => report.add("-", "locks", NEEDS_LOCK_SETTING),
-        mode => report.good("locks", format!("they use the setting {mode}")),
+        mode => report.good("locks", format!("the lock mode is {mode}")),
     }
 }
 
@@ -200,9 +201,7 @@ async fn examine_witness(report: &mut Report, config: &Config) {
     match result {
         Ok(Ok(Some(record))) if WitnessRecord::parse(&record).is_none() => report.wrong(
             "witness",
-            format!(
-                "{name} has an invalid record: delete it, unless a later version of quorate has written it"
-            ),
+            format!("{name} has an invalid record; delete it, unless a newer version of quorate wrote it"),
         ),
         Ok(Ok(Some(_))) => report.good("witness", format!("{name} can be read and written")),
         Ok(Ok(None)) => report.good(
@@ -211,11 +210,11 @@ async fn examine_witness(report: &mut Report, config: &Config) {
         ),
         Ok(Err(error)) => report.wrong(
             "witness",
-            format!("{name}: {error}. Repair it, or correct --witness"),
+            format!("{name}: {error}. Fix the witness, or correct --witness"),
         ),
         Err(_) => report.wrong(
             "witness",
-            format!("{name} has not answered within {WITNESS_TIMEOUT:?}: repair it"),
+            format!("{name} did not respond within {WITNESS_TIMEOUT:?}; check that it is up and reachable"),
         ),
     }
 
@@ -230,20 +229,21 @@ async fn examine_witness(report: &mut Report, config: &Config) {
 /// Checks the keys of a node that has no key file.
 fn examine_key_variable(report: &mut Report, config: &Config, agent: Option<&Status>) {
     match (&config.security, agent) {
-        (Security::Insecure, _) => {
-            report.wrong("key", "there is no secret key: every host can join and read")
-        }
+        (Security::Insecure, _) => report.wrong(
+            "key",
+            "no secret key is set, so any host can join and read the traffic",
+        ),
         (Security::Keys(keys), Some(agent)) if !uses_keys(agent, keys) => {
-            report.wrong("key", "the agent uses other keys than QUORATE_KEY: restart it")
+            report.wrong("key", "the agent's keys differ from QUORATE_KEY; restart it")
         }
         (Security::Keys(keys), _) => report.good(
             "key",
-            format!("QUORATE_KEY encrypts with the key {}", keys.sealing().id()),
+            format!("encrypting with key {} from QUORATE_KEY", keys.sealing().id()),
         ),
-        (_, Some(_)) => report.add("-", "key", "not examined: name the key file with --key-file"),
+        (_, Some(_)) => report.add("-", "key", "skipped; pass --key-file to check it"),
         _ => report.wrong(
             "key",
-            "none: make one with `quorate keygen -o FILE`, and use it with --key-file",
+            "no key is set; create one with `quorate keygen -o FILE` and pass it with --key-file",
         ),
     }
 }
@@ -263,17 +263,17 @@ fn examine_key_file(report: &mut Report, path: &Path, agent: Option<&Status>) {
     if mode & 0o007 != 0 {
         report.wrong(
             "key",
-            format!("every user of this machine can open {file}: chmod o= {file}"),
+            format!("{file} is accessible to all users; run `chmod o= {file}`"),
         );
     } else if agent.is_some_and(|agent| !uses_keys(agent, &keys)) {
         report.wrong(
             "key",
-            format!("the agent uses other keys than {file}: send it SIGHUP, and it reads its file again"),
+            format!("the agent's keys differ from {file}; send it SIGHUP to reload its key file"),
         );
     } else {
         report.good(
             "key",
-            format!("{file} encrypts with the key {}", keys.sealing().id()),
+            format!("encrypting with key {} from {file}", keys.sealing().id()),
         );
     }
 }
@@ -302,7 +302,7 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
         report.good(
             "port",
             format!(
-                "the running agent has other settings, and uses UDP {}",
+                "the running agent has different settings and is using UDP {}",
                 agent.local_addr
             ),
         );
@@ -311,14 +311,18 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
     match Udp::bind(addr) {
         Ok(socket) => report.good("port", format!("UDP {} is free", socket.local_addr())),
         Err(StartError::Bind { error, .. }) if error.kind() != ErrorKind::AddrInUse => {
-            report.wrong("port", format!("UDP {addr}: {error}. Choose another --bind"));
+            report.wrong(
+                "port",
+                format!("failed to bind UDP {addr}: {error}; choose a different --bind address"),
+            );
         }
         Err(StartError::Bind { .. }) => match agent.filter(|agent| agent.local_addr.port() == addr.port()) {
-            Some(agent) => report.good("port", format!("the agent uses UDP {}", agent.local_addr)),
+            Some(agent) => report.good("port", format!("the agent is using UDP {}", agent.local_addr)),
             None => report.wrong(
                 "port",
                 format!(
-                    "another process uses UDP {addr}: `ss -ulpn` names it. Stop it, or choose another --bind"
+                    "UDP {addr} is in use by another process (see `ss -ulpn`); stop it, or choose a \
+                     different --bind address"
                 ),
             ),
         },
@@ -330,15 +334,15 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
 async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
     let addrs = match Seed::parse(seed, default_port) {
         Ok(Seed::Addr(addr)) => vec![addr],
-        Ok(Seed::Name { host, port }) => match resolve(&host, port).await {
+        Ok(Seed::Name { host, port, .. }) => match resolve(&host, port).await {
             Ok(addrs) => addrs,
             Err(fault) => {
                 report.wrong("seed", fault);
                 return;
             }
         },
-        // `examine_settings` has already reported this.
-        Err(_) => return,
+        // `examine_settings` has already reported an invalid seed.
+        Ok(_) | Err(_) => return,
     };
 
     let mut routed = Vec::new();
@@ -355,7 +359,7 @@ async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
             report.wrong(
                 "path",
                 format!(
-                    "packets to {addr} have at most {mtu} bytes; {needed} are needed: \
+                    "the path MTU to {addr} is {mtu} bytes, but must be at least {needed}; \
                      raise the MTU of the network or VPN"
                 ),
             );
@@ -363,10 +367,10 @@ async fn examine_seed(report: &mut Report, seed: &str, default_port: u16) {
     }
 
     if routed.is_empty() {
-        let text = format!("{seed}: this machine has no route to {addrs:?}: repair the network");
+        let text = format!("{seed}: no route to {addrs:?}; check this machine's network configuration");
         report.wrong("seed", text);
     } else {
-        report.good("seed", format!("{seed} has a route: {}", routed.join(", ")));
+        report.good("seed", format!("{seed} has a route to {}", routed.join(", ")));
     }
 }
 
@@ -375,9 +379,11 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
     match tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host, port))).await {
         Ok(Ok(addrs)) => Ok(addrs.collect()),
         Ok(Err(error)) => Err(format!(
-            "{host}: {error}. Correct the name, or repair the DNS server"
+            "failed to resolve {host}: {error}; check the name and the DNS server"
         )),
-        Err(_) => Err(format!("{host}: the DNS server does not answer: repair it")),
+        Err(_) => Err(format!(
+            "failed to resolve {host}: timed out; check the DNS server"
+        )),
     }
 }
 
@@ -420,12 +426,12 @@ fn examine_clock(report: &mut Report) {
     if u128::from(now) < modified_ms {
         report.wrong(
             "clock",
-            "the wall clock is behind: this program is newer. Set it, and run an NTP client",
+            "the wall clock is earlier than this executable's timestamp; set the clock and run an NTP client",
         );
     } else if now > MAX_CLOCK {
         report.wrong(
             "clock",
-            "the wall clock is centuries ahead. Set it, and run an NTP client",
+            "the wall clock is centuries ahead; set the clock and run an NTP client",
         );
     } else {
         report.good("clock", "the wall clock is plausible");

@@ -11,9 +11,9 @@ use std::io::{self, Write};
 
 #[derive(Debug, Args)]
 pub(crate) struct Entities {
-    /// Show only the entities of this topic.
+    /// Only show entities with this topic.
     topic: Option<String>,
-    /// Show at most this many instances, 1 to 1000.
+    /// Maximum number of instances to show, 1 to 1000.
     #[arg(long, default_value_t = 20)]
     limit: u64,
     #[command(flatten)]
@@ -93,12 +93,12 @@ fn print(list: &List, out: &mut dyn Write) -> io::Result<()> {
     }
 
     if list.instances.is_empty() {
-        writeln!(out, "no instance was found")?;
+        writeln!(out, "no instances found")?;
     } else {
         table.print(out)?;
     }
     for Unanswered { replica, error } in &list.unanswered {
-        writeln!(out, "warning: {} has not answered: {error}", replica.describe())?;
+        writeln!(out, "warning: {} did not respond: {error}", replica.describe())?;
     }
     Ok(())
 }
@@ -114,7 +114,7 @@ mod tests {
         let mut out = Vec::new();
         print(&parse(json).expect("JSON"), &mut out).expect("writing to a vector succeeds");
         let text = "topic  key  replica  requests/s  waiting  step\nt      k    a        2.5         3        42 s, stuck\n\
-                    warning: 02 has not answered: late\n";
+                    warning: 02 did not respond: late\n";
         assert_eq!(str::from_utf8(&out), Ok(text));
     }
 }

@@ -19,13 +19,13 @@ pub(crate) struct Jobs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the last run of each job, with its outcome. This is the default.
+    /// List each job's last run and its outcome (default).
     Ls {
-        /// Only keys that begin with this text.
+        /// Only list keys with this prefix.
         #[arg(default_value = "")]
         prefix: String,
     },
-    /// Remove the record of a job, so that its last run can be done again. Fails while the job runs.
+    /// Remove a job's record, so that its last run can be repeated. Fails if the job is running.
     Rm {
         /// Name of the job.
         key: String,
@@ -59,7 +59,7 @@ async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
 
     let lines = view.client.read(Method::GET, &path).await?;
     if lines.is_empty() {
-        return Ok(writeln!(io::stdout(), "no run is recorded")?);
+        return Ok(writeln!(io::stdout(), "no runs recorded")?);
     }
 
     let mut table = Table::with_header(&["key", "last run", "outcome", "host", "took"]);
@@ -87,7 +87,7 @@ async fn remove(view: &View, key: &str) -> anyhow::Result<()> {
     let Record { due, .. } = parse(&body)?;
     writeln!(
         io::stdout(),
-        "removed the record of {key:?}, whose last run was planned for {due}"
+        "removed the record for {key:?} (last run was due at {due})"
     )?;
     Ok(())
 }

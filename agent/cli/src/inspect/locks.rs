@@ -19,9 +19,9 @@ pub(crate) struct LocksArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the holders and waiters of all locks. This is the default.
+    /// List the holders and waiters of all locks (default).
     Ls {
-        /// Only keys that begin with this text.
+        /// Only list keys with this prefix.
         #[arg(default_value = "")]
         prefix: String,
     },
@@ -30,16 +30,17 @@ enum Command {
         /// Name of the lock.
         key: String,
     },
-    /// Print one line about a lock now, and after each change.
+    /// Print a lock's state, and again whenever it changes.
     Watch {
         /// Name of the lock.
         key: String,
     },
-    /// Take a lock from its holder. The next holder gets it when the work has stopped, or else after the lease.
+    /// Take a lock away from its holder. The next holder gets it once the work has stopped or the lease has
+    /// expired.
     Revoke {
         /// Name of the lock.
         key: String,
-        /// Revoke it only from the holder with this token.
+        /// Only revoke the lock from the holder with this token.
         #[arg(long)]
         token: Option<String>,
     },
@@ -90,17 +91,25 @@ async fn show(view: &View, key: &str) -> anyhow::Result<()> {
 
 fn print(rows: Vec<LockRow>) -> anyhow::Result<()> {
     if rows.is_empty() {
-        return Ok(writeln!(io::stdout(), "no lock is held or waited for")?);
+        return Ok(writeln!(io::stdout(), "no holders or waiters")?);
     }
 
     let header = [
-        "key", "state", "for", "mode", "node", "address", "token", "ends in", "metadata",
+        "key",
+        "state",
+        "age",
+        "mode",
+        "node",
+        "address",
+        "token",
+        "expires in",
+        "metadata",
     ];
     let mut table = Table::with_header(&header);
 
     for row in rows {
         let state = if row.token.is_none() {
-            "waits"
+            "waiting"
         } else if row.revoked {
             "revoked"
         } else {
@@ -159,7 +168,7 @@ async fn watch(view: &View, key: &str) -> anyhow::Result<()> {
         shown = state;
     }
 
-    bail!("the agent has ended")
+    bail!("the agent stopped")
 }
 
 async fn revoke(view: &View, key: &str, token: Option<String>) -> anyhow::Result<()> {
@@ -187,7 +196,7 @@ async fn holder(view: &View, key: &str) -> anyhow::Result<String> {
     if holders.len() > 1 {
         let list: Vec<_> = holders.iter().map(ToString::to_string).collect();
         bail!(
-            "{key:?} has several holders: choose one with --token: {}",
+            "{key:?} has multiple holders; choose one with --token: {}",
             list.join(", ")
         );
     }

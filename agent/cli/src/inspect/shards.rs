@@ -33,7 +33,7 @@ pub(super) async fn run(view: &View) -> anyhow::Result<()> {
 
     let lines = view.client.read(Method::GET, "/v1/shards").await?;
     if lines.is_empty() {
-        return Ok(writeln!(io::stdout(), "no replica runs shards")?);
+        return Ok(writeln!(io::stdout(), "no replica is running shards")?);
     }
 
     for line in lines.split_inclusive(|&byte| byte == b'\n') {

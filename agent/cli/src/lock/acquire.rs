@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for the agent's answer, on top of the time in the queue. The agent may have to wait for a
 /// quorum.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-const NO_ANSWER: &str = "the agent has not answered in time: check whether it is paused";
+const NO_ANSWER: &str = "the agent did not respond in time; check whether it is paused";
 /// The time between attempts to reach the agent, in milliseconds.
 const RETRY_MS: u64 = 200;
 /// After this many consecutive leases that are too short for the command, it is not started.
@@ -39,7 +39,7 @@ pub(super) struct Interrupted(pub(super) Signal);
 
 impl fmt::Display for Interrupted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} has ended the wait", self.0)
+        write!(f, "interrupted by {} while waiting", self.0)
     }
 }
 
@@ -112,7 +112,7 @@ async fn ask_until_answered<'a>(
 
         if job.reports_wait() && !has_reported && now_ms().saturating_sub(began) >= millis(wait::PATIENCE) {
             has_reported = true;
-            note(format_args!("quorate: waits for {:?}: {error:#}", job.key));
+            note(format_args!("quorate: waiting for {:?}: {error:#}", job.key));
         }
 
         let delay_ms = left_ms().map_or(RETRY_MS, |left| left.min(RETRY_MS));
@@ -162,7 +162,7 @@ async fn request_lock<'a>(
         .token
         .parse::<u64>()
         .ok()
-        .context("the agent has sent a token that is not a number")?;
+        .context("the agent sent a token that is not a number")?;
     if let Some(warning) = &grant.warning
         && !job.quiet
     {
@@ -173,7 +173,7 @@ async fn request_lock<'a>(
     if job.gives_way && once::must_give_way(job, asked_at).await {
         // If the release gets no answer, the lock ends at its first deadline. The caller will retry.
         let _ = timeout(ANSWER_TIMEOUT, job.client.read(Method::DELETE, &lease_path)).await;
-        bail!(NoAgent("another host records a finished run".to_owned()));
+        bail!(NoAgent("another host is recording a finished run".to_owned()));
     }
 
     let inherited = timeout(ANSWER_TIMEOUT, connect_for_command(job, &lease_path))
@@ -216,12 +216,11 @@ async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines)
         .await
         .ok()
         .context(NO_ANSWER)??;
-    line.ok_or_else(|| NoAgent("the agent has ended".to_owned()).into())
+    line.ok_or_else(|| NoAgent("the agent stopped".to_owned()).into())
 }
 
 fn lost_before_start() -> anyhow::Error {
-    NoAgent("the lock was lost before the command has started: `quorate check` names the cause".to_owned())
-        .into()
+    NoAgent("the lock was lost before the command started; run `quorate check` to see why".to_owned()).into()
 }
 
 /// Opens the connection that the command inherits, which also confirms the grant. The connection holds the
@@ -265,7 +264,7 @@ async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> an
         }
         ensure!(
             short_leases < MAX_SHORT_LEASES,
-            "the cluster gives leases of only {left} ms, and the command needs {needed} ms: \
+            "the cluster is granting leases of only {left} ms, but the command needs {needed} ms; \
              lower --kill-after, or raise max_ttl on all replicas"
         );
 

@@ -89,7 +89,7 @@ impl Held<'_> {
         watchdog: Option<&mut Watchdog>,
         has_children: bool,
     ) -> anyhow::Result<Command> {
-        let connection = self.inherited.take().context("the command has run already")?;
+        let connection = self.inherited.take().context("the command was already started")?;
         let processes = Processes::new(&connection, self.token, has_children);
 
         // Send the first order before starting the command, so that the command never runs unwatched.
@@ -103,7 +103,7 @@ impl Held<'_> {
         ];
         ensure!(
             !self.lease.must_stop(now_ms()),
-            "the lock was lost before the command has started"
+            "the lock was lost before the command started"
         );
 
         Command::spawn(self.job, &[&lock_env, env].concat(), connection, processes)

@@ -17,19 +17,21 @@ const CONFIRM_MS: u64 = 4000;
 /// A command, the name of its lock, and how it is stopped.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Job {
-    /// Length of the lease: others wait this long if this machine dies.
+    /// Lease duration, which is how long others have to wait if this machine dies.
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate_core::parse_duration)]
     pub(super) ttl: Duration,
-    /// Reaction to the loss of the lock.
+    /// What to do with the command if the lock is lost.
     #[arg(long, value_enum, default_value = "term")]
     pub(super) on_lost: OnLost,
-    /// Time between SIGTERM and SIGKILL after the loss of the lock. At most a third of --ttl. Default: 5s, or that third.
+    /// Time between SIGTERM and SIGKILL when the lock is lost, at most a third of --ttl. Default: 5s, or a
+    /// third of --ttl if that is less.
     #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     kill_after: Option<Duration>,
-    /// Stop the command after this time, as after the loss of the lock, and exit with 124. Default: no limit.
+    /// Stop the command if it runs for longer than this (SIGTERM, then SIGKILL after --kill-after), and exit
+    /// with 124. Default: no limit.
     #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     pub(super) timeout: Option<Duration>,
-    /// Print only errors: nothing about waiting, or about another holder.
+    /// Print only errors, and nothing about waiting or other holders.
     #[arg(short, long)]
     pub(crate) quiet: bool,
     /// Whether the reasons for a wait are left out, even without `quiet`.
@@ -42,18 +44,18 @@ pub(crate) struct Job {
     pub(crate) client: Client,
     /// Name of the lock.
     pub(crate) key: String,
-    /// The command and its arguments. No shell is involved.
+    /// Command to run, and its arguments. It is not passed to a shell.
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum OnLost {
-    /// Send SIGTERM, and SIGKILL after --kill-after.
+    /// Send SIGTERM, then SIGKILL after --kill-after.
     Term,
     /// Send SIGKILL.
     Kill,
-    /// Let it run. The exit code is its own.
+    /// Let the command keep running, and exit with its exit code.
     Ignore,
 }
 
@@ -75,7 +77,7 @@ impl Job {
         }
 
         Err(format!(
-            "--kill-after is {kill_after:?}; it must be at most a third of --ttl, which is {ttl:?}"
+            "--kill-after must be at most a third of --ttl ({ttl:?}), got {kill_after:?}"
         ))
     }
 

@@ -33,35 +33,36 @@ const RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Put the same line into the crontab of each host. One host runs the command, and the others \
-wait for its end. They repeat the run if that host dies, loses the lock, or is asked to stop before the command \
-has succeeded. After a success they print nothing and exit with 0.
+    after_help = "Put the same line in every host's crontab. One host runs the command while the others \
+wait. If that host dies, loses the lock or is asked to stop before the command succeeds, another host \
+retries the run. Once the run has succeeded, the others exit silently with 0.
 
-The host that runs the command exits with its code (128 + n if signal n has ended it). Other codes:
-  1    another holder kept the lock for longer than --wait, or until the next run was due
-  64   wrong arguments
+The host that runs the command exits with the command's exit code (128 + n if it was killed by signal n). \
+Other exit codes:
+  1    the lock was still held when --wait ran out or the next run was due
+  64   invalid arguments
   69   no agent, no quorum, leases that are too short, or wrong clocks
-  70   the run has failed before, and is not repeated
+  70   the run already failed and will not be retried
   75   the lock was lost
-  124  the command has exceeded --timeout
-  126  the command cannot be executed
+  124  the command exceeded --timeout
+  126  the command could not be executed
   127  the command was not found"
 )]
 pub(crate) struct Once {
-    /// Skip the job if a finished run began less than this time ago. For timers with a random delay.
+    /// Skip the job if a finished run started less than this long ago. Useful for timers with a random delay.
     #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     within: Option<Duration>,
-    /// Time for which the run is planned, in seconds since 1970. Default: the present minute.
+    /// The run's scheduled time, as a Unix time in seconds. Default: the current minute.
     #[arg(long, value_name = "SECONDS", conflicts_with = "within")]
     #[arg(value_parser = clap::value_parser!(u64).range(..=253_402_300_799))]
     due: Option<u64>,
-    /// If the command fails, let the next host or the next attempt repeat the run.
+    /// If the command fails, let another host or a later attempt retry the run.
     #[arg(long)]
     retry: bool,
-    /// Wait at most this long for the run of another host, and for an agent that restarts. Default: no limit.
+    /// Maximum time to wait for another host's run, including for the agent to restart. Default: no limit.
     #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     wait: Option<Duration>,
-    /// Exit code if another holder kept the lock.
+    /// Exit code to use if the lock is held by someone else.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]
     conflict_exit_code: u8,
     #[command(flatten)]
@@ -114,7 +115,7 @@ pub(crate) fn run(args: &Once) -> ExitCode {
 
         let due_ms = held.granted["due_ms"]
             .as_u64()
-            .context("the agent has granted the lock without the time of the run")?;
+            .context("the agent granted the lock without the run's due time")?;
         let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
         let mut outcome = held.run(&env, FAILED_WITH_RETRY).await?;
 
@@ -184,7 +185,7 @@ async fn finish(held: Held<'_>, outcome: Outcome, query: &str, due_ms: u64) -> E
         Ok(()) = interruption() => false,
     };
     if !is_recorded {
-        note("quorate: the run has finished, but may not be recorded: another host may repeat it");
+        note("quorate: the run finished but may not have been recorded, so another host may repeat it");
     }
 
     end

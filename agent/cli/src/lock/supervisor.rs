@@ -126,7 +126,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
                     .unwrap_or("its lease was not renewed")
             };
             note(format_args!(
-                "quorate: stopped the command, because the lock is lost: {reason}"
+                "quorate: stopped the command because the lock was lost: {reason}"
             ));
         } else if self.timed_out
             && let Some(limit) = self.held.job.timeout
@@ -236,7 +236,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             names.push("..".to_owned());
         }
         let text = format!(
-            "quorate: the command has ended; waits for its remaining processes, and keeps {:?}: {}",
+            "quorate: the command exited; holding {:?} until its remaining processes exit: {}",
             self.held.job.key,
             names.join(", ")
         );

@@ -32,7 +32,7 @@ pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible
 
         if reported.as_ref() != Some(&reason) {
             match warning {
-                Some(warning) => note(format_args!("quorate: waits for {key:?}: {warning}")),
+                Some(warning) => note(format_args!("quorate: waiting for {key:?}: {warning}")),
                 None => report_holder(client, path, key, reported.is_none()).await,
             }
         }
@@ -53,15 +53,15 @@ async fn report_holder(client: &Client, path: &str, key: &str, is_first: bool) {
     let info: anyhow::Result<LockInfo> = client.get(path).await;
     match info.as_ref().map(|info| info.holders.first()) {
         Ok(Some(holder)) => note(format_args!(
-            "quorate: waits for {key:?}, held by {holder} for {}",
+            "quorate: waiting for {key:?}, held by {holder} for {}",
             holder.age()
         )),
         _ if !is_first => {}
         Ok(None) => note(format_args!(
-            "quorate: waits for {key:?}, which has no holder now"
+            "quorate: waiting for {key:?}, which currently has no holder"
         )),
         Err(_) => note(format_args!(
-            "quorate: waits for {key:?}: the cluster does not answer yet"
+            "quorate: waiting for {key:?}: no response from the cluster yet"
         )),
     }
 }
@@ -74,10 +74,10 @@ pub(super) async fn describe_refusal(client: &Client, path: &str, key: &str) -> 
 
     let others = match holders.len() - 1 {
         0 => String::new(),
-        count => format!(", and by {count} more"),
+        count => format!(", along with {count} more"),
     };
     Some(format!(
-        "{key:?} is held by {holder} for {}{others}",
+        "{key:?} has been held by {holder} for {}{others}",
         holder.age()
     ))
 }

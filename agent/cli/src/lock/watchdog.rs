@@ -101,7 +101,7 @@ impl Watchdog {
             // Signals to the wrapper's process group must not reach the watchdog.
             .process_group(0)
             .spawn()
-            .context("cannot start the watchdog process")?;
+            .context("failed to start the watchdog process")?;
 
         Ok(Self {
             process,
@@ -188,7 +188,7 @@ pub(crate) fn watch(client: &Client) -> anyhow::Result<()> {
     let release = format!("{}&lost=true", order.lease_path);
     let _ = client::block_on(client.read(Method::DELETE, &release));
     note(format_args!(
-        "quorate: stopped the command, because its `quorate` process {cause}"
+        "quorate: stopped the command because its `quorate` process {cause}"
     ));
     Ok(())
 }

@@ -31,7 +31,7 @@ pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
     }
 
     let detail = format!(
-        "no agent answers ({}): start one with `quorate agent`, or name its socket with --socket",
+        "failed to connect to an agent ({}); start one with `quorate agent`, or pass its path with --socket",
         errors.join("; ")
     );
     Err(NoAgent(detail).into())
@@ -89,6 +89,6 @@ fn check_owner(uid: u32) -> io::Result<()> {
     if uid == 0 || uid == geteuid().as_raw() {
         return Ok(());
     }
-    let detail = format!("not trusted, because it belongs to another user (uid {uid})");
+    let detail = format!("not trusted because it is owned by another user (uid {uid})");
     Err(io::Error::new(ErrorKind::PermissionDenied, detail))
 }

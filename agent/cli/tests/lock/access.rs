@@ -216,11 +216,9 @@ fn locks_work_when_idle_connections_exceed_limit_for_files() {
     let _idle: Vec<_> = (0..100).map(|_| (tcp(&addr), unix(&agent))).collect();
     assert_eq!(status(unix(&agent), "POST /v1/locks/a", "localhost", ""), 200);
     assert_eq!(status(tcp(&addr), "POST /v1/locks/b", "localhost", TOKEN), 200);
-    wait_until("a warning", || {
-        agent.has_printed("reached the limit for connections")
-    });
+    wait_until("a warning", || agent.has_printed("connection limit reached"));
     assert!(
-        !agent.has_printed("not accepted"),
+        !agent.has_printed("failed to accept"),
         "the agent has run out of files"
     );
     // The oldest connections were not evicted, because they hold locks.
@@ -276,7 +274,7 @@ fn connection_is_closed_when_request_is_late_or_large() {
     for (sent, expected) in [
         (String::new(), ""),
         (format!("GET /livez {head}"), ""),
-        (format!("GET /livez {head}\r\n"), "the node runs"),
+        (format!("GET /livez {head}\r\n"), "\r\n\r\nalive\n"),
         (
             format!("POST /v1/locks/a {head}Content-Length: 2\r\n\r\n{{"),
             "within 10 s",

@@ -73,7 +73,7 @@ fn job_is_stopped_when_drain_ends_or_signal_cuts_it_short() {
         let mut job = start_job(&agent, &folder, "");
         agent.signal(signals[0]);
         if let Some(second) = signals.get(1) {
-            wait_until("the agent drains", || agent.has_printed("waits up to"));
+            wait_until("the agent drains", || agent.has_printed("waiting up to"));
             agent.signal(second);
         }
         assert_eq!(exit_code(&mut job), Some(75), "{signals:?}");

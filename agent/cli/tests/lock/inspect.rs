@@ -136,7 +136,7 @@ fn state_of_node_is_shown() {
 fn locks_are_listed_watched_and_revoked() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
-    assert_eq!(output(&agent, &["locks"]), "no lock is held or waited for\n");
+    assert_eq!(output(&agent, &["locks"]), "no holders or waiters\n");
 
     let watch = Stream::new(&agent, &["locks", "watch", "jobs/a b"]);
     watch.find("free, 0 waiting");
@@ -158,7 +158,7 @@ fn locks_are_listed_watched_and_revoked() {
     }
     assert_eq!(
         output(&agent, &["locks", "ls", "other"]),
-        "no lock is held or waited for\n"
+        "no holders or waiters\n"
     );
 
     let row = json(&output(&agent, &["locks", "--json"]));
@@ -190,7 +190,7 @@ fn voter(folder: &Folder, name: &str, seed: Option<&str>) -> Agent {
     let key = folder.path("key");
     if seed.is_none() {
         let (code, text) = run(quorate().arg("keygen").arg("-o").arg(&key));
-        assert!(code == Some(0) && text.contains(" has the key "), "{text}");
+        assert!(code == Some(0) && text.contains("wrote key "), "{text}");
     }
     // The address is a flag, and so comes before the one in the file.
     let config = folder.path(&format!("{name}.toml"));
@@ -256,7 +256,7 @@ fn check_reports_each_severity() {
     let events = Stream::new(&first, &["events"]);
     let json_events = Stream::new(&first, &["events", "--json"]);
     let second = voter(&folder, "b", Some(&seed));
-    events.find("became a member");
+    events.find(" joined at ");
     assert!(json(&json_events.find("member_joined"))["time_ms"].is_u64());
     check(&first, (1, "WARNING: "));
 
@@ -296,7 +296,7 @@ fn check_reports_each_severity() {
 
     let (code, text) = run(quorate().args(["check", "--socket"]).arg(folder.path("none")));
     assert!(
-        code == Some(3) && text.starts_with("UNKNOWN: no agent answers"),
+        code == Some(3) && text.starts_with("UNKNOWN: failed to connect to an agent"),
         "{text}"
     );
 }
@@ -322,11 +322,11 @@ fn doctor_names_faults() {
     ];
     let (code, text) = doctor(&none, &settings);
     assert!(
-        code == Some(0) && text.contains("-   cluster   no agent answers"),
+        code == Some(0) && text.contains("-   cluster   failed to connect to an agent"),
         "{text}"
     );
     assert!(
-        text.contains("ok  seed      localhost:5000 has a route: "),
+        text.contains("ok  seed      localhost:5000 has a route to "),
         "{text}"
     );
 
@@ -337,7 +337,7 @@ fn doctor_names_faults() {
     wait_until("the agent is healthy", || {
         let (code, text) = doctor(&agent.socket, &["--bind", &addr, "--key-file", key]);
         code == Some(0)
-            && text.contains(&format!("the agent uses UDP {addr}"))
+            && text.contains(&format!("the agent is using UDP {addr}"))
             && text.contains("the cluster can grant locks; lock mode: cluster_size")
     });
 
@@ -360,19 +360,19 @@ fn doctor_names_faults() {
     for fault in [
         "cluster_size = 16",
         "chmod o=",
-        "another process uses UDP",
+        "is in use by another process",
         "no.invalid: ",
     ] {
         assert!(
             text.lines()
-                .any(|line| line.starts_with("wrong") && line.contains(fault)),
+                .any(|line| line.starts_with("error") && line.contains(fault)),
             "{fault}: {text}"
         );
     }
 
     let (code, text) = doctor(&none, &["--config", "/nowhere"]);
     assert!(
-        code == Some(1) && text.contains("wrong  settings  --config /nowhere: "),
+        code == Some(1) && text.contains("error  settings  --config /nowhere: "),
         "{text}"
     );
 }
@@ -513,7 +513,7 @@ fn standby_is_shown_and_keeps_its_lock_when_coordinator_is_killed() {
 
     first.signal("KILL");
     wait_until("the log names the promotion", || {
-        second.has_printed("this node was the standby")
+        second.has_printed("promoted from standby")
     });
     assert_eq!(
         run(&mut second.lock(&["--wait=20s", "free", "--", "true"])).0,
@@ -537,7 +537,7 @@ fn commands_show_time_until_loss_when_witness_hangs() {
     let blocker = fs::File::open(folder.path("witness.lock")).expect("the agent has written");
     blocker.lock().expect("a file lock");
     wait_until("the log reports the failure", || {
-        agent.has_printed("all locks are lost in ")
+        agent.has_printed("all locks will be lost in ")
     });
 
     let health = json(&output(&agent, &["status", "--json"]))["health"].clone();
@@ -546,12 +546,12 @@ fn commands_show_time_until_loss_when_witness_hangs() {
         health["problem"]["witness_fails"]["locks_lost_in"].is_string(),
         "{health}"
     );
-    assert!(output(&agent, &["status"]).contains("the witness fails"));
+    assert!(output(&agent, &["status"]).contains("the witness is failing"));
 
     let (code, text) = run(&mut ask(&agent, &["doctor", "--bind", "127.0.0.1:0", &setting]));
     assert_eq!(code, Some(1));
     assert!(
-        text.contains("lock mode: witness") && text.contains("the witness fails"),
+        text.contains("lock mode: witness") && text.contains("the witness is failing"),
         "{text}"
     );
 
@@ -601,7 +601,7 @@ fn other_settings_are_reported_instead_of_silence() {
         let doctor = || run(&mut ask(&other, &["doctor", "--bind", "127.0.0.1:0"])).1;
         wait_until("the difference is reported", || {
             let text = doctor();
-            text.contains("has other settings") && text.contains("the setting ")
+            text.contains("has incompatible settings") && text.contains("on the peer")
         });
         let text = doctor();
         assert!(
@@ -641,8 +641,8 @@ fn agent_logs_events_of_its_node() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
     agent.signal("TERM");
-    agent.addr_after("this node has stopped");
+    agent.addr_after("node stopped");
     let quiet = Agent::start(folder.path("quiet.sock"), &["--dev", "--log", "off"]);
     quiet.wait_until_ready();
-    assert!(!quiet.has_printed("this node starts"));
+    assert!(!quiet.has_printed("node starting"));
 }

@@ -105,7 +105,7 @@ fn run_can_be_repeated_when_its_record_was_removed() {
         table.starts_with("key  last run ") && table.contains(start) && table.ends_with(" s\n"),
         "{table}"
     );
-    assert_eq!(jobs(&agent, &["ls", "other"]).1, "no run is recorded\n");
+    assert_eq!(jobs(&agent, &["ls", "other"]).1, "no runs recorded\n");
     assert_eq!(jobs(&agent, &["rm", "k"]).0, Some(0));
     assert_eq!(jobs(&agent, &["rm", "k"]).0, Some(1));
     assert_eq!(run(&agent, &["--due=86460"], "echo ran"), ran(0));
@@ -201,11 +201,11 @@ fn run_is_interrupted_when_job_fails_while_agent_drains() {
     let mut job = once(&agent, &[], script).spawn().expect("a command");
     wait_until("the job runs", || folder.path("began").exists());
     agent.signal("TERM");
-    wait_until("the agent drains", || agent.has_printed("waits up to"));
+    wait_until("the agent drains", || agent.has_printed("waiting up to"));
     fs::write(folder.path("end"), "").expect("a file");
     assert_eq!(job.wait().expect("an exit code").code(), Some(3));
     wait_until("the log has the outcome", || {
-        agent.has_printed("a run was interrupted")
+        agent.has_printed("job run interrupted")
     });
 }
 
@@ -233,16 +233,16 @@ fn each_outcome_leaves_a_trace() {
     run(&agent, &["--due=120"], "true");
     run(&agent, &["--due=180"], "kill -9 $PPID; sleep 100");
 
-    for (counter, text) in [
-        ("runs_failed", "has failed"),
-        ("runs_finished", "has succeeded"),
-        ("runs_interrupted", "was interrupted"),
-        ("locks_lost", "was lost"),
+    for (counter, logged, event) in [
+        ("runs_failed", "job attempt failed", "failed on attempt"),
+        ("runs_finished", "job run succeeded", "succeeded in"),
+        ("runs_interrupted", "job run interrupted", "was interrupted"),
+        ("locks_lost", "lock lost", "was lost"),
     ] {
-        wait_until(text, || agent.has_printed(text));
+        wait_until(logged, || agent.has_printed(logged));
         assert!(
-            agent.request("GET", "/v1/events?recent", "").contains(text),
-            "{text}"
+            agent.request("GET", "/v1/events?recent", "").contains(event),
+            "{event}"
         );
         assert_eq!(
             metric(&agent, &format!("quorate_{counter}_total")),

@@ -48,7 +48,7 @@ fn observer_follows_failure_and_recovery_of_voter() {
     });
 
     let events = observer.request("GET", "/v1/events?recent", "");
-    assert!(events.contains("became a member"), "{events}");
+    assert!(events.contains(" joined at "), "{events}");
 
     voter.signal("STOP");
     let waiter = observer
@@ -75,7 +75,7 @@ fn observer_names_cause_when_quorum_is_lost() {
     wait_until("locks work", || is_ready(&observer));
     second.signal("KILL");
     wait_until("the observer counts the live voter", || {
-        ask(&observer, &["check"]).1.contains("(1, and 2 are needed)")
+        ask(&observer, &["check"]).1.contains("(have 1, need 2)")
     });
     let (_, text) = ask(&observer, &["jobs"]);
     assert!(text.contains("start the missing voters"), "{text}");
@@ -91,7 +91,7 @@ fn observer_reports_no_election_when_witness_has_no_voters() {
     let observer = start(&folder, "a", &[&format!("--config={}", config.display())]);
     wait_until("the reason is shown", || {
         let (code, text) = ask(&observer, &["check"]);
-        code == Some(2) && text.contains("hears of no coordinator")
+        code == Some(2) && text.contains("has not found a coordinator")
     });
 }
 
@@ -104,7 +104,7 @@ fn doctor_reports_options_and_name_when_agent_has_not_started() {
     command.args(["doctor", "--config=agent.toml", "--socket=none"]);
     let output = command.current_dir(&folder.0).output().expect("a command");
     let text = String::from_utf8_lossy(&output.stdout);
-    for part in ["no such group", "need --http", "does not vote"] {
+    for part in ["no such group", "require --http", "does not vote"] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }
@@ -121,7 +121,7 @@ fn doctor_accepts_host_name_and_number_of_group() {
     command.args(["doctor", "--config=agent.toml", "--socket=none"]);
     let output = command.current_dir(&folder.0).output().expect("a command");
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("they use the setting voters"), "{text}");
+    assert!(text.contains("the lock mode is voters"), "{text}");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn observer_takes_locks_only_when_it_has_setting_for_locks() {
     let observer = start(&folder, "b", &[&seed]);
     wait_until("the reason is shown", || {
         let (code, text) = ask(&observer, &["check"]);
-        code == Some(2) && text.contains("takes no locks")
+        code == Some(2) && text.contains("cannot take locks")
     });
     assert!(!is_ready(&observer));
     assert_eq!(ask(&observer, &["doctor", "--bind=127.0.0.1:0"]).0, Some(1));
@@ -153,7 +153,9 @@ fn agent_is_not_ready_while_new_cluster_waits() {
     let folder = Folder::new();
     drop(Agent::dev(&folder));
     let agent = Agent::start(folder.path("agent.sock"), &["--dev"]);
-    wait_until("the agent waits", || agent.has_printed("locks wait"));
+    wait_until("the agent waits", || {
+        agent.has_printed("waiting for earlier leases")
+    });
     let answer = agent.request("GET", "/readyz", "");
     assert!(
         answer.starts_with("HTTP/1.1 503") && answer.contains("for another"),
@@ -179,7 +181,10 @@ fn log_is_json_when_file_has_all_options() {
     let refused = start().wait_with_output().expect("it ends");
     send_signal("TERM", agent.id().to_string());
     let stopped = agent.wait_with_output().expect("it ends");
-    for (output, expected) in [(refused, "another agent uses"), (stopped, "http://127.0.0.1:")] {
+    for (output, expected) in [
+        (refused, "another agent is listening"),
+        (stopped, "http://127.0.0.1:"),
+    ] {
         let log = String::from_utf8(output.stderr).expect("UTF-8");
         let message = |line| serde_json::from_str::<Value>(line).expect(line)["message"].to_string();
         assert!(
@@ -201,8 +206,8 @@ fn errors_of_agent_name_flags() {
         ("--key-file=key --seed=a:b", "--seed"),
         ("--key-file=key --bind=192.0.2.1:1", "--bind"),
         ("--dev --socket-group=no-such-group", "--socket-group"),
-        ("--dev --http-host=a", "need --http"),
-        ("--dev --http-public-metrics", "need --http"),
+        ("--dev --http-host=a", "require --http"),
+        ("--dev --http-public-metrics", "require --http"),
         ("--config=dev.toml --voters=a", "--dev"),
     ] {
         let mut command = quorate();
@@ -259,7 +264,7 @@ fn insecure_agent_warns_in_log_and_check() {
     let flags = ["--bind=127.0.0.1:0", "--name=a", "--voters=a"];
     let agent = Agent::start_with(command, folder.path("agent.sock"), &flags);
 
-    wait_until("the log warns", || agent.has_printed("this node is insecure"));
+    wait_until("the log warns", || agent.has_printed("in insecure mode"));
     wait_until("the check warns", || {
         let (code, text) = ask(&agent, &["check"]);
         code == Some(1) && text.starts_with("WARNING: this node is insecure")

@@ -9,7 +9,7 @@ fn command_keeps_its_exit_code_when_release_is_not_confirmed() {
     let run = |script: &str| {
         let output = agent.lock(&["k", "--", "sh", "-c", script]).output();
         let output = output.expect("a command");
-        let has_warning = String::from_utf8_lossy(&output.stderr).contains("has not confirmed the release");
+        let has_warning = String::from_utf8_lossy(&output.stderr).contains("did not confirm the release");
         (output.status.code(), has_warning)
     };
     assert_eq!(run("exit 3"), (Some(3), false));

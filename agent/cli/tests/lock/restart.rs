@@ -40,8 +40,8 @@ fn next_holder_waits_for_deadline(args: &[&str]) {
     assert!(next.status.success(), "{next:?}");
     assert!(Instant::now() >= deadline, "the lock had two holders");
     let report = String::from_utf8_lossy(&next.stderr);
-    assert!(report.contains("grants no locks for another"), "{report}");
-    assert!(second.has_printed("locks wait"));
+    assert!(report.contains("locks are unavailable for another"), "{report}");
+    assert!(second.has_printed("waiting for earlier leases"));
 }
 
 #[test]
@@ -66,6 +66,6 @@ fn socket_stays_only_when_agent_ends_before_its_group_opens() {
 
     drop(Agent::dev(&folder));
     let waiting = Agent::start(folder.path("agent.sock"), &["--dev"]);
-    wait_until("the grace", || waiting.has_printed("locks wait"));
+    wait_until("the grace", || waiting.has_printed("waiting for earlier leases"));
     assert!(terminate(waiting));
 }

@@ -83,7 +83,7 @@ fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
             !text.contains("--kill-after") && !text.contains("missing voters"),
             "{text}"
         );
-        code != Some(0) && text.contains("its directory does not exist")
+        code != Some(0) && text.contains("parent directory does not exist")
     });
 
     let waiter = lock("--wait=60s")
@@ -118,7 +118,7 @@ fn waiter_names_new_reason_when_witness_goes_away() {
     let mut lines = errors.lines().map_while(Result::ok);
     assert!(lines.any(|line| line.contains("held by")));
     fs::rename(&present, &away).expect("an outage");
-    assert!(lines.any(|line| line.contains("its directory does not exist")));
+    assert!(lines.any(|line| line.contains("parent directory does not exist")));
     waiter.kill().expect("it runs");
     waiter.wait().expect("it ends");
 }
@@ -153,7 +153,7 @@ fn doctor_reports_witness_when_record_or_directory_is_wrong() {
         let (_, text) = run(quorate().args(["doctor", "--witness", &witness]));
         assert!(
             text.lines()
-                .any(|line| line.starts_with("wrong") && line.contains(expected)),
+                .any(|line| line.starts_with("error") && line.contains(expected)),
             "{text}"
         );
     }
@@ -164,5 +164,5 @@ fn status_names_voters_that_are_not_members() {
     let folder = Folder::new();
     let agent = start(&folder, "b", &[("QUORATE_VOTERS", "a,b,c")]);
     let status = agent.request("GET", "/v1/status", "");
-    assert!(status.contains("names of `voters`: a, c."), "{status}");
+    assert!(status.contains("missing voters: a, c;"), "{status}");
 }

@@ -55,7 +55,7 @@ fn wait_ends_when_no_agent_starts() {
     let began = Instant::now();
     let (code, errors) = code_and_errors(lock(&Folder::new(), &["--quiet", "--wait", "1s"]).output());
     assert_eq!(code, Some(69));
-    assert!(errors.contains("no agent answers"), "{errors}");
+    assert!(errors.contains("failed to connect to an agent"), "{errors}");
     assert!(began.elapsed() >= Duration::from_millis(990));
 }
 
@@ -68,7 +68,7 @@ fn refusal_names_key_holder_and_age_unless_quiet() {
     assert_eq!(code, Some(1));
     let holder = format!(" at {} (token ", agent.addr_after("node at "));
     assert!(
-        errors.starts_with("quorate: \"k\" is held by ") && errors.contains(&holder),
+        errors.starts_with("quorate: \"k\" has been held by ") && errors.contains(&holder),
         "{errors}"
     );
     assert!(errors.contains(") for ") && errors.ends_with(" s\n"), "{errors}");

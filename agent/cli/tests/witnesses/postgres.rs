@@ -195,7 +195,7 @@ async fn table_is_not_created_when_publication_would_contain_it() {
     sql(&admin, "create schema quorate authorization app");
     for tables in ["all tables", "tables in schema quorate"] {
         sql(&admin, &format!("create publication shop for {tables}"));
-        let statements = suggested_statements(&url, "a publication would contain").await;
+        let statements = suggested_statements(&url, "a publication would include").await;
         assert_eq!(sql(&admin, "select to_regclass('quorate.quorate_witness')"), "");
         sql(&admin, &statements);
         assert!(
@@ -382,7 +382,7 @@ async fn full_session_pooler_is_named_as_the_likely_cause() {
 
     // The witness also logs this itself, because no call fails while an older connection works.
     let is_warning =
-        |line: &str| line.contains("a new witness connection gets no answer") && line.contains(cause);
+        |line: &str| line.contains("new witness connection is not responding") && line.contains(cause);
     let began = Instant::now();
     while !fs::read_to_string(&log).unwrap().lines().any(is_warning) {
         assert!(began.elapsed() < PATIENCE, "no warning");

@@ -98,7 +98,7 @@ impl Config {
             // Otherwise one forgotten variable would let each replica of a service hold every lock.
             if locks == Locks::alone() && ![Locks::default(), Locks::alone()].contains(&config.locks) {
                 let allowed = alloc::format!(
-                    "unset, because the program or its file has set locks to {}",
+                    "unset, because the program or its config file sets locks to {}",
                     config.locks.mode()
                 );
                 variables.fault(variable!(alone), "true", allowed);
@@ -207,7 +207,7 @@ impl Variables {
             locks,
         } = choices.next()?;
         for other in choices {
-            let allowed = alloc::format!("unset if {first} is set, because a node has one setting for locks");
+            let allowed = alloc::format!("unset if {first} is set, because they are mutually exclusive");
             self.fault(other.variable, "(set)", allowed);
         }
         Some(locks)
@@ -261,7 +261,7 @@ impl Variables {
             (None, None) if insecure => return Security::Insecure,
             (None, None) => {}
             _ if insecure => {
-                let allowed = "false, or unset, if QUORATE_KEY_FILE or QUORATE_KEY is set";
+                let allowed = "false or unset if QUORATE_KEY_FILE or QUORATE_KEY is set";
                 self.fault(INSECURE, "true", allowed);
             }
             (Some(_), Some(_)) => self.fault(KEY, HIDDEN, "unset if QUORATE_KEY_FILE is set"),
@@ -274,8 +274,7 @@ impl Variables {
     fn keys_in_variable(&mut self, text: &[u8]) -> Security {
         let lines = Zeroizing::new(String::from_utf8_lossy(text).replace(',', "\n"));
         let Ok(keys) = KeyRing::parse(&lines) else {
-            let allowed =
-                "1 to 8 keys, separated by commas, each 64 hexadecimal digits or 44 characters of base64";
+            let allowed = "1 to 8 comma-separated keys, each 64 hex digits or 44 base64 characters";
             self.fault(KEY, HIDDEN, allowed);
             return Security::Unset;
         };
@@ -295,7 +294,7 @@ impl Variables {
                 let shown = if path.len() < MIN_KEY_TEXT || std::path::Path::new(path).exists() {
                     path.to_string_lossy().into_owned()
                 } else {
-                    String::from("(hidden, it could be a key)")
+                    String::from("(hidden in case it is a key)")
                 };
                 self.fault(
                     KEY_FILE,
@@ -389,7 +388,8 @@ mod tests {
 
     #[test]
     fn settings_without_variable_stay() {
-        let before = Config::new("a.example")
+        let before = Config::default()
+            .seed("a.example")
             .insecure()
             .locks(Locks::cluster_size(5))
             .name("a");

@@ -34,19 +34,20 @@ impl fmt::Display for KeyId {
 #[non_exhaustive]
 pub enum KeyError {
     /// The key has this many bytes instead of 32.
-    #[error("key: must be exactly 32 bytes, not {0}")]
+    #[error("key must be 32 bytes long, got {0}")]
     Length(usize),
     /// The text is neither 64 hexadecimal digits nor 44 characters of base64.
-    #[error("key (line {line}): must be 64 hexadecimal digits or 44 characters of base64")]
+    #[error("invalid key on line {line}: expected 64 hex digits or 44 base64 characters")]
+    #[non_exhaustive]
     Text {
         /// Line number in the key file, starting at 1.
         line: usize,
     },
     /// No key was given.
-    #[error("keys: none given, at least one is needed")]
+    #[error("at least one key is required")]
     Empty,
     /// This many distinct keys were given, but a ring holds at most 8.
-    #[error("keys: {0} given, at most 8 are allowed")]
+    #[error("at most 8 keys are allowed, got {0}")]
     TooMany(usize),
 }
 
@@ -106,8 +107,9 @@ impl SecretKey {
     /// Returns the key as a line of a key file. Only the service should be able to read that file.
     ///
     /// ```no_run
+    /// # use quorate_core as quorate;
     /// # fn main() -> std::io::Result<()> {
-    /// # let key = quorate_core::SecretKey::from_bytes([7; 32]);
+    /// # let key = quorate::SecretKey::from_bytes([7; 32]);
     /// std::fs::write("/run/secrets/orders.key", key.to_text())?;
     /// # Ok(())
     /// # }
@@ -235,6 +237,7 @@ impl KeyRing {
     }
 
     /// Returns the key that encrypts.
+    #[doc(hidden)]
     pub fn sealing(&self) -> &SecretKey {
         // Every constructor adds at least one key, and no method removes one.
         &self.0[0]

@@ -148,6 +148,7 @@ impl Locks {
     }
 
     /// Returns the names passed to [`voters`](Self::voters), or an empty list with any other setting.
+    #[doc(hidden)]
     pub fn voter_names(&self) -> &[String] {
         match &self.0 {
             Choice::Voters(names) => names,
@@ -157,6 +158,7 @@ impl Locks {
 
     /// Returns the number of voters set by [`voters`](Self::voters) or [`cluster_size`](Self::cluster_size),
     /// or 0 with any other setting.
+    #[doc(hidden)]
     pub fn fixed_voters(&self) -> usize {
         match self.0 {
             Choice::ClusterSize(size) => size.into(),
@@ -198,11 +200,7 @@ impl Locks {
 
                 for (index, name) in names.iter().enumerate() {
                     if !(1..=MAX_NAME).contains(&name.len()) || names[..index].contains(name) {
-                        faults.add(
-                            "voters",
-                            name,
-                            format!("different names of 1 to {MAX_NAME} bytes"),
-                        );
+                        faults.add("voters", name, format!("unique names of 1 to {MAX_NAME} bytes"));
                     }
                 }
             }

@@ -9,10 +9,12 @@ pub const DEFAULT_PORT: u16 = 5000;
 
 /// A parsed entry of `Config::seeds`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum Seed {
     /// An IP address and a port.
     Addr(SocketAddr),
     /// A host name to resolve, and the port to use with all of its addresses.
+    #[non_exhaustive]
     Name {
         /// The host name, without the port.
         host: String,
@@ -24,7 +26,8 @@ pub enum Seed {
 /// The error returned when text is not a valid seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "must be host, host:port, a unicast address, or [IPv6]:port, not link-local, with a port of 1 to 65535"
+    "must be a host name or a unicast IP address (not link-local), with an optional port from 1 to 65535, \
+     such as host:5000 or [::1]:5000"
 )]
 pub struct SeedError;
 

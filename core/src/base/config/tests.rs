@@ -4,15 +4,17 @@ use alloc::string::ToString;
 use quickcheck::quickcheck;
 
 fn valid() -> Config {
-    Config::new("db.example:5001").key(SecretKey::from_bytes([1; 32]))
+    Config::default()
+        .seed("db.example:5001")
+        .key(SecretKey::from_bytes([1; 32]))
 }
 
 #[test]
 fn presets_and_defaults_are_valid() {
     for config in [
         valid(),
-        valid().local(),
-        valid().wan(),
+        valid().fast_timings(),
+        valid().wan_timings(),
         valid().locks(Locks::cluster_size(15)),
         valid().locks(Locks::voters(["a", "b"])),
         valid().locks(Locks::witness("kubernetes:orders")),
@@ -34,8 +36,24 @@ fn alone_is_refused_with_key_or_insecure() {
 }
 
 #[test]
+fn missing_key_suggests_running_alone_only_if_locks_are_unset() {
+    let error = Config::default().validate().unwrap_err().to_string();
+    assert_eq!(
+        error,
+        "invalid configuration: missing encryption key: set QUORATE_KEY or QUORATE_KEY_FILE, or call \
+         `Config::key`. To try a single node without a key, set QUORATE_ALONE=true"
+    );
+
+    let config = Config::default().locks(Locks::cluster_size(3));
+    let error = config.validate().unwrap_err().to_string();
+    assert!(error.contains("missing encryption key"), "{error}");
+    assert!(!error.contains("QUORATE_ALONE"), "{error}");
+}
+
+#[test]
 fn validate_reports_all_faults_with_range() {
-    let config = Config::new("host:0")
+    let config = Config::default()
+        .seed("host:0")
         .locks(Locks::cluster_size(16))
         .max_voters(14)
         .tune(|tuning| tuning.heartbeat_interval(Duration::ZERO))
@@ -228,7 +246,7 @@ quickcheck! {
     }
 
     fn validate_never_panics(a: u64, b: u8, c: usize, d: u16) -> bool {
-        let config = Config::new("a").tune(|tuning| tuning
+        let config = Config::default().seed("a").tune(|tuning| tuning
             .heartbeat_interval(Duration::from_nanos(a)))
             .locks(Locks::cluster_size(b))
             .max_voters(b)
@@ -292,7 +310,7 @@ fn setting_for_locks_is_refused_when_its_value_is_invalid() {
         ),
         (
             valid().locks(Locks::alone()).seed("a"),
-            "must be 0 entries with the setting alone",
+            "must be empty when running alone",
         ),
         (
             valid().locks(Locks::alone()).role(Role::Observer),
@@ -300,7 +318,7 @@ fn setting_for_locks_is_refused_when_its_value_is_invalid() {
         ),
         (
             valid().locks(Locks::voters(["a", "b", "a"])),
-            "voters = \"a\": must be different names of 1 to 64 bytes",
+            "voters = \"a\": must be unique names of 1 to 64 bytes",
         ),
         (
             valid().locks(Locks::witness("host=db password=secret")),

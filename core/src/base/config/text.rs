@@ -22,7 +22,7 @@ pub(super) trait Text: Sized {
 }
 
 impl Text for Vec<String> {
-    const FORM: &'static str = "a list, separated by commas";
+    const FORM: &'static str = "a comma-separated list";
 
     fn read(text: &str) -> Option<Self> {
         let entries = text
@@ -57,15 +57,15 @@ text! {
     String, "text", |text| Some(text.to_string());
     Vec<u8>, "text", |text| Some(text.as_bytes().to_vec());
     bool, "true or false", |text| text.parse().ok();
-    u8, "a whole number up to 255", |text| text.parse().ok();
-    u16, "a whole number up to 65535", |text| text.parse().ok();
-    u32, "a whole number up to 4294967295", |text| text.parse().ok();
-    usize, "a whole number", |text| text.parse().ok();
+    u8, "an integer from 0 to 255", |text| text.parse().ok();
+    u16, "an integer from 0 to 65535", |text| text.parse().ok();
+    u32, "an integer from 0 to 4294967295", |text| text.parse().ok();
+    usize, "a non-negative integer", |text| text.parse().ok();
     WitnessUrl, "a URL such as kubernetes:orders", |text| Some(text.into());
     Role, "eligible or observer", role;
     Duration, "a duration such as 500ms, 15s, 2m or 1h", duration;
     Option<Duration>, "none, or a duration such as 500ms, 15s, 2m or 1h", |text| optional(text, duration);
-    Option<SocketAddr>, "none, or ip:port", |text| optional(text, |text| text.parse().ok());
+    Option<SocketAddr>, "ip:port or none", |text| optional(text, |text| text.parse().ok());
 }
 
 fn role(text: &str) -> Option<Role> {

@@ -12,8 +12,8 @@ macro_rules! tuning {
     ) => {
         /// The protocol's timers, and the limits on its queues and tables.
         ///
-        /// The defaults suit a single data centre. [`Config::local`](super::Config::local) and
-        /// [`Config::wan`](super::Config::wan) adjust the timers for other networks, and
+        /// The defaults suit a single data centre. [`Config::fast_timings`](super::Config::fast_timings) and
+        /// [`Config::wan_timings`](super::Config::wan_timings) adjust the timers for other networks, and
         /// [`Config::tune`](super::Config::tune) changes individual values. Each field has an environment
         /// variable named after it, such as `QUORATE_ELECTION_TIMEOUT`.
         #[derive(Clone, Debug)]
@@ -110,7 +110,7 @@ tuning! {
         tombstone_timeout: Duration = secs(3600),
         /// How long a leaving node waits for its LEAVE to be acknowledged, 0 to 10 s. Default 500 ms.
         leave_timeout: Duration = ms(500),
-        /// How long after startup a node only looks for an existing group, before it helps to bootstrap a new
+        /// How long after startup a node only looks for an existing cluster, before it helps to form a new
         /// one. 200 ms to 1 min. Default 200 ms.
         bootstrap_delay: Duration = ms(200),
         /// How long a bootstrap candidate with enough votes waits for the remaining voters, 0 to 1 min.
@@ -144,8 +144,8 @@ tuning! {
         /// lock requests.
         outbox_bytes: usize = 1 << 20,
         /// Log length above which a voter compacts its log into a snapshot, 64 to 65,536. Up to half as many
-        /// entries are kept for lagging voters. Default 4,096, which keeps more entries than a group commits
-        /// in a round trip.
+        /// entries are kept for lagging voters. Default 4,096, which keeps more entries than the voters
+        /// commit in a round trip.
         ///
         /// The log may always hold as many entries as the table has locks. A value below 1,024 also limits
         /// the entries waiting for a quorum: the coordinator drops further calls, and their clients retry

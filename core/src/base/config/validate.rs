@@ -10,6 +10,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::{self, Debug, Display};
 
+/// The value of the `security` fault when no key is set.
+const NO_KEY: &str = "(unset)";
+
 /// One invalid value in a config.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -18,12 +21,17 @@ pub struct ConfigFault {
     pub field: &'static str,
     /// The invalid value, as text.
     pub value: String,
-    /// The allowed values, as text.
+    /// The allowed values as text, or how to provide a missing key.
     pub allowed: String,
 }
 
 impl Display for ConfigFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // This is the first error that most users see, and `security` is not a setting that they know.
+        if self.field == "security" && self.value == NO_KEY {
+            return write!(f, "missing encryption key: {}", self.allowed);
+        }
+
         write!(f, "{} = {}: must be {}", self.field, self.value, self.allowed)
     }
 }
@@ -39,6 +47,7 @@ pub struct ConfigError {
 impl ConfigError {
     /// Creates an error with a single fault. Use it for checks that only a runtime adapter can make, such as
     /// whether an address can be bound.
+    #[doc(hidden)]
     pub fn one(field: &'static str, value: impl Display, allowed: impl Display) -> Self {
         let fault = ConfigFault {
             field,
@@ -144,19 +153,21 @@ impl Config {
 
     fn check_security(&self, faults: &mut Faults) {
         if matches!(self.security, Security::Unset) && self.locks.mode() != LockMode::Alone {
-            faults.add(
-                "security",
-                "unset",
-                "a key (`key`, `keys`, QUORATE_KEY_FILE, QUORATE_KEY) or, knowingly, `insecure()`. A first \
-                 try on a laptop needs only QUORATE_ALONE=true, unless the program itself sets `locks`",
-            );
+            let mut remedy = String::from("set QUORATE_KEY or QUORATE_KEY_FILE, or call `Config::key`");
+            // QUORATE_ALONE can't be combined with another lock mode.
+            if self.locks.mode() == LockMode::Off {
+                remedy.push_str(". To try a single node without a key, set QUORATE_ALONE=true");
+            } else {
+                remedy.push_str(". To test without a key, call `Config::insecure`");
+            }
+            faults.add("security", format_args!("{NO_KEY}"), remedy);
         }
 
         if self.has_insecure_variable && matches!(self.security, Security::Keys(_)) {
             faults.add(
                 "QUORATE_INSECURE",
                 "true",
-                "false, or unset, because the program sets a key",
+                "false or unset, because the program sets a key",
             );
         }
     }
@@ -172,7 +183,7 @@ impl Config {
             faults.add(
                 "advertise",
                 addr,
-                "a unicast address, not link-local, with a port of 1 to 65535",
+                "a unicast address (not link-local) with a port from 1 to 65535",
             );
         }
 
@@ -205,29 +216,29 @@ impl Config {
     fn check_alone(&self, faults: &mut Faults) {
         // Every cluster needs a key or `insecure`, so no replica's config gets past this.
         if !matches!(self.security, Security::Unset) {
-            let allowed = "unset when the node runs alone (QUORATE_ALONE, `Locks::alone`), because its locks \
-                then hold in one process only. For a cluster, set QUORATE_WITNESS instead. To run alone, \
-                unset QUORATE_KEY, QUORATE_KEY_FILE and QUORATE_INSECURE";
+            let allowed = "unset when running alone (QUORATE_ALONE or `Locks::alone`), where locks are \
+                local to one process. To run a cluster, set QUORATE_WITNESS instead; to run alone, unset \
+                QUORATE_KEY, QUORATE_KEY_FILE and QUORATE_INSECURE";
             faults.add("security", format_args!("(set)"), allowed);
         }
 
         // A deployment that has lost its variables must fail, instead of falling back to the program's
         // choice.
         if self.lacks_alone_variable {
-            let allowed = "chosen with QUORATE_ALONE=true, because the program reads its settings from the \
-                environment. Remove `Locks::alone()` from the program, or \"alone\" from its settings file";
+            let allowed = "set with QUORATE_ALONE=true, because the program reads its settings from the \
+                environment. Remove `Locks::alone()` from the program, or \"alone\" from its config file";
             faults.add("locks", format_args!("alone"), allowed);
         }
 
         if !self.seeds.is_empty() {
-            let allowed = "0 entries with the setting alone, whose locks hold in one process only";
+            let allowed = "empty when running alone, where locks are local to one process";
             faults.add("seeds", self.seeds.len(), allowed);
         }
         if self.role != Role::Eligible {
             faults.add(
                 "role",
                 format_args!("{}", self.role),
-                "eligible with the setting alone",
+                "eligible when running alone",
             );
         }
     }

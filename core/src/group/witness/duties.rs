@@ -139,7 +139,7 @@ impl Participant {
                 .on_overdue(cx.now, &no_answer(patience(cx.config)));
             self.announce_failure(cx);
         }
-        debug!("witness", "a witness call is overdue");
+        debug!("witness", "witness call overdue");
         cx.stats.witness_failures += 1;
     }
 
@@ -236,7 +236,7 @@ impl Participant {
             );
             self.reports.report_exhausted_tokens(cx);
             self.witness
-                .on_miss(cx.now, step, Some("the tokens of a new group would be too high"));
+                .on_miss(cx.now, step, Some("new fencing tokens would be too large"));
             return;
         };
 
@@ -275,7 +275,7 @@ impl Participant {
             (Step::Write(_), WitnessAnswer::Swapped(true)) => self.on_write_confirmed(cx, call),
             (Step::Write(_), WitnessAnswer::Swapped(false)) => self.on_witness_miss(cx, call, None),
             (_, WitnessAnswer::Failed(error)) => self.on_witness_miss(cx, call, Some(&error)),
-            _ => self.on_witness_miss(cx, call, Some("the answer does not fit the call")),
+            _ => self.on_witness_miss(cx, call, Some("unexpected response type")),
         }
 
         self.handle_changes(cx);
@@ -333,7 +333,7 @@ impl Participant {
         }
 
         let in_record = group_in_record(&self.locks);
-        debug!("witness", has_changed, group = ?in_record, "the witness answered a read");
+        debug!("witness", has_changed, group = ?in_record, "witness read completed");
         self.witness.failures.on_success(call);
         self.witness
             .same_record
@@ -366,7 +366,7 @@ impl Participant {
     }
 
     fn on_write_confirmed(&mut self, cx: &mut Context<'_>, call: Call) {
-        debug!("witness", step = ?call.step, "the witness confirmed a write");
+        debug!("witness", step = ?call.step, "witness write confirmed");
 
         // A takeover creates a new group, so the old one has to go first.
         let takes_over = self.locks.witness().is_taking_over();
@@ -422,7 +422,7 @@ impl Participant {
             self.witness.wait.restart(cx.now);
         }
 
-        debug!("witness", step = ?call.step, failed = error.is_some(), "a witness call did not succeed");
+        debug!("witness", step = ?call.step, failed = error.is_some(), "witness call failed");
 
         // An overdue call was already counted when it became overdue.
         if self.witness.is_failing() && !call.is_overdue {

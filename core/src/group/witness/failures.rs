@@ -125,7 +125,8 @@ impl Failures {
         // A refused swap is normally just a lost race, and only counts as a failure if it keeps happening.
         let Some(error) = error else {
             if self.has_many_misses() {
-                let error = "each write finds another record: reads are stale, or another program writes";
+                let error = "writes keep conflicting: reads are stale, or another program is writing to the \
+                    record";
                 self.fail(now, error, is_of_write);
             } else {
                 self.present = None;

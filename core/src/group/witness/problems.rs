@@ -17,17 +17,17 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
 
     if view.witness.has_other_record() {
         Some(
-            "the record of this node does not name the group of its coordinator, so they use different \
-             records. Restart this node with a URL that leads to the same record",
+            "this node and its coordinator are using different records; restart this node with a URL that \
+             points to the coordinator's record",
         )
     } else if view.witness.has_copy() {
-        Some("the record of this node is a copy")
+        Some("this node's record is a copy")
     } else if let Some(error) = view.witness.failures.error() {
         Some(error)
     } else if view.locks.witness().is_invalid() {
-        Some("its record is not valid: delete the record, unless a later version of quorate has written it")
+        Some("the record is invalid; delete it, unless it was written by a newer version of quorate")
     } else if expects_own_record && !view.locks.has_own_record() {
-        Some("the record of this group was deleted or replaced, or reads are stale")
+        Some("this cluster's record was deleted or replaced, or reads are stale")
     } else {
         None
     }
@@ -80,8 +80,8 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
 
     let error = match view.locks.witness().record() {
         Some(record) if view.witness.has_copy() => format!(
-            "the record of this node is a copy of the one that {} writes. For another service, use another \
-             key. After a move of the database, stop the old replicas",
+            "this node's record is a copy of the one written by {}; if this is a separate service, give it \
+             a different key, and if you moved the database, stop the old replicas",
             record.writer()
         ),
         _ => error.into(),

@@ -101,7 +101,7 @@ fn silent_witness_is_reported_with_rest_of_mandate() {
         "{failure}"
     );
     alone.run(8000, |_, _| None);
-    assert!(alone.failure().unwrap().contains("no locks are granted"));
+    assert!(alone.failure().unwrap().contains("locks are unavailable"));
     let group = alone.node.raft().group();
     alone.run(4400, Alone::answer);
     assert!(alone.has_mandate() && alone.failure().is_none() && alone.node.raft().group() == group);

@@ -46,7 +46,7 @@ impl Link {
         }
 
         if self.is_silent(now) {
-            debug!("locks", leader = ?from, "the leader answers directly again");
+            debug!("locks", leader = ?from, "leader is directly reachable again");
             self.relay_until = now + RELAY_FOR;
         }
         self.unanswered_since = None;

@@ -6,6 +6,7 @@ use core::fmt;
 
 /// How an attempt at a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum RunOutcome {
     /// The work is done. The run has finished, and is not repeated.
     Succeeded,

@@ -86,7 +86,7 @@ fn request_fails_when_reply_is_too_large() {
         net.run(Duration::from_secs(2));
         let mut answers = net.answers(1);
         answers.sort_by_key(|(name, _)| *name);
-        let text = format!("it has {size} bytes; the limit of the caller is max_message_size = 1000");
+        let text = format!("{size} bytes exceeds the caller's max_message_size (1000)");
         let expected = [
             (1, Err(DeliveryError::BadReply(text))),
             (2, Ok(pattern(1000, 2).into())),

@@ -390,7 +390,10 @@ fn first_mark_opens_no_feed_that_nobody_has_asked_for() {
 
 #[test]
 fn stream_ends_with_the_reason_when_a_value_is_too_large_for_either_side() {
-    for (len, text) in [(2000, "limit of the caller"), (2 << 20, "the limit is")] {
+    for (len, text) in [
+        (2000, "exceeds the caller's"),
+        (2 << 20, "exceeds max_message_size"),
+    ] {
         for send in SENDS {
             let mut net = Net::new(2);
             net.restart(0, &Config::default().max_message_size(1024));

@@ -37,7 +37,7 @@ impl Replica {
                 ?from,
                 term,
                 own_term = state.term,
-                "refusing entries of an old term"
+                "rejecting entries from an old term"
             );
             let reply = state.stale_term_reply();
             self.send(from, reply, out);
@@ -52,7 +52,7 @@ impl Replica {
                 ?from,
                 ?prev,
                 retry_after = index,
-                "refusing entries that do not follow the log"
+                "rejecting entries that do not match the log"
             );
             let reply = Message::AppendReply {
                 term,

@@ -263,7 +263,7 @@ impl Replica {
             // heartbeat.
             let piece_len = self.rules.snapshot_piece.clamp(1, MAX_PIECE_BYTES) as u32;
             let piece = progress.next_piece(snapshot, piece_len);
-            debug!("raft", ?to, last = ?snapshot.last, ?piece, "sending a piece of a snapshot");
+            debug!("raft", ?to, last = ?snapshot.last, ?piece, "sending a snapshot chunk");
 
             Message::Snapshot {
                 term: state.term,

@@ -291,7 +291,7 @@ where
             // The rows of a faulty page are still valid alarms, but paging on from it might never end.
             self.add_page(&page, asked_at, until);
             if !cursor.is_continued_by(&page) {
-                return Err("a page has to be sorted by time and key, and has to begin after `after`".into());
+                return Err("a page must be sorted by time and key, and start past `after`".into());
             }
 
             if last.at > until {
@@ -335,7 +335,7 @@ where
 
         match self.alarms.cluster().within(QUERY_TIMEOUT, page).await {
             Some(page) => page,
-            None => Err(format!("no answer within {QUERY_TIMEOUT:?}")),
+            None => Err(format!("timed out after {QUERY_TIMEOUT:?}")),
         }
     }
 
@@ -362,7 +362,7 @@ where
         let alarms = self.alarms;
 
         for alarm in page.iter().filter(|alarm| alarm.at <= until) {
-            if let Err(error) = check_length("the key", alarm.key.len(), MAX_KEY) {
+            if let Err(error) = check_length("entity key", alarm.key.len(), MAX_KEY) {
                 log::alarm_skipped(alarms.cluster(), &alarms.name, &alarm.key, &error);
                 continue;
             }

@@ -64,12 +64,12 @@ impl Schedule {
         let cron = Cron { pattern, zone };
 
         if has_ambiguous_weekday(expression) {
-            let reason = "Quartz counts weekdays from 1 for Sunday and cron from 0, \
-                          so with a second or with ?, give them by name";
+            let reason = "Sunday is 1 in Quartz but 0 in cron, so use weekday names with a seconds field or \
+                          ?";
             return Err(invalid(reason.into()));
         }
         if cron.after(WallTime::default()).is_none() {
-            return Err(invalid("it matches no date".into()));
+            return Err(invalid("it never matches".into()));
         }
 
         Ok(Self(Kind::Cron(Box::new(cron))))
@@ -251,7 +251,7 @@ mod tests {
             "ä * * * *",
         ] {
             let error = Schedule::cron(expression, "UTC").unwrap_err().to_string();
-            assert!(error.contains(&format!("{expression:?} is invalid")), "{error}");
+            assert!(error.contains(&format!("expression {expression:?}")), "{error}");
         }
         let unknown = Schedule::cron("@daily", "Europe/Atlantis").unwrap_err();
         assert_eq!(unknown, ScheduleError::TimeZone("Europe/Atlantis".into()));

@@ -190,6 +190,17 @@ fn failure_of_a_confirmed_message_is_logged_instead_of_answered() {
 }
 
 #[test]
+fn undecodable_message_is_not_logged_again() {
+    let mut mailbox = Fixture::new(topic(1, 100));
+    let message = mailbox.push_message(1);
+    assert_eq!(mailbox.poll_take(0), Poll::Ready(Some(message)));
+
+    let result = Err(DeliveryError::BadRequest("not JSON".into()));
+    mailbox.queue.answer(&mut mailbox.ledger, at(0), message, result);
+    assert_eq!(mailbox.take_logged_errors(), []);
+}
+
+#[test]
 fn request_is_shed_after_four_fifths_of_its_time() {
     let mut mailbox = Fixture::new(inbox());
     let request = mailbox.push_request(0);

@@ -33,7 +33,7 @@ fn next_ids(node: &mut Node) -> (MessageId, FeedId) {
     assert!(node.open_stream(now, to, SubscriberSetId::new(to), Bytes::new()));
 
     loop {
-        if let Event::Mark { id, feed } = node.poll_event().unwrap() {
+        if let Event::Mark { id, feed, .. } = node.poll_event().unwrap() {
             return (id, feed);
         }
     }

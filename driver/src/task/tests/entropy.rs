@@ -16,7 +16,7 @@ fn first_handshake(setup: Setup) -> Vec<u8> {
     assert!(driver.step(&mut Context::from_waker(Waker::noop())).is_none());
     assert_eq!(io.world().receive_calls, 0);
 
-    let config = Config::new(format!("{}", io.local_addr())).insecure();
+    let config = Config::default().seed(format!("{}", io.local_addr())).insecure();
     let mut peer = quorate_core::Node::new(config, [8; 32], now, io.wall()).unwrap();
     let peer_addr: SocketAddr = PEER.parse().unwrap();
     let mut datagram = Vec::new();

@@ -38,7 +38,7 @@ fn run_for(driver: &mut Driver<FakeIo>, seconds: u64) {
 #[test]
 fn seed_is_dialled_when_its_name_resolves_again() {
     for failure in FAILURES {
-        let (_cluster, mut driver, io) = start(Config::new("seed.test:4000"));
+        let (_cluster, mut driver, io) = start(Config::default().seed("seed.test:4000"));
         io.world().failing_names.insert("seed.test".into(), failure);
 
         run_for(&mut driver, 60);
@@ -55,7 +55,9 @@ fn seed_is_dialled_when_its_name_resolves_again() {
 
 /// Returns a config that cannot become ready without its seed.
 fn needs_seed() -> Config {
-    Config::new("seed.test:4000").locks(Locks::cluster_size(3))
+    Config::default()
+        .seed("seed.test:4000")
+        .locks(Locks::cluster_size(3))
 }
 
 fn why_not_ready(driver: &Driver<FakeIo>) -> String {
@@ -81,7 +83,7 @@ fn seed_is_dialled_when_every_lookup_takes_two_minutes() {
     run_for(&mut driver, 119);
     assert_eq!(
         why_not_ready(&driver),
-        "failed to resolve the seed seed.test: no answer after 10s, still waiting"
+        "failed to resolve seed seed.test: no answer after 10s, still waiting"
     );
     assert_eq!(io.world().sent_bytes, 0);
 
@@ -179,7 +181,10 @@ fn witness_that_panics_counts_as_a_failed_call() {
         run_for(&mut driver, 20);
         let problem = driver.node.status(driver.io.now()).consensus.problem;
         let problem = problem.expect("the witness is failing").to_string();
-        assert!(problem.contains("it panicked: no thread"), "{broken}: {problem}");
+        assert!(
+            problem.contains("client panicked: no thread"),
+            "{broken}: {problem}"
+        );
 
         *method.lock().unwrap() = "";
         run_for(&mut driver, 60);
@@ -222,7 +227,7 @@ fn failing_names_do_not_starve_the_name_behind_them() {
 #[test]
 fn driver_serves_calls_while_sends_fail_and_sends_again_afterwards() {
     for failure in FAILURES {
-        let (cluster, mut driver, io) = start(Config::new(PEER));
+        let (cluster, mut driver, io) = start(Config::default().seed(PEER));
         io.world().send_failure = Some(failure);
         run_for(&mut driver, 30);
 
@@ -245,7 +250,7 @@ fn driver_serves_calls_while_sends_fail_and_sends_again_afterwards() {
 #[test]
 fn shutdown_does_not_wait_for_a_failing_socket_or_resolver() {
     for failure in FAILURES {
-        let (cluster, mut driver, io) = start(Config::new(PEER).seed("seed.test"));
+        let (cluster, mut driver, io) = start(Config::default().seed(PEER).seed("seed.test"));
         io.world().send_failure = Some(failure);
         io.world().failing_names.insert("seed.test".into(), failure);
         run_for(&mut driver, 1);

@@ -10,7 +10,7 @@ fn nameless_member() -> Member {
     let start = |config: Config, seed| {
         quorate_core::Node::new(config.insecure(), [seed; 32], Instant::ZERO, WallTime::default()).unwrap()
     };
-    let mut sender = start(Config::new(PEER), 1);
+    let mut sender = start(Config::default().seed(PEER), 1);
     let mut receiver = start(Config::default(), 2);
 
     let mut datagram = Vec::new();
@@ -63,7 +63,7 @@ fn member_that_leaves_without_a_name_still_joins_first() {
     let member = nameless_member();
     let join = ClusterEvent::MemberJoined(member.clone());
     let reason = LeaveReason::Left;
-    let departure = ClusterEvent::MemberLeft { member, reason };
+    let departure = ClusterEvent::member_left(member, reason);
 
     apply(&mut driver, join.clone());
     apply(&mut driver, departure.clone());
@@ -81,7 +81,7 @@ fn initial_joins_survive_an_overflowing_queue() {
 
     let mut events = cluster.events();
     for _ in 0..1025 {
-        apply(&mut driver, ClusterEvent::QuarantineEnded { id: member.id });
+        apply(&mut driver, ClusterEvent::quarantine_ended(member.id));
     }
 
     assert_eq!(next_now(&mut events), Some(ClusterEvent::MemberJoined(member)));

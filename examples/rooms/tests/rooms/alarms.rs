@@ -17,10 +17,7 @@ async fn message_is_parked_after_three_attempts_that_never_finish() {
     };
     db.save(&mut room, &[poison]).await.unwrap();
 
-    let query = AlarmQuery {
-        after: None,
-        until: SystemTime::UNIX_EPOCH + Duration::from_secs(3600),
-    };
+    let query = AlarmQuery::new(None, SystemTime::UNIX_EPOCH + Duration::from_secs(3600));
     let mut attempts = Vec::new();
     while let Some(alarm) = db.alarms(query.clone()).await.unwrap().pop() {
         let now = to_millis(alarm.at);

@@ -197,7 +197,7 @@ impl Replica {
             line.strip_prefix(prefix).expect(&line).to_owned()
         };
 
-        let addresses = line_after("serves ");
+        let addresses = line_after("listening on ");
         let (http, node) = addresses.split_once(", node at ").unwrap();
         Self {
             http: http.into(),

@@ -53,15 +53,12 @@ fn impossible_member_is_reported() {
 
 #[test]
 fn impossible_departure_is_reported() {
-    let left = |reason| move |member| Event::Cluster(ClusterEvent::MemberLeft { member, reason });
+    let left = |reason| move |member| Event::Cluster(ClusterEvent::member_left(member, reason));
     expect_member_violation(left(LeaveReason::Left), "was not asked to leave");
     expect_member_violation(
         |mut member| {
             member.id = NodeId::from_bytes([9; 16]);
-            Event::Cluster(ClusterEvent::MemberLeft {
-                member,
-                reason: LeaveReason::Failed,
-            })
+            Event::Cluster(ClusterEvent::member_left(member, LeaveReason::Failed))
         },
         "does not list",
     );
@@ -88,10 +85,7 @@ fn member_list_is_reported_when_events_differ() {
     let member = member(&sim);
     sim.notify(&SimEvent::Event {
         node: A,
-        event: &Event::Cluster(ClusterEvent::MemberLeft {
-            member,
-            reason: LeaveReason::Failed,
-        }),
+        event: &Event::Cluster(ClusterEvent::member_left(member, LeaveReason::Failed)),
     });
     sim.run_for(secs(1));
     assert!(sim.violations()[0].message.contains("has not reported it"));
@@ -101,7 +95,7 @@ fn member_list_is_reported_when_events_differ() {
 fn event_about_own_state_is_reported_when_wrong() {
     expect_event_violation(Event::Cluster(ClusterEvent::Ready), "membership", "twice");
     expect_event_violation(Event::LeaveDone, "membership", "was not asked to leave");
-    let changed = |has_quorum, present| Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, present });
+    let changed = |has_quorum, present| Event::Cluster(ClusterEvent::quorum_changed(has_quorum, present));
     expect_event_violation(changed(false, 1), "membership", "counts 1 voters");
     expect_event_violation(changed(true, 3), "membership", "twice in a row");
     expect_event_violation(changed(false, 3), "membership", "lists 3 voters");

@@ -49,11 +49,7 @@ fn arrival(message: &Message) -> SimEvent<'_> {
 }
 
 fn outcome(sim: &Sim, id: MessageId, result: Result<Bytes, DeliveryError>) -> Event {
-    Event::Outcome {
-        id,
-        from: sim.id(B),
-        result,
-    }
+    Event::outcome(id, sim.id(B), result)
 }
 
 #[test]
@@ -87,14 +83,10 @@ fn wrong_outcome_is_reported() {
         let (sim, [message]) = received_requests();
         (sim, message.reply_to.id())
     };
-    let finished = |id| Event::Finished { id, result: Ok(()) };
+    let finished = |id| Event::finished(id, Ok(()));
 
     let (mut sim, id_1) = id();
-    let event = Event::Outcome {
-        id: id_1,
-        from: sim.id(C),
-        result: Err(DeliveryError::Timeout),
-    };
+    let event = Event::outcome(id_1, sim.id(C), Err(DeliveryError::Timeout));
     expect_for_event(&mut sim, &event, "not sent to");
 
     let (mut sim, id_2) = id();
@@ -124,7 +116,7 @@ fn outcome_is_reported_when_missing_or_too_late() {
     );
     let event = &outcome(&sim, id, Err(DeliveryError::Timeout));
     late.observe(&sim, &SimEvent::Event { node: A, event });
-    let event = &Event::Finished { id, result: Ok(()) };
+    let event = &Event::finished(id, Ok(()));
     late.expect_violation(
         &sim,
         &SimEvent::Event { node: A, event },

@@ -452,11 +452,11 @@ impl Holder {
     pub(super) fn on_event(&mut self, now: &Now<'_>, event: &LockEvent, replies: ReplyVisibility) {
         let (id, token, until) = match *event {
             LockEvent::Granted { id, token, until, .. } => (id, Token(token), until),
-            LockEvent::Renewed { id, until } => match self.held.get(&id) {
+            LockEvent::Renewed { id, until, .. } => match self.held.get(&id) {
                 Some(&token) => (id, token, until),
                 None => return,
             },
-            LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
+            LockEvent::Lost { id, .. } | LockEvent::Released { id, .. } => {
                 self.held.remove(&id);
                 return;
             }

@@ -63,13 +63,13 @@ impl Scene {
             },
         );
 
-        let granted = LockEvent::Granted {
+        let granted = LockEvent::granted(
             id,
-            key: LockKey::new("k").unwrap(),
+            LockKey::new("k").unwrap(),
             token,
-            until: self.sim.world().now() + secs(10),
-            ttl: secs(10),
-        };
+            self.sim.world().now() + secs(10),
+            secs(10),
+        );
         self.event(node, granted)
     }
 }
@@ -79,7 +79,7 @@ fn promise_counts_until_its_end_when_lock_is_reported_lost() {
     for (wait, is_violation) in [(9, true), (10, false)] {
         let mut scene = Scene::new();
         let (id, token, reason) = (scene.id, TOKEN, LostReason::Abandoned);
-        scene.event(A, LockEvent::Lost { id, token, reason }).unwrap();
+        scene.event(A, LockEvent::lost(id, token, reason)).unwrap();
         scene.sim.run_for(secs(wait));
         assert_eq!(scene.grant(B, TOKEN + 1).is_err(), is_violation, "{wait}");
     }
@@ -89,7 +89,7 @@ fn promise_counts_until_its_end_when_lock_is_reported_lost() {
 fn promise_counts_longer_when_it_is_renewed() {
     let mut scene = Scene::new();
     let (id, until) = (scene.id, scene.sim.world().now() + secs(20));
-    scene.event(A, LockEvent::Renewed { id, until }).unwrap();
+    scene.event(A, LockEvent::renewed(id, until)).unwrap();
     scene.sim.run_for(secs(15));
     expect_error(scene.grant(B, TOKEN + 1), "promised to too many holders");
 }
@@ -101,7 +101,7 @@ fn promise_counts_again_when_it_resumes() {
     scene.grant(B, TOKEN + 1).unwrap();
     let (id, until) = (scene.id, scene.sim.world().now() + secs(5));
     expect_error(
-        scene.event(A, LockEvent::Renewed { id, until }),
+        scene.event(A, LockEvent::renewed(id, until)),
         "promised to too many holders",
     );
 }

@@ -82,22 +82,22 @@ fn options_out_of_range_are_refused_or_clamped() {
             0..=3,
             1,
             None,
-            "hosts is 0-3: must be a range within 1-64, the smaller number first",
+            "hosts must be an ascending range within 1-64, got 0-3",
         ),
         (
             5..=3,
             1,
             None,
-            "hosts is 5-3: must be a range within 1-64, the smaller number first",
+            "hosts must be an ascending range within 1-64, got 5-3",
         ),
         (
             3..=65,
             1,
             None,
-            "hosts is 3-65: must be a range within 1-64, the smaller number first",
+            "hosts must be an ascending range within 1-64, got 3-65",
         ),
-        (3..=3, 86_401, None, "chaos is 86401s: must be at most 86400s"),
-        (3..=3, 1, Some(1001), "loss is 1001: must be 0 to 1000 permille"),
+        (3..=3, 86_401, None, "chaos must be at most 86400s, got 86401s"),
+        (3..=3, 1, Some(1001), "loss must be 0 to 1000 permille, got 1001"),
     ];
 
     for (hosts, chaos, loss, expected) in bad {

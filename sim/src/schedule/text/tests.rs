@@ -156,132 +156,142 @@ fn schedule_is_parsed_from_text() {
 #[test]
 fn error_has_position_and_allowed_values() {
     let cases = [
-        ("hosts", "line 1, column 1: hosts has no value: must be 1 to 64"),
-        ("\n hosts 0", "line 2, column 8: hosts is 0: must be 1 to 64"),
+        (
+            "hosts",
+            "line 1, column 1: missing value for hosts, expected 1 to 64",
+        ),
+        ("\n hosts 0", "line 2, column 8: hosts must be 1 to 64, got 0"),
         (
             "hosts 3 4",
-            "line 1, column 9: hosts has one value; '4' is too much",
+            "line 1, column 9: unexpected '4': hosts takes one value",
         ),
-        ("hosts 3\n# x\nhosts 3", "line 3, column 1: hosts is given twice"),
-        ("hosts -1", "line 1, column 7: hosts is -1: must be 1 to 64"),
+        (
+            "hosts 3\n# x\nhosts 3",
+            "line 3, column 1: duplicate setting 'hosts'",
+        ),
+        ("hosts -1", "line 1, column 7: hosts must be 1 to 64, got -1"),
         (
             "hosts 99999999999999999999",
-            "line 1, column 7: hosts is 99999999999999999999: must be 1 to 64",
+            "line 1, column 7: hosts must be 1 to 64, got 99999999999999999999",
         ),
         (
             "hosts 2\nobservers 2",
-            "line 2, column 1: observers is 2: must be 0 to 1, fewer than hosts",
+            "line 2, column 1: observers must be 0 to 1 (fewer than hosts), got 2",
         ),
         (
             "seed 0xg",
-            "line 1, column 6: seed is 0xg: must be a number of 64 bits such as 42 or 0x2a",
+            "line 1, column 6: seed must be a 64-bit number such as 42 or 0x2a, got 0xg",
         ),
         (
             "seed 0x+1",
-            "line 1, column 6: seed is 0x+1: must be a number of 64 bits such as 42 or 0x2a",
+            "line 1, column 6: seed must be a 64-bit number such as 42 or 0x2a, got 0x+1",
         ),
         (
             "crypto none",
-            "line 1, column 8: crypto is none: must be one of simulated, real",
+            "line 1, column 8: crypto must be one of simulated, real, got none",
         ),
-        ("fast yes", "line 1, column 6: fast is yes: must be true or false"),
+        (
+            "fast yes",
+            "line 1, column 6: fast must be true or false, got yes",
+        ),
         (
             "chaos 25h",
-            "line 1, column 7: chaos is 25h: must be a time from 0s to 86400s such as 1.5s or 200ms",
+            "line 1, column 7: chaos must be a time from 0s to 86400s such as 1.5s or 200ms, got 25h",
         ),
         (
             "cluster_size 16",
-            "line 1, column 14: cluster_size is 16: must be 0 to 15",
+            "line 1, column 14: cluster_size must be 0 to 15, got 16",
         ),
         (
             "max_size 1048577",
-            "line 1, column 10: max_size is 1048577: must be 0 to 1048576",
+            "line 1, column 10: max_size must be 0 to 1048576, got 1048577",
         ),
         (
             "host 3",
-            "line 1, column 1: 'host' is neither a time, where a fault begins, nor a setting: must be one of seed, \
+            "line 1, column 1: unknown setting 'host', expected a fault's start time or one of seed, \
              hosts, observers, zones, cluster_size, voters, witness, max_ttl, fast, small, crypto, seeds, by_name, hints, program, deployments, single_faults, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",
-            "line 1, column 1: the beginning is 1: must be a time from 0s to 86400s such as 1.5s or 200ms",
+            "line 1, column 1: start time must be a time from 0s to 86400s such as 1.5s or 200ms, got 1",
         ),
         (
             "1s +x crash host=0",
-            "line 1, column 4: the length is x: must be a time from 0s to 86400s such as 1.5s or 200ms",
+            "line 1, column 4: duration must be a time from 0s to 86400s such as 1.5s or 200ms, got x",
         ),
         (
             "1s +2s loss permille=1300",
-            "line 1, column 13: permille is 1300: must be 0 to 1000",
+            "line 1, column 13: permille must be 0 to 1000, got 1300",
         ),
         (
             "1s +2s burst-loss permille=901",
-            "line 1, column 19: permille is 901: must be 0 to 900",
+            "line 1, column 19: permille must be 0 to 900, got 901",
         ),
         (
             "1s +2s loss",
-            "line 1, column 8: loss needs permille=, which must be 0 to 1000",
+            "line 1, column 8: missing field 'permille' for loss, expected 0 to 1000",
         ),
         (
             "1s +2s loss permille=1 permille=1",
-            "line 1, column 24: permille is given twice",
+            "line 1, column 24: duplicate field 'permille'",
         ),
         (
             "1s +2s loss permille 1",
-            "line 1, column 13: 'permille' must be a name, '=' and a value, without spaces",
+            "line 1, column 13: expected name=value without spaces, got 'permille'",
         ),
         (
             "1s +2s loss permil=1",
-            "line 1, column 13: loss has no 'permil': must be one of from, to, permille",
+            "line 1, column 13: unknown field 'permil' for loss, expected one of from, to, permille",
         ),
         (
             "1s +2s ring left=1",
-            "line 1, column 13: ring has no 'left': it has none",
+            "line 1, column 13: unknown field 'left' for ring, which has no fields",
         ),
         (
             "1s split",
-            "line 1, column 4: split needs left=, which must be hosts such as 0,2 (0 to 63), * for all, or - for none",
+            "line 1, column 4: missing field 'left' for split, expected hosts such as 0,2 (0 to 63), \
+             * for all, or - for none",
         ),
         (
             "1s split left=0,,1",
-            "line 1, column 10: left is 0,,1: must be hosts such as 0,2 (0 to 63), * for all, or - for none",
+            "line 1, column 10: left must be hosts such as 0,2 (0 to 63), * for all, or - for none, got 0,,1",
         ),
         (
             "1s split left=0,3",
-            "line 1, column 1: left is 0,3: must be among the 3 hosts, counted from 0",
+            "line 1, column 1: left must be among the 3 hosts (numbered from 0), got 0,3",
         ),
         (
             "\n1s crash host=64",
-            "line 2, column 10: host is 64: must be a host, 0 to 63",
+            "line 2, column 10: host must be 0 to 63, got 64",
         ),
         (
             "\n1s crash host=3",
-            "line 2, column 1: host is 3: must be among the 3 hosts, counted from 0",
+            "line 2, column 1: host must be among the 3 hosts (numbered from 0), got 3",
         ),
         (
             "1s dns how=never",
-            "line 1, column 8: how is never: must be one of error, timeout, stale, partial, empty, wrong",
+            "line 1, column 8: how must be one of error, timeout, stale, partial, empty, wrong, got never",
         ),
         (
             "1s delay delay=uniform:2s-1s",
-            "line 1, column 10: delay is uniform:2s-1s: must be constant:T, uniform:T-T, exponential:T, long-tail:T or \
-             bursts:T-T, with times from 0s to 60s, the shorter one first",
+            "line 1, column 10: delay must be constant:T, uniform:T-T, exponential:T, long-tail:T or \
+             bursts:T-T, with times from 0s to 60s, the shorter one first, got uniform:2s-1s",
         ),
         (
             "1s drift host=0 ppm=-900000",
-            "line 1, column 17: ppm is -900000: must be -899999 to 10000000",
+            "line 1, column 17: ppm must be -899999 to 10000000, got -900000",
         ),
         (
             "50s +11s ring",
-            "line 1, column 1: the end is 61s: must be no later than the end of chaos, 60s",
+            "line 1, column 1: end time must be no later than the end of chaos (60s), got 61s",
         ),
         (
             "witness true\ncluster_size 4",
-            "line 2, column 1: cluster_size is 4: must be 0 with a witness",
+            "line 2, column 1: cluster_size must be 0 with a witness, got 4",
         ),
         (
             "max_ttl 999ms",
-            "line 1, column 1: max_ttl is 999ms: must be at least 1s",
+            "line 1, column 1: max_ttl must be at least 1s, got 999ms",
         ),
     ];
 
@@ -291,18 +301,18 @@ fn error_has_position_and_allowed_values() {
 
     let unknown = parse("\u{e9}t\u{e9} 1\n").unwrap_err();
     assert!(
-        unknown.starts_with("line 1, column 1: '\u{e9}t\u{e9}' is neither"),
+        unknown.starts_with("line 1, column 1: unknown setting '\u{e9}t\u{e9}'"),
         "{unknown}"
     );
     let unknown = parse("1s \u{e9}\u{e9} x").unwrap_err();
     assert!(
-        unknown.starts_with("line 1, column 4: '\u{e9}\u{e9}' is no kind of fault: must be one of loss, "),
+        unknown.starts_with("line 1, column 4: unknown fault kind '\u{e9}\u{e9}', expected one of loss, "),
         "{unknown}"
     );
     let wide = "1s crash \u{e9}=1".parse::<Fault>().unwrap_err();
     assert_eq!(
         wide.to_string(),
-        "line 1, column 10: crash has no '\u{e9}': must be one of host"
+        "line 1, column 10: unknown field '\u{e9}' for crash, expected one of host"
     );
 }
 
@@ -311,7 +321,10 @@ fn number_of_faults_is_limited() {
     let text = "1s ring\n".repeat(MAX_FAULTS);
     assert_eq!(parse(&text).map(|schedule| schedule.faults.len()), Ok(MAX_FAULTS));
     let error = parse(&(text + "1s ring\n")).unwrap_err();
-    assert_eq!(error, "line 20001, column 1: a schedule has at most 20000 faults");
+    assert_eq!(
+        error,
+        "line 20001, column 1: a schedule can have at most 20000 faults"
+    );
 }
 
 #[test]

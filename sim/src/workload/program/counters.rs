@@ -158,7 +158,7 @@ impl User {
             .clone()
             .ttl(self.draw_ttl())
             .idle_after(self.random.scaled_millis(10, 10_000))
-            .save_within(self.random.scaled_millis(300, 2_000))
+            .finish_within(self.random.scaled_millis(300, 2_000))
             .stuck_after(self.random.scaled_millis(1_000, 60_000))
             .max_instances(self.random.choose(&[2, 1_000, 1_000]));
         let is_parallel = self.random.one_in(2);

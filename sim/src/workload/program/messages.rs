@@ -193,7 +193,7 @@ impl User {
             20..24 => {
                 let payload = self.draw_any_payload(None);
                 let result = self.election.request(&topic, &payload).await;
-                self.on_result(&payload, None, result.map(Some));
+                self.on_result(&payload, None, result.map(Some).map_err(|error| error.cause));
             }
             _ => {
                 let payload = self.draw_any_payload(None);

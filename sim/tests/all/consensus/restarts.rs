@@ -92,10 +92,7 @@ fn group_survives_when_all_members_are_isolated_for_ten_minutes() {
         for node in cluster.voters() {
             let status = status(cluster, node);
             assert!(status.group_lost, "{status:?}");
-            assert_eq!(
-                status.problem,
-                Some(ConsensusProblem::NoQuorum { answering: 1, needed })
-            );
+            assert_eq!(status.problem, Some(ConsensusProblem::no_quorum(1, needed)));
         }
         cluster.heal();
         assert!(cluster.run_until(secs(90), Stage::is_whole));

@@ -201,7 +201,7 @@ fn lease_in_a_blocking_save_costs_nothing_if_the_save_ends_in_time() {
     }
 }
 
-/// The instance is dropped after `save_within` (10 s), and its shard's lease lasts for at least 2 s more.
+/// The instance is dropped after `finish_within` (10 s), and its shard's lease lasts for at least 2 s more.
 #[test]
 fn next_owner_waits_for_an_overdue_save_until_the_lease_expires() {
     for scenario in [rebalance, shut_down] {

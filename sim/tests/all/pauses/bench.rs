@@ -134,6 +134,7 @@ impl App for Client {
                 | LockEvent::Failed {
                     id,
                     error: LockError::Timeout,
+                    ..
                 },
             ) => {
                 self.close(cx, id);

@@ -56,7 +56,7 @@ impl Listener {
         let mut events = node.events();
         env.spawn(async move {
             while let Some(event) = events.next().await {
-                if let ClusterEvent::MessagesLost { from, topic } = event {
+                if let ClusterEvent::MessagesLost { from, topic, .. } = event {
                     let after = own.count();
                     own.reports.borrow_mut().push(Report { from, topic, after });
                 }
@@ -268,10 +268,7 @@ fn gap_is_reported_although_one_older_handler_never_returns() {
 
         let mut events = replicas[1].events();
         database.recover();
-        let loss = Some(ClusterEvent::MessagesLost {
-            from: sender.id(),
-            topic: None,
-        });
+        let loss = Some(ClusterEvent::messages_lost(sender.id(), None));
         let mut next_loss = async || while events.next().await != loss {};
         assert!(replicas.env.timeout(secs(12), next_loss()).await.is_some());
         assert!(replicas.env.timeout(secs(30), next_loss()).await.is_none());

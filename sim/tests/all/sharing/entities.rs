@@ -15,7 +15,7 @@ use std::future::{pending, ready};
 use std::rc::Rc;
 
 const STUCK_AFTER: Duration = secs(10);
-const DROPPED: &str = "neither answered its alarm nor asked its inbox";
+const DROPPED: &str = "neither answered its alarm nor polled its inbox";
 
 /// An instance has taken an alarm.
 #[derive(Debug)]
@@ -170,7 +170,7 @@ fn slow_alarm_is_not_taken_for_hung() {
         replicas.env.sleep(STUCK_AFTER * 5).await;
 
         assert_no_line(log, "dropped");
-        assert_no_line(log, "an entity has failed");
+        assert_no_line(log, "entity failed");
         for key in KEYS {
             assert_eq!(invoices.attempts_of(key).len(), 1, "{key}");
         }
@@ -212,7 +212,7 @@ fn panic_in_a_destructor_leaves_other_keys_their_state() {
         // The instance is dropped because it is stuck.
         ask("bad").await.unwrap_err();
         replicas.env.sleep(STUCK_AFTER * 2).await;
-        let warning = only_line(log, "an entity has failed");
+        let warning = only_line(log, "entity failed");
         assert_eq!(warning.fields["key"], "bad");
         assert_eq!(
             warning.fields["error"],

@@ -19,7 +19,7 @@ const LIMIT: usize = 1024;
 
 const REQUESTS_REFUSED: &str = "refusing lock requests";
 const QUERIES_REFUSED: &str = "refusing lock queries";
-const UPGRADE: &str = "a lock that this node holds shared";
+const UPGRADE: &str = "a lock that this node holds in shared mode";
 
 /// Acquires the locks `PREFIX/0`, `PREFIX/1` and so on.
 async fn hold(node: &Cluster, prefix: &str, count: usize) -> Vec<LockGuard> {
@@ -73,7 +73,7 @@ fn waiters_leave_room_for_free_locks() {
         assert_eq!(refused, Err(LockError::TooManyWaiters(LIMIT as u32)));
         let warning = only_line(log, REQUESTS_REFUSED);
         assert!(warning.fields["error"].contains("limit 1024"));
-        assert_eq!(warning.fields["largest"], "hot/0");
+        assert_eq!(warning.fields["key"], "hot/0");
         assert_eq!(warning.number("requests"), HOTTEST as u64);
 
         drop(held);
@@ -119,7 +119,7 @@ fn elections_beyond_the_limit_still_lead() {
         let queued = BTreeSet::from_iter(waiters(standby, "tenant/*").await);
         assert_eq!(queued.len(), LIMIT);
         assert!(led.borrow().is_empty());
-        assert!(first_line(log, REQUESTS_REFUSED).fields["largest"].starts_with("tenant/"));
+        assert!(first_line(log, REQUESTS_REFUSED).fields["key"].starts_with("tenant/"));
 
         drop(hold(standby, "free", 20).await);
         replicas.env.spawn(carts(standby).run(count_requests));

@@ -25,7 +25,9 @@ fn page(
     cluster.await_value(&description, secs(2), |cluster| {
         let mut events = cluster.lock_events(node).iter();
         events.find_map(|(_, event)| match event {
-            LockEvent::Listed { id: event_id, page } if *event_id == id => Some(page.clone()),
+            LockEvent::Listed {
+                id: event_id, page, ..
+            } if *event_id == id => Some(page.clone()),
             _ => None,
         })
     })

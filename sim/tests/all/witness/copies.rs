@@ -22,15 +22,15 @@ fn fail_witness(sim: &mut Stage, host: usize, how: WitnessFault, duration: Durat
 }
 
 fn reports_own_copy(sim: &Stage, node: NodeIndex) -> bool {
-    problem(sim, node).is_some_and(|it| it.to_string().contains("the record of this node is a copy"))
+    problem(sim, node).is_some_and(|it| it.to_string().contains("this node's record is a copy"))
 }
 
 /// Returns whether a node reports the copy of another node in its status, and has reported it in one event.
 fn reports_copy(sim: &Stage, node: NodeIndex, other: NodeIndex) -> bool {
     let addr = sim.addr(other);
-    let reported = Event::Cluster(ClusterEvent::WitnessCopied { addr });
+    let reported = Event::Cluster(ClusterEvent::witness_copied(addr));
     let events = sim.events(node).iter().filter(|(_, event)| *event == reported);
-    problem(sim, node) == Some(ConsensusProblem::WitnessCopied { addr }) && events.count() == 1
+    problem(sim, node) == Some(ConsensusProblem::witness_copied(addr)) && events.count() == 1
 }
 
 fn knows_nobody(sim: &Stage, node: NodeIndex) -> bool {

@@ -20,7 +20,7 @@ fn read(sim: &mut Stage, node: NodeIndex, key: &str) -> (Grant, RunState) {
     let read = sim.with(node, |cx| cx.node_mut(|node, now| node.read_run(now, grant.id)));
     for _ in 0..5_000 {
         let state = sim.events(node).iter().rev().find_map(|(_, event)| match *event {
-            Event::Lock(LockEvent::RunRead { id, state }) if Ok(id) == read => Some(state),
+            Event::Lock(LockEvent::RunRead { id, state, .. }) if Ok(id) == read => Some(state),
             _ => None,
         });
         if let Some(state) = state {

@@ -116,7 +116,7 @@ fn second_service_on_record_gets_no_lock_and_names_first_service() {
     let cluster_name = "orders".to_owned();
     assert_eq!(
         problem(&sim, second),
-        Some(ConsensusProblem::WitnessShared { cluster_name })
+        Some(ConsensusProblem::witness_shared(cluster_name))
     );
     assert!(sim.is_held(kept) && !sim.node_of(second).is_settled());
     assert_eq!(sim.replica(second).group(), None);

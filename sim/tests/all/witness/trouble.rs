@@ -380,7 +380,7 @@ fn replica_names_link_when_it_does_not_hear_leader() {
         for _ in 0..60 {
             sim.run_for(secs(1));
             let text = problem(&sim, nodes[1]).map(|problem| problem.to_string());
-            let expected = format!("at {}, although other members do", sim.addr(nodes[0]));
+            let expected = format!("at {} can reach other members", sim.addr(nodes[0]));
             assert!(
                 text.as_ref().is_some_and(|text| text.contains(&expected)),
                 "seed {seed}: {text:?}"

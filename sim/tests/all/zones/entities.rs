@@ -171,7 +171,7 @@ fn default_lease_outlasts_election_between_regions() {
     };
 
     for seed in 0..8 {
-        let mut service = Service::start(seed, [1, 1, 1], settings().wan(), link);
+        let mut service = Service::start(seed, [1, 1, 1], settings().wan_timings(), link);
         // Each region has one host.
         let region = service.sim.host(service.sim.leader().unwrap()).0 as u8;
         let longest_wait = service.lose(region);

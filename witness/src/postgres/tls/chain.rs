@@ -201,7 +201,7 @@ fn verify_trusted(certificate: &Certificate, now: UnixTime) -> Result<(), rustls
         if extension.critical && !KNOWN_EXTENSIONS.contains(&id) {
             return Err(refused(
                 certificate,
-                format_args!("has the unknown critical extension {id}"),
+                format_args!("has an unknown critical extension, {id}"),
             ));
         }
     }
@@ -358,7 +358,7 @@ where
         Ok(found) => Ok(found.map(|(_is_critical, extension)| extension)),
         Err(_) => Err(refused(
             certificate,
-            format_args!("has the unreadable extension {}", T::OID),
+            format_args!("has a malformed extension, {}", T::OID),
         )),
     }
 }

@@ -143,7 +143,7 @@ fn error_names_parameter() {
         ("sslmode=require&sslrootcert=system", "sslmode is verify-full"),
         ("target_session_attrs=standby", "target_session_attrs is one of"),
         ("connect_timeout=soon", "connect_timeout is a number"),
-        ("port=1,2", "as many values"),
+        ("port=1,2", "one port and one hostaddr per host"),
         ("hostaddr=db", "hostaddr is an IP address"),
     ] {
         let error = error(&format!("postgres://db/shop?{query}"));

@@ -113,7 +113,7 @@ impl Slots {
         tracing::warn!(
             listener = self.listener,
             connections = state.taken,
-            "clients have reached the limit for connections"
+            "connection limit reached"
         );
     }
 
@@ -211,8 +211,7 @@ impl fmt::Display for NoSlot {
         let Self { listener, limit } = self;
         write!(
             f,
-            "{listener} has {limit} connections for locks and streams, which is its limit: \
-             try again when one has ended"
+            "{listener} is at its limit of {limit} lock and stream connections; retry after one closes"
         )
     }
 }
