@@ -36,7 +36,7 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// This takes about one round trip per ten shards, and the result is not a snapshot of a single moment.
+    /// This takes two round trips per eight shards, and the result is not a snapshot of a single moment.
     pub async fn list_shards(&self) -> Result<BTreeMap<String, ShardsInfo>, LockError> {
         // Find the sets through their replica locks.
         let mut holders: BTreeMap<String, LockInfo> = BTreeMap::new();
