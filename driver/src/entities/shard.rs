@@ -14,7 +14,7 @@ use crate::sync::Mutex;
 use crate::topics::{HandlerError, Inbox, InstanceGuard};
 use async_lock::SemaphoreGuard;
 use futures_util::future::{AbortHandle, Abortable};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::StreamExt as _;
 use quorate_core::{DeliveryError, Duration, Instant, LockMode};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -115,7 +115,7 @@ where
         let shard = Self::open(owner, task, number, lease);
 
         // Declared after `shard`, so that the futures are dropped before their instances leave the table.
-        let Tasks(instances) = &mut Tasks(FuturesUnordered::new());
+        let mut instances = Tasks::new();
 
         // Starts, polls and removes instances. Returns `Ready` while the shard has none.
         let mut poll_instances = |cx: &mut Context<'_>| {

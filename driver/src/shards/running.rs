@@ -12,7 +12,7 @@ use crate::shared::{Extension, Shared};
 use crate::sync::{AtomicU64, AtomicUsize, Event, Mutex, Ordering};
 use crate::topics::{FINISH_WITHIN, HandlerError};
 use async_lock::Semaphore;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::StreamExt as _;
 use quorate_core::{Duration, Stats, fair_share};
 use std::collections::BTreeMap;
 use std::mem;
@@ -244,7 +244,7 @@ impl Running {
         set: &ShardSet,
         work: &impl Fn(&str, &Arc<LockGuard>) -> F,
     ) -> Result<(), LockError> {
-        let Tasks(tasks) = &mut Tasks(FuturesUnordered::new());
+        let mut tasks = Tasks::new();
         loop {
             let added = self.added.listen();
             let new = mem::take(&mut lock(&self.state).new);

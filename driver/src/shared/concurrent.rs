@@ -1,7 +1,7 @@
 //! Runs several futures in one task.
 
 use futures_util::FutureExt as _;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use pin_project_lite::pin_project;
 use std::mem;
 use std::panic::AssertUnwindSafe;
@@ -93,7 +93,34 @@ impl<T> Drop for CatchPanic<T> {
 
 /// A set of futures that run application code. They are polled in the order in which they were added or
 /// woken.
-pub(crate) struct Tasks<F>(pub(crate) FuturesUnordered<Pin<Box<F>>>);
+pub(crate) struct Tasks<F>(FuturesUnordered<Pin<Box<F>>>);
+
+impl<F> Tasks<F> {
+    pub(crate) fn new() -> Self {
+        Self(FuturesUnordered::new())
+    }
+
+    pub(crate) fn push(&mut self, task: Pin<Box<F>>) {
+        self.0.push(task);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// Yields the output of each future that ends, and `None` while the set is empty.
+impl<F: Future> Stream for Tasks<F> {
+    type Item = F::Output;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
 
 impl<F> Drop for Tasks<F> {
     fn drop(&mut self) {

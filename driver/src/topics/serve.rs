@@ -8,7 +8,7 @@ use crate::mailbox::{Mailbox, Responder};
 use crate::shared::concurrent::{Tasks, catch_panic, unless};
 use crate::shared::coop::TimeSlice;
 use crate::shared::work::end_of_loop;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::StreamExt as _;
 use quorate_core::{DeliveryError, NodeId};
 use std::future::poll_fn;
 use std::pin::pin;
@@ -69,13 +69,13 @@ impl<Q, R> Topic<Q, R> {
         async move {
             let Served(mailbox) = &served.map_err(WorkError::Invalid)?;
             let slice = &TimeSlice::new(&topic.cluster.handle.shared);
-            let Tasks(handlers) = &mut Tasks(FuturesUnordered::new());
+            let mut handlers = Tasks::new();
 
             let serving = poll_fn(|cx| {
                 // The time slice never runs out in the simulator, where handlers take no time, so also limit
                 // the number of handlers that one poll starts.
                 for _ in 0..super::CONCURRENCY {
-                    let must_yield = poll_handlers(handlers, slice, cx);
+                    let must_yield = poll_handlers(&mut handlers, slice, cx);
 
                     // Even a spent slice admits one request, so that a slow handler cannot starve the rest.
                     if handlers.len() >= topic.concurrency {
@@ -127,7 +127,7 @@ impl<Q, R> Topic<Q, R> {
 /// Polls the running handlers until all of them are pending or the time slice is over.
 ///
 /// Returns whether the task has to yield, in which case it has already been woken again.
-fn poll_handlers<F>(handlers: &mut FuturesUnordered<F>, slice: &TimeSlice, cx: &mut Context<'_>) -> bool
+fn poll_handlers<F>(handlers: &mut Tasks<F>, slice: &TimeSlice, cx: &mut Context<'_>) -> bool
 where
     F: Future<Output = ()>,
 {
