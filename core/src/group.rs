@@ -1,4 +1,5 @@
-//! Decides when a node creates a group, campaigns, changes seats, abandons its group or leaves.
+//! The timers and policies around Raft: when a node bootstraps a group, campaigns, changes the voters,
+//! abandons its group or leaves.
 //!
 //! Nothing here can make two groups grant locks at the same time, because the lock service itself refuses
 //! every unsafe step.
@@ -7,6 +8,8 @@
 //! [`View`](view::View), and returns the steps that it wants the replica to take. The participant then
 //! carries them out. This file handles its inputs, `duties.rs` its timers, `locks.rs` the routing of lock
 //! calls, and `witness/duties.rs` its witness calls.
+//!
+//! See `docs/design/group.md` for a map of the modules, the states and the timers.
 
 mod announce;
 mod announcement;
@@ -164,6 +167,12 @@ fn election_timeout(rng: &mut Rng, base: Duration) -> Duration {
     base + Duration::from_nanos(rng.below(base.as_nanos() as u64))
 }
 
+/// Returns the upper bound of the randomized [`election_timeout`]. After this much silence from a leader, all
+/// of its followers have started to campaign.
+fn max_election_timeout(config: &Config) -> Duration {
+    config.tuning.election_timeout * 2
+}
+
 impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
         let rules = Rules::new(config);
@@ -300,7 +309,7 @@ impl Participant {
     /// Sends this node's announcement to these peers.
     pub(crate) fn announce_to(&mut self, cx: &mut Context<'_>, to: impl IntoIterator<Item = NodeId>) {
         let view = view!(self, cx);
-        // An observer without a lock setting still passes on its cluster's leader, if there is one.
+        // An observer without a lock setting has nothing to announce until it hears of a leader.
         if view.mode() == LockMode::Off && !view.has_sighting() {
             return;
         }
@@ -708,6 +717,8 @@ impl Participant {
 
         let max_voters = usize::from(crate::base::MAX_CLUSTER_SIZE);
         usage.row("ended processes", self.monitor.departed_count(), max_voters);
+
+        // Former seats are only pruned with the next announcement, so allow for a second set of seats.
         let followers = self.phase.leader().map_or(0, Leader::follower_count);
         usage.row("followers", followers, max_voters * 2 + leader::MAX_LEARNERS);
         status::log_usage(&self.locks, usage);

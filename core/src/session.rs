@@ -285,7 +285,7 @@ impl Sessions {
         let kind = match *datagram {
             [flavor, kind, ..] if flavor == self.keys.flavor() as u8 => Kind::from_u8(kind),
             // One of the other `ProtocolFlavor`s, as opposed to a datagram that isn't quorate's at all.
-            [0x70 | 0x71 | 0x7f, _, ..] => return Err(DropReason::OtherFlavor),
+            [flavor, _, ..] if ProtocolFlavor::is_known(flavor) => return Err(DropReason::OtherFlavor),
             _ => None,
         };
         if datagram.len() > MAX_DATAGRAM {

@@ -1,8 +1,10 @@
-//! Decides what this node announces, when, and to which peers.
+//! Gossips this node's consensus state: decides what it announces, when, and to which peers.
 //!
 //! Announcements ride along with heartbeats and probes, so they rarely need a datagram of their own. In a
 //! large cluster, sightings spread from neighbour to neighbour, so a voter's load does not grow with the
 //! number of observers.
+//!
+//! See `docs/design/group.md#announcements`.
 
 #[cfg(test)]
 mod tests;
@@ -86,7 +88,7 @@ impl Announcer {
     ///
     /// News goes to both voters and observers. A routine announcement only goes to voters that take part in
     /// consensus and have not just received one with a heartbeat.
-    pub(super) fn next_recipients(
+    pub(super) fn take_recipients(
         &mut self,
         cx: &mut Context<'_>,
         view: &View<'_>,
@@ -194,10 +196,11 @@ impl Announcer {
     fn sighting_to_pass_on(&self, view: &View<'_>) -> Option<Sighting> {
         let group = view.raft.group();
         if group.is_none() && view.peers.members().len() >= SMALL_CLUSTER {
-            // Each hop adds some transit time, so a sighting expires even if it travels in
+            // Each hop adds an estimate of its transit time, so a sighting expires even if it travels in
             // circles.
+            let transit_time = view.config.tuning.heartbeat_interval / 10;
             let mut sighting = *view.preferred(view.live_sightings())?;
-            sighting.confirmed = sighting.confirmed - view.config.tuning.heartbeat_interval / 10;
+            sighting.confirmed = sighting.confirmed - transit_time;
             return Some(sighting);
         }
 

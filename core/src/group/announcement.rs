@@ -1,4 +1,7 @@
-//! The ANNOUNCEMENT frame, which carries a node's state and its latest sighting of a leader.
+//! Encoding of the ANNOUNCEMENT frame, which gossips a node's consensus state and its latest news of a
+//! leader.
+//!
+//! See `docs/design/group.md#announcements`.
 
 use super::sightings::Sighting;
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, RecordVersion, WallTime, ZoneRisk};

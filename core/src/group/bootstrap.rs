@@ -1,4 +1,7 @@
-//! Bootstraps a group with fixed seats: decides when a fresh node becomes a candidate, and whom it votes for.
+//! Bootstraps a Raft group of a fixed size by a vote among the *fresh* nodes, which have no log and know of
+//! no leader. Decides when a node becomes a candidate, and whom it votes for.
+//!
+//! See `docs/design/group.md#with-fixed-seats`.
 
 use super::election_timeout;
 use super::founding::{fresh_peers, is_fresh};
@@ -9,6 +12,10 @@ use crate::log::debug;
 use crate::raft::Replica;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+
+/// How long a candidate waits for a quorum, in randomized election timeouts. A vote for a rival binds its
+/// voter for one timeout, so the candidacy has to last longer than that.
+const CANDIDACY_TIMEOUTS: u32 = 2;
 
 /// A step that a [`Search`] wants the replica to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +179,7 @@ impl Search {
             steps.push(Step::BecomeCandidate);
             self.candidacy = Some(Candidacy {
                 since: now,
-                until: now + election_timeout(rng, tuning.election_timeout) * 2,
+                until: now + election_timeout(rng, tuning.election_timeout) * CANDIDACY_TIMEOUTS,
                 request_at: now,
                 quorum_since: None,
                 voters: BTreeMap::new(),

@@ -1,7 +1,9 @@
-//! Decides which group survives when two groups each have a quorum.
+//! Split-brain resolution: decides which group survives when two groups each have a quorum.
 //!
 //! That happens in a best-effort cluster after a partition, and with fixed seats if too many voters were
 //! alive. With a witness, only one group has a mandate.
+//!
+//! See `docs/design/group.md#abandonment`.
 
 use super::leader::Leader;
 use super::sightings::Sighting;

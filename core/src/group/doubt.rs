@@ -1,9 +1,11 @@
-//! Checks on a leader after a hint, which is the operating system's report that a datagram was undeliverable.
+//! A failure detector that probes the leader after a *hint*: an ICMP error about a datagram to that leader.
 //!
 //! The leader of a two-seat group checks its standby in the same way. In that case, "leader" in this module
 //! means the standby.
 //!
 //! Anyone can forge a hint, so a hint only triggers probes, and the leader's first datagram ends the check.
+//!
+//! See `docs/design/group.md#fast-failover`.
 
 use crate::base::{Config, Duration, Instant, NodeId};
 

@@ -1,4 +1,7 @@
-//! A participant's timers. The parts decide which steps are due, and the methods here carry them out.
+//! The participant's timer handler. Its parts decide which steps are due, and the methods here carry them
+//! out.
+//!
+//! See `docs/design/group.md#one-pass`.
 
 use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
@@ -62,11 +65,11 @@ impl Participant {
             && !self.locks.raft().has_opened()
             && self.leaving.is_none();
         if !is_about_to_open {
-            self.client_due(cx);
+            self.run_client_timers(cx);
         }
-        self.leases_due(cx);
-        self.leave_due(cx);
-        self.witness_due(cx);
+        self.run_lease_timers(cx);
+        self.advance_leaving(cx);
+        self.run_witness_timers(cx);
 
         // Flush last, so that all entries and commits from this pass share their messages.
         self.drive(cx, Replica::flush);
@@ -140,6 +143,8 @@ impl Participant {
     /// Campaigns if the leader is silent.
     fn follow(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
+        self.monitor.advance_bootstrap_wait(now);
+
         if self.monitor.has_bootstrap_failed(now) {
             self.abandon(cx, AbandonReason::NotBootstrapped);
         } else if self.election_at <= now {
@@ -170,7 +175,7 @@ impl Participant {
         if self.monitor.is_bootstrapped() {
             self.perform(cx, Leader::update_learners);
 
-            // The successor needs the whole log, so another entry would delay it.
+            // Append entries only while no handover is under way, because a successor needs the whole log.
             if !self.is_handing_over() {
                 self.perform(cx, Leader::update_seats);
                 self.perform(cx, Leader::end_handover_if_complete);
@@ -182,6 +187,7 @@ impl Participant {
         self.perform(cx, Leader::resend_snapshots_if_due);
         self.perform(cx, Leader::begin_round_if_due);
 
+        self.monitor.advance_bootstrap_wait(now);
         if self.monitor.has_bootstrap_failed(now) {
             self.abandon(cx, AbandonReason::NotBootstrapped);
         }
@@ -339,11 +345,11 @@ impl Participant {
         self.withdraw(cx);
 
         self.with_client(cx, |client, actions| client.leave(now, actions));
-        self.client_due(cx);
+        self.run_client_timers(cx);
 
         self.announcer.announce_news(now);
         self.rearm(cx);
-        self.leave_due(cx);
+        self.advance_leaving(cx);
     }
 
     /// Returns whether the group no longer needs this node, or the node has waited long enough.
@@ -363,13 +369,13 @@ impl Participant {
         self.leaving.as_ref().is_some_and(Leaving::closes)
     }
 
-    fn leave_due(&mut self, cx: &mut Context<'_>) {
+    fn advance_leaving(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
         let Some(leaving) = &mut self.leaving else {
             return;
         };
 
-        match leaving.check(view, self.phase.leader(), &self.client) {
+        match leaving.advance(view, self.phase.leader(), &self.client) {
             Some(leaving::Step::Transfer(to)) => {
                 let successor = self.drive(cx, |raft, out| raft.transfer(&to, out));
                 if let Some(leaving) = &mut self.leaving {
@@ -403,7 +409,7 @@ impl Participant {
 
         let to = self
             .announcer
-            .next_recipients(cx, view!(self, cx), self.phase.leader());
+            .take_recipients(cx, view!(self, cx), self.phase.leader());
         self.announce_to(cx, to);
     }
 }

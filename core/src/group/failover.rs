@@ -1,6 +1,9 @@
-//! Fast failover: after a hint, a node checks its leader with a [`Doubt`] and replaces it early if silent.
+//! Fast failover: starts a Raft election before the election timeout if a [`Doubt`] finds the leader silent,
+//! and ranks the candidates to avoid a split vote.
 //!
 //! The leader of a two-seat group checks its standby in the same way.
+//!
+//! See `docs/design/group.md#fast-failover`.
 
 use super::doubt::{Doubt, Step};
 use super::leader::Leader;

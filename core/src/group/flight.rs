@@ -1,6 +1,8 @@
-//! Tracks the entries and snapshot pieces in flight to one follower: which are lost, and how many more fit.
+//! Loss detection and congestion control for the entries and snapshot pieces in flight to one follower.
 //!
 //! Loss detection and probes follow RFC 9002, section 6.
+//!
+//! See `docs/design/group.md#loss-recovery`.
 
 #[cfg(test)]
 mod tests;
@@ -15,6 +17,9 @@ pub(super) const MAX_MESSAGES: usize = 512;
 /// Minimum time without progress before the messages in flight are given up. Raft then repairs the log by
 /// itself, which is slower but works whatever state the follower is in.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(200);
+/// Number of retransmission timeouts without progress before the messages in flight are given up. With the
+/// backoff, that leaves time for two probes.
+const GIVE_UP_TIMEOUTS: u32 = 4;
 /// Maximum number of messages to retransmit at once. More would not fit into the peer's queue.
 const MAX_BURST: usize = 16;
 /// Approximate size of a frame without its message, in bytes.
@@ -239,8 +244,9 @@ impl Flight {
         }
         sent.state = State::Kept;
 
-        // If messages travel one at a time and each times out too early, only a longer timeout can yield a
-        // true sample. So the next message inherits the backoff (Karn's algorithm, RFC 6298, section 5).
+        // Reset the backoff, except after the retransmission of a lone message. If messages travel one at a
+        // time and each times out too early, only a longer timeout can yield a true sample (Karn's algorithm,
+        // RFC 6298, section 5).
         if !(is_alone && sent.retransmitted) {
             self.probes = 0;
         }
@@ -279,7 +285,7 @@ impl Flight {
     }
 
     fn give_up_at(&self) -> Instant {
-        self.progress_at + (self.rtt.timeout(0) * 4).max(GIVE_UP_AFTER)
+        self.progress_at + (self.rtt.timeout(0) * GIVE_UP_TIMEOUTS).max(GIVE_UP_AFTER)
     }
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.

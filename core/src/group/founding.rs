@@ -1,4 +1,6 @@
-//! Decides whether and when this node starts a new group. Each lock mode does that differently.
+//! The preconditions for bootstrapping a new Raft group, and the wait that each lock mode puts before it.
+//!
+//! See `docs/design/group.md#bootstrap`.
 
 use super::view::View;
 use super::{lost, witness};
@@ -8,6 +10,9 @@ use alloc::collections::BTreeSet;
 /// Extra delay before a takeover by a node that knows no members, even though its seeds name other addresses.
 /// Nodes that can reach each other make the better group.
 const CUT_OFF_WAIT: Duration = Duration::from_secs(2);
+/// How long a lost group must stay replaceable before it is abandoned, in units of `heartbeat_timeout`. An
+/// announcement counts for one such timeout, so a voter that has crashed cannot decide the matter.
+const ABANDON_TIMEOUTS: u32 = 2;
 
 /// A timer that runs while a condition holds.
 #[derive(Debug, Default)]
@@ -77,10 +82,10 @@ impl Founding {
         match self {
             Self::Votes { before_abandoning } if has_group => {
                 let is_replaceable = lost::is_lost(view) && lost::is_replaceable(view);
-                let has_waited =
-                    before_abandoning.update(view.now, tuning.heartbeat_timeout * 2, is_replaceable);
+                let wait = tuning.heartbeat_timeout * ABANDON_TIMEOUTS;
+                let has_waited = before_abandoning.update(view.now, wait, is_replaceable);
 
-                // Abandoning the group would make a holder stop before its lease has ended.
+                // Abandon the group only after this node's leases have ended, so that no holder stops early.
                 if !is_holder && (has_waited || lost::is_outnumbered(view)) {
                     Some(Step::Abandon)
                 } else {

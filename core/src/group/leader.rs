@@ -1,4 +1,6 @@
-//! A leader's timed duties: sending heartbeats, checking for a quorum, and managing learners and seats.
+//! A Raft leader's timed duties: heartbeats, check-quorum, and tracking which followers are responsive.
+//!
+//! See `docs/design/group.md#election`.
 
 mod plan;
 mod seats;
@@ -8,7 +10,7 @@ use super::rounds::Rounds;
 use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
-use super::{standby, witness, zones};
+use super::{max_election_timeout, standby, witness, zones};
 use crate::base::{Duration, Instant, LockMode, RaftId};
 use crate::raft::{Leadership, Round};
 use alloc::collections::BTreeMap;
@@ -124,7 +126,7 @@ impl Leader {
 
     /// Postpones lease expiry while this leader is unable to renew leases. Their holders may be alive and
     /// merely [suspended](crate::LockEvent::Suspended).
-    pub(super) fn check_renewals(&mut self, view: &View<'_>) {
+    pub(super) fn postpone_expiry_if_stalled(&mut self, view: &View<'_>) {
         if !view.locks.has_mandate(view.now) || self.is_unanswered(view) {
             self.expires_leases_from = view.now + RENEWAL_GRACE;
         }
@@ -137,7 +139,7 @@ impl Leader {
     /// Returns whether no quorum has answered for two election timeouts.
     fn is_unanswered(&self, view: &View<'_>) -> bool {
         let answered_at = self.rounds.confirmed().unwrap_or(self.since);
-        view.now - answered_at >= view.config.tuning.election_timeout * 2
+        view.now - answered_at >= max_election_timeout(view.config)
     }
 
     pub(super) const fn awaits_runs(&self) -> bool {
@@ -297,6 +299,7 @@ impl Leader {
             return None;
         }
 
+        // Skip a heartbeat, so that the replies to the last pieces have time to arrive.
         self.resend_at = view.now + view.config.tuning.consensus_heartbeat * 2;
         Some(Step::ResendSnapshots)
     }

@@ -1,12 +1,15 @@
-//! Graceful departure of a node.
+//! Graceful shutdown: delays a node's departure until it has transferred its leadership and given up its
+//! vote.
 //!
 //! The group keeps every seat that it needs, and a leader hands over before it departs. With a witness, a
 //! group's last leader releases the record, so that the next group does not have to wait.
+//!
+//! See `docs/design/group.md#leaving`.
 
 use super::leader::Leader;
 use super::standby::Watch;
 use super::view::View;
-use super::witness;
+use super::{max_election_timeout, witness};
 use crate::base::{Instant, RaftId};
 use crate::locks::Client;
 use alloc::vec::Vec;
@@ -82,8 +85,9 @@ impl Leaving {
         }
     }
 
-    /// Checks whether the node may depart. Returns the next step if it is a leader that is handing over.
-    pub(super) fn check(
+    /// Moves to the next stage if possible. Returns the next step if the node is a leader that is handing
+    /// over.
+    pub(super) fn advance(
         &mut self,
         view: &View<'_>,
         leader: Option<&Leader>,
@@ -149,7 +153,7 @@ impl Leaving {
     /// Returns whether a successor has been chosen, or one of `candidates` should be chosen now.
     fn has_successor(&self, view: &View<'_>, candidates: &[RaftId], deadline: Instant) -> bool {
         // Prepare the handover first, as long as that leaves enough time for the election.
-        let has_time = view.now + view.config.tuning.election_timeout * 2 < deadline;
+        let has_time = view.now + max_election_timeout(view.config) < deadline;
         let prepares = has_time && (witness::is_renewing(view) || should_fill_third_seat(view));
 
         // A chosen successor campaigns even if it is leaving too, so the handover goes on. If this leader
@@ -345,7 +349,7 @@ mod tests {
         }
 
         // The leader also ignores keepalives and renewals meanwhile, so no waiter and no lease expires.
-        leader.at(at(99), Participant::leases_due);
+        leader.at(at(99), Participant::run_lease_timers);
         assert_eq!(
             (log_and_locks(&leader), leader.state.leases_timeout(at(99))),
             (before, None)

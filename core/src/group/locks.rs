@@ -1,6 +1,9 @@
-//! Connects lock clients to their leader's lock service.
+//! Routes lock calls and replies between the clients and the leader's lock service, and runs the timers of
+//! both.
 //!
 //! Only the participant knows which node leads, and which nodes may call.
+//!
+//! See `docs/design/group.md#lock-calls`.
 
 use super::founding::Founding;
 use super::sightings::Sighting;
@@ -263,7 +266,7 @@ impl Participant {
     }
 
     /// Tells this node's lock client who leads, and runs its timers.
-    pub(super) fn client_due(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn run_client_timers(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
         let leader = leader_for_calls(view);
         let mut actions = Actions::default();
@@ -320,10 +323,11 @@ impl Participant {
             return None;
         }
 
-        // A leader that is closing its group has no mandate, but still has to empty the table.
         let earliest = match self.phase.leader() {
-            Some(leader) if !self.is_closing() => leader.expires_leases_from(),
-            _ => Instant::ZERO,
+            // A leader that is closing its group has no mandate, but still has to empty the table.
+            Some(_) if self.is_closing() => Instant::ZERO,
+            Some(leader) => leader.expires_leases_from(),
+            None => Instant::ZERO,
         };
 
         let departed = self.departed_owners.poll_timeout(&self.locks);
@@ -375,7 +379,7 @@ impl Participant {
     }
 
     /// Runs a leader's timers for leases, waiters and departed owners.
-    pub(super) fn leases_due(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn run_lease_timers(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         let Phase::Leading(leader) = &mut self.phase else {
             return;
@@ -384,7 +388,7 @@ impl Participant {
             return;
         }
 
-        leader.check_renewals(view!(self, cx));
+        leader.postpone_expiry_if_stalled(view!(self, cx));
 
         // A leader that answers calls has applied all earlier grants, so the table lists every owner.
         let is_sweep_due = leader.begin_sweep(now);

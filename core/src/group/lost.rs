@@ -1,4 +1,6 @@
-//! The rules by which a node decides that its group is lost, and that a new group could replace it.
+//! Detects that a group has lost its quorum for good, and whether a new group could replace it.
+//!
+//! See `docs/design/group.md#abandonment`.
 
 use super::announcement::AnnouncedLog;
 use super::founding;

@@ -1,4 +1,7 @@
-//! What a node has observed since it joined its group: quorums, departed seats and other groups.
+//! Tracks the health of this node's group: its last quorum, its departed voters and any rival groups. Also
+//! times out a bootstrap whose first entry is not committed.
+//!
+//! See `docs/design/group.md#abandonment`.
 
 use super::sightings::Sightings;
 use crate::base::{Duration, GroupId, Instant, NodeId};
@@ -64,7 +67,7 @@ impl Monitor {
         }
     }
 
-    /// Returns when to call [`has_bootstrap_failed`](Self::has_bootstrap_failed) next.
+    /// Returns when to call [`advance_bootstrap_wait`](Self::advance_bootstrap_wait) next.
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
         match self.bootstrap {
             BootstrapWait::FirstHalf { until, .. } | BootstrapWait::SecondHalf { until } => Some(until),
@@ -72,16 +75,18 @@ impl Monitor {
         }
     }
 
-    /// Advances the wait for the `Bootstrap` entry. Returns whether the entry was not committed in time.
-    pub(super) fn has_bootstrap_failed(&mut self, now: Instant) -> bool {
-        match self.bootstrap {
-            BootstrapWait::FirstHalf { until, length } if until <= now => {
-                self.bootstrap = BootstrapWait::SecondHalf { until: now + length };
-                false
-            }
-            BootstrapWait::SecondHalf { until } => until <= now,
-            BootstrapWait::FirstHalf { .. } | BootstrapWait::Over => false,
+    /// Starts the second half of the wait for the `Bootstrap` entry, if the first has ended.
+    pub(super) fn advance_bootstrap_wait(&mut self, now: Instant) {
+        if let BootstrapWait::FirstHalf { until, length } = self.bootstrap
+            && until <= now
+        {
+            self.bootstrap = BootstrapWait::SecondHalf { until: now + length };
         }
+    }
+
+    /// Returns whether the `Bootstrap` entry was not committed in time.
+    pub(super) fn has_bootstrap_failed(&self, now: Instant) -> bool {
+        matches!(self.bootstrap, BootstrapWait::SecondHalf { until } if until <= now)
     }
 
     pub(super) const fn record_commit(&mut self) {
@@ -176,7 +181,10 @@ mod tests {
     fn bootstrap_gets_second_half_of_its_time_when_node_was_paused() {
         let at = Instant::from_millis;
         let mut monitor = Monitor::of_group(at(0), Duration::from_millis(500));
-        let failed = [499, 9_000, 9_499, 9_500].map(|millis| monitor.has_bootstrap_failed(at(millis)));
+        let failed = [499, 9_000, 9_499, 9_500].map(|millis| {
+            monitor.advance_bootstrap_wait(at(millis));
+            monitor.has_bootstrap_failed(at(millis))
+        });
         assert_eq!(failed, [false, false, false, true]);
         monitor.record_commit();
         assert!(!monitor.has_bootstrap_failed(at(9_500)) && monitor.poll_timeout().is_none());

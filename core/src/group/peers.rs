@@ -1,4 +1,6 @@
-//! What this node knows about the others: members, sessions, and each peer's last announcement.
+//! The peer table: the members, their sessions, and each peer's last announcement.
+//!
+//! See `docs/design/group.md#announcements`.
 
 use super::announcement::Announcement;
 use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, Usage, WallTime};

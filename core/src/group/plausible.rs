@@ -1,9 +1,11 @@
-//! Drops messages with numbers that no honest peer would send.
+//! Input validation: drops messages with terms, indexes or tokens that no honest peer would send.
 //!
 //! Terms, log indexes and tokens only ever rise, and each member keeps the highest value that it has
 //! received. A single absurd value would leave no room above it, even after its sender has departed. So a
 //! message with a value far above the known ones is dropped, as if the network had lost it.
 //! `docs/design/threat-model.md` explains why honest messages get through eventually.
+//!
+//! See `docs/design/group.md#modules`.
 
 #[cfg(test)]
 mod tests;

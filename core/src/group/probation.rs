@@ -1,4 +1,7 @@
-//! Keeps unreliable replicas out of seats that the group does not have to fill.
+//! Flap damping for membership changes: an exponential backoff before a learner gets a seat that the group
+//! does not have to fill.
+//!
+//! See `docs/design/group.md#seats`.
 
 use crate::base::{Backoff, Config, Duration, Instant};
 
@@ -6,6 +9,9 @@ use crate::base::{Backoff, Config, Duration, Instant};
 const MAX_PROBATION: Duration = Duration::from_secs(60);
 /// Time without a failure after which the [`Probation`] returns to its initial length.
 const QUIET: Duration = Duration::from_secs(600);
+/// Initial length of the [`Probation`], in election timeouts. A learner only counts as silent or late after
+/// one timeout, so a shorter probation would show nothing.
+const FIRST_PROBATION_TIMEOUTS: u32 = 2;
 
 /// How long a learner has to keep up before it gets the second of two seats, or a seat in a swap.
 ///
@@ -19,7 +25,8 @@ pub(super) struct Probation {
 
 impl Probation {
     pub(super) fn length(&self, now: Instant, config: &Config) -> Duration {
-        let backoff = Backoff::new(config.tuning.election_timeout * 2, MAX_PROBATION);
+        let first = config.tuning.election_timeout * FIRST_PROBATION_TIMEOUTS;
+        let backoff = Backoff::new(first, MAX_PROBATION);
         backoff.delay_after(self.recent_failures(now))
     }
 

@@ -2,6 +2,8 @@
 //!
 //! A relayed message is never relayed again, so there are no loops. To the client and the leader, it is just
 //! a datagram that took longer.
+//!
+//! See `docs/design/group.md#lock-calls`.
 
 use super::peers::Peers;
 use super::view::View;

@@ -1,8 +1,11 @@
-//! Repairs lost and reordered messages within a few round trips.
+//! Selective retransmission for Raft's replication, which recovers from loss and reordering within a few
+//! round trips. Also repeats the grants to waiters.
 //!
 //! A follower buffers the messages that arrive behind a gap, and reports each with KEPT. The leader
 //! retransmits only the others. Every message sent here is an unchanged copy, so to Raft and the locks it
 //! looks as if the network had delayed or duplicated it. So the safety proof does not depend on this module.
+//!
+//! See `docs/design/group.md#loss-recovery`.
 
 use super::flight::{Flight, MAX_MESSAGES, SendCursor, carried_span};
 use super::locks::send;

@@ -1,4 +1,7 @@
-//! Emits events about the group's leader, seats and bootstrap. Each change is reported once.
+//! Turns changes of the leader, the voters and the witness's health into cluster events. Each change is
+//! reported once.
+//!
+//! See `docs/design/group.md#modules`.
 
 use super::founding::{self, Overcount};
 use super::surplus::Surplus;

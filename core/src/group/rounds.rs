@@ -1,4 +1,7 @@
-//! A leader's quorum rounds: when the next one starts, and when the leader last had a quorum.
+//! Schedules a leader's heartbeats, and records when a quorum last answered one. A numbered heartbeat is a
+//! *round*, and confirms the leadership as in Raft's read-only queries (Ongaro 2014, section 6.4).
+//!
+//! See `docs/design/group.md#election`.
 
 use crate::base::{Config, Duration, Instant};
 use crate::raft::Round;
@@ -10,13 +13,17 @@ const MAX_ROUNDS: usize = 256;
 const CALM_ROUNDS: u32 = 16;
 /// How long a calm leader can stall without causing an election.
 const MIN_MARGIN: Duration = Duration::from_millis(250);
+/// Maximum interval between a calm leader's heartbeats, in units of `consensus_heartbeat`.
+const MAX_SLOWDOWN: u32 = 3;
 
 /// Returns the heartbeat interval to use while all peers answer. It leaves time to retry a lost heartbeat.
 fn calm_interval(config: &Config) -> Duration {
     let heartbeat = config.tuning.consensus_heartbeat;
     let timeout = config.tuning.election_timeout;
     let margin = (timeout / 2).max(MIN_MARGIN);
-    timeout.saturating_sub(margin).clamp(heartbeat, heartbeat * 3)
+    timeout
+        .saturating_sub(margin)
+        .clamp(heartbeat, heartbeat * MAX_SLOWDOWN)
 }
 
 /// A round that no quorum has answered yet.
@@ -99,8 +106,9 @@ impl Rounds {
         if is_complete {
             self.confirmed = Some(now);
             self.incomplete.clear();
-        } else if self.incomplete.len() < MAX_ROUNDS {
+        } else if self.incomplete.len() >= MAX_ROUNDS {
             // A full list keeps its oldest rounds, so that some rounds complete even if replies are slow.
+        } else {
             self.incomplete.push_back(PendingRound { round, began_at: now });
         }
     }

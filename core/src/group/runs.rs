@@ -1,8 +1,11 @@
-//! The group's part in planned runs: the cluster time, and the handover of run records to a new group.
+//! Support for scheduled jobs: the cluster time, and the collection of the members' run records by a new
+//! group's leader.
 //!
 //! A new group starts without records. When the first holder asks for its job's record, the leader announces
 //! that it is waiting. Each member answers once the group has committed all of its records. A cluster without
 //! planned jobs therefore sends nothing for them.
+//!
+//! See `docs/design/group.md#lock-calls`.
 
 use super::view::View;
 use crate::base::{Instant, NodeId, WallTime};
@@ -92,7 +95,7 @@ impl Handover {
         {
             collection.prune(view);
 
-            // A retransmitted batch does not count as progress.
+            // Only a new batch counts as progress.
             let last = collection.last_batches.entry(node).or_default();
             if number > *last {
                 *last = number;

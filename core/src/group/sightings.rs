@@ -1,5 +1,9 @@
-//! The leaders that this node has heard of, and when each last had a quorum.
+//! A cache of *sightings*: for each group, the leader that this node has heard of, and when it last had a
+//! quorum.
+//!
+//! See `docs/design/group.md#announcements`.
 
+use super::max_election_timeout;
 use crate::base::{Config, Duration, GroupId, Instant, RaftId, Usage, ZoneRisk};
 use crate::raft::Term;
 use alloc::collections::BTreeMap;
@@ -38,10 +42,12 @@ impl Sighting {
     }
 }
 
-/// Returns the age at which a sighting expires: two maximum-length election timeouts plus two announcement
-/// intervals.
+/// Returns the age at which a sighting expires.
+///
+/// That leaves time for two elections, in case the first vote is split, and for two announcements to pass the
+/// result on.
 pub(super) fn max_age(config: &Config) -> Duration {
-    config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2
+    max_election_timeout(config) * 2 + config.tuning.heartbeat_interval * 2
 }
 
 /// The newest sighting of each group's leader.

@@ -1,12 +1,19 @@
-//! Decides when the two seats of a group with a witness give up on each other.
+//! Primary-backup failover for a group of two voters, with the witness as the tiebreaker. Decides when the
+//! two give up on each other.
 //!
 //! Neither seat is a quorum by itself, so the record names the follower as the *standby*. If the leader
 //! fails, the standby promotes itself with a write. If the standby fails, the leader removes its name and
 //! empties its seat. The witness confirms only one of these writes. Nothing here is part of the safety proof.
+//!
+//! See `docs/design/group.md#standby`.
 
 use super::view::View;
 use crate::base::{Instant, LockMode, RaftId};
 use crate::event::CoordinatorLostReason;
+
+/// How long the standby waits for a silent leader, in election timeouts. The leader gives up on its standby
+/// after one, so in a partition it normally wins the race to the witness and stays in office.
+const PROMOTION_TIMEOUTS: u32 = 2;
 
 /// Returns the other seat, if this replica has one of the two seats of a group with a witness.
 pub(super) fn other_seat(view: &View<'_>) -> Option<RaftId> {
@@ -58,7 +65,7 @@ impl Watch {
             heard_at + timeout
         };
 
-        let silent_at = heard_at + timeout * 2;
+        let silent_at = heard_at + timeout * PROMOTION_TIMEOUTS;
         let (due_at, reason) = if view.has_ended(other) {
             (now, CoordinatorLostReason::Left)
         } else if is_down(view, other) {

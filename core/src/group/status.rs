@@ -1,11 +1,13 @@
-//! Builds the consensus status, for applications and for tests.
+//! Builds the consensus status: this node's role, the replication progress, and why locks are unavailable.
+//!
+//! See `docs/design/group.md#states`.
 
 use super::founding::{self, Overcount};
 use super::peers::Peers;
 use super::reports::Reports;
 use super::sightings::Sighting;
 use super::view::View;
-use super::{Phase, lost, witness};
+use super::{Phase, lost, max_election_timeout, witness};
 use crate::base::{
     ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, NodeId,
     RaftId, Replication, Usage,
@@ -154,7 +156,7 @@ fn unheard_leader(view: &View<'_>) -> Option<NodeId> {
 
     // During an election, the last sighting is about as old as the leader's last message.
     let contact = view.monitor.leader_contact().unwrap_or_default();
-    let has_outlived_contact = sighting.confirmed - contact >= view.config.tuning.election_timeout * 2;
+    let has_outlived_contact = sighting.confirmed - contact >= max_election_timeout(view.config);
 
     let leader = sighting.leader.node;
     let is_silent = leader != view.raft.id().node && view.announcement_of(leader).is_none();

@@ -1,4 +1,6 @@
-//! Detects that more voters are alive than the settings allow.
+//! Debounces the warning that more voters are alive than the settings allow.
+//!
+//! See `docs/design/group.md#with-fixed-seats`.
 
 use crate::base::{Duration, Instant};
 

@@ -1,4 +1,6 @@
 //! Helpers for testing a participant and its parts.
+//!
+//! See `docs/design/group.md#modules`.
 
 use super::Participant;
 use super::announcement::{AgedSighting, AnnouncedLog, Announcement};

@@ -1,4 +1,6 @@
-//! The state that a participant's parts read when they make decisions.
+//! A read-only view of the participant, from which its parts make their decisions.
+//!
+//! See `docs/design/group.md#one-pass`.
 
 use super::announcement::Announcement;
 use super::monitor::Monitor;

@@ -1,6 +1,9 @@
-//! Decides when a node reads from and writes to the witness.
+//! Schedules a node's calls to the witness: an external compare-and-swap register, in which the leader holds
+//! a lease (its *mandate*) on the right to grant locks.
 //!
 //! The lock service decides which writes are allowed. Nothing here is part of the safety proof.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 mod call;
 mod duties;
@@ -28,7 +31,7 @@ use call::OpenCall;
 use core::net::SocketAddr;
 use failures::Failures;
 use knowledge::Knowledge;
-use plan::{Planned, READ_INTERVAL, Step};
+use plan::{Planned, READ_INTERVAL, RECENT_READ, Step, WRITES_PER_MANDATE};
 pub(super) use problems::{copy_elsewhere, error, failure, has_outage, is_troubled, unreachable_leader};
 use same_record::SameRecord;
 use seats::SeatDials;
@@ -200,7 +203,8 @@ fn leader_mandate_left(view: &View<'_>) -> Option<Duration> {
 
 /// Returns how long it takes a live leader to rewrite a record with this `hold`, and this node to read it.
 fn rewritten_within(hold: Duration) -> Duration {
-    hold / 5 + READ_INTERVAL
+    // Allow for two write intervals, in case one write is late.
+    hold / (WRITES_PER_MANDATE / 2) + READ_INTERVAL
 }
 
 /// Returns whether a voter can become ready for its application now.

@@ -1,4 +1,6 @@
-//! The members' zones, and how the seats are spread over them.
+//! Zone awareness: each member's failure domain, and how the voters are spread over the zones.
+//!
+//! See `docs/design/group.md#zones`.
 
 use super::standby;
 use super::view::View;

@@ -30,6 +30,7 @@ pub(crate) struct DepartedOwners {
 /// Returns the time by which all leases and requests of a process have ended, if it stays silent from `now`
 /// on.
 fn forgettable_at(now: Instant, locks: &Service) -> Instant {
+    // One grace period for its last request to be granted, and another for that lease to end.
     now + locks.raft().rules().grace * 2
 }
 
@@ -97,9 +98,10 @@ impl DepartedOwners {
             owner.check_at = now + locks.raft().rules().grace;
             if owner.left.is_some() {
                 locks.owner_left(now, node, actions);
-            } else if !has_session(node) {
-                // With an open session, either the process was merely unreachable, or the session has
-                // outlived it.
+            } else if has_session(node) {
+                // Either the process was merely unreachable, or the session has outlived it. Check again
+                // later.
+            } else {
                 locks.owner_failed(now, node, actions);
             }
         }

@@ -12,7 +12,17 @@ pub(crate) enum ProtocolFlavor {
     Insecure = 0x70,
     /// The simulator's checksum.
     #[cfg(feature = "simulation")]
-    Simulated = 0x7f,
+    Simulated = SIMULATED as isize,
+}
+
+/// The simulator's flavor, which builds without the simulator recognize too.
+const SIMULATED: u8 = 0x7f;
+
+impl ProtocolFlavor {
+    /// Returns whether a datagram with this first byte belongs to any flavor.
+    pub(crate) const fn is_known(byte: u8) -> bool {
+        byte == Self::Secured as u8 || byte == Self::Insecure as u8 || byte == SIMULATED
+    }
 }
 
 /// The kinds of datagrams. `Hello` to `M2` are the same in all protocol versions.

@@ -241,7 +241,7 @@ impl Table {
     /// idle longest.
     pub(super) fn make_room(&mut self, now: Instant) -> bool {
         if self.serving.len() >= self.limits.max_instances
-            && let Some(id) = self.find_idle(now, Duration::ZERO)
+            && let Some(id) = self.next_to_evict(now, Duration::ZERO)
         {
             self.stop(now, id, End::Evicted);
         }
@@ -391,7 +391,7 @@ impl Table {
 
     fn stop_idle(&mut self, now: Instant) {
         while self.ending.len() < MAX_SAVING {
-            let Some(id) = self.find_idle(now, self.limits.idle_after) else {
+            let Some(id) = self.next_to_evict(now, self.limits.idle_after) else {
                 return;
             };
             self.stop(now, id, End::Idle);
@@ -479,7 +479,10 @@ impl Table {
     }
 
     /// Returns the longest-idle instance that a bounded search finds, if it has been idle for `min_idle`.
-    fn find_idle(&mut self, now: Instant, min_idle: Duration) -> Option<InstanceId> {
+    ///
+    /// `serving` is an approximate LRU list that is sorted lazily, so this also moves the entries that it
+    /// visits.
+    fn next_to_evict(&mut self, now: Instant, min_idle: Duration) -> Option<InstanceId> {
         let mut oldest: Option<(Instant, InstanceId)> = None;
 
         for _ in 0..self.serving.len().min(MAX_SEARCH) {

@@ -278,8 +278,12 @@ impl Routes {
         if let Some(id) = existing
             && self.queues[&id].has_reader()
         {
-            // The windows of well-behaved senders keep the mailbox far below this limit.
-            let limit = self.mailbox_bytes.saturating_mul(2 * members + 4);
+            // A well-behaved sender has at most one window of requests here, and the queued messages take up
+            // one more. A window is as large as `mailbox_bytes`. The limit is twice that total, so only a
+            // broken sender can reach it.
+            let senders = members + 1;
+            let expected = self.mailbox_bytes.saturating_mul(senders + 1);
+            let limit = expected.saturating_mul(2);
             if self.queues[&id].bytes() >= limit {
                 return Err(DeliveryError::Full);
             }

@@ -1,3 +1,5 @@
+//! Tests of announcements, and of how sightings spread.
+
 use super::super::Participant;
 use super::super::locks::leader_for_calls;
 use super::super::sightings::max_age;

@@ -1,3 +1,5 @@
+//! Tests of loss detection and retransmission.
+
 use super::super::testing::append;
 use super::*;
 use alloc::vec::Vec;

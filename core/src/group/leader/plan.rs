@@ -1,4 +1,7 @@
-//! Plans the next seat change in a group whose seats follow the number of replicas.
+//! Picks the next Raft membership change for a group whose size follows the number of replicas. The choice is
+//! a pure function of the voters' health and the available learners.
+//!
+//! See `docs/design/group.md#seats`.
 
 use super::Step;
 use crate::base::RaftId;

@@ -1,4 +1,13 @@
-//! Decides which replicas a leader sends its log to, and which of them get a seat.
+//! Raft membership changes: picks the learners, and decides which to add as a voter and which voter to
+//! remove.
+//!
+//! A *seat* is a voting position. A replica first becomes a learner, catches up, and is then seated. The
+//! leader makes one change at a time, by one of two policies:
+//!
+//! - With fixed seats (`cluster_size`, `voters`), see `keep_seats_filled`.
+//! - Otherwise the seats follow the number of replicas and their zones: see `follow_replicas`.
+//!
+//! See `docs/design/group.md#seats`.
 
 use super::plan::{self, Learners, Seat, SeatLimit};
 use super::{Leader, MAX_LEARNERS, Step};
@@ -12,6 +21,16 @@ use alloc::vec::Vec;
 
 /// Number of learners beyond `max_voters`, ready to replace failed seats. Each costs as much as a seat.
 const SPARE_LEARNERS: usize = 2;
+/// Makes `can_spare` accept an answer to any round. Rounds are numbered from 1.
+const ANY_ROUND: Round = 0;
+
+/// A replica's claim to a place among the learners, from strongest to weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum LearnerRank {
+    Responsive,
+    Untried,
+    Silent,
+}
 
 impl Leader {
     /// Updates the set of learners, which are voters with no group and this group's voters without a seat.
@@ -23,7 +42,7 @@ impl Leader {
         }
 
         let mut steps = Vec::new();
-        let desired = self.desired_learners(view);
+        let desired = self.choose_learners(view);
         if let Some(leadership) = view.raft.leadership() {
             for (peer, _) in leadership.peers() {
                 if !view.is_seated(peer) && !desired.contains(&peer) {
@@ -46,7 +65,8 @@ impl Leader {
         steps
     }
 
-    fn desired_learners(&mut self, view: &View<'_>) -> Vec<RaftId> {
+    /// Chooses the replicas that should be learners, and records which one is meant for a swap.
+    fn choose_learners(&mut self, view: &View<'_>) -> Vec<RaftId> {
         let mut desired: Vec<RaftId> = view
             .connected_voters()
             .filter(|voter| voter.log.is_none() || voter.group() == view.raft.group())
@@ -70,11 +90,11 @@ impl Leader {
         // Responsive learners keep their place, and silent ones make room for untried voters.
         desired.sort_by_key(|&voter| {
             if !self.learners.contains_key(&voter) {
-                1
+                LearnerRank::Untried
             } else if self.is_responsive(view, voter) {
-                0
+                LearnerRank::Responsive
             } else {
-                2
+                LearnerRank::Silent
             }
         });
         let others = desired.split_off(limit.min(desired.len()));
@@ -160,8 +180,9 @@ impl Leader {
 
         // If the seats have names, a learner can only replace the seat that has its name.
         let namesake = |learner| view.raft.seat_with_name_of(learner);
-        let is_replaceable =
-            |seat| seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, 0);
+        let is_replaceable = |seat| {
+            seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, ANY_ROUND)
+        };
 
         // The longest-standing learner goes first.
         let learner = self
@@ -209,7 +230,9 @@ impl Leader {
         };
         let learners = self.describe_learners(view, &spread, &seats, limit);
 
-        let plan = plan::plan(&seats, learners, limit, |seat| self.can_spare(view, seat, 0));
+        let plan = plan::plan(&seats, learners, limit, |seat| {
+            self.can_spare(view, seat, ANY_ROUND)
+        });
         self.awaits_seat_change = plan.awaits_change;
 
         // A write that names a standby blocks all seat changes until a later write is confirmed. So keep a
@@ -297,11 +320,13 @@ impl Leader {
 
     /// Returns whether the leader of two seats should go on without the other: it is down, silent or slow.
     fn gives_up(&self, view: &View<'_>, other: RaftId) -> bool {
-        // This process may have been paused, so even a seemingly silent seat gets time to answer a heartbeat.
         let timeout = view.config.tuning.election_timeout;
         let limit = if self.is_responsive(view, other) {
             timeout
         } else {
+            // The silence may be due to a pause of this process, so the seat gets time to answer a heartbeat.
+            // Heartbeats are at most half a timeout apart, so a seat that has really failed has had that
+            // time.
             timeout / 2
         };
 

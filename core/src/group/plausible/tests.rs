@@ -1,3 +1,5 @@
+//! Tests of the checks for implausible numbers.
+
 use super::super::testing::{NOW, Tested, announcement, group_of, just_seen, log, replica, sighting};
 use super::super::view::view;
 use super::*;

@@ -1,4 +1,6 @@
-//! Tracks the single witness call that a node may have in flight.
+//! Tracks the single witness call that a node may have in flight, and times it out.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 use super::plan::Step;
 use crate::base::{Config, Duration, Instant};
@@ -6,6 +8,8 @@ use crate::event::{WitnessCall, WitnessCallId};
 
 /// Minimum time that a call waits for its answer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum of [`patience`], which keeps it at three fifths of the [`timeout`] for a short `max_ttl`.
+const MIN_PATIENCE: Duration = Duration::from_millis(600);
 
 /// Returns how long a call may take before it is given up. A mandate lasts long enough for that call, plus a
 /// read and a write after it.
@@ -14,8 +18,10 @@ pub(super) fn timeout(config: &Config) -> Duration {
 }
 
 /// Returns how long a call may take before it is reported as a failure, even though it stays in flight.
+///
+/// That is two of a leader's write intervals.
 pub(super) fn patience(config: &Config) -> Duration {
-    (config.max_ttl / 5).max(MIN_TIMEOUT * 3 / 5)
+    (config.max_ttl / 5).max(MIN_PATIENCE)
 }
 
 /// A call that has been sent.
@@ -79,8 +85,8 @@ impl OpenCall {
         self.call.take_if(|call| call.sent_at + timeout(config) <= now)
     }
 
-    /// Returns `true` once, when the call has taken longer than [`patience`].
-    pub(super) fn becomes_overdue(&mut self, now: Instant, config: &Config) -> bool {
+    /// Marks the call as overdue once it has taken longer than [`patience`]. Returns whether it did so now.
+    pub(super) fn mark_overdue_if_due(&mut self, now: Instant, config: &Config) -> bool {
         match &mut self.call {
             Some(call) if !call.is_overdue && call.sent_at + patience(config) <= now => {
                 call.is_overdue = true;

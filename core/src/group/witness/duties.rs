@@ -1,4 +1,6 @@
-//! A participant's witness duties: sending the calls that are due, and handling their answers.
+//! The participant's handlers for the witness: they send the call that is due, and act on its answer.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 use super::call::{Call, patience, timeout};
 use super::same_record::HeardLeader;
@@ -88,12 +90,12 @@ fn will_write(view: &View<'_>) -> bool {
 
 impl Participant {
     /// Times out an unanswered call, and sends the call that is due.
-    pub(in crate::group) fn witness_due(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::group) fn run_witness_timers(&mut self, cx: &mut Context<'_>) {
         if cx.config.locks.mode() != LockMode::Witness {
             return;
         }
 
-        self.check_open_call(cx);
+        self.time_out_open_call(cx);
         self.follow_leader(cx);
 
         // Without a mandate the leader grants and renews nothing, so the table drains.
@@ -120,19 +122,19 @@ impl Participant {
     }
 
     /// Reports the call in flight when it becomes overdue, and gives it up when it times out.
-    fn check_open_call(&mut self, cx: &mut Context<'_>) {
+    fn time_out_open_call(&mut self, cx: &mut Context<'_>) {
         let no_answer = |limit: Duration| format!("no answer within {} ms", limit.as_millis());
         if let Some(call) = self.witness.open.give_up_if_due(cx.now, cx.config) {
             self.on_witness_miss(cx, call, Some(&no_answer(timeout(cx.config))));
             return;
         }
 
-        let became_overdue = self.witness.open.becomes_overdue(cx.now, cx.config);
+        let became_overdue = self.witness.open.mark_overdue_if_due(cx.now, cx.config);
         if !became_overdue {
             return;
         }
 
-        // Keep an earlier error, which is more informative than the delay.
+        // Report the delay, unless there is an earlier error, which is more informative.
         if !self.witness.is_failing() {
             self.witness
                 .failures
@@ -256,7 +258,7 @@ impl Participant {
             }
         };
 
-        let successors = self.transfer.successors(view!(self, cx), leader);
+        let successors = self.transfer.update_attempt(view!(self, cx), leader);
         if !successors.is_empty() {
             let successor = self.drive(cx, |raft, out| raft.transfer(&successors, out));
             self.transfer.on_sent(successor);
@@ -424,7 +426,7 @@ impl Participant {
 
         debug!("witness", step = ?call.step, failed = error.is_some(), "witness call failed");
 
-        // An overdue call was already counted when it became overdue.
+        // Count the failure, unless that was done when the call became overdue.
         if self.witness.is_failing() && !call.is_overdue {
             cx.stats.witness_failures += 1;
         }

@@ -1,4 +1,6 @@
 //! Gathers the inputs to the [plan](super::plan): a node's role towards the witness, and the other facts.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 use super::plan::{Departure, Facts, Pace, Recheck, Renewal, WitnessRole};
 use super::{can_stand_by, error, is_released, leader_mandate_left, should_shorten_wait};
@@ -95,7 +97,8 @@ fn renewal(view: &View<'_>, leader: Option<&Leader>) -> Option<Renewal> {
 
 /// Returns whether a voter may have to take over, or has a log while the witness is failing for its leader.
 fn may_have_to_lead(view: &View<'_>) -> bool {
-    // The wait for a takeover counts from the first read, so start reading before the last sighting expires.
+    // The wait for a takeover counts from the first read, so start reading when the last sighting is halfway
+    // to its expiry.
     let is_silent = view.monitor.time_without_sighting(view.now) >= max_age(view.config) / 2;
     let may_succeed = view.raft.group().is_some() && leader_mandate_left(view).is_some();
     !view.is_leaving && view.takes_part() && (is_silent || !view.is_served() || may_succeed)

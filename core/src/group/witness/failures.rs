@@ -1,4 +1,6 @@
-//! Tracks unsuccessful witness calls.
+//! Tracks the witness's health: consecutive unsuccessful calls, the last error, and write permission.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 use super::call::Call;
 use super::plan::{Misses, Step};

@@ -1,7 +1,9 @@
-//! Tracks when a node last saw the record and its writers.
+//! Tracks how fresh this node's cached witness record is: when it was last read, written and seen to change.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 use super::call::Call;
-use super::plan::READ_INTERVAL;
+use super::plan::RECENT_READ;
 use crate::base::Instant;
 
 /// The timing of the witness's answers. The lock service keeps their content.
@@ -65,9 +67,7 @@ impl Knowledge {
     /// Records a successful read. Returns whether it proves that some node has just written.
     pub(super) fn on_read(&mut self, now: Instant, call: Call, has_changed: bool) -> bool {
         // A change only dates the write if the previous read was recent.
-        let is_close = self
-            .known_at
-            .is_some_and(|at| call.sent_at - at < READ_INTERVAL * 2);
+        let is_close = self.known_at.is_some_and(|at| call.sent_at - at < RECENT_READ);
         let was_just_written = has_changed && is_close;
         if was_just_written {
             self.changed_at = Some(now);
@@ -86,7 +86,7 @@ impl Knowledge {
 
 #[cfg(test)]
 mod tests {
-    use super::super::plan::Step;
+    use super::super::plan::{READ_INTERVAL, Step};
     use super::*;
 
     #[test]

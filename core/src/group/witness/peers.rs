@@ -1,4 +1,7 @@
-//! Where a participant's record meets other nodes: versions, dials, and reports of copies.
+//! The participant's handlers for what other nodes say about the witness record: gossiped versions, answers
+//! to dials, and reports of copies.
+//!
+//! See `docs/design/group.md#copies-and-discovery`.
 
 use super::CopyReport;
 use super::seats::Verdict;
@@ -31,7 +34,8 @@ impl Participant {
         let me = view.raft.id().node;
         let mut seats: Vec<_> = self.own_addrs(cx).iter().map(|&addr| (me, addr)).collect();
 
-        // Readers treat the first address as the writer's, so list no others if this node has none.
+        // The other seats can only follow an address of this node, because readers treat the first address as
+        // the writer's.
         if is_own_group && !seats.is_empty() {
             for seat in view.seats() {
                 if seat.node != me

@@ -1,4 +1,7 @@
-//! Plans a node's next witness call, as a pure function of its role and a few other facts.
+//! Plans a node's next witness call, including retries and backoff, as a pure function of its role and a few
+//! other facts.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 #[cfg(test)]
 mod tests;
@@ -10,6 +13,10 @@ use crate::locks::Purpose;
 
 /// Interval between the reads of a node that knows no leader with a mandate.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a read counts as recent. A node that reads every [`READ_INTERVAL`] stays well within this time.
+pub(super) const RECENT_READ: Duration = READ_INTERVAL.saturating_mul(2);
+/// Number of routine writes per `max_ttl`. Most of the mandate is then left when an outage begins.
+pub(super) const WRITES_PER_MANDATE: u32 = 10;
 /// Maximum interval between a standby's reads. Witness clients close a connection after 3 s without a call.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between a write and an extra write for run records.
@@ -22,6 +29,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// How much each member adds to the interval between routine calls, so that all members together make at most
 /// ten such calls a second.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
+/// A node that backs off pauses for the time that it has waited so far, divided by this number. It then
+/// notices a recovery with a delay that is small next to the outage itself.
+const BACKOFF_DIVISOR: u32 = 4;
 
 /// The kind of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +133,7 @@ impl Pace {
     /// Computes the intervals. `offset` should differ between nodes, so that their calls are spread out.
     pub(super) fn new(config: &Config, members: usize, offset: u8) -> Self {
         Self {
-            write: config.max_ttl / 10,
+            write: config.max_ttl / WRITES_PER_MANDATE,
             crowd: PAUSE_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX),
             slowest: timeout(config),
             offset,
@@ -137,7 +147,8 @@ impl Pace {
 
     /// Adds up to a quarter to `time`, so that nodes hit by the same failure call at different times.
     fn spread(self, time: Duration) -> Duration {
-        time + time * u32::from(self.offset) / 1024
+        // `offset` has 256 values.
+        time + time * u32::from(self.offset) / (4 * 256)
     }
 }
 
@@ -196,7 +207,8 @@ fn in_role(facts: &Facts, known_at: Instant) -> Option<Planned> {
     match (facts.role, facts.departure) {
         (WitnessRole::Observer { unchanged_since }, _) => {
             // All observers may be looking for a leader at once, and for a long time, so they back off.
-            let interval = ((known_at - unchanged_since) / 4).clamp(READ_INTERVAL, pace.slowest);
+            let interval =
+                ((known_at - unchanged_since) / BACKOFF_DIVISOR).clamp(READ_INTERVAL, pace.slowest);
             Some(Planned::read(known_at + pace.spread(interval.max(pace.crowd))))
         }
         (_, Some(Departure::Silent)) => None,
@@ -268,7 +280,7 @@ fn retry_delay(facts: &Facts) -> Duration {
 
     // Apart from the leader, nodes call less and less often the longer the witness fails.
     let failing_for = misses.last_at - failing_since;
-    let at_most = |longest| pace.spread((failing_for / 4).clamp(short_interval, longest));
+    let at_most = |longest| pace.spread((failing_for / BACKOFF_DIVISOR).clamp(short_interval, longest));
     match facts.role {
         WitnessRole::Leader { .. } => soon,
         WitnessRole::Seeker { is_seated: true } => at_most(pace.write),

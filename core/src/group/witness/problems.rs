@@ -1,4 +1,6 @@
-//! Works out which witness problem a node reports.
+//! Diagnoses witness problems for the status and for health checks.
+//!
+//! See `docs/design/group.md#witness-calls`.
 
 use super::call::timeout;
 use super::{leader_mandate_left, rewritten_within, transfer};

@@ -1,6 +1,9 @@
-//! Detects that a voter and its leader use different records, such as the same path on two machines.
+//! Detects a misconfiguration in which a voter and its leader use different witness records, such as the same
+//! path on two machines.
 //!
 //! The proof assumes a single record. This check only limits the damage if that assumption is broken.
+//!
+//! See `docs/design/group.md#copies-and-discovery`.
 
 use crate::base::{Duration, GroupId, Instant, NodeId};
 use alloc::collections::BTreeSet;
@@ -102,7 +105,7 @@ impl SameRecord {
                 return;
             }
 
-            // A group that the record has named before needs no further proof.
+            // Wait for the group to appear in the record, unless it has appeared there before.
             if Some(group) != self.confirmed {
                 let known = self.awaited.filter(|awaited| awaited.group == group);
                 self.awaited = Some(Awaited {

@@ -1,8 +1,10 @@
-//! Finds the cluster through the seats that the record lists.
+//! Peer discovery through the witness: dials the voters that the record lists, and verifies their answers.
 //!
 //! An address in a record is soon reused by another process, and a copied record lists another service's
 //! seats. So an answer only counts if it comes from the listed process, and that process writes to this very
 //! record.
+//!
+//! See `docs/design/group.md#copies-and-discovery`.
 
 use crate::base::{NodeId, NotReady, RecordVersion, RejectReason};
 use crate::locks::WitnessRecord;

@@ -1,3 +1,5 @@
+//! Tests of a participant's use of the witness.
+
 use super::super::testing::{self, Tested};
 use super::super::view::view;
 use super::*;

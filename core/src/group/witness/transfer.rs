@@ -1,9 +1,12 @@
-//! A leader that cannot keep its mandate hands over to a replica that can reach the witness.
+//! Raft leadership transfer (Ongaro 2014, section 3.10) from a leader that cannot renew its mandate to a
+//! replica that can reach the witness.
 //!
 //! The successor inherits the rest of the mandate, so a handover costs no locks even if the successor cannot
 //! write either.
+//!
+//! See `docs/design/group.md#leadership-transfer`.
 
-use super::{READ_INTERVAL, can_stand_by, error};
+use super::{RECENT_READ, can_stand_by, error};
 use crate::base::{Instant, RaftId};
 use crate::group::leader::Leader;
 use crate::group::leaving;
@@ -11,7 +14,7 @@ use crate::group::view::View;
 use alloc::vec::Vec;
 
 /// Number of election timeouts for which a leader serves calls between two handover attempts.
-const REST: u32 = 4;
+const REST_TIMEOUTS: u32 = 4;
 
 /// Returns whether this node could keep a mandate if it led, as far as it can tell.
 pub(in crate::group) fn could_lead(view: &View<'_>) -> bool {
@@ -19,7 +22,7 @@ pub(in crate::group) fn could_lead(view: &View<'_>) -> bool {
     let has_just_read = calls
         .knowledge
         .known_at()
-        .is_some_and(|at| view.now - at < READ_INTERVAL * 2);
+        .is_some_and(|at| view.now - at < RECENT_READ);
 
     // If commits hang, every replica's checks succeed and its writes fail. Each replica then leads once per
     // `max_ttl`.
@@ -68,13 +71,13 @@ impl Transfer {
     }
 
     /// Starts or ends an attempt. Returns the replicas that may succeed this leader now.
-    pub(super) fn successors(&mut self, view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
+    pub(super) fn update_attempt(&mut self, view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
         // After a failed attempt, go back to serving calls for a while.
         let timeout = view.config.tuning.election_timeout;
         if self.until.is_some_and(|until| until <= view.now) {
             self.until = None;
             self.successor = None;
-            self.next_at = view.now + timeout * REST;
+            self.next_at = view.now + timeout * REST_TIMEOUTS;
         }
         if view.now < self.next_at || !yields(view) {
             return Vec::new();

@@ -1,7 +1,10 @@
-//! Detects that a node's record is a copy, because other nodes know of writes that it does not show.
+//! Detects stale reads and copies of the witness record, by comparing its version with the newest one that
+//! other nodes have gossiped.
 //!
 //! The proof assumes a single record that is never rolled back. This check only limits the damage if that
 //! assumption is broken.
+//!
+//! See `docs/design/group.md#copies-and-discovery`.
 
 use crate::base::{GroupId, RecordVersion};
 use crate::locks::WitnessRecord;

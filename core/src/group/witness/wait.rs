@@ -1,6 +1,9 @@
-//! Restarts the wait for a takeover when an unchanged record is no evidence that its leader has stopped.
+//! Extends the wait for the previous leader's mandate to expire, when an unchanged record is no evidence that
+//! this leader has stopped.
 //!
 //! A later takeover is always safe, so the proof needs none of this.
+//!
+//! See `docs/design/group.md#with-a-witness`.
 
 use crate::base::Instant;
 use crate::locks::Service;

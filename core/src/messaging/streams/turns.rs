@@ -73,8 +73,8 @@ impl Turns {
 
     /// Records the size of the entry that was sent in a turn.
     ///
-    /// A kind that has the lane to itself can catch up, but does not get ahead. Otherwise it would have to pause
-    /// for a long time when the other kind returns.
+    /// While only feeds or only streams are sending, they can make up a deficit, but build no lead. Otherwise
+    /// they would have to pause for a long time when the others start sending again.
     pub(super) fn charge(&mut self, turn: Turn, bytes: usize) {
         let lead = &mut self.lead_of_streams;
         match turn {

@@ -1,3 +1,5 @@
+//! Tests of the schedule of witness calls.
+
 use super::*;
 use crate::event::CoordinatorLostReason;
 use Purpose::{Fill, NameStandby, Promote, Release, TakeOver};
