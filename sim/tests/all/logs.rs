@@ -218,6 +218,13 @@ fn failed_leader_and_shard_are_logged_with_sources_and_restarted() {
                     assert_eq!(lines[0].fields["error"], "failed to save: disk full");
                     assert!(lines[0].number("token") < lines[1].number("token"));
                 }
+
+                for message in ["elected leader", "stopped leading"] {
+                    let lines = log.find(&cluster.id().to_string(), message);
+                    assert_eq!(lines.len() as u64, stats.leaders_failed, "{message}");
+                    assert_eq!(lines[0].level, Some(Level::INFO));
+                    assert_eq!(lines[0].fields["key"], "boss");
+                }
             });
         },
     );
