@@ -208,7 +208,8 @@ config! {
     /// possible. Replicas without a zone count as one zone. With `voters` or `cluster_size` the set of voters
     /// is fixed, so the coordinator only reports a poor spread in the `zone_risk` metric.
     zone: String = String::new(),
-    /// Application data that every member receives, at most 512 bytes. Empty by default.
+    /// Application data that every member receives, at most 512 bytes. Empty by default. It is a single value,
+    /// so setting it again replaces it.
     metadata: Vec<u8> = Vec::new(),
     /// Whether this node may become a voter. Default [`Role::Eligible`].
     role: Role = Role::Eligible,
@@ -290,13 +291,15 @@ impl Config {
         self
     }
 
-    /// Encrypts all datagrams with this key.
+    /// Encrypts all datagrams with this key. Replaces any earlier keys: to accept more than one, use
+    /// [`keys`](Self::keys).
     #[must_use]
     pub fn key(self, key: SecretKey) -> Self {
         self.keys(KeyRing::new(key))
     }
 
     /// Encrypts all datagrams with the ring's first key, and accepts datagrams under any of its keys.
+    /// Replaces any earlier keys.
     #[must_use]
     pub fn keys(mut self, keys: KeyRing) -> Self {
         self.security = Security::Keys(keys);

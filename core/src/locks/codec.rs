@@ -7,7 +7,7 @@ mod tests;
 
 use super::key::{Key, MAX_METADATA_BYTES};
 use super::limits::{MAX_BATCH_BYTES, MAX_LIST};
-use super::list::{LockCursor, LockFilter, LockPage, LockRow};
+use super::list::{Condition, LockCursor, LockFilter, LockPage, LockRow};
 use super::runs::{Attempt, RunBatch, RunOutcome, RunRecord};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::vec::Vec;
@@ -100,35 +100,37 @@ impl Wire for RunBatch {
 
 wire! { struct LockCursor { key, is_waiter, place } }
 
+impl Wire for Condition {
+    fn put(&self, out: &mut impl Output) {
+        self.name.put(out);
+        // The length fits into a byte, because a filter with a longer pattern is rejected.
+        out.bytes(&[self.pattern.len() as u8]);
+        out.bytes(self.pattern.as_bytes());
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let name = Key::read(reader)?;
+        let pattern = core::str::from_utf8(reader.short_bytes()?).ok()?.into();
+        Some(Self { name, pattern })
+    }
+}
+
 impl Wire for LockFilter {
     fn put(&self, out: &mut impl Output) {
         self.key.put(out);
         self.owner.put(out);
         put_flags([self.held, self.contested], out);
         self.expires_within.put(out);
-
-        self.metadata.is_some().put(out);
-        if let Some((name, value)) = &self.metadata {
-            name.put(out);
-            // The length fits into a byte, because a filter with a longer value is rejected.
-            out.bytes(&[value.len() as u8]);
-            out.bytes(value.as_bytes());
-        }
+        list::put(&self.metadata, out);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let (key, owner) = <(Option<Key>, Option<_>)>::read(reader)?;
         let [held, contested] = read_flags(reader)?;
         let expires_within = Option::read(reader)?;
+        let metadata = list::read(reader)?;
 
-        let mut metadata = None;
-        if bool::read(reader)? {
-            let name = Key::read(reader)?;
-            let value = core::str::from_utf8(reader.short_bytes()?).ok()?;
-            metadata = Some((name, value.into()));
-        }
-
-        Some(Self {
+        let filter = Self {
             key,
             owner,
             held,
@@ -136,7 +138,9 @@ impl Wire for LockFilter {
             expires_within,
             metadata,
             error: None,
-        })
+        };
+        filter.validate().ok()?;
+        Some(filter)
     }
 }
 

@@ -1,6 +1,8 @@
 //! Errors of lock requests.
 
-use super::limits::{MAX_OPEN_REQUESTS, MAX_OWN_WAITERS, MAX_REQUESTS_PER_KEY};
+use super::limits::{
+    MAX_CONDITION_BYTES, MAX_CONDITIONS, MAX_OPEN_REQUESTS, MAX_OWN_WAITERS, MAX_REQUESTS_PER_KEY,
+};
 use crate::base::{BootstrapRefusal, Duration, NodeId, WallTime};
 
 /// Why a request to acquire, list, revoke or watch a lock failed.
@@ -49,6 +51,17 @@ pub enum LockError {
         len: usize,
         /// Minimum length, in bytes. The maximum is 255.
         least: usize,
+    },
+    /// A [filter](crate::LockFilter) has too many metadata pairs, or they are too long in total.
+    #[error(
+        "too much metadata in the filter ({pairs} pairs, {len} bytes): the limits are {MAX_CONDITIONS} pairs \
+         and {MAX_CONDITION_BYTES} bytes, counting 2 extra bytes per pair"
+    )]
+    FilterTooLarge {
+        /// Number of pairs. The maximum is 16.
+        pairs: usize,
+        /// Total size of all names and patterns in bytes, plus two per pair. The maximum is 512.
+        len: usize,
     },
     /// The lock is held or has waiters, and the request was not allowed to wait.
     #[error("lock is held by {owner} ({waiting} waiting)")]

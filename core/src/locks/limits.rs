@@ -44,6 +44,16 @@ pub(crate) const MAX_PAGE_BYTES: usize = ROW_LEN + MAX_KEY_BYTES + MAX_METADATA_
 /// longest key.
 const PAGE_LEN: usize = 36 + 1 + 8 + 1 + 1 + (1 + MAX_KEY_BYTES + 1 + 16);
 const _: () = assert!(PAGE_LEN + MAX_PAGE_BYTES <= crate::wire::MAX_FRAME_BODY);
+/// Maximum number of metadata conditions in a filter. A lock has at most as many pairs.
+pub(super) const MAX_CONDITIONS: usize = 16;
+/// Maximum size of a filter's metadata conditions on the wire. The largest possible condition fits.
+pub(super) const MAX_CONDITION_BYTES: usize = 2 * (1 + MAX_KEY_BYTES);
+/// Maximum size of a `LockFilter` without its conditions: key pattern, owner, flags, time left, count.
+const FILTER_LEN: usize = (1 + 1 + MAX_KEY_BYTES) + (1 + 16) + 1 + (1 + 4) + 1;
+/// What a relay adds to a frame: a node id and the frame's type.
+const RELAY_LEN: usize = 16 + 1;
+// Apart from its filter, a list call is no larger than an empty page.
+const _: () = assert!(PAGE_LEN + FILTER_LEN + MAX_CONDITION_BYTES + RELAY_LEN <= crate::wire::MAX_FRAME_BODY);
 
 /// Limits on leases and on the lock table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

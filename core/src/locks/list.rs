@@ -2,7 +2,9 @@
 
 use super::error::LockError;
 use super::key::Key;
+use super::limits::{MAX_CONDITION_BYTES, MAX_CONDITIONS};
 use crate::base::{Duration, NodeId, RaftId};
+use crate::wire::Wire;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -10,8 +12,9 @@ use bytes::Bytes;
 /// Selects holders and waiters for [`Node::list_locks`](crate::Node::list_locks). A row must meet all
 /// conditions.
 ///
-/// A pattern that is too short or too long makes the filter invalid, even if a valid pattern replaces it
-/// later.
+/// Each call to [`metadata`](Self::metadata) adds a condition. Calling any other method again replaces its
+/// earlier value. A pattern that is too short or too long makes the filter invalid, even if a valid pattern
+/// replaces it later.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct LockFilter {
     pub(crate) key: Option<Key>,
@@ -19,9 +22,23 @@ pub struct LockFilter {
     pub(crate) held: bool,
     pub(crate) contested: bool,
     pub(crate) expires_within: Option<u32>,
-    pub(crate) metadata: Option<(Key, Box<str>)>,
+    pub(crate) metadata: Vec<Condition>,
     /// The error caused by an invalid pattern, if any.
     pub(crate) error: Option<LockError>,
+}
+
+/// Requires a row's metadata to have a pair with this name, whose value matches the pattern.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Condition {
+    pub(crate) name: Key,
+    pub(crate) pattern: Box<str>,
+}
+
+impl Condition {
+    fn matches(&self, row: &LockRow) -> bool {
+        row.metadata()
+            .any(|(name, value)| name == &*self.name && matches_pattern(&self.pattern, value))
+    }
 }
 
 impl LockFilter {
@@ -31,7 +48,7 @@ impl LockFilter {
     }
 
     /// Selects locks whose key matches a pattern of 1 to 255 bytes. `*` matches any characters, `?` matches
-    /// one.
+    /// one. Replaces any earlier pattern.
     ///
     /// With a pattern of any other length, the list fails with [`LockError::Pattern`].
     #[must_use]
@@ -41,7 +58,7 @@ impl LockFilter {
         self
     }
 
-    /// Selects the holders and waiters of one process.
+    /// Selects the holders and waiters of one process. Replaces any earlier owner.
     #[must_use]
     pub const fn owner(mut self, owner: NodeId) -> Self {
         self.owner = Some(owner);
@@ -70,16 +87,35 @@ impl LockFilter {
     }
 
     /// Selects holders and waiters with this metadata. In `value`, `*` matches any characters and `?` matches
-    /// one.
+    /// one. If you call this more than once, a row must match all of the pairs.
     ///
-    /// The name must be 1 to 255 bytes long, and the value at most 255. Otherwise listing fails with
-    /// [`LockError::Pattern`].
+    /// The name must be 1 to 255 bytes long, and the value at most 255. A filter can have up to 16 pairs,
+    /// which may total 512 bytes, counting 2 extra bytes per pair. Otherwise listing fails with an error that
+    /// names the limit.
     #[must_use]
     pub fn metadata(mut self, name: &str, value: &str) -> Self {
         self.check("name of metadata", name, 1);
         self.check("value of metadata", value, 0);
-        self.metadata = Key::new(name).map(|name| (name, value.into()));
+
+        if let Some(name) = Key::new(name) {
+            let pattern = value.into();
+            self.metadata.push(Condition { name, pattern });
+        }
         self
+    }
+
+    /// Returns an error if a pattern is invalid, or if the filter is too large.
+    pub(crate) fn validate(&self) -> Result<(), LockError> {
+        if let Some(error) = self.error {
+            return Err(error);
+        }
+
+        let pairs = self.metadata.len();
+        let len = self.metadata.iter().map(Wire::wire_len).sum();
+        if pairs > MAX_CONDITIONS || len > MAX_CONDITION_BYTES {
+            return Err(LockError::FilterTooLarge { pairs, len });
+        }
+        Ok(())
     }
 
     fn check(&mut self, field: &'static str, pattern: &str, least: usize) {
@@ -100,11 +136,7 @@ impl LockFilter {
         let expires = self
             .expires_within
             .is_none_or(|time| row.left_ms.is_some_and(|left| left <= time));
-
-        let metadata = self.metadata.as_ref().is_none_or(|(name, value)| {
-            row.metadata()
-                .any(|(pair_name, pair_value)| pair_name == &**name && matches_pattern(value, pair_value))
-        });
+        let metadata = self.metadata.iter().all(|condition| condition.matches(row));
 
         key && owner && held && contested && expires && metadata
     }

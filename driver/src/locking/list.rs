@@ -221,7 +221,7 @@ enum NextPage {
 
 impl LockPages {
     /// Lists only holders and waiters on members whose `name` setting matches the pattern. `*` matches any
-    /// characters, and `?` matches one.
+    /// characters, and `?` matches one. Replaces any earlier pattern.
     ///
     /// Departed members have no name and are left out. The pattern can have any length, because this node
     /// applies it locally to each page.

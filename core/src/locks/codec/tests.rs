@@ -204,8 +204,16 @@ fn filter(g: &mut Gen) -> LockFilter {
         held: bool::arbitrary(g),
         contested: bool::arbitrary(g),
         expires_within: Option::arbitrary(g),
-        metadata: bool::arbitrary(g).then(|| (key(g), (*key(g)).into())),
+        metadata: (0..u8::arbitrary(g) % 3).map(|_| condition(g)).collect(),
         error: None,
+    }
+}
+
+/// Returns a condition that is short enough for a filter to have several.
+fn condition(g: &mut Gen) -> Condition {
+    Condition {
+        name: Key::new(g.choose(&["on", "zone"]).unwrap()).unwrap(),
+        pattern: (*g.choose(&["", "x", "e?*"]).unwrap()).into(),
     }
 }
 
@@ -577,6 +585,19 @@ fn batch_is_refused_when_it_does_not_fit_into_an_entry() {
     }
 }
 
+#[test]
+fn filter_is_refused_by_sender_and_receiver_when_it_has_too_much_metadata() {
+    for (pairs, pattern_len, fits) in [(16, 29, true), (17, 0, false), (2, 253, true), (3, 168, false)] {
+        let pattern = "x".repeat(pattern_len);
+        let filter = (0..pairs).fold(LockFilter::new(), |filter, _| filter.metadata("n", &pattern));
+
+        let len = pairs * (3 + pattern_len);
+        let error = crate::LockError::FilterTooLarge { pairs, len };
+        assert_eq!(filter.validate(), if fits { Ok(()) } else { Err(error) });
+        assert_eq!(LockFilter::decode(&filter.encode()), fits.then_some(filter));
+    }
+}
+
 /// Random changes in random order, each with whether the group is open.
 #[derive(Clone, Debug)]
 struct RandomChanges(Vec<Change>);
@@ -813,6 +834,13 @@ fn frames_match_the_documented_vectors() {
                     .map(LockMessage::Reply)
                     .flat_map(frame)
                     .collect(),
+            ),
+            (
+                "locks.filter",
+                LockFilter::new()
+                    .metadata("on", "x")
+                    .metadata("zone", "e?")
+                    .encode(),
             ),
             ("locks.table", table(&history(owner))),
             ("locks.table_run", table(&finished_run(owner))),

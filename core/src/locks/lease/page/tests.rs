@@ -214,3 +214,14 @@ fn filter_matches_any_pair_of_metadata() {
         assert_eq!(all(&table, &filter).len(), rows, "{name} {value}");
     }
 }
+
+#[test]
+fn row_must_match_all_metadata_of_filter() {
+    let mut table = Table::default();
+    acquire(&mut table, 1, 1, "a", 0, &[("team", "x"), ("env", "prod")]);
+    acquire(&mut table, 2, 1, "b", 0, &[("team", "y"), ("env", "prod")]);
+    acquire(&mut table, 3, 1, "c", 0, &[("team", "y"), ("env", "test")]);
+
+    let filter = LockFilter::new().metadata("team", "y").metadata("env", "prod");
+    assert_eq!(all(&table, &filter), ["2 holds b"]);
+}
