@@ -132,7 +132,7 @@ impl Nodes {
         let group = &self.status.consensus;
         for row in &mut rows {
             let mut voters = group.voters.iter().chain(&group.announced_voters);
-            row.leader = group.coordinator.or(group.announced_coordinator) == Some(row.id);
+            row.leader = group.coordinator == Some(row.id);
             row.voter = row.leader || voters.any(|voter| voter.node == row.id);
         }
 

@@ -459,7 +459,7 @@ pub struct ConsensusStatus {
     pub group: Option<GroupId>,
     /// The current term, or 0 without a group.
     pub term: u64,
-    /// The coordinator, if it is known.
+    /// The coordinator, if it is known. A node without a log, such as an observer, learns it from other nodes.
     pub coordinator: Option<NodeId>,
     /// Index of the last entry in the log.
     pub last: u64,
@@ -469,11 +469,8 @@ pub struct ConsensusStatus {
     pub applied: u64,
     /// The voters. The core calls their places *seats*.
     pub voters: Vec<RaftId>,
-    /// The coordinator that other nodes have recently announced. `None` if this node belongs to a group; use
-    /// [`coordinator`](Self::coordinator) then.
-    pub announced_coordinator: Option<NodeId>,
-    /// The voters in `announced_coordinator`'s group. Empty if no node of that group has recently announced
-    /// them to this node, which is normal in a cluster of more than 24 members.
+    /// The voters, if this node has no log. Empty if no node with a log has recently announced them to this
+    /// node, which is normal in a cluster of more than 24 members.
     pub announced_voters: Vec<RaftId>,
     /// Whether the witness record names a standby that can use the witness. Without one, a group with two
     /// voters does not survive its coordinator's crash.

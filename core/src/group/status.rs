@@ -60,6 +60,11 @@ pub(super) fn status(
         Some(_) => None,
         None => view.preferred(view.live_sightings()),
     };
+    // After this node has abandoned a group that it led, the others may still announce its old replica.
+    let announced_leader = announced
+        .map(|sighting| sighting.leader)
+        .filter(|leader| leader.node != raft.id().node);
+
     let sighting = own_sighting(view, phase);
     let could_have_standby =
         view.mode() == LockMode::Witness && view.cluster.voters == 2 && view.config.max_voters > 1;
@@ -69,7 +74,7 @@ pub(super) fn status(
         role: role(raft, phase),
         group: raft.group(),
         term: raft.term(),
-        coordinator: raft.leader().map(|leader| leader.node),
+        coordinator: raft.leader().or(announced_leader).map(|leader| leader.node),
         last: raft.last().index,
         commit: raft.commit(),
         applied: raft.applied(),
@@ -81,7 +86,6 @@ pub(super) fn status(
         grace_left: if is_grace_useless { None } else { grace_left(view) },
         mandate_left: view.locks.mandate_left(view.now),
         voters: view.seats().collect(),
-        announced_coordinator: announced.map(|sighting| sighting.leader.node),
         announced_voters: announced.map_or_else(Vec::new, |sighting| announced_voters(view, sighting.group)),
         peers: replication(view, phase),
         group_lost: lost::is_lost(view),

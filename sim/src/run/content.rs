@@ -88,12 +88,11 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     let has_witness = process.config.locks.witness_url().is_some();
     let may_await_seed = !status.ready && world.clock(process.host) < process.started_local + READY_LIMIT;
     let expected_group = if has_log { Some(group) } else { None };
-    let expected_announcement = if has_log { None } else { Some(leader) };
     let facts = [
         ("role", own.role == role),
         (
             "leader",
-            own.coordinator == truth.leader && own.group == expected_group,
+            own.coordinator == Some(leader) && own.group == expected_group,
         ),
         ("seats", !has_log || own.voters.iter().copied().eq(seats.iter())),
         ("gate", own.open == has_log && own.grace_left.is_none()),
@@ -114,10 +113,6 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         (
             "mandate",
             own.mandate_left.is_some_and(|left| !left.is_zero()) == (has_witness && process.id == leader),
-        ),
-        (
-            "announced leader",
-            own.announced_coordinator == expected_announcement,
         ),
     ];
 

@@ -1,5 +1,6 @@
-//! Leases of observers.
+//! The leases and the health of observers.
 
+use crate::replicas::{Replicas, run, settings};
 use crate::secs;
 use quorate_core::{LockRequest, Locks};
 use quorate_sim::{Role, Stage, WITNESS, config};
@@ -23,4 +24,21 @@ fn observer_lease_follows_limit_of_leader() {
         assert!(sim.is_held(grant) && sim.lease_end(grant) < sim.now() + secs(2));
         sim.run_for(secs(1));
     }
+}
+
+#[test]
+fn observer_health_names_coordinator_and_its_address() {
+    run(async {
+        let replicas = Replicas::start(1, settings()).await;
+        let (id, addr) = (replicas[0].id(), replicas[0].local_addr());
+        let config = settings().role(Role::Observer).seed(addr.to_string());
+        let observer = replicas.env.start(config).await.unwrap();
+        let _guard = observer.lock("a").await.unwrap();
+
+        let health = observer.health().await.unwrap();
+        assert_eq!(
+            (health.coordinator, health.coordinator_addr),
+            (Some(id), Some(addr))
+        );
+    });
 }

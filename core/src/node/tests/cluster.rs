@@ -1,7 +1,7 @@
 //! Tests of nodes that gain, keep and lose members and their quorum.
 
 use super::*;
-use crate::base::Locks;
+use crate::base::{Locks, Role};
 use core::cell::Cell;
 
 /// Returns nodes at consecutive addresses, after 3 s in which all of them became members.
@@ -144,4 +144,18 @@ fn member_can_move_to_address_of_dead_member() {
     run_from(&mut nodes, at(20_000), at(22_000));
 
     assert_eq!(member_addrs(&nodes[0].1), [addr(3)]);
+}
+
+#[test]
+fn observer_reports_coordinator_until_it_is_gone() {
+    let config = config().locks(Locks::cluster_size(1));
+    let observer = config.clone().role(Role::Observer).seed("10.0.0.1");
+    let mut nodes = vec![(addr(1), node(config, 1)), (addr(2), node(observer, 2))];
+
+    run(&mut nodes, at(5_000));
+    let voter = nodes[0].1.id();
+    assert_eq!(nodes[1].1.status(at(5_000)).consensus.coordinator, Some(voter));
+
+    run_from(&mut nodes[1..], at(5_000), at(15_000));
+    assert_eq!(nodes[1].1.status(at(15_000)).consensus.coordinator, None);
 }
