@@ -144,6 +144,10 @@ pub enum LockError {
     #[error("{}", Refusal::CannotStart(*.0))]
     CannotStart(BootstrapRefusal),
     /// The cluster does not grant locks yet, because leases from before its start may still be valid.
+    ///
+    /// A call that times out during this grace period fails with this error instead of
+    /// [`Timeout`](Self::Timeout). The period lasts about `max_ttl`, and
+    /// [`Health::grace_left`](crate::Health::grace_left) has the time left.
     #[error("{}", Refusal::NotOpen)]
     NotOpen,
     /// There is no room for another waiter. The value is the limit that was reached: `max_waiters` for this
@@ -465,7 +469,8 @@ pub enum MessageError {
     /// The request timed out while the election had no leader, or the shard had no owner.
     #[error("the election has no leader, or the shard has no owner")]
     NoHolder,
-    /// The election's leader or the shard's owner could not be looked up.
+    /// The election's leader or the shard's owner could not be looked up. Contains [`LockError::NotOpen`] if
+    /// the request timed out before the cluster started granting locks.
     #[error("failed to look up the receiver: {0}")]
     Lookup(LockError),
     /// The sender cannot encode the request, or the receiver cannot decode it.
@@ -659,8 +664,11 @@ impl std::fmt::Display for RequestError {
             MessageError::NotServed => {
                 write!(f, "timed out waiting for the {subject} to open the topic's inbox")
             }
-            MessageError::Lookup(error) if error.retry_after().is_some() => {
-                write!(f, "failed to find out which replica runs the {subject}: {error}")
+            MessageError::Lookup(LockError::Timeout) => {
+                write!(
+                    f,
+                    "timed out looking up the {subject}'s replica; check the node's health or its log"
+                )
             }
             MessageError::Lookup(error) => error.fmt(f),
             cause => cause.fmt(f),

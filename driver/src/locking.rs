@@ -208,6 +208,7 @@ impl LockBuilder {
     /// # Errors
     /// After an error, the lock is not held.
     ///
+    /// - [`LockError::NotOpen`] if the wait ends while the cluster does not grant locks yet.
     /// - [`LockError::CannotStart`] if the wait ends while the voters refuse to form a cluster.
     /// - [`LockError::Timeout`] if the time set with [`LockBuilder::wait`] has passed, or
     ///   [`LockError::NoQuorum`] if there was no quorum to answer in that time.
@@ -249,7 +250,8 @@ impl LockBuilder {
     ///
     /// - [`LockError::Held`] if the lock is held, or if others are already waiting for it. The error contains
     ///   the holder's token.
-    /// - [`LockError::NotOpen`] if the cluster does not grant locks yet.
+    /// - [`LockError::NotOpen`] if the cluster does not grant locks yet. With a witness, this takes
+    ///   `message_timeout`.
     /// - [`LockError::NoQuorum`] if too few voters are present. This is immediate if the node already knows,
     ///   and otherwise takes at most `message_timeout`.
     /// - [`LockError::CannotStart`] if the voters still refuse to form a cluster after `message_timeout`.

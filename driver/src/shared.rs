@@ -44,6 +44,8 @@ pub(crate) struct View {
     pub(crate) settled: bool,
     /// Whether the node has ever been ready while it had a quorum.
     pub(crate) was_ready_with_quorum: bool,
+    /// Whether the cluster is waiting for earlier leases to expire. Updated about once a second.
+    pub(crate) is_in_grace: bool,
     /// The configuration error that will keep this node from ever finding a member.
     pub(crate) misconfigured: Option<NotReady>,
     /// The driver's result, once it has stopped.

@@ -260,6 +260,7 @@ pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: LockError, queu
         // The request was waiting for the cluster, so the client must not conclude that another holder is
         // doing the work.
         Err(LockError::Timeout) => Problem::unanswered(health.problem.as_ref()),
+        Err(LockError::NotOpen) => Problem::of_lock(&LockError::NotOpen, cluster),
         info => {
             let holder = info.ok().as_ref().and_then(find_holder);
             Problem::of_refusal(&holder.unwrap_or(error), queueing, cluster)

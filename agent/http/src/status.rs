@@ -41,7 +41,8 @@ impl Ping {
             return result.is_answered;
         }
 
-        let is_answered = cluster.ping_coordinator(PING_LIMIT).await != Err(LockError::Timeout);
+        let answer = cluster.ping_coordinator(PING_LIMIT).await;
+        let is_answered = !matches!(answer, Err(LockError::Timeout | LockError::NotOpen));
         *last = Some(PingResult {
             ended_at: cluster.now(),
             is_answered,

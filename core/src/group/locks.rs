@@ -8,7 +8,7 @@
 use super::founding::Founding;
 use super::sightings::Sighting;
 use super::view::{View, view};
-use super::{Participant, Phase, plausible, relay, runs};
+use super::{Participant, Phase, plausible, relay, runs, status};
 use crate::base::{DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::{
@@ -308,6 +308,17 @@ impl Participant {
                 self.client.quorum_missing(cx.now, error, false, &mut actions);
             }
             self.client.handle_timeout(cx.now, &mut actions);
+
+            // The client cannot tell why a call has timed out: with a witness, there is no leader to answer it
+            // during the grace period.
+            for event in &mut actions.events {
+                if let LockEvent::Failed { error, .. } = event
+                    && *error == LockError::Timeout
+                    && status::is_in_grace(view, &self.reports)
+                {
+                    *error = LockError::NotOpen;
+                }
+            }
         }
 
         self.apply(cx, actions);

@@ -182,6 +182,11 @@ fn most_urgent(
     }
 }
 
+/// Returns whether the status shows the grace period as this node's problem.
+pub(super) fn is_in_grace(view: &View<'_>, reports: &Reports) -> bool {
+    most_urgent(witness::failure(view), problem(view, reports)) == Some(ConsensusProblem::Grace)
+}
+
 /// Returns the time until an earlier group's leases have ended, if locks are waiting for that.
 fn grace_left(view: &View<'_>) -> Option<Duration> {
     // Without fixed seats, the wait comes before the takeover rather than after the bootstrap.

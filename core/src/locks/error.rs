@@ -141,8 +141,12 @@ pub enum LockError {
         /// When the newest evicted run was planned.
         forgotten: WallTime,
     },
-    /// The group does not grant locks yet, because leases of an earlier group may still be valid.
-    #[error("the group does not grant locks yet: leases of an earlier group may still be valid")]
+    /// The cluster does not grant locks yet, because leases from before its start may still be valid. A call
+    /// that times out during this grace period fails with this error instead of [`Timeout`](Self::Timeout).
+    #[error(
+        "locks are not available yet: waiting about max_ttl for earlier leases to expire \
+         (see grace_left in the node's health for the time left)"
+    )]
     NotOpen,
     /// Too few voters are present to grant a lock.
     #[error("no quorum: too few voters are responding (have {answering}, need {needed})")]
@@ -160,7 +164,7 @@ pub enum LockError {
     #[error("locks are not configured on this node")]
     NotConfigured,
     /// The request was not granted or answered before its deadline.
-    #[error("not granted in time")]
+    #[error("timed out waiting for the lock or the coordinator")]
     Timeout,
     /// The application cancelled the request.
     #[error("cancelled before the coordinator replied")]

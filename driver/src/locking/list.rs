@@ -48,7 +48,8 @@ impl Cluster {
     ///
     /// # Errors
     /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
-    /// - [`LockError::Timeout`] if the cluster does not answer in time.
+    /// - [`LockError::Timeout`] if the cluster does not answer in time, or [`LockError::NotOpen`] if that is
+    ///   because it is still waiting for earlier leases to expire.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 lists and revocations in flight.
     /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
     ///
@@ -96,8 +97,8 @@ impl Cluster {
     /// revocations. Returns `false` if no holder has this token.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Closed`], the lock may
-    /// have been revoked anyway.
+    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`], [`LockError::NotOpen`] or
+    /// [`LockError::Closed`], the lock may have been revoked anyway.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lock may or may not be revoked.

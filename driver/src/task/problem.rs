@@ -115,6 +115,11 @@ impl ProblemLog {
         self.check_waiting_calls(&status, problem.as_ref(), now);
     }
 
+    /// Returns the problem that the last check found.
+    pub(super) const fn problem(&self) -> Option<&ConsensusProblem> {
+        self.problem.as_ref()
+    }
+
     /// Logs the group's problem if it has changed.
     fn check_problem(&mut self, status: &Status, problem: Option<&ConsensusProblem>) {
         if problem != self.problem.as_ref() {

@@ -3,7 +3,7 @@
 use super::joins::PendingJoins;
 use crate::log::EventLog;
 use crate::shared::{Shared, View};
-use quorate_core::{ClusterEvent, Duration, Instant, Node, NotReady};
+use quorate_core::{ClusterEvent, ConsensusProblem, Duration, Instant, Node, NotReady};
 
 /// Minimum time between two refreshes of the view's members, whose states change without an event.
 const COPY_INTERVAL: Duration = Duration::from_millis(500);
@@ -15,6 +15,7 @@ pub(crate) struct ViewUpdater {
     has_quorum: bool,
     ready: bool,
     settled: bool,
+    is_in_grace: bool,
     misconfigured: Option<NotReady>,
     copied_at: Instant,
     joins: PendingJoins,
@@ -27,6 +28,7 @@ impl ViewUpdater {
             has_quorum: view.has_quorum,
             ready: view.ready,
             settled: view.settled,
+            is_in_grace: view.is_in_grace,
             misconfigured: None,
             copied_at: now,
             joins: PendingJoins::default(),
@@ -75,6 +77,15 @@ impl ViewUpdater {
         if was_read {
             self.copied_at = now;
             shared.update(|view| view.members = node.members().map(|member| (member.id, member)).collect());
+        }
+    }
+
+    /// Publishes whether the cluster's current problem is the grace period.
+    pub(crate) fn set_grace(&mut self, shared: &Shared, problem: Option<&ConsensusProblem>) {
+        let is_in_grace = problem == Some(&ConsensusProblem::Grace);
+        if self.is_in_grace != is_in_grace {
+            self.is_in_grace = is_in_grace;
+            shared.update(|view| view.is_in_grace = is_in_grace);
         }
     }
 

@@ -167,6 +167,21 @@ pub(crate) struct Delivery {
     pub(crate) replica: Option<Arc<str>>,
 }
 
+impl Delivery {
+    /// Names the grace period as the cause if a request has found no holder in time, because no lock can have
+    /// one yet.
+    fn explain_timeout(self, cluster: &Cluster) -> Self {
+        let lacks_holder = matches!(
+            self.result,
+            Err(MessageError::NoHolder | MessageError::Lookup(LockError::Timeout))
+        );
+        if lacks_holder && cluster.handle.shared.view().is_in_grace {
+            return MessageError::Lookup(LockError::NotOpen).into();
+        }
+        self
+    }
+}
+
 impl From<MessageError> for Delivery {
     fn from(error: MessageError) -> Self {
         Self {
@@ -205,7 +220,7 @@ impl<Q, R> Topic<Q, R> {
                     // Box this large future, so that it does not inflate every request's future.
                     let lookup = Box::pin(cluster.within(time_left(), route.find(cluster, tried, &look_up)));
                     let Some(found) = lookup.await else {
-                        return failure;
+                        return failure.explain_timeout(cluster);
                     };
                     found
                 }
@@ -236,7 +251,7 @@ impl<Q, R> Topic<Q, R> {
             // would replace an error that is safe to retry.
             let pause = backoff.advance();
             if time_left() <= pause * 2 {
-                return attempt;
+                return attempt.explain_timeout(cluster);
             }
             if cluster.sleep(pause).await.is_err() {
                 return MessageError::Closed.into();

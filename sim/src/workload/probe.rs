@@ -95,7 +95,7 @@ impl Probe {
             LockEvent::Listed { id, .. }
             | LockEvent::Failed {
                 id,
-                error: LockError::Timeout,
+                error: LockError::Timeout | LockError::NotOpen,
                 ..
             } => self.open.retain(|&open| open != id),
             LockEvent::Failed { id, error, .. } if self.open.contains(&id) => {

@@ -1,10 +1,13 @@
 //! Leases and outages when most voters restart, and when there are too many voters.
 
+use crate::replicas::{Replicas, run};
 use crate::secs;
+use bytes::Bytes;
+use futures_lite::future::zip;
 use quorate_core::Locks;
 use quorate_sim::quorate::status::ConsensusProblem;
-use quorate_sim::quorate::{ClusterEvent, Config, LockError, LostReason, Role};
-use quorate_sim::{Duration, FaultKind, Host, HostSet, Instant, Sim};
+use quorate_sim::quorate::{ClusterEvent, Config, LockError, LostReason, MessageError, Role};
+use quorate_sim::{Duration, FaultKind, Host, HostSet, Instant, Sim, WITNESS, config};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
@@ -141,6 +144,25 @@ fn each_node_knows_time_until_locks_when_group_waits() {
 
     sim.run_for(secs(40));
     assert_eq!(sim.coverage()["checked"], 4);
+}
+
+/// There is no coordinator during this wait, so not even lists are answered.
+#[test]
+fn calls_name_grace_period_at_first_start_with_witness() {
+    run(async {
+        let replicas = Replicas::start(2, config().locks(Locks::witness(WITNESS))).await;
+        for cluster in [&replicas[0], &replicas[1]] {
+            let rooms = cluster.byte_topic("rooms").entities();
+            let request = Bytes::new();
+            let calls = zip(cluster.lock("a").try_acquire(), cluster.lock_info("a"));
+            let ((lock, info), reply) = zip(calls, rooms.request("a", &request)).await;
+
+            assert_eq!(lock.err(), Some(LockError::NotOpen));
+            assert_eq!(info.err(), Some(LockError::NotOpen));
+            assert_eq!(reply.unwrap_err().cause, MessageError::Lookup(LockError::NotOpen));
+            assert!(cluster.health().await.unwrap().grace_left.is_some());
+        }
+    });
 }
 
 /// The replacements have other addresses, so the survivor never learns that the old seats have ended.

@@ -206,7 +206,7 @@ impl LockChecker {
         self.take_query(node, id)?;
         match error {
             LockError::Cancelled => return self.confirm_release(node, id),
-            LockError::Timeout => self.tally.count(Situation::LockQueryTimedOut),
+            LockError::Timeout | LockError::NotOpen => self.tally.count(Situation::LockQueryTimedOut),
             _ => {}
         }
         Ok(())

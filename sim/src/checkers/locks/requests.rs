@@ -50,6 +50,10 @@ impl LockChecker {
 
         match error {
             LockError::Timeout | LockError::CannotStart(_) => self.check_timeout(world, node, id, &pending),
+            // A request that may wait is not refused during the grace period, but it can time out.
+            LockError::NotOpen if pending.request.wait.is_some_and(|wait| !wait.is_zero()) => {
+                self.check_timeout(world, node, id, &pending)
+            }
             LockError::Cancelled => self.confirm_release(node, id),
             _ => Ok(()),
         }

@@ -133,7 +133,7 @@ impl App for Client {
                 LockEvent::Listed { id, .. }
                 | LockEvent::Failed {
                     id,
-                    error: LockError::Timeout,
+                    error: LockError::Timeout | LockError::NotOpen,
                     ..
                 },
             ) => {

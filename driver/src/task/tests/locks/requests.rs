@@ -328,6 +328,39 @@ fn queries_time_out_without_leader() {
 }
 
 #[test]
+fn calls_that_time_out_in_grace_period_say_so() {
+    let mut node = TestNode::member_of(1);
+    let cluster = node.cluster.clone();
+    let wait = Duration::from_secs(2);
+    let topic = cluster.byte_topic("t").timeout(wait);
+    let request = Bytes::new();
+    let not_open = MessageError::Lookup(LockError::NotOpen);
+
+    let error = node.run(cluster.lock("k").wait(wait).acquire()).unwrap_err();
+    assert_eq!(error, LockError::NotOpen);
+
+    let job = cluster.job("j").wait(wait);
+    let run = job.once(cluster.system_time(), async |_| Ok::<(), ()>(()));
+    assert_eq!(node.run(run), Err(LockError::NotOpen.into()));
+
+    let election = cluster.elect("e");
+    assert_eq!(
+        node.run(election.request(&topic, &request)),
+        Err(not_open.clone())
+    );
+
+    let shards = cluster.shards("s", 1);
+    let error = node.run(shards.request(0, &topic, &request)).unwrap_err();
+    assert_eq!(error.cause, not_open);
+    assert!(error.to_string().contains("grace_left"), "{error}");
+
+    // Once locks are granted, a missing owner is reported as such.
+    drop(node.acquire("k"));
+    let error = node.run(shards.request(0, &topic, &request)).unwrap_err();
+    assert_eq!(error.cause, MessageError::NoHolder);
+}
+
+#[test]
 fn page_is_requested_again_after_cancellation_or_failure() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
