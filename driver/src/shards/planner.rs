@@ -21,7 +21,11 @@ const MAX_LIST_TIME: Duration = Duration::from_secs(2);
 /// How often a replica checks for lost replicas and lost locks. The check sends no messages.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time between two lists when no change is known.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+///
+/// These lists are only a last resort. The watch is repeated every second, so it makes up for a lost
+/// notification or a new coordinator by itself, and an owner that loses a shard requests it again. That leaves
+/// a shard whose lock has ended while its owner hangs, but still holds the replica lock.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// What each shard adds to [`IDLE_INTERVAL`].
 const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(5);
 /// With fewer shards per replica, some replicas have twice the load of others, or none at all.

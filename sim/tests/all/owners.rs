@@ -101,6 +101,44 @@ fn first_requests_cost_at_most_one_page_per_shard() {
 }
 
 #[test]
+fn idle_planner_lists_once_a_minute() {
+    run_with_pages(ms(1), async |pages| {
+        let replicas = Replicas::start(2, settings()).await;
+        for owner in 0..2 {
+            replicas.env.spawn(echo(rooms(&replicas[owner]).shards(4)));
+        }
+        replicas.env.sleep(secs(35)).await;
+
+        // Four shards fit into one page, and the coordinator's own lists are not counted.
+        pages.take();
+        replicas.env.sleep(secs(125)).await;
+        assert_eq!(pages.take().len(), 2);
+    });
+}
+
+/// The hung replica keeps its replica lock, so no watch reports this change.
+#[test]
+fn idle_planner_finds_shard_that_was_revoked_from_hung_owner() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let shards = |number: usize| replicas[number].shards("s", 2);
+        replicas.env.spawn(shards(0).run(|_, _| pending()));
+
+        // After this, the second replica's future is no longer polled.
+        let mut hung = Box::pin(shards(1).run(|_, _| pending()));
+        let _ = replicas.env.timeout(secs(40), hung.as_mut()).await;
+
+        let filter = LockFilter::new().key("s/*").owner(replicas[1].id());
+        let row = replicas[0].list_locks(filter).all().await.unwrap().remove(0);
+        replicas[0].revoke(row.token.unwrap()).await.unwrap();
+
+        replicas.env.sleep(row.ttl + secs(62)).await;
+        let info = replicas[0].lock_info(row.key).await.unwrap();
+        assert_eq!(info.holders[0].owner, replicas[0].id());
+    });
+}
+
+#[test]
 fn requests_for_shards_without_owner_share_one_list() {
     run_with_pages(ms(1), async |pages| {
         let replicas = Replicas::start(2, settings()).await;

@@ -12,8 +12,8 @@ use std::rc::Rc;
 const SHARDS: usize = 128;
 /// The time between two requests of one replica.
 const REQUEST_INTERVAL: Duration = ms(100);
-/// The time over which idle traffic is measured: two of the intervals at which a planner lists the shards.
-const IDLE_PERIOD: Duration = ms(21_280);
+/// The time over which idle traffic is measured: the interval at which an idle planner lists the shards.
+const IDLE_PERIOD: Duration = ms(60_640);
 
 /// What the test and its replicas share.
 #[derive(Default)]
