@@ -38,6 +38,7 @@ pub trait App {
 
 /// An application that records all events and messages.
 #[derive(Debug, Default)]
+#[non_exhaustive]
 pub struct Recorder {
     /// Events, with their true times.
     pub events: Vec<(Instant, Event)>,

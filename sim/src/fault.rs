@@ -598,6 +598,7 @@ impl FaultKind {
 
 /// A fault, with its start time and duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Fault {
     /// Start of the fault, counted from the start of the run.
     pub at: Duration,

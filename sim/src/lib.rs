@@ -76,7 +76,10 @@ pub use fault::{
 pub use frame::FrameType;
 pub use log::virtual_time;
 pub use network::{Captured, Link};
-pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent, Violation};
+pub use observe::Violation;
+/// What the checkers see of a run.
+#[doc(hidden)]
+pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 pub use program::{Env, Sleep, Start, Task};
 #[doc(no_inline)]
 pub use quorate_core::{
@@ -86,6 +89,7 @@ pub use quorate_core::{
 #[doc(no_inline)]
 pub use quorate_driver::{self as quorate, Cluster, PacketFilter, StartError};
 pub use recording::Recording;
+#[doc(hidden)]
 pub use recovery::{group_bound, recovery_bound};
 pub use report::{Report, RuleCount};
 /// The phases of a run, for `quorate-sim hostile` and quorate's own tests.

@@ -22,6 +22,7 @@ pub use validate::{Invalid, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, MAX_ZONES};
 
 /// The cryptography that simulated nodes use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Crypto {
     /// A keyed checksum that accepts and rejects the same datagrams. Opening a session is thousands of times
     /// faster.
@@ -36,6 +37,7 @@ pub enum Crypto {
 /// One message or request in 32 comes with a burst of 50 short messages or 3 requests of the maximum size.
 /// The rates here do not include bursts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Workload {
     /// Average number of messages per member and minute, at most 60,000.
     pub messages: u32,
@@ -51,6 +53,7 @@ pub struct Workload {
 
 /// Everything that determines a run. The same schedule gives the same run, byte for byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Schedule {
     /// The seed for all random choices that the schedule does not fix.
     pub seed: u64,

@@ -221,6 +221,7 @@ impl<A: App> Sim<A> {
     }
 
     /// Returns the number of datagrams delivered plus timers fired so far.
+    #[doc(hidden)]
     pub const fn handled(&self) -> u64 {
         self.handled
     }
@@ -237,11 +238,13 @@ impl<A: App> Sim<A> {
 
     /// Returns how often [`Cx::cover`](crate::Cx::cover) and [`Env::cover`](crate::Env::cover) were called so
     /// far, by name.
+    #[doc(hidden)]
     pub const fn coverage(&self) -> &BTreeMap<&'static str, u64> {
         &self.covered
     }
 
     /// Returns the first observer of this type.
+    #[doc(hidden)]
     pub fn observer<O: Observer>(&self) -> Option<&O> {
         self.observers
             .iter()
@@ -249,6 +252,7 @@ impl<A: App> Sim<A> {
     }
 
     /// Returns all observers.
+    #[doc(hidden)]
     pub fn into_observers(mut self) -> Vec<Box<dyn Observer>> {
         // `Drop` code can log too. As in a crash, the nodes go before their tasks.
         for index in (0..self.slots.len()).map(NodeIndex) {
@@ -269,6 +273,7 @@ impl<A: App> Sim<A> {
     ///
     /// # Panics
     /// Panics unless [`Builder::collect_violations`] is set.
+    #[doc(hidden)]
     pub fn violate(&mut self, source: &'static str, message: String) {
         self.report_violation(source, message);
     }

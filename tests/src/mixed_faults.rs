@@ -9,10 +9,8 @@ use quorate_sim::{Draw, Duration, Schedule};
 /// Runs one simulated minute of faults, and the recovery from them.
 fn run(seed: u64) {
     with_low_priority(|| {
-        let draw = Draw {
-            chaos: Duration::from_secs(60),
-            ..Draw::default()
-        };
+        let mut draw = Draw::default();
+        draw.chaos = Duration::from_secs(60);
         let report = quorate_sim::run(&Schedule::draw(seed, &draw), true);
         assert_eq!(report.violation, None, "cargo sim repro {seed} --minutes 1");
         assert!(!report.faults.is_empty(), "seed {seed} has no faults");

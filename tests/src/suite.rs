@@ -152,10 +152,8 @@ pub(crate) fn run_simulated(scenario: Scenario) {
         for seed in 0..seeds.unwrap_or(u64::MAX).clamp(1, 8) {
             let _guard = PrintSeedOnPanic(seed);
             // Real cryptography would take a third of the time, and the runs on real sockets already use it.
-            let schedule = Schedule {
-                crypto: Crypto::Simulated,
-                ..Schedule::calm(seed, 0)
-            };
+            let mut schedule = Schedule::calm(seed, 0);
+            schedule.crypto = Crypto::Simulated;
             let mut sim = Sim::builder().schedule(schedule).build_with(|_| Idle);
             sim.block_on(scenario(Runtime::Simulated));
         }

@@ -94,8 +94,8 @@ impl LockFilter {
     /// names the limit.
     #[must_use]
     pub fn metadata(mut self, name: &str, value: &str) -> Self {
-        self.check("name of metadata", name, 1);
-        self.check("value of metadata", value, 0);
+        self.check("metadata name", name, 1);
+        self.check("metadata value", value, 0);
 
         if let Some(name) = Key::new(name) {
             let pattern = value.into();

@@ -117,13 +117,13 @@ pub(crate) struct DrawArgs {
 
 impl DrawArgs {
     pub(crate) fn draw(&self) -> Draw {
-        Draw {
-            hosts: self.nodes.first..=self.nodes.last,
-            chaos: self.minutes.duration(),
-            kinds: self.faults,
-            loss: self.loss.map(|loss| loss.permille),
-            beyond: self.beyond,
-        }
+        let mut draw = Draw::default();
+        draw.hosts = self.nodes.first..=self.nodes.last;
+        draw.chaos = self.minutes.duration();
+        draw.kinds = self.faults;
+        draw.loss = self.loss.map(|loss| loss.permille);
+        draw.beyond = self.beyond;
+        draw
     }
 }
 

@@ -166,11 +166,10 @@ fn record(story: &Schedule, setting: Setting) -> anyhow::Result<Vec<ReceivedFram
 }
 
 fn with_setting(story: &Schedule, setting: Setting) -> Schedule {
-    Schedule {
-        cluster_size: if setting == Setting::ClusterSize { 3 } else { 0 },
-        witness: setting == Setting::Witness,
-        ..story.clone()
-    }
+    let mut schedule = story.clone();
+    schedule.cluster_size = if setting == Setting::ClusterSize { 3 } else { 0 };
+    schedule.witness = setting == Setting::Witness;
+    schedule
 }
 
 /// Returns the cases: the first frame of each shape, with each of its numbers replaced by absurd values.

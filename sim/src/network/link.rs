@@ -4,6 +4,7 @@ use quorate_core::Duration;
 
 /// The network's baseline delay, loss and duplication, which apply unless a fault overrides them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Link {
     /// Minimum delay. Each datagram draws its own delay uniformly, so that datagrams can overtake each other.
     pub min_delay: Duration,

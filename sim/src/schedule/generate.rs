@@ -26,6 +26,7 @@ const FEW_KINDS: usize = 4;
 
 /// Options for generating a random schedule with [`Schedule::draw`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Draw {
     /// Number of hosts, a range within 1 to 64. Default 2 to 7.
     pub hosts: RangeInclusive<usize>,

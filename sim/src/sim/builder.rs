@@ -110,6 +110,7 @@ impl Builder {
     }
 
     /// Adds an observer, which sees every event of the run.
+    #[doc(hidden)]
     pub fn observer(self, observer: impl Observer) -> Self {
         self.boxed_observer(Box::new(observer))
     }

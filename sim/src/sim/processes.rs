@@ -364,6 +364,7 @@ impl<A: App> Sim<A> {
     }
 
     /// Returns how often a timer has woken a process's node.
+    #[doc(hidden)]
     pub fn wakes(&self, index: NodeIndex) -> u64 {
         self.slots[index.0].wakes
     }

@@ -213,10 +213,8 @@ fn same_seed_gives_same_run() {
 fn members_leave_at_once_when_all_leave() {
     for seed in 0..40 {
         for hosts in [3, 5] {
-            let schedule = quorate_sim::Schedule {
-                cluster_size: hosts as u8,
-                ..quorate_sim::Schedule::calm(seed, hosts)
-            };
+            let mut schedule = quorate_sim::Schedule::calm(seed, hosts);
+            schedule.cluster_size = hosts as u8;
             let mut sim = Sim::builder().schedule(schedule).build();
             sim.run_for(Duration::from_secs(10));
 

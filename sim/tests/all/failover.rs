@@ -8,13 +8,11 @@ const SEEDS: std::ops::Range<u64> = 0..20;
 
 /// Starts three voters, and runs until their group is open.
 fn start(seed: u64, hints: bool) -> Stage {
-    let schedule = Schedule {
-        seed,
-        hosts: 0,
-        hints,
-        chaos: Duration::ZERO,
-        ..Schedule::default()
-    };
+    let mut schedule = Schedule::default();
+    schedule.seed = seed;
+    schedule.hosts = 0;
+    schedule.hints = hints;
+    schedule.chaos = Duration::ZERO;
     let mut sim = Stage::from(Sim::builder().schedule(schedule));
     for number in 0..3 {
         sim.join(named(number).max_ttl(secs(5)).lock_ttl(secs(5)));

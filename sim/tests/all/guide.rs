@@ -223,10 +223,8 @@ mod state_machine {
     fn every_replica_receives_ticks() {
         check(|seed| {
             let chaos = Duration::from_secs(20);
-            let options = Draw {
-                chaos,
-                ..Draw::default()
-            };
+            let mut options = Draw::default();
+            options.chaos = chaos;
             let builder = Sim::builder().schedule(Schedule::draw(seed, &options));
             let mut sim = builder.build_with(|_host| Counter::default());
 

@@ -26,10 +26,8 @@ impl App for ShortHolder {
 
 #[test]
 fn waiters_are_granted_lock_in_turn() {
-    let schedule = Schedule {
-        cluster_size: 3,
-        ..Schedule::calm(7, 3)
-    };
+    let mut schedule = Schedule::calm(7, 3);
+    schedule.cluster_size = 3;
     let mut sim = Stage::build(Sim::builder().schedule(schedule), |_| ShortHolder::default());
     sim.run_for(Duration::from_secs(40));
 
@@ -81,13 +79,11 @@ fn cluster_with_observers(max_ttl: Duration, observers: usize) -> Stage {
 }
 
 fn cluster_of(voters: u8, max_ttl: Duration, observers: usize, election_timeout: Duration) -> Stage {
-    let schedule = Schedule {
-        cluster_size: voters,
-        observers,
-        voters: true,
-        max_ttl,
-        ..Schedule::calm(7, usize::from(voters) + observers)
-    };
+    let mut schedule = Schedule::calm(7, usize::from(voters) + observers);
+    schedule.cluster_size = voters;
+    schedule.observers = observers;
+    schedule.voters = true;
+    schedule.max_ttl = max_ttl;
     let builder = Sim::builder().schedule(schedule);
     let mut sim = Stage::from(
         builder.config(move |_, config| config.tune(|tuning| tuning.election_timeout(election_timeout))),
@@ -150,11 +146,9 @@ fn client_reaches_leader_through_other_members() {
 /// the next waiter while it receives nothing.
 #[test]
 fn unreachable_learner_loses_lock_within_seconds() {
-    let schedule = Schedule {
-        witness: true,
-        max_ttl: Duration::from_secs(30),
-        ..Schedule::calm(1, 4)
-    };
+    let mut schedule = Schedule::calm(1, 4);
+    schedule.witness = true;
+    schedule.max_ttl = Duration::from_secs(30);
     let mut sim = Stage::from(Sim::builder().schedule(schedule));
     sim.run_for(Duration::from_secs(40));
 
@@ -682,11 +676,9 @@ fn early_observer_gets_locks_when_voters_start() {
 fn unseated_holder_keeps_lock_without_link_to_leader() {
     let mut tried = 0;
     for (seed, cut) in [(1, 0), (1, 1), (2, 0), (2, 1)] {
-        let schedule = Schedule {
-            witness: true,
-            max_ttl: Duration::from_secs(10),
-            ..Schedule::calm(seed, 4)
-        };
+        let mut schedule = Schedule::calm(seed, 4);
+        schedule.witness = true;
+        schedule.max_ttl = Duration::from_secs(10);
         let mut sim = Stage::from(Sim::builder().schedule(schedule));
         sim.run_for(Duration::from_secs(20));
 

@@ -55,12 +55,11 @@ fn schedule(seed: u64, hosts: usize, faults: &[(u64, u64, FaultKind)]) -> Schedu
         Fault::new(Duration::from_millis(at), Duration::from_millis(duration), kind)
     };
     let faults: Vec<_> = faults.iter().map(fault).collect();
-    Schedule {
-        cluster_size: u8::try_from(hosts).unwrap_or(0),
-        chaos: faults.iter().map(Fault::end).max().unwrap_or_default(),
-        faults,
-        ..Schedule::calm(seed, hosts)
-    }
+    let mut schedule = Schedule::calm(seed, hosts);
+    schedule.cluster_size = u8::try_from(hosts).unwrap_or(0);
+    schedule.chaos = faults.iter().map(Fault::end).max().unwrap_or_default();
+    schedule.faults = faults;
+    schedule
 }
 
 /// Runs a schedule. Returns its page, and the number of recorded items.

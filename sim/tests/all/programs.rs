@@ -121,11 +121,9 @@ fn full_topic_continues_after_its_sender_was_paused() {
 
 /// Runs a program that uses many functions, on a schedule that is drawn from a seed.
 fn busy(seed: u64) -> Report {
-    let draw = Draw {
-        hosts: 3..=5,
-        chaos: Duration::from_secs(60),
-        ..Draw::default()
-    };
+    let mut draw = Draw::default();
+    draw.hosts = 3..=5;
+    draw.chaos = Duration::from_secs(60);
     let schedule = Schedule::draw(seed, &draw);
     run_program(&schedule, || busy_program)
 }
@@ -236,10 +234,8 @@ fn future_that_nothing_can_wake_is_deadlock() {
 fn run_alone<F: Future<Output = ()> + 'static>(
     program: impl Fn(Cluster, Env) -> F + Copy + 'static,
 ) -> Option<String> {
-    let schedule = Schedule {
-        chaos: Duration::from_secs(5),
-        ..Schedule::calm(16, 1)
-    };
+    let mut schedule = Schedule::calm(16, 1);
+    schedule.chaos = Duration::from_secs(5);
     let violation = run_program(&schedule, || program).violation?;
     assert_eq!(violation.source, "determinism", "{violation}");
     Some(violation.message)
@@ -295,10 +291,8 @@ fn wakeup_from_another_thread_is_detected() {
 
 #[test]
 fn panic_is_reported_with_task_and_process() {
-    let schedule = Schedule {
-        chaos: Duration::from_secs(5),
-        ..Schedule::calm(1, 2)
-    };
+    let mut schedule = Schedule::calm(1, 2);
+    schedule.chaos = Duration::from_secs(5);
     let report = run_program(&schedule, || {
         |cluster, env: Env| async move {
             let task_env = env.clone();
@@ -358,10 +352,8 @@ const NEVER_WAITS: &str = "is in a busy loop";
 
 #[test]
 fn endless_task_is_detected() {
-    let schedule = Schedule {
-        chaos: Duration::from_secs(5),
-        ..Schedule::calm(1, 2)
-    };
+    let mut schedule = Schedule::calm(1, 2);
+    schedule.chaos = Duration::from_secs(5);
     let spin = || async {
         loop {
             futures_lite::future::yield_now().await;

@@ -204,11 +204,7 @@ fn slow_link_causes_no_handshake_storm() {
     let handshake_count = handshakes(&sim, &nodes);
     // The round trip takes longer than `probe_timeout`, which is 50 ms.
     let delay = Duration::from_millis(29);
-    sim.set_link(Link {
-        min_delay: delay,
-        max_delay: delay,
-        ..Link::default()
-    });
+    sim.set_link(Link::default().delay(delay, delay));
     sim.run_for(secs(20));
     assert_eq!(handshakes(&sim, &nodes) - handshake_count, 0);
 }

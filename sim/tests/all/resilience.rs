@@ -117,10 +117,8 @@ impl Service {
     fn new(seed: u64, hosts: usize) -> Self {
         let history = Rc::<RefCell<History>>::default();
         let shared = Rc::clone(&history);
-        let schedule = Schedule {
-            witness: true,
-            ..Schedule::calm(seed, hosts)
-        };
+        let mut schedule = Schedule::calm(seed, hosts);
+        schedule.witness = true;
         let builder = Sim::builder().schedule(schedule);
         let program = move |cluster, env| replica(Rc::clone(&shared), cluster, env);
         let mut sim = builder.program(program).build_with(|_| Idle);

@@ -86,14 +86,12 @@ struct Service {
 impl Service {
     /// Prepares a service with default settings and a witness, on a network with a round trip of 1 ms.
     fn new(topics: usize) -> Self {
-        let schedule = Schedule {
-            hosts: 0,
-            witness: true,
-            seeds: false,
-            by_name: false,
-            chaos: Duration::ZERO,
-            ..Schedule::default()
-        };
+        let mut schedule = Schedule::default();
+        schedule.hosts = 0;
+        schedule.witness = true;
+        schedule.seeds = false;
+        schedule.by_name = false;
+        schedule.chaos = Duration::ZERO;
         let link = Link::default().delay(Duration::from_micros(450), Duration::from_micros(550));
         let pages = Pages::default();
         let builder = Sim::builder()

@@ -28,10 +28,8 @@ fn run(cluster_size: u8, steps: Steps) {
 
 /// Runs the steps on a settled cluster, and then a minute in which nothing may go wrong. Returns the trace hash.
 fn run_once(cluster_size: u8, checkers: bool, steps: Steps) -> u64 {
-    let schedule = Schedule {
-        cluster_size,
-        ..Schedule::calm(0, NODES)
-    };
+    let mut schedule = Schedule::calm(0, NODES);
+    schedule.cluster_size = cluster_size;
     let builder = Sim::builder().schedule(schedule).checkers(checkers);
     let mut cluster = Stage::build(builder, |_| Contender::default());
     cluster.settle().unwrap();

@@ -50,10 +50,8 @@ async fn replica(cluster: Cluster, env: Env, world: Rc<World>) {
 #[test]
 fn no_cache_keeps_old_rows() {
     check(|seed| {
-        let draw = Draw {
-            chaos: CHAOS,
-            ..Draw::default()
-        };
+        let mut draw = Draw::default();
+        draw.chaos = CHAOS;
         let world = Rc::<World>::default();
         let shared = Rc::clone(&world);
         let mut sim = Sim::builder()

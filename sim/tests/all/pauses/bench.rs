@@ -63,12 +63,10 @@ impl Setup {
     /// Returns the builder of the cluster. It has no checkers, because they would take most of the time.
     pub(super) fn builder(self) -> Builder {
         let observers = usize::from(self.has_observer);
-        let schedule = Schedule {
-            observers,
-            hints: self.has_hints,
-            max_ttl: self.max_ttl,
-            ..Schedule::calm(self.seed, self.voters + observers)
-        };
+        let mut schedule = Schedule::calm(self.seed, self.voters + observers);
+        schedule.observers = observers;
+        schedule.hints = self.has_hints;
+        schedule.max_ttl = self.max_ttl;
         let voters = self.voters as u8;
         let builder = Sim::builder().schedule(schedule).checkers(false);
         builder.config(move |_, config| {

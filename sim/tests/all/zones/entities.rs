@@ -164,11 +164,9 @@ fn entities_survive_loss_of_most_of_large_cluster() {
 
 #[test]
 fn default_lease_outlasts_election_between_regions() {
-    let link = Link {
-        min_delay: ms(38),
-        max_delay: ms(42),
-        ..Link::default()
-    };
+    let mut link = Link::default();
+    link.min_delay = ms(38);
+    link.max_delay = ms(42);
 
     for seed in 0..8 {
         let mut service = Service::start(seed, [1, 1, 1], settings().wan_timings(), link);

@@ -104,14 +104,14 @@ fn rows_meet_all_conditions_of_filter() {
     assert_eq!(error(LockFilter::new().key("")), pattern_error("key", 0, 1));
     let long = "*".repeat(256);
     assert_eq!(error(LockFilter::new().key(&long)), pattern_error("key", 256, 1));
-    let value = "value of metadata";
+    let value = "metadata value";
     assert_eq!(
         error(LockFilter::new().metadata("on", &long)),
         pattern_error(value, 256, 0)
     );
     assert_eq!(
         error(LockFilter::new().metadata("", "")),
-        pattern_error("name of metadata", 0, 1)
+        pattern_error("metadata name", 0, 1)
     );
 
     // The tokens are 101, 202 and 303, and so are the remaining milliseconds.

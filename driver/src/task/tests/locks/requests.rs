@@ -344,10 +344,8 @@ fn calls_that_time_out_in_grace_period_say_so() {
     assert_eq!(node.run(run), Err(LockError::NotOpen.into()));
 
     let election = cluster.elect("e");
-    assert_eq!(
-        node.run(election.request(&topic, &request)),
-        Err(not_open.clone())
-    );
+    let error = node.run(election.request(&topic, &request)).unwrap_err();
+    assert_eq!(error.cause, not_open);
 
     let shards = cluster.shards("s", 1);
     let error = node.run(shards.request(0, &topic, &request)).unwrap_err();
