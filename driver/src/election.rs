@@ -3,8 +3,6 @@
 
 mod candidacy;
 
-#[cfg(doc)]
-use crate::MessageError;
 use crate::cluster::Cluster;
 use crate::error::{Closed, Holder, LockError, RequestError, WorkError};
 use crate::locking::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
@@ -203,9 +201,29 @@ impl Election {
     ///
     /// The election and its clones cache the leader, so only their first request needs an extra round trip.
     ///
+    /// After a crash, there is no leader until the old one's lease has [expired](Self::ttl). To ride that
+    /// out, raise the topic's timeout, or retry:
+    ///
+    /// ```no_run
+    /// # use quorate_driver as quorate;
+    /// # async fn example(cluster: quorate::Cluster, ids: quorate::Topic<(), u64>) -> Result<u64, Box<dyn std::error::Error>> {
+    /// let election = cluster.elect("ids");
+    /// loop {
+    ///     let error = match election.request(&ids, &()).await {
+    ///         Ok(id) => return Ok(id),
+    ///         Err(error) => error,
+    ///     };
+    ///     match error.retry_after() {
+    ///         Some(delay) if !error.may_have_run() => cluster.sleep(delay).await?,
+    ///         _ => return Err(error.into()),
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    ///
     /// # Errors
-    /// A [`RequestError`] whose cause is [`MessageError::NoHolder`], [`MessageError::Lookup`], or one of the
-    /// errors of [`Topic::request`].
+    /// A [`RequestError`] whose cause is [`MessageError::NoHolder`](crate::MessageError::NoHolder),
+    /// [`MessageError::Lookup`](crate::MessageError::Lookup), or one of the errors of [`Topic::request`].
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].

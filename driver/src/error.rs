@@ -106,12 +106,12 @@ pub enum DriverError {
     #[error("the UDP socket failed permanently: {0}")]
     Socket(Arc<io::Error>),
     /// The driver's task was dropped: its runtime was shut down, or the task panicked.
-    #[error("the node panicked, or its runtime was shut down")]
+    #[error("the runtime ended before `Cluster::shutdown` was called, or the node panicked")]
     Aborted,
 }
 
 /// A lock was not acquired, is no longer held, or could not be looked up.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
     /// The lock is held or has waiters, and the request was not allowed to wait.
@@ -179,8 +179,12 @@ pub enum LockError {
     /// An argument is out of range. The text names the argument, its value and the allowed range.
     #[error("{0}")]
     Invalid(String),
-    /// [Locks](crate::Locks) are not configured on this node.
-    #[error("locks are not configured on this node: set QUORATE_WITNESS or Config::locks")]
+    /// [Locks](crate::Locks) are not configured on this node. Set `QUORATE_WITNESS`, `QUORATE_VOTERS` or
+    /// `QUORATE_CLUSTER_SIZE`, or call [`Config::locks`](crate::Config::locks()).
+    #[error(
+        "locks are not configured on this node: set QUORATE_WITNESS, QUORATE_VOTERS or QUORATE_CLUSTER_SIZE, \
+         or call `Config::locks`"
+    )]
     NotConfigured,
     /// The lock was lost. Another holder may have it now.
     #[error("the lock was lost: {0}")]
@@ -196,6 +200,31 @@ pub enum LockError {
     /// The node is leaving the cluster or has left it.
     #[error("{}", Closed)]
     Closed,
+}
+
+/// Prints the variant's name and the message, because this is what users see when `main` returns the error.
+impl std::fmt::Debug for LockError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let name = match self {
+            Self::Held { .. } => "Held",
+            Self::Timeout => "Timeout",
+            Self::NoQuorum { .. } => "NoQuorum",
+            Self::CannotStart(_) => "CannotStart",
+            Self::NotOpen => "NotOpen",
+            Self::TooManyWaiters(_) => "TooManyWaiters",
+            Self::TableFull => "TableFull",
+            Self::TooManyRequests => "TooManyRequests",
+            Self::OtherCapacity(_) => "OtherCapacity",
+            Self::OtherShardCount { .. } => "OtherShardCount",
+            Self::Invalid(_) => "Invalid",
+            Self::NotConfigured => "NotConfigured",
+            Self::Lost(_) => "Lost",
+            Self::Released => "Released",
+            Self::Unconfirmed => "Unconfirmed",
+            Self::Closed => "Closed",
+        };
+        write!(f, "{name}: {self}")
+    }
 }
 
 impl LockError {
@@ -655,6 +684,9 @@ impl std::fmt::Display for RequestError {
         f.write_str(" failed: ")?;
 
         match &self.cause {
+            MessageError::NoHolder if self.holder == Holder::Leader => f.write_str(
+                "timed out waiting for a leader; after a crash, the old leader's lease has to expire first",
+            ),
             MessageError::NoHolder => write!(f, "timed out while no replica was running the {subject}"),
             // These two errors can also end a subscription that has already delivered values.
             MessageError::Dropped if self.key.is_some() => f.write_str(
@@ -726,6 +758,15 @@ mod tests {
 
         assert_eq!(LockError::from(Refusal::Leaving), LockError::Closed);
         assert_eq!(WorkError::Lost(LostReason::Expired).retry_after(), None);
+    }
+
+    #[test]
+    fn error_from_main_names_the_missing_setting() {
+        let text = format!("{:?}", WorkError::from(LockError::NotConfigured));
+        assert!(
+            text.contains("NotConfigured") && text.contains("QUORATE_WITNESS"),
+            "{text}"
+        );
     }
 
     #[test]

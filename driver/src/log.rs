@@ -51,7 +51,8 @@ pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
     let locks = config.locks.mode();
     let witness = config.locks.witness_url().map(WitnessUrl::name);
     let zone = Some(config.zone.as_str()).filter(|zone| !zone.is_empty());
-    info!(target: CLUSTER, %node, name, %addr, cluster_name, zone, %role, %locks, witness, "node starting");
+    let seeds = &config.seeds;
+    info!(target: CLUSTER, %node, name, %addr, cluster_name, zone, %role, %locks, witness, ?seeds, "node starting");
 
     if locks == LockMode::Alone {
         warn!(target: CLUSTER, %node, "running standalone: locks are exclusive only within this process");
@@ -164,7 +165,9 @@ fn cluster_event(own: &Node, coordinator: Option<NodeId>, event: &ClusterEvent) 
             }
         }
         ClusterEvent::QuarantineEnded { id, .. } => log!(info, peer = %id, "peer is no longer excluded"),
-        ClusterEvent::UnknownKey { addr, key, .. } => log!(warn, %addr, %key, "peer is using an unknown key"),
+        ClusterEvent::UnknownKey { addr, key, .. } => {
+            log!(warn, %addr, key_id = %key, "peer is using an unknown key")
+        }
         ClusterEvent::NotReady(reason) => log!(warn, %reason, "node is not ready"),
         ClusterEvent::Rejected { addr, reason, .. } => log!(warn, %addr, %reason, "peer rejected this node"),
 

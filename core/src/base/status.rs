@@ -558,8 +558,8 @@ pub struct LockCounts {
 pub enum ConsensusProblem {
     /// Too few eligible nodes are ready to form a cluster.
     #[error(
-        "too few eligible nodes are ready to form a cluster ({ready} of {needed}); start more, or check \
-         that they can reach each other"
+        "too few eligible nodes are ready to form a cluster (have {ready}, need {needed}); start more, \
+         or check the seeds and the network"
     )]
     #[non_exhaustive]
     TooFewVoters {

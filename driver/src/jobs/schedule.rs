@@ -24,7 +24,7 @@ enum Kind {
 }
 
 /// Why a schedule is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {
     /// A cron expression is invalid, or matches no date.
@@ -42,6 +42,13 @@ pub enum ScheduleError {
     /// No time zone has this name.
     #[error("unknown time zone {0:?}; use an IANA name such as \"Europe/Berlin\" or \"UTC\"")]
     TimeZone(String),
+}
+
+/// Prints the same text as `Display`, because this is what users see when `main` returns the error.
+impl std::fmt::Debug for ScheduleError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(self, f)
+    }
 }
 
 impl From<Duration> for Schedule {

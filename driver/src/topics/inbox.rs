@@ -1,8 +1,6 @@
 //! The inbox, through which the holder of a lock takes its requests.
 
 use super::{Caller, Format, Topic};
-#[cfg(doc)]
-use crate::MessageError;
 use crate::locking::{Borrower, Lease};
 use crate::log::MESSAGES;
 use crate::mailbox::{Mailbox, Responder};
@@ -88,7 +86,7 @@ impl<Q, R> Topic<Q, R> {
 /// inboxes on a node 64 times `window_bytes`, or less while other topics have a backlog too. Each request counts
 /// as its size plus 256 bytes. While half of the topic's share is in use, or 32,768 of its requests are waiting,
 /// only inboxes that hold less than 2 KiB accept more. A request that does not fit fails immediately with
-/// [`MessageError::Full`].
+/// [`MessageError::Full`](crate::MessageError::Full).
 ///
 /// A request is removed from the inbox when it has [waited too long](Topic#overload), or when its caller
 /// drops the future.
@@ -165,7 +163,8 @@ impl<Q, R> Inbox<Q, R> {
     /// applies to the inbox of a shard or a leader, and to an entity's inbox that has outlived its instance
     /// in another task.
     ///
-    /// A request that cannot be decoded fails with [`MessageError::BadRequest`], and is logged and skipped.
+    /// A request that cannot be decoded fails with
+    /// [`MessageError::BadRequest`](crate::MessageError::BadRequest), and is logged and skipped.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no request.
@@ -322,7 +321,8 @@ impl Drop for InstanceGuard {
 /// You can keep it for later, or pass it to another task or thread. To accept a subscription, pass it to
 /// [`Subscribers::add`](crate::Subscribers::add).
 ///
-/// If it is dropped, or if the work ends before it is sent, the caller gets [`MessageError::Dropped`].
+/// If it is dropped, or if the work ends before it is sent, the caller gets
+/// [`MessageError::Dropped`](crate::MessageError::Dropped).
 #[must_use = "the request fails if its reply is dropped"]
 pub struct Reply<R> {
     pub(super) responder: Responder,
@@ -341,7 +341,7 @@ impl<R> Reply<R> {
     /// Sends the reply without waiting. The value is discarded if the work has ended or the lock is not held.
     ///
     /// If the value cannot be encoded, or is larger than `max_message_size`, the caller gets
-    /// [`MessageError::BadReply`].
+    /// [`MessageError::BadReply`](crate::MessageError::BadReply).
     pub fn send(self, value: R) {
         let reply = self.format.write_reply(&value);
 

@@ -1,8 +1,6 @@
 //! Runs the handlers of a topic.
 
 use super::{Format, Topic};
-#[cfg(doc)]
-use crate::MessageError;
 use crate::error::WorkError;
 use crate::mailbox::{Mailbox, Responder};
 use crate::shared::concurrent::{Tasks, catch_panic, unless};
@@ -35,29 +33,31 @@ impl<Q, R> Topic<Q, R> {
     ///
     /// The topic is served as soon as you call this method, even before the future is polled. Call it right
     /// after starting the node: messages from other nodes wait for it during the first second, and fail with
-    /// [`MessageError::NotServed`] after that.
+    /// [`MessageError::NotServed`](crate::MessageError::NotServed) after that.
     ///
     /// Handlers start in order of arrival. They run concurrently in the task that polls this future, so they
     /// must not block. If a handler returns an error or panics, only its own request fails, with the text of
     /// the error or panic. A request that has waited too long is [refused](Topic#overload).
     ///
     /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. Once
-    /// all work under locks has ended, other nodes get [`MessageError::NotServed`].
+    /// all work under locks has ended, other nodes get
+    /// [`MessageError::NotServed`](crate::MessageError::NotServed).
     ///
     /// # Errors
     /// Fails immediately with [`WorkError::Invalid`] if the name's length is out of range, or if this node
     /// already serves the topic.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the running handlers, whose callers get [`MessageError::Dropped`]. The
-    /// callers of waiting requests get [`MessageError::NotServed`], and waiting messages are logged.
+    /// Dropping the future drops the running handlers, whose callers get
+    /// [`MessageError::Dropped`](crate::MessageError::Dropped). The callers of waiting requests get
+    /// [`MessageError::NotServed`](crate::MessageError::NotServed), and waiting messages are logged.
     ///
     /// # Limits
     /// The topic's queue holds `message_queue_size` (256) messages, totalling at most eight times
     /// `window_bytes` (8 MiB). Further senders wait. Requests are bounded by their senders'
     /// [windows](Topic#limits). The replies to one node that are waiting for the network may total 64 times
     /// `window_bytes`, or less while other nodes have a backlog too. Beyond that, its callers get
-    /// [`MessageError::BadReply`].
+    /// [`MessageError::BadReply`](crate::MessageError::BadReply).
     pub fn serve<H, F>(&self, mut handler: H) -> impl Future<Output = Result<(), WorkError>> + use<H, F, Q, R>
     where
         H: FnMut(Q, Caller) -> F,

@@ -1,8 +1,6 @@
 //! The sending end of subscriptions.
 
 use super::{Format, Reply};
-#[cfg(doc)]
-use crate::MessageError;
 use crate::locking::Lease;
 use crate::log::MESSAGES;
 use crate::mailbox::{Departures, Mailbox};
@@ -46,9 +44,10 @@ pub struct SubscriberId(ReplyTo);
 /// }
 /// ```
 ///
-/// All streams end with [`MessageError::Dropped`] when this value is dropped, when the instance ends, or when
-/// its lease ends or is suspended. Once the instance has been asked to save because its shard is moving, they
-/// end with [`MessageError::Moved`] instead. The node ends them even if the instance is blocked.
+/// All streams end with [`MessageError::Dropped`](crate::MessageError::Dropped) when this value is dropped,
+/// when the instance ends, or when its lease ends or is suspended. Once the instance has been asked to save
+/// because its shard is moving, they end with [`MessageError::Moved`](crate::MessageError::Moved) instead.
+/// The node ends them even if the instance is blocked.
 ///
 /// An instance that has a subscriber is never idle.
 ///
@@ -129,7 +128,8 @@ impl<R> Subscribers<R> {
     ///
     /// A caller that used [`request`](crate::Entities::request) gets the value as its reply, and does not
     /// stay subscribed. If the value cannot be encoded, or is larger than `max_message_size`, the caller gets
-    /// [`MessageError::BadReply`]. In both cases, the returned id is that of a subscriber who has left.
+    /// [`MessageError::BadReply`](crate::MessageError::BadReply). In both cases, the returned id is that of a
+    /// subscriber who has left.
     pub fn add(&mut self, reply: Reply<R>, first: &R) -> SubscriberId {
         let request = reply.responder.request();
 
@@ -184,7 +184,8 @@ impl<R> Subscribers<R> {
     /// Sends a value to all subscribers. Does not wait.
     ///
     /// The value is encoded only once. A reply that is sent afterwards may overtake it. If the value cannot
-    /// be encoded, or is larger than `max_message_size`, all streams end with [`MessageError::BadReply`].
+    /// be encoded, or is larger than `max_message_size`, all streams end with
+    /// [`MessageError::BadReply`](crate::MessageError::BadReply).
     pub fn send(&self, value: &R) {
         for set in &self.sets {
             if set.len() > 0 {
@@ -197,7 +198,8 @@ impl<R> Subscribers<R> {
     /// Sends a value to one subscriber, in order with the values from [`send`](Self::send). Does not wait.
     ///
     /// Does nothing if the subscriber has left, or belongs to another set. If the value cannot be encoded, or
-    /// is larger than `max_message_size`, only this subscriber's stream ends with [`MessageError::BadReply`].
+    /// is larger than `max_message_size`, only this subscriber's stream ends with
+    /// [`MessageError::BadReply`](crate::MessageError::BadReply).
     pub fn send_to(&self, subscriber: SubscriberId, value: &R) {
         let SubscriberId(to) = subscriber;
         if let Some(set) = self.sets.iter().find(|set| set.mailbox.has_stream(set.id, to)) {

@@ -732,30 +732,33 @@ fn two_groups_become_one_when_they_meet() {
             "seed {seed}: one group yields"
         );
 
-        let reasons = |node: NodeIndex| {
-            let events = cluster.events(node).iter();
-            let mut reasons = events.filter_map(|(_, event)| match event {
+        // The leader of the group that yields can win a voter back for a moment, so a voter may abandon that
+        // group twice.
+        let first_reason = |node: NodeIndex| {
+            cluster.events(node).iter().find_map(|(_, event)| match event {
                 Event::Cluster(ClusterEvent::GroupAbandoned { reason, .. }) => Some(*reason),
                 _ => None,
-            });
-            (reasons.next(), reasons.next())
+            })
         };
-        let yielded: Vec<_> = cluster.voters().into_iter().map(reasons).collect();
+        let yielded: Vec<_> = cluster.voters().into_iter().filter_map(first_reason).collect();
+
         // Once two voters have abandoned their group, the third no longer has a quorum.
-        let conflict = yielded
-            .iter()
-            .filter(|&&it| it == (Some(AbandonReason::Conflict), None))
-            .count();
-        let alone = yielded
-            .iter()
-            .filter(|&&it| it == (Some(AbandonReason::Superseded), None))
-            .count();
+        let count = |reason| yielded.iter().filter(|&&it| it == reason).count();
+        let conflict = count(AbandonReason::Conflict);
+        let alone = count(AbandonReason::Superseded);
         assert!(conflict >= 2 && conflict + alone == 3, "seed {seed}: {yielded:?}");
 
         assert!(cluster.run_until(secs(1), is_open), "seed {seed}");
         let group = Some(current_group(&cluster));
         let survivor = if group == ours.0 { ours } else { theirs };
         assert_eq!(group, survivor.0);
+        for node in cluster.voters() {
+            for (_, event) in cluster.events(node) {
+                if let Event::Cluster(ClusterEvent::GroupAbandoned { group, .. }) = event {
+                    assert_ne!(Some(*group), survivor.0, "seed {seed}: {node}");
+                }
+            }
+        }
         assert!(token(&mut cluster) > survivor.1, "seed {seed}");
     }
 }

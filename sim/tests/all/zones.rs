@@ -329,6 +329,9 @@ fn replicas_without_zone_count_as_one_zone_and_cause_warning() {
 
     // An observer never votes, so it needs no zone.
     cluster.sim.join(settings().role(Role::Observer));
+
+    // Its only seed is about to leave, so let it meet the others first.
+    cluster.sim.run_for(secs(1));
     for node in unlabelled {
         cluster.leave(node);
     }

@@ -215,7 +215,7 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
             job().backoff(MINUTE, MINUTE / 2),
             "maximum backoff must be at least 60s, got 30s",
         ),
-        (nodes[0].job("").every(MINUTE), "key has 0 bytes"),
+        (nodes[0].job("").every(MINUTE), "key must be 1 to 255 bytes long"),
     ] {
         let error = error_of(job).await.to_string();
         assert!(error.contains(text), "{error}");

@@ -217,8 +217,8 @@ impl Config {
         // Every cluster needs a key or `insecure`, so no replica's config gets past this.
         if !matches!(self.security, Security::Unset) {
             let allowed = "unset when running alone (QUORATE_ALONE or `Locks::alone`), where locks are \
-                local to one process. To run a cluster, set QUORATE_WITNESS instead; to run alone, unset \
-                QUORATE_KEY, QUORATE_KEY_FILE and QUORATE_INSECURE";
+                local to one process. To run a cluster, set QUORATE_WITNESS or QUORATE_CLUSTER_SIZE instead; \
+                to run alone, unset QUORATE_KEY, QUORATE_KEY_FILE and QUORATE_INSECURE";
             faults.add("security", format_args!("(set)"), allowed);
         }
 
