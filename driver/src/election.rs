@@ -4,7 +4,7 @@
 mod candidacy;
 
 use crate::cluster::Cluster;
-use crate::error::{Closed, Holder, LockError, RequestError, WorkError};
+use crate::error::{Closed, Destination, Holder, LockError, RequestError, WorkError};
 use crate::locking::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::log::{LOCKS, warn_limited, with_sources};
 use crate::mailbox::Endpoint;
@@ -246,12 +246,14 @@ impl Election {
 
             let reply = delivery.result.and_then(|(reply, _)| topic.read_reply(reply));
             reply.map_err(|cause| RequestError {
-                lock: self.key.as_str().into(),
-                topic: String::from_utf8_lossy(topic.name()).into(),
-                key: None,
-                replica: delivery.replica.as_deref().map(Box::from),
                 cause,
-                holder: Holder::Leader,
+                destination: Box::new(Destination {
+                    holder: Holder::Leader,
+                    lock: self.key.clone(),
+                    topic: String::from_utf8_lossy(topic.name()).into(),
+                    key: None,
+                    replica: delivery.replica,
+                }),
             })
         }
     }

@@ -625,18 +625,20 @@ impl From<DeliveryError> for MessageError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RequestError {
-    /// The lock whose holder the request was for. That is an election's key, or the name of a shard set
-    /// followed by the shard's number or name, as in `tenants/acme` or `entities:rooms/7`.
-    pub lock: Box<str>,
-    /// The topic of the request.
-    pub topic: Box<str>,
-    /// The entity's key, or `None` if the request was for a leader or a shard.
-    pub key: Option<Box<str>>,
-    /// The `name` or id of the replica that the last attempt went to. `None` if no holder was found.
-    pub replica: Option<Box<str>>,
     /// The cause of the failure.
     pub cause: MessageError,
+    /// Boxed to keep results small.
+    pub(crate) destination: Box<Destination>,
+}
+
+/// Where a failed request was going.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Destination {
     pub(crate) holder: Holder,
+    pub(crate) lock: String,
+    pub(crate) topic: String,
+    pub(crate) key: Option<Box<str>>,
+    pub(crate) replica: Option<Arc<str>>,
 }
 
 /// What holds the lock that a request was addressed to. An entity's requests go to its shard.
@@ -647,6 +649,28 @@ pub(crate) enum Holder {
 }
 
 impl RequestError {
+    /// Returns the lock whose holder the request was for. That is an election's key, or the name of a shard
+    /// set followed by the shard's number or name, as in `tenants/acme` or `entities:rooms/7`.
+    pub fn lock(&self) -> &str {
+        &self.destination.lock
+    }
+
+    /// Returns the request's topic.
+    pub fn topic(&self) -> &str {
+        &self.destination.topic
+    }
+
+    /// Returns the entity's key, or `None` if the request was for a leader or a shard.
+    pub fn key(&self) -> Option<&str> {
+        self.destination.key.as_deref()
+    }
+
+    /// Returns the `name` or id of the replica that the last attempt went to, or `None` if no holder was
+    /// found.
+    pub fn replica(&self) -> Option<&str> {
+        self.destination.replica.as_deref()
+    }
+
     /// Returns whether the leader, the shard or the entity may have taken the request. If not, it is safe to
     /// retry.
     pub const fn may_have_run(&self) -> bool {
@@ -664,32 +688,32 @@ impl RequestError {
 
 impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let subject = match (&self.key, self.holder) {
+        let subject = match (self.key(), self.destination.holder) {
             (Some(key), _) => {
-                write!(f, "request to entity {key:?} of topic {:?}", self.topic)?;
+                write!(f, "request to entity {key:?} of topic {:?}", self.topic())?;
                 "entity"
             }
             (None, Holder::Shard) => {
-                write!(f, "request to shard {:?}", self.lock)?;
+                write!(f, "request to shard {:?}", self.lock())?;
                 "shard"
             }
             (None, Holder::Leader) => {
-                write!(f, "request to the leader of {:?}", self.lock)?;
+                write!(f, "request to the leader of {:?}", self.lock())?;
                 "leader"
             }
         };
-        if let Some(replica) = &self.replica {
+        if let Some(replica) = self.replica() {
             write!(f, " on replica {replica:?}")?;
         }
         f.write_str(" failed: ")?;
 
         match &self.cause {
-            MessageError::NoHolder if self.holder == Holder::Leader => f.write_str(
+            MessageError::NoHolder if self.destination.holder == Holder::Leader => f.write_str(
                 "timed out waiting for a leader; after a crash, the old leader's lease has to expire first",
             ),
             MessageError::NoHolder => write!(f, "timed out while no replica was running the {subject}"),
             // These two errors can also end a subscription that has already delivered values.
-            MessageError::Dropped if self.key.is_some() => f.write_str(
+            MessageError::Dropped if self.key().is_some() => f.write_str(
                 "the instance took the request, but then ended, lost its lease or dropped the reply",
             ),
             MessageError::Disconnected => f.write_str("the replica disconnected"),

@@ -66,7 +66,10 @@ impl<E: fmt::Display> Outcome for Result<(), E> {
 ///
 /// check(|seed| {
 ///     let chaos = Duration::from_secs(10);
-///     let schedule = Schedule::draw(seed, &Draw { chaos, ..Draw::default() });
+///     let mut options = Draw::default();
+///     options.chaos = chaos;
+///
+///     let schedule = Schedule::draw(seed, &options);
 ///     let mut sim = Sim::builder().schedule(schedule).build();
 ///     sim.run_for(chaos);
 ///     sim.heal();

@@ -1,7 +1,7 @@
 //! Sends requests and subscriptions to the owners of shards.
 
 use super::ShardSet;
-use crate::error::{Holder, MessageError, RequestError};
+use crate::error::{Destination, Holder, MessageError, RequestError};
 use crate::topics::{Delivery, Subscription, Topic};
 use quorate_core::{MessageKind, NewMessage};
 
@@ -73,13 +73,13 @@ impl ShardCall {
     }
 
     fn error<Q, R>(&self, topic: &Topic<Q, R>, cause: MessageError) -> RequestError {
-        RequestError {
-            lock: self.lock.as_str().into(),
+        let destination = Box::new(Destination {
+            holder: Holder::Shard,
+            lock: self.lock.clone(),
             topic: String::from_utf8_lossy(topic.name()).into(),
             key: self.entity.clone(),
-            replica: self.delivery.replica.as_deref().map(Box::from),
-            cause,
-            holder: Holder::Shard,
-        }
+            replica: self.delivery.replica.clone(),
+        });
+        RequestError { cause, destination }
     }
 }

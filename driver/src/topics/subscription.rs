@@ -30,7 +30,7 @@ pub struct Subscription<R> {
     rest: Option<Values>,
     format: Format<R>,
     /// The template for the error that ends the stream. Only its cause is replaced.
-    error: Box<RequestError>,
+    error: RequestError,
     cluster: Cluster,
     budget: StreamBudget,
 }
@@ -46,7 +46,7 @@ impl<R> Subscription<R> {
             first: Some(first),
             rest,
             format: topic.replies,
-            error: Box::new(error),
+            error,
             cluster: topic.cluster.clone(),
             budget: StreamBudget::new(&topic.cluster.handle.shared),
         }
@@ -91,7 +91,7 @@ impl<R> Stream for Subscription<R> {
 
                 let error = RequestError {
                     cause,
-                    ..(*self.error).clone()
+                    ..self.error.clone()
                 };
                 Poll::Ready(Some(Err(error)))
             }
@@ -102,8 +102,8 @@ impl<R> Stream for Subscription<R> {
 impl<R> fmt::Debug for Subscription<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Subscription")
-            .field("topic", &self.error.topic)
-            .field("key", &self.error.key)
+            .field("topic", &self.error.topic())
+            .field("key", &self.error.key())
             .finish_non_exhaustive()
     }
 }

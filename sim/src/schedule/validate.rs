@@ -117,13 +117,14 @@ impl Schedule {
     /// ```
     /// use quorate_sim::{Draw, Duration, Schedule};
     ///
+    /// let mut options = Draw::default();
+    /// options.hosts = 3..=5;
+    ///
     /// for seed in 0..50 {
-    ///     let schedule = Schedule {
-    ///         cluster_size: 5,
-    ///         witness: false,
-    ///         chaos: Duration::from_secs(30),
-    ///         ..Schedule::draw(seed, &Draw { hosts: 3..=5, ..Draw::default() })
-    ///     };
+    ///     let mut schedule = Schedule::draw(seed, &options);
+    ///     schedule.cluster_size = 5;
+    ///     schedule.witness = false;
+    ///     schedule.chaos = Duration::from_secs(30);
     ///     assert_eq!(schedule.without_invalid_faults().validate(), Ok(()));
     /// }
     /// ```

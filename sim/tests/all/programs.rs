@@ -266,7 +266,7 @@ fn real_time_and_randomness_are_detected() {
             env.sleep(Duration::from_millis(*number)).await;
         }
     });
-    assert!(map.is_some_and(|message| message.contains("unordered map")));
+    assert!(map.is_some_and(|message| message.contains("hash map")));
 }
 
 #[test]

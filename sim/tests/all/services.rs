@@ -414,7 +414,10 @@ fn select_repeats_only_when_tokio_has_seed() {
 fn invalid_settings_are_refused() {
     let refusal = |simulation: Simulation| {
         let test = AssertUnwindSafe(|| simulation.run(|_, _| async {}).finally(|_| ()));
-        *catch_unwind(test).unwrap_err().downcast::<String>().unwrap()
+        match catch_unwind(test).unwrap_err().downcast::<String>() {
+            Ok(message) => *message,
+            Err(literal) => literal.downcast::<&str>().unwrap().to_string(),
+        }
     };
 
     let three = || simulate(service().locks(Locks::cluster_size(3)));

@@ -72,7 +72,7 @@ async fn end_within(time: Duration, values: &mut Subscription<Bytes>) -> Message
         .flatten()
         .expect("an item")
         .unwrap_err();
-    assert!(error.retry_after().is_some() && error.key.is_some() && values.next().await.is_none());
+    assert!(error.retry_after().is_some() && error.key().is_some() && values.next().await.is_none());
     error.cause
 }
 

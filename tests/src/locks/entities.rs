@@ -293,7 +293,7 @@ async fn failure_ends_one_instance(rt: Runtime) {
 
     let error = caller.request("broken", &1).await.expect_err("no start");
     assert_eq!(error.cause, MessageError::StartFailed("no database".into()));
-    assert!(!error.may_have_run() && error.replica.is_some());
+    assert!(!error.may_have_run() && error.replica().is_some());
 
     let stats = stats(&nodes[0]).await;
     let counts = [

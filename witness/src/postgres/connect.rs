@@ -168,7 +168,7 @@ impl Postgres {
         let limit = self.url.connect_timeout;
         let failure = tokio::select! {
             session = attempt.run() => return session,
-            () = attempt.silence() => format!("no response for {MAX_SILENCE:?}"),
+            () = attempt.silence() => format!("no answer for {MAX_SILENCE:?}"),
             () = sleep(limit.unwrap_or_default()), if limit.is_some() => {
                 "failed to connect within connect_timeout".to_owned()
             }

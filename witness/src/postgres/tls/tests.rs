@@ -155,9 +155,9 @@ fn extensions_of_a_trusted_certificate_apply() {
         (
             "unknown-critical",
             "by-unknown-critical",
-            Err("extension 1.2.3.4"),
+            Err("extension, 1.2.3.4"),
         ),
-        ("unknown-critical", "unknown-critical", Err("extension 1.2.3.4")),
+        ("unknown-critical", "unknown-critical", Err("extension, 1.2.3.4")),
         ("unknown-optional", "by-unknown-optional", Ok(())),
         ("known-critical", "by-known-critical", Ok(())),
         // Certificates that are not on the path don't matter.
