@@ -82,6 +82,7 @@ pub enum RunPlan {
     /// The run planned for this time, whose work has already ended under an earlier lock without being
     /// recorded. It is skipped in the same cases as [`At`](Self::At). A later run never replaces it, and its
     /// record has no duration.
+    #[doc(hidden)]
     Ended(SystemTime),
 }
 

@@ -201,7 +201,7 @@ fn cluster_event(own: &Node, coordinator: Option<NodeId>, event: &ClusterEvent) 
                 log!(debug, %voter, name, is_voter, "{message}");
             }
         }
-        ClusterEvent::GroupAbandoned { group, reason, .. } => match reason {
+        ClusterEvent::LockStateAbandoned { group, reason, .. } => match reason {
             AbandonReason::QuorumLost | AbandonReason::Conflict => {
                 log!(warn, %group, %reason, "discarding lock state and rejoining the cluster");
             }

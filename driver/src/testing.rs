@@ -30,6 +30,7 @@ impl PacketFilter {
     }
 
     /// Returns whether to send a datagram. Call this once per datagram, in the order in which they are sent.
+    #[doc(hidden)]
     pub fn passes(&mut self, to: SocketAddr, datagram: &[u8]) -> bool {
         (self.0)(to, datagram)
     }

@@ -230,7 +230,7 @@ impl<Q, R> Topic<Q, R> {
     ///
     /// This lets one task have many messages in flight. Once accepted, the message has no timeout. If its
     /// receiver fails or does not serve the topic, the only trace of that is in
-    /// [`Stats::messages_refused`](crate::status::Stats).
+    /// the `messages_refused` [metric](crate::status::Stats#metrics).
     ///
     /// # Errors
     /// Only errors that mean that nothing was sent, such as [`MessageError::UnknownMember`] and

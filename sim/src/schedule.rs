@@ -38,6 +38,7 @@ pub enum Crypto {
 /// The rates here do not include bursts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Workload {
     /// Average number of messages per member and minute, at most 60,000.
     pub messages: u32,
@@ -103,6 +104,7 @@ pub struct Schedule {
     /// recover.
     pub chaos: Duration,
     /// The load.
+    #[doc(hidden)]
     pub workload: Workload,
     /// The faults in any order, at most [`MAX_FAULTS`]. Each has to end no later than the chaos does.
     pub faults: Vec<Fault>,

@@ -290,14 +290,14 @@ stats! {
     /// Timers that fired more than 100 ms late.
     late_timeouts: Counter in timeouts,
     /// Times that this node formed a new cluster, with an empty lock table.
-    groups_bootstrapped: Counter in groups,
+    bootstraps: Counter in events,
     /// Times that this node discarded its lock state to join or form a new cluster.
-    groups_abandoned: Counter in groups,
+    lock_state_abandoned: Counter in events,
     /// Times that this node took over from the coordinator as its standby. Each also emits a `Promoted`
     /// event.
-    promotions: Counter in groups,
+    promotions: Counter in events,
     /// Split brains that this node detected. Each also emits a `ConflictDetected` event.
-    conflicts: Counter in groups,
+    conflicts: Counter in events,
     /// Witness reads that this node started.
     witness_reads: Counter in calls,
     /// Witness writes that this node started.

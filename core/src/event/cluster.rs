@@ -134,12 +134,11 @@ pub enum ClusterEvent {
         /// Why it replaced the coordinator.
         reason: CoordinatorLostReason,
     },
-    /// A node became a voter, or stopped being one. Not reported for the voters that already exist when this
-    /// node joins; `status` lists all voters.
+    /// A node became a voter, or stopped being one. A joining node also reports the past changes that it replays.
+    #[doc(hidden)]
     #[non_exhaustive]
     VoterChanged {
         /// The node.
-        #[doc(hidden)]
         voter: RaftId,
         /// Whether it is a voter now.
         is_voter: bool,
@@ -149,7 +148,7 @@ pub enum ClusterEvent {
     ///
     /// All lock holders on this node have to stop.
     #[non_exhaustive]
-    GroupAbandoned {
+    LockStateAbandoned {
         /// Identifies the discarded state.
         #[doc(hidden)]
         group: GroupId,
@@ -408,7 +407,7 @@ impl fmt::Display for ClusterEvent {
                 is_voter: true,
             } => write!(f, "{voter} became a voter"),
             Self::VoterChanged { voter, .. } => write!(f, "{voter} is no longer a voter"),
-            Self::GroupAbandoned { group, reason } => {
+            Self::LockStateAbandoned { group, reason } => {
                 write!(f, "this node discarded its lock state ({group}): {reason}")
             }
             Self::ConflictDetected { ours, theirs } => write!(
@@ -554,7 +553,7 @@ pub enum CoordinatorLostReason {
     NoQuorum,
     /// Another voter started an election.
     Election,
-    /// This node discarded its lock state; see [`ClusterEvent::GroupAbandoned`].
+    /// This node discarded its lock state; see [`ClusterEvent::LockStateAbandoned`].
     Abandoned,
     /// The coordinator responds but cannot renew locks, because it does not hear from its standby or cannot
     /// write to the witness.
@@ -574,7 +573,7 @@ impl fmt::Display for CoordinatorLostReason {
     }
 }
 
-/// Why a node discarded its lock state; see [`ClusterEvent::GroupAbandoned`].
+/// Why a node discarded its lock state; see [`ClusterEvent::LockStateAbandoned`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]

@@ -126,7 +126,7 @@ impl Participant {
         match self.locks.create_group(cx.now, wall, &mut actions) {
             Ok(_) => {
                 debug!("group", "created a group");
-                cx.stats.groups_bootstrapped += 1;
+                cx.stats.bootstraps += 1;
                 self.wait_began = true;
             }
             Err(BootstrapError::TooFewVotes) => self.withdraw(cx),
@@ -298,7 +298,7 @@ impl Participant {
         if step == founding::Step::Create {
             let mut actions = Actions::default();
             match self.locks.create_best_effort_group(cx.now, &mut actions) {
-                Ok(()) => cx.stats.groups_bootstrapped += 1,
+                Ok(()) => cx.stats.bootstraps += 1,
                 Err(_) => self.reports.report_exhausted_tokens(cx),
             }
             self.apply(cx, actions);
@@ -325,9 +325,9 @@ impl Participant {
 
         self.stop_holders(cx, reason);
         self.client.keep_runs(&self.locks.known_runs());
-        cx.emit(ClusterEvent::GroupAbandoned { group, reason });
+        cx.emit(ClusterEvent::LockStateAbandoned { group, reason });
         debug!("group", ?group, ?reason, "abandoning the group");
-        cx.stats.groups_abandoned += 1;
+        cx.stats.lock_state_abandoned += 1;
 
         #[cfg(feature = "simulation")]
         self.abandoned.replace(self.locks.clone().into());

@@ -142,6 +142,7 @@ pub enum LockEvent {
     },
     /// Result of [`Node::read_run`](crate::Node::read_run).
     #[non_exhaustive]
+    #[doc(hidden)]
     RunRead {
         /// The id of the request, not of its lock.
         id: LockId,
@@ -150,6 +151,7 @@ pub enum LockEvent {
     },
     /// Result of [`Node::list_runs`](crate::Node::list_runs).
     #[non_exhaustive]
+    #[doc(hidden)]
     RunsListed {
         /// The request's id.
         id: LockId,

@@ -20,8 +20,8 @@ impl Node {
     /// has arrived. Across all topics, at most 65,536 messages and requests to one receiver can be
     /// unanswered.
     ///
-    /// When a window is full, up to 2^20 more can queue for it. A request waits there for as long as
-    /// [`Shedding`](crate::Shedding) allows, and a message until its deadline.
+    /// When a window is full, up to 2^20 more can queue for it. A request waits there until it is shed
+    /// as overload, and a message until its deadline.
     ///
     /// A broadcast is held back until the node has been ready once, and while such a queue contains 10,000
     /// messages or a window's worth of bytes. If another receiver keeps up, the broadcast eventually

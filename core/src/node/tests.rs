@@ -532,7 +532,7 @@ fn grace_begins_when_group_exists() {
     let alone = config().locks(Locks::cluster_size(1_u8)).max_ttl(max_ttl);
     let mut node = node(alone, 1);
     let mut read = at(0);
-    while node.stats().groups_bootstrapped == 0 {
+    while node.stats().bootstraps == 0 {
         read = node.poll_timeout().expect("the node is due to bootstrap a group");
         node.handle_timeout(read);
     }

@@ -134,7 +134,7 @@ impl<Q, R> Entities<Q, R> {
     ///
     /// A query that fails or takes more than 10 s is logged, and a backlog is then read again from its first row.
     /// A key whose length is out of range is logged and skipped.
-    /// [`TopicStats::alarm_delay`](crate::status::TopicStats) shows the age of the oldest overdue row.
+    /// The `alarm_delay` [metric](crate::status::Stats#metrics) shows the age of the oldest overdue row.
     ///
     /// If an alarm was more than 1 s overdue when this replica acquired its shard, as after a crash of the
     /// previous owner, its key is logged before it is sent. That applies to the first 8 such alarms of a shard.

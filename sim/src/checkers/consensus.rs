@@ -513,7 +513,7 @@ impl Consensus {
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) -> Result<(), String> {
         if matches!(
             event,
-            Event::Cluster(ClusterEvent::GroupAbandoned { .. }) | Event::Lock(_)
+            Event::Cluster(ClusterEvent::LockStateAbandoned { .. }) | Event::Lock(_)
         ) {
             // Record this input's changes to the replica before any checker sees the event that reports them.
             self.check_replica(world, node)?;
@@ -548,7 +548,7 @@ impl Consensus {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
                 _ => Situation::RefusedForSettings,
             }),
-            ClusterEvent::GroupAbandoned { reason, .. } => self.tally.count(match reason {
+            ClusterEvent::LockStateAbandoned { reason, .. } => self.tally.count(match reason {
                 AbandonReason::NotBootstrapped => Situation::AbandonedBeforeBootstrap,
                 AbandonReason::QuorumLost => Situation::AbandonedForQuorumLoss,
                 AbandonReason::Superseded => Situation::AbandonedForNewerGroup,

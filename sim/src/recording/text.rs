@@ -209,7 +209,7 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> Descr
             let label = format!("{} {verb} a seat", name(voter.node));
             Description::new(Class::Quorum, label, voter.to_string())
         }
-        ClusterEvent::GroupAbandoned { group, reason, .. } => Description::new(
+        ClusterEvent::LockStateAbandoned { group, reason, .. } => Description::new(
             Class::Quorum,
             "abandons".into(),
             format!("group {group}: {reason:?}"),

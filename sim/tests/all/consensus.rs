@@ -139,7 +139,7 @@ fn pause_during_bootstrap_costs_no_group() {
                 }
 
                 cluster.run_for(secs(5));
-                let abandons = |&node: &NodeIndex| cluster.node_of(node).stats().groups_abandoned > 0;
+                let abandons = |&node: &NodeIndex| cluster.node_of(node).stats().lock_state_abandoned > 0;
                 assert!(
                     is_seated(&cluster) && !cluster.voters().iter().any(abandons),
                     "seed {seed}, {early} ms, {pause} ms"
@@ -205,7 +205,7 @@ fn new_voter_joins_existing_group() {
         cluster.crash(old);
         let new = cluster.join_at(old, voter(3));
         cluster.run_for(secs(3));
-        bootstrap_count += cluster.node_of(new).stats().groups_bootstrapped;
+        bootstrap_count += cluster.node_of(new).stats().bootstraps;
         assert!(cluster.run_until(secs(20), is_seated));
     }
     assert_eq!((current_group(&cluster), bootstrap_count), (group, 0));
@@ -243,7 +243,7 @@ fn new_group_begins_after_loss_of_quorum() {
         assert!(before < token(&mut cluster), "tokens rise across groups");
         let mut events = cluster.events(cluster.voters()[0]).iter();
         assert!(
-            events.any(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::GroupAbandoned { .. })))
+            events.any(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::LockStateAbandoned { .. })))
         );
     }
 }
@@ -736,7 +736,7 @@ fn two_groups_become_one_when_they_meet() {
         // group twice.
         let first_reason = |node: NodeIndex| {
             cluster.events(node).iter().find_map(|(_, event)| match event {
-                Event::Cluster(ClusterEvent::GroupAbandoned { reason, .. }) => Some(*reason),
+                Event::Cluster(ClusterEvent::LockStateAbandoned { reason, .. }) => Some(*reason),
                 _ => None,
             })
         };
@@ -754,7 +754,7 @@ fn two_groups_become_one_when_they_meet() {
         assert_eq!(group, survivor.0);
         for node in cluster.voters() {
             for (_, event) in cluster.events(node) {
-                if let Event::Cluster(ClusterEvent::GroupAbandoned { group, .. }) = event {
+                if let Event::Cluster(ClusterEvent::LockStateAbandoned { group, .. }) = event {
                     assert_ne!(Some(*group), survivor.0, "seed {seed}: {node}");
                 }
             }

@@ -208,7 +208,10 @@ fn group_stays_when_one_voter_is_replaced_during_a_partition() {
         sim.node(|cluster, env| async move {
             let mut events = cluster.events();
             while let Some(event) = events.next().await {
-                assert!(!matches!(event, ClusterEvent::GroupAbandoned { .. }), "{event}");
+                assert!(
+                    !matches!(event, ClusterEvent::LockStateAbandoned { .. }),
+                    "{event}"
+                );
                 env.cover("event");
             }
         });

@@ -15,7 +15,7 @@ pub struct SecretKey([u8; 32]);
 
 /// A key's id: the first 8 bytes of its hash. It reveals nothing about the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeyId(pub [u8; 8]);
+pub struct KeyId(#[doc(hidden)] pub [u8; 8]);
 
 impl fmt::Debug for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -41,6 +41,7 @@ impl WitnessUrl {
     }
 
     /// Returns the part before the first colon, or `None` if that is not a URL scheme.
+    #[doc(hidden)]
     pub fn kind(&self) -> Option<&str> {
         let (kind, _) = self.url.split_once(':')?;
         let is_scheme = !kind.is_empty()

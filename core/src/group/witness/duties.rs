@@ -393,7 +393,7 @@ impl Participant {
             cx.emit(ClusterEvent::Promoted { term, reason });
         }
         if takes_over && self.locks.raft().group().is_some() {
-            cx.stats.groups_bootstrapped += 1;
+            cx.stats.bootstraps += 1;
         }
 
         self.witness.failures.on_success(call);

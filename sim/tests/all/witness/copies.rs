@@ -268,9 +268,7 @@ fn replica_with_another_record_takes_over_after_goodbyes_and_never_after_silence
             sim.partition(&[old[1]], &[new]);
         }
 
-        let has_taken_over = sim.run_until(MAX_TTL * 3, |sim| {
-            sim.node_of(new).stats().groups_bootstrapped > 0
-        });
+        let has_taken_over = sim.run_until(MAX_TTL * 3, |sim| sim.node_of(new).stats().bootstraps > 0);
         assert_eq!(has_taken_over, says_goodbye);
     }
 }

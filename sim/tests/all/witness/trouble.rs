@@ -418,7 +418,7 @@ fn replica_recovers_when_it_wrongly_suspects_another_record() {
         sim.run_for(secs(100));
 
         let reason = sim.events(new).iter().find_map(|(_, event)| match event {
-            Event::Cluster(ClusterEvent::GroupAbandoned { reason, .. }) => Some(*reason),
+            Event::Cluster(ClusterEvent::LockStateAbandoned { reason, .. }) => Some(*reason),
             _ => None,
         });
         assert_eq!(
