@@ -58,7 +58,7 @@ pub struct SubscriberId(ReplyTo);
 /// are. A *private* value, from [`add`](Self::add) or [`send_to`](Self::send_to), costs one message and a
 /// small mark. On a full link, private values get half of the bytes.
 ///
-/// Subscribers that cannot keep up end with [`MessageError::TooSlow`]:
+/// Subscribers that cannot keep up end with [`MessageError::TooSlow`](crate::MessageError::TooSlow):
 ///
 /// - one subscriber, if a private value is not acknowledged within 3 to 4 s, or if its unacknowledged private
 ///   values total eight times `window_bytes` (8 MiB);
