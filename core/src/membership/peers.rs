@@ -39,6 +39,10 @@ pub(super) enum Purpose {
     ReportMove = 4,
 }
 
+/// How far a JOIN's number can be behind the newest and still count as overtaken. Without a limit, one wrong
+/// number could make all later JOINs look old.
+const MAX_REORDERING: u32 = 4096;
+
 /// A JOIN that this node has sent, and that has not been acknowledged yet.
 #[derive(Debug)]
 struct PendingJoin {
@@ -53,8 +57,8 @@ pub(super) struct Join<'a> {
     pub(super) details: Details<'a>,
     /// The release of quorate that the peer runs; empty if the peer names none.
     pub(super) release: &'a str,
-    /// This node's address as the peer sees it.
-    pub(super) observed: SocketAddr,
+    /// This node's address as the peer sees it. `None` if a later JOIN has overtaken this one.
+    pub(super) observed: Option<SocketAddr>,
     /// Whether the peer reports that this address is new.
     pub(super) moved: bool,
     /// Whether the peer requests a JOIN and none is in flight.
@@ -68,6 +72,8 @@ struct ConnectedPeer {
     role: Role,
     /// This node's address as the peer sees it, if the peer has reported it.
     observed: Option<SocketAddr>,
+    /// The number of the peer's latest JOIN that has arrived.
+    newest_join: Option<u32>,
     join: Option<PendingJoin>,
     /// Whether readiness is still waiting for the peer's JOIN.
     awaited: bool,
@@ -132,6 +138,7 @@ impl Peers {
                 addr,
                 role,
                 observed: None,
+                newest_join: None,
                 join: None,
                 awaited: !is_member,
             }
@@ -313,6 +320,12 @@ impl Peers {
 
         let (incarnation, role, version, details) = Wire::read(&mut reader).ok_or(BadFrame)?;
         let (claimed, observed) = Wire::read(&mut reader).ok_or(BadFrame)?;
+
+        // An overtaken JOIN may name an address that this node has left. Nothing would correct that, because
+        // the later JOIN has already been acknowledged.
+        let behind = peer.newest_join.map_or(0, |newest| newest.wrapping_sub(number));
+        let is_overtaken = (1..=MAX_REORDERING).contains(&behind);
+
         let join = Join {
             record: Record {
                 id: from,
@@ -328,7 +341,7 @@ impl Peers {
             },
             details: Details::read(&mut reader, details).ok_or(BadFrame)?,
             release: read_release(&mut reader).unwrap_or_default(),
-            observed,
+            observed: (!is_overtaken).then_some(observed),
             moved: flags & Purpose::ReportMove as u8 != 0,
             solicited: flags & Purpose::Solicit as u8 != 0 && peer.join.is_none(),
         };
@@ -336,6 +349,9 @@ impl Peers {
         if role != peer.role {
             // The JOIN contradicts the role from the handshake.
             return Err(BadFrame);
+        }
+        if !is_overtaken {
+            peer.newest_join = Some(number);
         }
         self.stop_awaiting(from);
 
@@ -376,5 +392,26 @@ mod tests {
         assert_eq!(bench.take_frames(kind::JOIN).len(), TRIES as usize);
         assert_eq!(peers.awaited(), 0);
         assert!(!peers.is_joining(id(1)));
+    }
+
+    #[test]
+    fn overtaken_join_does_not_report_an_old_address() {
+        let mut bench = Bench::with_members(0);
+        let mut sender = Peers::default();
+        for seen_at in [addr(1), addr(2)] {
+            sender.insert(id(1), seen_at, Role::Eligible, false);
+            bench.call(|cx| sender.start_join(cx, id(1), Purpose::Introduce));
+        }
+        let joins = bench.take_frames(kind::JOIN);
+
+        let mut receiver = Peers::default();
+        receiver.insert(id(3), addr(3), Role::Eligible, false);
+        let mut observed = |index: usize| {
+            let join = bench.call(|cx| receiver.handle_join(cx, id(3), &joins[index].1));
+            join.unwrap().unwrap().observed
+        };
+        assert_eq!(observed(1), Some(addr(2)));
+        assert_eq!(observed(0), None);
+        assert_eq!(observed(1), Some(addr(2)), "a retransmission still counts");
     }
 }
