@@ -30,7 +30,8 @@ fn observer_lease_follows_limit_of_leader() {
 fn observer_health_names_coordinator_and_its_address() {
     run(async {
         let replicas = Replicas::start(1, settings()).await;
-        let (id, addr) = (replicas[0].id(), replicas[0].local_addr());
+        let id = replicas[0].id();
+        let addr = replicas[0].local_addr();
         let config = settings().role(Role::Observer).seed(addr.to_string());
         let observer = replicas.env.start(config).await.unwrap();
         let _guard = observer.lock("a").await.unwrap();
