@@ -1,4 +1,4 @@
-//! Requests about planned jobs.
+//! Requests about scheduled jobs.
 
 use crate::body::{self, Body};
 use crate::locks;

@@ -1,4 +1,4 @@
-"""Distributed locks of quorate.
+"""Distributed locks backed by quorate.
 
 An agent (`quorate agent`) holds them for this process:
 
@@ -9,7 +9,7 @@ An agent (`quorate agent`) holds them for this process:
             lock.check()
             write(row, lock.token)
 
-`once` does a planned job on one of several hosts. `quorate_client.aio` has both functions for asyncio.
+`once` runs a scheduled job on one of several hosts. `quorate_client.aio` has asyncio versions of both functions.
 """
 
 from __future__ import annotations
@@ -50,11 +50,12 @@ __all__ = [
 
 
 class _WatchedExit:
-    """The attribute `__exit__` of a lock. It lets the lock notice the end of a `with` block without being called.
+    """A descriptor for `Lock.__exit__` that detects the end of a `with` block even if the method never runs.
 
-    Python can run a signal handler at the start of `__exit__`, where no `try` catches its exception. A signal waits for
-    that point if it arrives during the last operation of the block, which can be long. So each `with` statement gets a
-    callable of its own, which only the statement refers to, and `__enter__` closes the lock when that callable is gone.
+    Python can run a signal handler on entry to `__exit__`, where no `try` can catch its exception. A signal that
+    arrives during the block's last operation, which may take a long time, is deferred until that point. Each `with`
+    statement therefore gets its own callable, which nothing else references, and `__enter__` arranges for the lock to
+    be closed when that callable is destroyed.
     """
 
     def __init__(self, method: Callable[..., None]) -> None:
@@ -69,21 +70,21 @@ class _WatchedExit:
 
 
 class Lock(Lease):
-    """A lock that an agent holds for this process. `lock` returns it. All threads can use it.
+    """A lock that an agent holds for this process, as returned by `lock`. It can be used from any thread.
 
-    It is held until `release`, or until this process ends. If nothing refers to it any longer, it is released with a
-    `RuntimeWarning`. In a forked process, `release` and the end of a `with` block do nothing.
+    The lock is held until `release` is called or this process exits. If it is no longer referenced, it is released with
+    a `RuntimeWarning`. In a forked process, calling `release` or leaving a `with` block does nothing.
     """
 
     _exit: weakref.ref[Any] | None = None
 
     def release(self) -> bool:
-        """Releases the lock, and returns whether the cluster has confirmed the release. Later calls return `False`.
+        """Releases the lock and returns whether the cluster confirmed the release. Subsequent calls return `False`.
 
-        After `True`, any process can take the lock. Without a quorum, the result is `False` after about 5 seconds: the
-        work under the lock is valid, but the lock may stay taken until its lease ends.
+        Once this returns `True`, any process can acquire the lock. Without a quorum, it returns `False` after about 5
+        seconds: the work done under the lock is valid, but the lock may remain held until its lease expires.
 
-        Raises `LostError` if another holder may have had the lock already.
+        Raises `LostError` if another holder may already have acquired the lock.
         """
         try:
             return bool(block_on(self._release(Waiter())))
@@ -102,34 +103,35 @@ class Lock(Lease):
         try:
             self.release()
         except LostError:
-            # An error of the work is more important.
+            # The work's own exception takes precedence.
             if error is None:
                 raise
         finally:
-            # A signal handler can raise before `release` has begun.
+            # A signal handler can raise before `release` starts.
             self._close()
 
 
 def lock(key: str, *, cancel: threading.Event | None = None, **options: Unpack[Options]) -> Lock:
-    """Takes a lock, and returns when it is held. A `with` statement releases it at the end.
+    """Acquires a lock, blocking until it is held. In a `with` statement, the lock is released when the block exits.
 
-    - `wait`: maximum seconds in the queue. With 0, the lock is taken only if it is free. Default: no limit.
-    - `cancel`: an event with which another thread or a signal handler ends the wait, within 50 ms.
-    - `ttl`: seconds that others wait if this machine fails. Default: the agent's.
+    - `wait`: the maximum number of seconds to wait in the queue. If 0, the lock is acquired only if it is free.
+      Default: no limit.
+    - `cancel`: an event that another thread or a signal handler can set to cancel the wait within 50 ms.
+    - `ttl`: how long others have to wait if this machine fails, in seconds. Default: the agent's setting.
     - `mode`: `"shared"` shares the lock with all other holders in this mode. Default: `"exclusive"`.
-    - `capacity`, `units`: take this many units (default 1) of a semaphore. All its users give the same capacity.
-    - `priority`: 0 (default) to 255. Higher ones go first in the queue.
-    - `metadata`: texts that are shown with the holder, besides `pid` and `command`. At most 14 pairs and 420 bytes,
-      with 3 more bytes for each pair.
-    - `inherit`: with `True`, forked processes keep the lock if this process dies, and can call `check`.
+    - `capacity`, `units`: acquire `units` (default 1) of a semaphore. All its users must pass the same `capacity`.
+    - `priority`: 0 (default) to 255. Requests with a higher priority go first in the queue.
+    - `metadata`: strings to show with the holder, in addition to `pid` and `command`. Limited to 14 pairs and 420
+      bytes, counting 3 bytes of overhead per pair.
+    - `inherit`: if `True`, forked processes can call `check`, and they keep the lock if this process dies.
     - `agent`: the `Agent` that holds the lock. Default: the agent on this machine.
 
-    Any exception during the wait, also one from a signal handler, gives up the place in the queue. If the agent
-    restarts, the request is sent again within `wait`, and joins the end of the queue.
+    Any exception during the wait, including one from a signal handler, removes the request from the queue. If the agent
+    restarts, the request is retried until `wait` runs out, and goes to the back of the queue.
 
-    Raises `HeldError` if another holder kept the lock, `UnavailableError` without an agent or a quorum,
-    `CancelledError` after `cancel`, `DeadlockError` if the wait has no limit and this thread holds the lock, and
-    `Error` if the agent refuses an argument.
+    Raises `HeldError` if another holder kept the lock, `UnavailableError` if there is no agent or no quorum,
+    `CancelledError` if `cancel` is set, `DeadlockError` if the wait has no limit and this thread already holds the
+    lock, and `Error` if the agent rejects an argument.
     """
     held = Lock(Request(key, **options))
     try:
@@ -153,21 +155,23 @@ def once(
 ) -> bool:
     """Calls `work(lock)` under the lock `key`, unless another host has done this run. Returns whether it was called.
 
-    - `due`: the time for which the run is planned, as a `datetime` or in seconds since 1970. All hosts give the same
-      time. Default: the present minute.
-    - `within`: instead of `due`, skip the run if a finished run began less than this many seconds before the call.
-    - `retry`: with `True`, the next host or the next attempt repeats the run if it fails.
-    - `timeout`: seconds after which the run fails. `lock.check()` then raises `TimeoutError`. In the main thread, the
-      work gets that exception wherever it is, unless the program has a handler for SIGALRM.
-    - `wait`, `cancel`, `ttl`, `priority`, `metadata`, `inherit`, `agent`: as for `lock`.
+    - `due`: the time the run is scheduled for, as a `datetime` or in seconds since 1970. All hosts must pass the
+      same time. Default: the current minute.
+    - `within`: an alternative to `due`. Skips the run if a finished run started less than this many seconds before the
+      call.
+    - `retry`: if `True`, a failed run is retried by the next host or on the next attempt.
+    - `timeout`: the number of seconds after which the run fails. `lock.check()` then raises `TimeoutError`. In the main
+      thread, that exception also interrupts the work at any point, unless the program has its own SIGALRM handler.
+    - `wait`, `cancel`, `ttl`, `priority`, `metadata`, `inherit`, `agent`: the same as for `lock`.
 
-    The run has succeeded if `work` returns or calls `sys.exit(0)`, and has failed after another exception. It is
-    interrupted, and the next host repeats it, if this process dies, after `KeyboardInterrupt` or `sys.exit` in a signal
-    handler, if `lock.check()` has raised `LostError`, or if `work` raises after the loss of the lock. If the cluster does
-    not confirm the record, there is a `RuntimeWarning`.
+    The run succeeds if `work` returns or calls `sys.exit(0)`, and fails if it raises any other exception. It counts as
+    interrupted, and the next host retries it, if this process dies, on `KeyboardInterrupt`, if a signal handler calls
+    `sys.exit`, if `lock.check()` has raised `LostError`, or if `work` raises after the lock is lost. A `RuntimeWarning`
+    is issued if the cluster does not confirm that the run was recorded.
 
-    Raises the exception of `work`, the errors of `lock`, `LostError` if the lock was lost, and `FailedError` if the run
-    has failed before and is not repeated. So `False` means that this run or a later one has succeeded.
+    Propagates any exception from `work`. Also raises the same errors as `lock`, `LostError` if the lock was lost, and
+    `FailedError` if the run has already failed and is not being retried. A return value of `False` therefore means that
+    this run or a later one has succeeded.
     """
 
     async def call(held: Lock) -> None:

@@ -23,28 +23,28 @@ from ._errors import UnavailableError, to_error
 from ._waiter import Waiter
 
 _SYSTEM_SOCKET = "/run/quorate/agent.sock"
-# Maximum length of the path of a socket, in bytes.
+# Maximum length of a socket path, in bytes.
 _MAX_PATH = 107 if sys.platform == "linux" else 103
-# Maximum length of a line of the agent, and of the head of its answer, in bytes.
+# Maximum length of a line from the agent, and of its response head, in bytes.
 _MAX_LINE = 1 << 16
-# Maximum seconds of one wait. The system refuses very long timeouts.
+# Maximum duration of a single wait, in seconds. The OS rejects very long timeouts.
 _MAX_WAIT = 3600.0
 # Maximum number of idle connections, and their maximum age in seconds. The agent closes them after 10 seconds.
 _MAX_IDLE = 16
 _IDLE_TIME = 5.0
-# Many scripts restore the default action of SIGPIPE, which ends the process.
+# Many scripts restore the default SIGPIPE action, which terminates the process.
 _SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
 
 state_lock = threading.RLock()
-"""Protects the sets of connections and locks, and the use of a socket against its closing. It is never held in a wait.
+"""Protects the sets of connections and locks, and keeps a socket from being closed while in use.
 
-A fork takes it too, so that the child knows of each socket that it has inherited.
+It is never held while waiting. Forking also acquires it, so that the child knows about every socket it inherits.
 """
 
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
-# In a forked process: the connections that it keeps until it ends.
+# The connections that a forked process keeps open until it exits.
 _inherited: set[Connection] = set()
-# The connections that wait for their next request, the newest last.
+# Idle connections available for reuse, newest last.
 _idle: list[Connection] = []
 
 
@@ -72,20 +72,20 @@ os.register_at_fork(before=state_lock.acquire, after_in_parent=state_lock.releas
 
 @dataclass(frozen=True)
 class Agent:
-    """The agent that holds a lock. Without arguments, it is the one that `quorate lock` uses on this machine."""
+    """The agent that holds a lock. Defaults to the one that `quorate lock` uses on this machine."""
 
     socket: str | None = None
-    """Path of its Unix socket."""
+    """The path to the agent's Unix socket."""
     address: str | None = None
-    """`host:port`, to use TCP instead. No proxy may stand between, and the traffic is not encrypted."""
+    """A `host:port` to connect to over TCP instead. There must be no proxy in between, and traffic is not encrypted."""
     token: str | None = field(default=None, repr=False)
     """The token that the agent requires over TCP."""
 
 
 def pin(agent: Agent) -> Agent:
-    """Returns an agent whose named socket depends neither on the environment nor on the working directory.
+    """Returns an agent whose configured socket path is independent of the environment and the working directory.
 
-    Both can change while a lock is held, and its release needs another connection to the same agent.
+    Both can change while a lock is held, and releasing it requires another connection to the same agent.
     """
     named = agent.socket or os.environ.get("QUORATE_SOCKET")
     if not named:
@@ -95,7 +95,7 @@ def pin(agent: Agent) -> Agent:
 
 
 def _reason(error: OSError) -> str:
-    """Returns the text of an error of the system. Raises any other error again, such as that of a signal handler."""
+    """Returns the message of an OS error. Re-raises any other error, such as one raised by a signal handler."""
     if error.errno is None:
         raise error
     if error.errno in (errno.EMFILE, errno.ENFILE):
@@ -118,7 +118,7 @@ def _expect_connection() -> Iterator[None]:
 
 @contextmanager
 def expect_form() -> Iterator[None]:
-    """Reports an answer that has the wrong form as `UnavailableError`.
+    """Reports a malformed response as `UnavailableError`.
 
     The block must not wait, because a signal handler can raise the same exceptions.
     """
@@ -129,7 +129,7 @@ def expect_form() -> Iterator[None]:
 
 
 def _default_sockets() -> list[str]:
-    """Returns the sockets that `quorate lock` tries, in its order."""
+    """Returns the sockets that `quorate lock` tries, in the same order."""
     user = os.geteuid()
     runtime = [os.environ.get("XDG_RUNTIME_DIR"), f"/run/user/{user}"]
     temporary = [os.environ.get("TMPDIR"), "/tmp"]
@@ -145,34 +145,34 @@ def _check_owner(what: str, owner: int) -> None:
 
 
 class Connection:
-    """The connection for one request. Closing it cancels the request, or ends its lock.
+    """The connection for one request. Closing it cancels the request or releases its lock.
 
-    Each body of the agent consists of lines of JSON, and no chunk of HTTP ends within a line.
+    Every response body from the agent consists of JSON lines, and a line is never split across HTTP chunks.
     """
 
     def __init__(self, agent: Agent) -> None:
         self.is_inheritable = False
         """Whether forked processes keep the connection."""
         self.peer: object = None
-        """The path or address of the agent, after `connect`."""
+        """The agent's path or address, set by `connect`."""
         self.has_answer = False
-        """Whether any byte has arrived since the last call of `connect`."""
+        """Whether any data has arrived since the last call to `connect`."""
         self.release_on_close = "false"
-        """The parameter with which the end of this connection releases its lock, unless a forwarder is in between."""
+        """The parameter value that makes closing this connection release its lock, unless the socket is forwarded."""
         self._agent = agent
         self._socket: socket.socket | None = None
-        self._end = math.inf  # The time limit for the answer, on `time.monotonic`.
+        self._end = math.inf  # The response deadline, on the `time.monotonic` clock.
         self._unread = b""
         self._head_length = 0
-        self._last_lines = (b"", b"")  # The last two lines of the answer.
+        self._last_lines = (b"", b"")  # The last two lines of the response.
         self._is_chunked = False
-        self._readers = 0  # The calls of `receive` that are under way. A signal handler can interrupt one.
+        self._readers = 0  # The number of `receive` calls in progress. A signal handler can interrupt one.
         self.is_reused = False
         self._idle_since = 0.0
-        self._user = (os.getpid(), os.geteuid())  # The agent knows the rights of a connection from its start.
+        self._user = (os.getpid(), os.geteuid())  # The agent determines permissions at connect time.
 
     def keep(self) -> None:
-        """Passes the socket to a later request if the answer is complete. Otherwise it does nothing."""
+        """Saves the socket for reuse if the response is complete, and does nothing otherwise."""
         with state_lock, suppress(UnavailableError):
             while self._is_chunked and self.receive() is not None:
                 pass
@@ -191,7 +191,7 @@ class Connection:
         self.peer, self.release_on_close, self._user = other.peer, other.release_on_close, other._user
 
     def _take_idle(self) -> bool:
-        """Takes the socket of an idle connection to the same agent, and returns whether there was one."""
+        """Takes over the socket of an idle connection to the same agent and returns whether there was one."""
         with state_lock:
             for idle in _idle[::-1]:
                 is_fresh = time.monotonic() - idle._idle_since <= _IDLE_TIME
@@ -208,10 +208,10 @@ class Connection:
             return False
 
     def shut_down(self) -> None:
-        """Closes the connection, and also its copies in forked processes."""
+        """Closes the connection, including its copies in forked processes."""
         with state_lock:
             if self._socket:
-                # It fails if the socket is not connected.
+                # This fails if the socket is not connected.
                 with suppress(OSError):
                     self._socket.shutdown(socket.SHUT_RDWR)
             self.close()
@@ -224,7 +224,7 @@ class Connection:
             _connections.discard(self)
 
     async def connect(self, waiter: Waiter, timeout: float, may_reuse: bool = True) -> None:
-        """Connects to the agent. The answer has to arrive within `timeout` seconds from now."""
+        """Connects to the agent. The response must arrive within `timeout` seconds from now."""
         self._end = time.monotonic() + timeout
         self.has_answer = self._is_chunked = False
         self._unread = b""
@@ -243,7 +243,7 @@ class Connection:
         named = self._agent.socket
         errors = []
         for path in [named] if named else _default_sockets():
-            # Another user can create the other default paths, and pose as the agent there.
+            # Another user could create the other default paths and impersonate the agent there.
             is_trusted = bool(named) or path == _SYSTEM_SOCKET
             try:
                 if not is_trusted:
@@ -272,7 +272,7 @@ class Connection:
         else:
             raise unavailable("; ".join(errors))
         self.peer = stream.getpeername()
-        # Without these, a request in a queue would wait forever if the machine of the agent has failed.
+        # Without these, a queued request would wait forever if the agent's machine failed.
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3)):
             if hasattr(socket, option):
@@ -293,7 +293,7 @@ class Connection:
             # If this fails, the agent merely keeps a lock until its deadline after a crash.
             with suppress(OSError):
                 stream.bind(f"\0{name}")
-        # A Unix socket reports EAGAIN while its queue of new connections is full.
+        # A Unix socket reports EAGAIN while its listen backlog is full.
         while (code := stream.connect_ex(peer)) == errno.EAGAIN:
             await waiter.wait(min(self._time_left(), 0.01))
         if code == errno.EINPROGRESS:
@@ -314,7 +314,7 @@ class Connection:
             pass
 
     async def send(self, waiter: Waiter, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
-        """Sends the request, and returns the first line of the answer. Raises the error that the agent has sent."""
+        """Sends the request and returns the first line of the response. Raises any error that the agent returns."""
         head = [f"{method} {path} HTTP/1.1", f"Host: {self._agent.address or 'localhost'}"]
         head.append(f"Content-Length: {len(body)}")
         if self._agent.token:
@@ -327,7 +327,7 @@ class Connection:
                 try:
                     unsent = unsent[self._socket.send(unsent, _SEND_FLAGS) :]
                 except (BrokenPipeError, ConnectionResetError):
-                    # The agent refuses a long request before it has read all of it, and its answer has the reason.
+                    # The agent rejects an oversized request before reading all of it, and its response says why.
                     break
         while (answer := self.receive()) is None:
             await self._wait(waiter)
@@ -345,7 +345,7 @@ class Connection:
             self._readers -= 1
 
     def receive(self) -> dict[str, Any] | None:
-        """Returns the next line of JSON, or `None` if it has not arrived. Raises `UnavailableError` at the end."""
+        """Returns the next JSON line, or `None` if it has not arrived yet. Raises `UnavailableError` at EOF."""
         with state_lock, _expect_connection(), self._reading():
             if not self._socket:
                 raise unavailable("the connection is already closed")
@@ -354,7 +354,7 @@ class Connection:
                 if is_complete:
                     self._unread, self._last_lines = rest, (self._last_lines[1], line)
                     self._is_chunked |= line.lower().startswith(b"transfer-encoding:")
-                    # The other lines are the head and the sizes of chunks. A problem document contains its status itself.
+                    # Other lines are the response head and chunk sizes. A problem document carries its own status.
                     if line.startswith(b"{"):
                         self._head_length = 0
                         with expect_form():
@@ -374,14 +374,14 @@ class Connection:
 
 
 async def request(agent: Agent, waiter: Waiter, method: str, path: str, timeout: float) -> dict[str, Any]:
-    """Sends a request on another connection, and returns the answer."""
+    """Sends a request on a separate connection and returns the response."""
     connection, end = Connection(agent), time.monotonic() + timeout
     try:
         await connection.connect(waiter, timeout)
         try:
             answer = await connection.send(waiter, method, path)
         except UnavailableError:
-            # The agent may have closed an idle socket just now.
+            # The agent may have just closed an idle socket.
             if not connection.is_reused or connection.has_answer or time.monotonic() >= end:
                 raise
             await connection.connect(waiter, end - time.monotonic(), may_reuse=False)

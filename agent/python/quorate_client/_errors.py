@@ -1,4 +1,4 @@
-"""The errors of this package."""
+"""The exceptions raised by this package."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 
 
 class Error(Exception):
-    """A request has failed. The text is the explanation, mostly that of the agent."""
+    """A request failed. The message explains why, and usually comes from the agent."""
 
     def __init__(self, detail: str, kind: str = "") -> None:
         super().__init__(detail)
         self.kind = kind
-        """The kind of the error, such as `no-quorum`. The document of the HTTP interface lists them."""
+        """The error kind, such as `no-quorum`. The HTTP interface documentation lists the kinds."""
 
 
 class Holder(NamedTuple):
@@ -24,16 +24,16 @@ class Holder(NamedTuple):
 
 
 class HeldError(Error):
-    """Another holder kept the lock: for longer than `wait`, or until the next run of a job was due (kind `replaced`)."""
+    """Another holder kept the lock for longer than `wait`, or until the job's next run was due (kind `replaced`)."""
 
     holder: Holder | None = None
-    """The holder. `None` if it has just released the lock."""
+    """The holder, or `None` if it has just released the lock."""
 
 
 class UnavailableError(Error):
-    """No agent answers (kind `no-agent`), or it cannot grant locks now, mostly for lack of a quorum.
+    """No agent is responding (kind `no-agent`), or it cannot grant locks right now, usually for lack of a quorum.
 
-    With the kind `no-files`, this process has too many open files. A lock needs two sockets.
+    The `no-files` kind means that this process has too many open files. A lock needs two sockets.
     """
 
 
@@ -42,11 +42,11 @@ class LostError(Error):
 
 
 class FailedError(Error):
-    """The run of a job has failed in an earlier attempt, and is not repeated (kind `failed`)."""
+    """An earlier attempt at this run failed, and the run is not being retried (kind `failed`)."""
 
 
 class CancelledError(Error):
-    """The event `cancel` has ended a blocking wait (kind `cancelled`)."""
+    """A blocking wait was cancelled through the `cancel` event (kind `cancelled`)."""
 
 
 class DeadlockError(Error):
@@ -54,19 +54,19 @@ class DeadlockError(Error):
 
 
 def printable(text: object) -> str:
-    """Returns a text of another process without control characters, which could change a terminal."""
+    """Replaces control characters in text from another process, since they could alter the terminal's state."""
     return "".join(character if character.isprintable() else "\ufffd" for character in str(text))
 
 
 def to_number(value: object) -> int:
-    """Returns a token or a time of the agent. Raises `ValueError` unless it consists of at most 19 digits."""
+    """Parses a token or time sent by the agent. Raises `ValueError` unless it consists of at most 19 digits."""
     if not re.fullmatch("[0-9]{1,19}", str(value)):
         raise ValueError("token or time is not a number")
     return int(str(value))
 
 
 def to_error(problem: dict[str, Any]) -> Error:
-    """Converts a problem document of the agent."""
+    """Converts a problem document from the agent into an exception."""
     kind = str(problem["type"]).rpartition(":")[2]
     detail = printable(problem["detail"])
     if kind == "held":

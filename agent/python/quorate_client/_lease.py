@@ -1,4 +1,4 @@
-"""A lock from its request to its release, for blocking calls and for asyncio."""
+"""A lock's lifecycle from request to release, shared by the blocking and asyncio APIs."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from ._connection import Agent, Connection, expect_form, pin, request, state_loc
 from ._errors import DeadlockError, Error, LostError, UnavailableError, printable, to_number
 from ._waiter import Waiter, block_on
 
-# Seconds that the agent has for an answer, besides the time in the queue of a lock. It may have to wait for a quorum.
+# Seconds the agent has to respond, excluding time spent in a lock's queue. It may have to wait for a quorum.
 _ANSWER_TIME = 15.0
-# The same for the state of a lock, which the agent knows itself.
+# The same limit for lock state queries, which the agent can answer locally.
 _STATE_TIME = 2.0
-# Milliseconds in which this process confirms a grant. A paused waiter blocks the lock for that long.
+# Milliseconds this process has to confirm a grant. A paused waiter blocks the lock for that long.
 _CONFIRM_MS = 4000
-# Seconds between two attempts to reach the next agent.
+# Seconds between attempts to reach the next agent.
 RETRY_TIME = 0.2
-# The name in the metadata of a request that only records a finished run.
+# The metadata key that marks a request that only records a finished run.
 LATE_RECORD = "late_record"
-# Seconds in which all requests reach the queue of a new group. Agents repeat their requests at least once a second.
+# Seconds it takes for all requests to reach a new group's queue. Agents retry their requests at least once a second.
 _QUEUE_TIME = 1.5
-# A clock that also runs while the machine is suspended, unlike `time.monotonic`.
+# A clock that keeps running while the machine is suspended, unlike `time.monotonic`.
 _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-# The locks that this process, or its parent before a fork, has taken and not released.
+# The locks that this process, or its parent before a fork, has acquired and not yet released.
 _held: weakref.WeakSet[Lease] = weakref.WeakSet()
 
 
@@ -46,7 +46,7 @@ def now_ms() -> int:
 
 
 class RunOptions(TypedDict, total=False):
-    """The options that `lock` and `once` have in common. `quorate_client.lock` explains them."""
+    """The options that `lock` and `once` have in common. See `quorate_client.lock` for details."""
 
     wait: float | None
     ttl: float | None
@@ -57,7 +57,7 @@ class RunOptions(TypedDict, total=False):
 
 
 class Options(RunOptions, total=False):
-    """The options of `lock`."""
+    """The options accepted by `lock`."""
 
     mode: Literal["exclusive", "shared"]
     units: int
@@ -66,7 +66,7 @@ class Options(RunOptions, total=False):
 
 @dataclass(frozen=True)
 class Request:
-    """A request for a lock, with the defaults of all options."""
+    """A lock request. Defines the default for each option."""
 
     key: str
     wait: float | None = None
@@ -87,7 +87,7 @@ class Request:
 
     @property
     def limit(self) -> float:
-        """Maximum seconds in the queue."""
+        """The maximum time to wait in the queue, in seconds."""
         return math.inf if self.wait is None else self.wait
 
     @property
@@ -95,8 +95,8 @@ class Request:
         return self.units == self.capacity or (self.mode == "exclusive" and self.capacity is None)
 
     def fields(self, waited_ms: int) -> dict[str, Any]:
-        """Returns the body of the request, which has waited for `waited_ms` at earlier agents."""
-        # The arguments of a command can contain secrets. The end of a long path says more than its beginning.
+        """Returns the request body. `waited_ms` is the time already spent waiting on previous agents."""
+        # Omit the arguments, which may contain secrets. Keep the end of a long path, which is more informative.
         script = sys.argv[0] if sys.argv and sys.argv[0] not in ("", "-", "-c") else "python"
         command = os.fsencode(script)[-60:].decode(errors="ignore")
         return {
@@ -118,16 +118,17 @@ def _release_forgotten(connection: Connection, key: str, process: int) -> None:
 
 
 class Lease:
-    """The parts of a lock that are the same with and without asyncio.
+    """The lock logic shared by the blocking and asyncio APIs.
 
-    No thread follows the lock. The reports of the agent stay in the socket until `check` or the release reads them.
+    No background thread monitors the lock. The agent's reports stay in the socket until `check` or `release` reads
+    them.
     """
 
     key: str
     token: int
-    """Fencing token, higher than those of earlier holders. A store that compares tokens refuses a late writer."""
+    """The fencing token, higher than any earlier holder's. A store that compares tokens rejects a stale writer."""
     due: datetime | None = None
-    """In the work of `once`: the time for which the run is planned, in UTC."""
+    """For work run by `once`, the time the run is scheduled for, in UTC."""
 
     def __init__(self, options: Request) -> None:
         self.key = options.key
@@ -143,20 +144,20 @@ class Lease:
         self._has_reported_loss = False
         self._time_limit_ms = math.inf
         self._has_timed_out = False
-        self._is_released = threading.Lock()  # The first release acquires it for good.
+        self._is_released = threading.Lock()  # Acquired by the first release and never unlocked.
         self._finalizer = weakref.finalize(self, _release_forgotten, self._connection, self.key, self._process)
         self._finalizer.atexit = False
 
     def check(self) -> float:
-        """Returns the seconds until the next holder can get the lock, unless the agent renews it.
+        """Returns the number of seconds until the next holder can acquire the lock, unless the agent renews it.
 
-        Call it before each step of the work. The result can be the timeout of that step. It blocks, for at most 2
-        seconds, only if it has to ask the agent: at the end of the known lease, in a forked process, and over TCP after
-        a renewal.
+        Call this before each step of the work. The result can serve as that step's timeout. The call blocks, for at
+        most 2 seconds, only if it has to query the agent: when the last known lease has expired, in a forked process,
+        or over TCP after a renewal.
 
-        Raises `LostError` if the lock was lost, or if the holder has to stop, for example after a revocation. In a
-        forked process it always raises, unless the lock was taken with `inherit=True`. In the work of `once`, it raises
-        `TimeoutError` after the `timeout`, and its result is at most the time until then.
+        Raises `LostError` if the lock was lost or the holder has to stop, for example after a revocation. In a forked
+        process it always raises, unless the lock was acquired with `inherit=True`. In work run by `once`, it raises
+        `TimeoutError` when `timeout` has expired, and the result never exceeds the time left until then.
         """
         return block_on(self._check(Waiter()))
 
@@ -187,7 +188,7 @@ class Lease:
         return LostError(f"{self.key!r} is no longer held: {self._end}", "lost")
 
     async def _acquire(self, waiter: Waiter, plan: Mapping[str, int] | None = None) -> None:
-        """Waits for the lock. After any exception, the caller has to call `_close`."""
+        """Waits for the lock. If this raises any exception, the caller must call `_close`."""
         self._task = waiter.task()
         granted = await self._request_until_answered(waiter, plan or {})
         with state_lock:
@@ -197,7 +198,7 @@ class Lease:
             warnings.warn(printable(granted["warning"]), stacklevel=4)
 
     async def _request_until_answered(self, waiter: Waiter, plan: Mapping[str, int]) -> dict[str, Any]:
-        """Returns the answer to the request for the lock. If the agent restarts, the next agent gets the request."""
+        """Returns the response to the lock request. If the agent restarts, retries the request with the new agent."""
         began_ms = now_ms()
         waited_ms = 0
         may_reuse = True
@@ -211,13 +212,13 @@ class Lease:
                 self._update(await self._answer_grant(waiter, "PUT"))
                 return answer
             except UnavailableError as error:
-                # A path at which no agent has ever listened is more likely wrong.
+                # If no agent has ever listened on this path, the path is probably wrong.
                 has_ended = self._connection.peer is not None and not self._connection.has_answer
                 if error.kind == "no-files" or not (has_ended or error.kind == "leaving"):
                     raise
                 self._connection.close()
                 waited_ms = now_ms() - began_ms
-                # The agent may have closed an idle socket just now, which says nothing about the agent itself.
+                # The agent may have just closed an idle socket, which does not mean that it has stopped.
                 if has_ended and self._connection.is_reused and waited_ms / 1000 < self._options.limit + _ANSWER_TIME:
                     may_reuse = False
                     waited_ms = round(min(waited_ms, self._options.limit * 1000))
@@ -236,7 +237,7 @@ class Lease:
             if plan:
                 self._due_ms = to_number(granted["due_ms"])
                 self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
-        # The deadline of an earlier grant that was not confirmed does not apply to this grant.
+        # The deadline of an earlier, unconfirmed grant does not apply to this one.
         self._deadline_ms = 0
         self._update(granted, trusts_deadline=self._options.agent.address is None)
 
@@ -246,16 +247,16 @@ class Lease:
         try:
             return await request(self._options.agent, waiter, method, path, _ANSWER_TIME)
         except Error as error:
-            # This process was paused beyond the first deadline, or the agent has ended. The caller asks again.
+            # This process was paused past the first deadline, or the agent has exited. The caller retries.
             has_ended = isinstance(error, UnavailableError) and error.kind != "no-files"
             if has_ended or error.kind in ("not-found", "lost"):
                 raise UnavailableError(f"lock was lost before it was confirmed: {error}", "leaving") from error
             raise
 
     async def _must_give_way(self, waiter: Waiter) -> bool:
-        """Returns whether the lock that was just granted has to go to a host that records a finished run.
+        """Returns whether the newly granted lock must be handed over to a host that is recording a finished run.
 
-        A new group has no queue before it opens, so it grants the first request that arrives, whatever its priority is.
+        A new group has no queue until it opens, so it grants the first request that arrives, regardless of priority.
         """
         if LATE_RECORD in (self._options.metadata or {}):
             return False
@@ -275,7 +276,7 @@ class Lease:
         if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):
             owner = "task" if self._task else "thread"
             raise DeadlockError(f"this {owner} already holds {self.key!r}; release it first or set `wait`", "deadlock")
-        # An agent that is about to end grants locks only to jobs that hold a lock. Forked processes belong to the job.
+        # An agent that is shutting down grants locks only to jobs that hold a lock. Forked processes belong to the job.
         tokens = re.findall("[0-9]{1,19}", os.environ.get("QUORATE_LOCK_TOKEN", ""))
         tokens += [str(lease.token) for lease in held if not lease._excludes(self)]
         del held  # The wait must not keep forgotten locks alive.
@@ -284,7 +285,7 @@ class Lease:
             path += f"&holding={','.join(tokens[:16])}"
         fields = {**self._options.fields(waited_ms), **plan}
         if "within_ms" in plan:
-            # The agent counts from the arrival of this request, and the caller from the first request.
+            # The agent measures from this request's arrival, but the caller measures from the first request.
             fields["within_ms"] += waited_ms
         return await self._connection.send(waiter, "POST", path, json.dumps(fields).encode())
 
@@ -299,22 +300,22 @@ class Lease:
         if not (self._process == other._process and is_same_owner and is_same_agent and self._excludes(other)):
             return False
         self._read_reports()
-        # A lost lock is no longer renewed, so the wait ends with its lease.
+        # A lost lock is no longer renewed, so the wait ends when its lease expires.
         return self._end is None
 
     def _read_reports(self) -> bool:
-        """Reads the reports that have arrived, and returns whether there was any report."""
+        """Reads all pending reports and returns whether there were any."""
         has_news = False
-        # If the agent has ended, the last deadline counts.
+        # If the agent has exited, the last known deadline applies.
         with state_lock, suppress(UnavailableError):
             while (report := self._connection.receive()) is not None:
                 has_news = True
-                # The deadline counts from the time of the request, and the clocks of two machines drift apart.
+                # The deadline is relative to the request time, and clocks on different machines drift apart.
                 self._update(report, trusts_deadline=self._options.agent.address is None)
         return has_news
 
     async def _ask(self, waiter: Waiter) -> None:
-        """Asks the agent for the state of the lock. Without an answer, the last deadline counts."""
+        """Queries the agent for the lock's state. If it does not respond, the last known deadline applies."""
         path = f"/v1/leases/{self.token}?now_ms={now_ms()}"
         try:
             self._update(await request(self._options.agent, waiter, "GET", path, _STATE_TIME))
@@ -332,16 +333,16 @@ class Lease:
             if "deadline_ms" not in report:
                 self._deadline_ms = 0
             elif trusts_deadline:
-                # An unread report can be older than the last answer to a question.
+                # An unread report can be older than the latest query response.
                 with expect_form():
                     self._deadline_ms = max(self._deadline_ms, to_number(report["deadline_ms"]))
 
     async def _release(self, waiter: Waiter, outcome: str = "") -> bool | None:
-        """Returns whether the cluster has confirmed the release, or `None` if the agent has not received it.
+        """Returns whether the cluster confirmed the release, or `None` if the agent did not receive it.
 
-        `outcome` has the parameters with the outcome of a run.
+        `outcome` contains the query parameters that record a run's outcome.
 
-        The caller has to call `_close` afterwards, also after an exception.
+        The caller must call `_close` afterwards, even if this raises.
         """
         if os.getpid() != self._process or not self._is_released.acquire(blocking=False):
             return None
@@ -349,7 +350,7 @@ class Lease:
         is_in_time = now_ms() < self._deadline_ms
         if not is_in_time:
             self._end = self._end or "its lease was not renewed"
-        # The next holder can begin before the answer arrives, so `check` has to fail in all threads from now on.
+        # The next holder can start before the response arrives, so `check` must fail in all threads from now on.
         self._end = self._end or "it was released"
         path = f"/v1/leases/{self.token}?secret={self._secret}{outcome}"
         try:
@@ -360,13 +361,13 @@ class Lease:
         except LostError:
             raise
         except Error as error:
-            # The agent may have ended, or may still wait for a quorum. That does not matter if the work ended in time.
+            # The agent may have exited or still be waiting for a quorum. That is harmless if the work finished in time.
             if is_in_time:
                 return None
             raise self._loss() from error
 
     def _close(self) -> None:
-        """Ends the request or the lock, without waiting for the agent. Does nothing in a forked process."""
+        """Cancels the request or releases the lock without waiting for the agent. Does nothing in a forked process."""
         if os.getpid() == self._process:
             with state_lock:
                 self._end = self._end or "it was released"

@@ -1,4 +1,4 @@
-"""One run of a planned job, for blocking calls and for asyncio."""
+"""A single run of a scheduled job, shared by the blocking and asyncio APIs."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from ._waiter import Waiter
 
 L = TypeVar("L", bound=Lease)
 
-# Maximum seconds in the queue for a late record. A new cluster grants no locks for `max_ttl` (30 s).
+# Maximum seconds to wait in the queue for a late record. A new cluster grants no locks for `max_ttl` (30 s).
 _RECORD_TIME = 60.0
-# The parameters with which a release records the outcome of a run.
+# The query parameters that a release uses to record a run's outcome.
 _SUCCEEDED = "&outcome=succeeded"
 _FAILED = "&outcome=failed&finished=true"
 _FAILED_WITH_RETRY = "&outcome=failed"
@@ -30,11 +30,11 @@ _INTERRUPTED = "&outcome=interrupted"
 
 
 class NotStartedError(TypeError):
-    """The work has the wrong type, and has not run."""
+    """The work has the wrong type and was not run."""
 
 
 def to_plan(due: datetime | float | None, within: float | None, timeout: float | None) -> dict[str, int]:
-    """Checks the arguments of a run, and returns the fields of the request that name the run."""
+    """Validates a run's arguments and returns the request fields that identify the run."""
     if timeout is not None and not 0 < timeout <= 1e8:
         raise ValueError(f"`timeout` must be greater than 0 and at most 100,000,000 seconds, got {timeout}")
     if within is not None:
@@ -47,7 +47,7 @@ def to_plan(due: datetime | float | None, within: float | None, timeout: float |
 
 
 async def begin(lease: Lease, waiter: Waiter, plan: dict[str, int]) -> bool:
-    """Waits for the lock of the job. Returns `False` if the run has succeeded already."""
+    """Waits for the job's lock. Returns `False` if the run has already succeeded."""
     try:
         await lease._acquire(waiter, plan)
     except Error as error:
@@ -60,24 +60,24 @@ async def begin(lease: Lease, waiter: Waiter, plan: dict[str, int]) -> bool:
 async def run(
     lease: L, waiter: Waiter, work: Callable[[L], Awaitable[object]], retry: bool, timeout: float | None
 ) -> None:
-    """Does the work, records its outcome, and releases the lock."""
+    """Runs the work, records its outcome, and releases the lock."""
     if timeout is not None:
         lease._time_limit_ms = now_ms() + timeout * 1000
     try:
         try:
             await work(lease)
         except SystemExit as error:
-            # The work may have caught the error that has ended it early.
+            # The work may have caught the exception that cut it short.
             if _outcome(error, retry) == _SUCCEEDED:
                 _check_time_limit(lease)
             raise
         _check_time_limit(lease)
     except BaseException as error:
-        # An error of the work is more important than the loss of the lock.
+        # The work's own exception takes precedence over the loss of the lock.
         with suppress(LostError):
             if not isinstance(error, GeneratorExit):
                 await _end(lease, waiter, _outcome(error, retry), must_check=True)
-        # After a loss, `sys.exit(0)` must not report a success.
+        # If the lock was lost, `sys.exit(0)` must not report success.
         if _outcome(error, retry) == _SUCCEEDED and lease._has_reported_loss and os.getpid() == lease._process:
             raise lease._loss() from None
         raise
@@ -91,7 +91,7 @@ def _check_time_limit(lease: Lease) -> None:
 
 @contextmanager
 def alarm(lease: Lease, timeout: float | None) -> Iterator[None]:
-    """Raises `TimeoutError` in blocking work after this time, if this is the main thread and SIGALRM is not in use."""
+    """Raises `TimeoutError` in blocking work after `timeout`, if this is the main thread and SIGALRM is unused."""
     is_main = threading.current_thread() is threading.main_thread()
     if timeout is None or not is_main or signal.getsignal(signal.SIGALRM) != signal.SIG_DFL:
         yield
@@ -112,7 +112,7 @@ def alarm(lease: Lease, timeout: float | None) -> Iterator[None]:
 
 
 def _outcome(error: BaseException, retry: bool) -> str:
-    """Returns the outcome of a run whose work has raised `error`."""
+    """Returns the outcome of a run whose work raised `error`."""
     if _is_interruption(error):
         return _INTERRUPTED
     if isinstance(error, SystemExit) and error.code in (None, 0):
@@ -121,7 +121,7 @@ def _outcome(error: BaseException, retry: bool) -> str:
 
 
 def _is_interruption(error: BaseException) -> bool:
-    """Returns whether the work was ended from outside. Its cleanup can have raised another exception since."""
+    """Returns whether the work was interrupted externally. Its cleanup may since have raised another exception."""
     seen: list[BaseException] = []
     link: BaseException | None = error
     while link is not None and not any(link is other for other in seen):
@@ -129,15 +129,15 @@ def _is_interruption(error: BaseException) -> bool:
             return True
         seen.append(link)
         link = link.__context__
-    # The other exceptions of this kind are cancellations.
+    # Any other exception that is neither an `Exception` nor a `SystemExit` is a cancellation.
     return not isinstance(error, (Exception, SystemExit))
 
 
 def _is_from_signal_handler(error: BaseException) -> bool:
     """Returns whether an exception has passed through a signal handler.
 
-    A handler receives the frame that it interrupts, which is also its caller. That finds a handler that has removed
-    itself, as those of Celery do.
+    A handler is passed the frame it interrupted, which is also its caller. Checking for this detects even handlers that
+    have uninstalled themselves, as Celery's do.
     """
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     caller = None
@@ -151,9 +151,10 @@ def _is_from_signal_handler(error: BaseException) -> bool:
 
 
 async def _end(lease: Lease, waiter: Waiter, outcome: str, must_check: bool) -> None:
-    """Ends a run. `must_check` is whether a loss can have ended the work without a call of `check` in this process.
+    """Ends a run.
 
-    That happens if a store has refused the token, or if a forked process has called `check`.
+    `must_check` is true if losing the lock could have stopped the work without this process calling `check`. That
+    happens if a store rejected the token, or if a forked process called `check`.
     """
     if os.getpid() != lease._process:
         return
@@ -161,7 +162,7 @@ async def _end(lease: Lease, waiter: Waiter, outcome: str, must_check: bool) -> 
         with suppress(LostError, TimeoutError):
             await lease._check(waiter)
     if lease._has_reported_loss:
-        # The work may have stopped early, even if it has returned normally.
+        # The work may have stopped early, even if it returned normally.
         await lease._release(waiter, _INTERRUPTED)
         raise lease._loss()
     is_recorded = await lease._release(waiter, outcome)
@@ -176,9 +177,9 @@ async def _end(lease: Lease, waiter: Waiter, outcome: str, must_check: bool) -> 
 
 
 async def _record_late(finished: Lease, waiter: Waiter, outcome: str) -> bool:
-    """Records a run at the next agent, after the agent that held its lock has ended.
+    """Records a run through the next agent, after the agent that held its lock has exited.
 
-    The lock stays taken until its lease ends. A request with the highest priority then gets it before the other hosts.
+    The lock remains held until its lease expires. A top-priority request then acquires it ahead of the other hosts.
     """
     options = replace(finished._options, priority=255, wait=_RECORD_TIME, inherit=False, metadata={LATE_RECORD: "true"})
     while True:

@@ -12,7 +12,7 @@ from ._errors import CancelledError
 
 T = TypeVar("T")
 
-# Maximum seconds until a blocking wait notices its event `cancel`.
+# Maximum time for a blocking wait to notice that its `cancel` event is set, in seconds.
 _CANCEL_TIME = 0.05
 
 
@@ -23,11 +23,11 @@ class Waiter:
         self._cancel = cancel
 
     def task(self) -> object:
-        """Returns the task that waits, or `None` if the whole thread waits."""
+        """Returns the waiting task, or `None` if the whole thread is blocked."""
         return None
 
     async def wait(self, seconds: float, stream: socket.socket | None = None, writes: bool = False) -> bool:
-        """Waits at most `seconds`, and returns whether `stream` can be read, or written with `writes`."""
+        """Waits up to `seconds` and returns whether `stream` is readable (or writable, if `writes` is true)."""
         poll = select.poll()
         if stream:
             poll.register(stream, select.POLLOUT if writes else select.POLLIN)

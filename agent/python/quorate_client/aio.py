@@ -1,10 +1,10 @@
-"""Locks and planned jobs for asyncio. They use no thread, so any number of tasks can wait.
+"""Locks and scheduled jobs for asyncio. They use no threads, so any number of tasks can wait.
 
     async with quorate_client.aio.lock("orders/export", wait=30) as lock:
         lock.check()
         await write(row, lock.token)
 
-A cancellation gives up the place in the queue, or releases the lock.
+Cancelling a task removes its request from the queue, or releases its lock.
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ class _LoopWaiter(Waiter):
 
 
 class Lock(Lease):
-    """A lock that an agent holds for this process, until the end of its `async with` block."""
+    """A lock that an agent holds for this process until its `async with` block exits."""
 
     async def release(self) -> bool:
-        """Releases the lock early, as `quorate_client.Lock.release` does. A cancellation releases it too."""
+        """Releases the lock early, like `quorate_client.Lock.release`. Cancellation also releases it."""
         try:
             return bool(await self._release(_LoopWaiter()))
         finally:
@@ -69,9 +69,9 @@ class Lock(Lease):
 
 @asynccontextmanager
 async def lock(key: str, **options: Unpack[Options]) -> AsyncIterator[Lock]:
-    """Holds a lock during an `async with` block. Options and errors are those of `quorate_client.lock`.
+    """Holds a lock for the duration of an `async with` block. Options and errors are as for `quorate_client.lock`.
 
-    There is no option `cancel`: cancel the task instead. A lost lock does not cancel the task, so call `check`.
+    There is no `cancel` option; cancel the task instead. Losing the lock does not cancel the task, so call `check`.
     """
     held = Lock(Request(key, **options))
     try:
@@ -79,7 +79,7 @@ async def lock(key: str, **options: Unpack[Options]) -> AsyncIterator[Lock]:
         try:
             yield held
         except (Exception, asyncio.CancelledError):
-            # An error of the work is more important.
+            # The work's own exception takes precedence.
             with suppress(LostError):
                 await held.release()
             raise
@@ -98,10 +98,10 @@ async def once(
     timeout: float | None = None,
     **options: Unpack[RunOptions],
 ) -> bool:
-    """Awaits `work(lock)` unless another host has done this run, as `quorate_client.once` does.
+    """Awaits `work(lock)` unless another host has done this run, like `quorate_client.once`.
 
-    A cancelled run is interrupted, so the next host repeats it. After the `timeout`, the work is cancelled, and the run
-    fails with `TimeoutError`.
+    A cancelled run counts as interrupted, so the next host retries it. When `timeout` expires, the work is cancelled
+    and the run fails with `TimeoutError`.
     """
 
     async def limited(held: Lock) -> None:

@@ -1,6 +1,6 @@
 """Tests against real agents.
 
-`QUORATE` is the path of the command:
+`QUORATE` is the path to the executable:
 
     cargo build -p quorate-cli
     QUORATE=../../target/debug/quorate python3 -m unittest discover tests
@@ -49,12 +49,12 @@ from quorate_client import (  # noqa: E402
 )
 from quorate_client._connection import Connection, _close_idle  # noqa: E402
 
-# Seconds. Longer than any step takes on a busy machine.
+# In seconds. Longer than any step takes on a busy machine.
 TIMEOUT = 60
 
 
 class RunningAgent:
-    """An agent in a process of its own."""
+    """An agent running in its own process."""
 
     def __init__(self, folder: Path, name: str, *args: str) -> None:
         self.socket = str(folder / f"{name}.sock")
@@ -78,9 +78,9 @@ def wait_until(check: Callable[[], bool], what: str) -> None:
 
 
 def run_interrupted(point: int, handler: Callable[[], object], work: Callable[[], object]) -> bool:
-    """Runs `work`, and `handler` at its call number `point`. Returns whether `work` has made that many calls."""
+    """Runs `work`, invoking `handler` at call number `point`. Returns whether `work` made that many calls."""
 
-    # Python runs signal handlers at the start of functions, and after calls.
+    # Python runs signal handlers on function entry and after calls.
     def count(_frame: object, event: str, _argument: object) -> None:
         nonlocal point
         point -= event in ("call", "c_return")
@@ -97,7 +97,7 @@ def run_interrupted(point: int, handler: Callable[[], object], work: Callable[[]
 
 
 def command(*args: str) -> str:
-    """Runs the command `quorate`, and returns its output."""
+    """Runs the `quorate` command and returns its output."""
     return subprocess.check_output([os.environ.get("QUORATE", "quorate"), *args], text=True)
 
 
@@ -119,7 +119,7 @@ def wait_for_loss(lock: Lock) -> LostError:
 
 
 def start_client(socket: str, work: str, inherit: bool = False) -> subprocess.Popen[str]:
-    """Starts a process that takes the lock `k` and works under it."""
+    """Starts a process that acquires the lock `k` and runs `work` under it."""
     script = f"import os, time, quorate_client\nwith quorate_client.lock('k', ttl=30, {inherit=}) as lock:\n  {work}"
     environment = {**os.environ, "PYTHONPATH": str(PACKAGE), "PYTHONWARNINGS": "ignore", "QUORATE_SOCKET": socket}
     return subprocess.Popen([sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE, text=True)
@@ -152,7 +152,7 @@ class AgentTest(unittest.TestCase):
         return agent
 
     def setUp(self) -> None:
-        # Each lock of a `--dev` agent has a warning.
+        # Every lock from a `--dev` agent comes with a warning.
         filters = warnings.catch_warnings()
         filters.__enter__()
         self.addCleanup(filters.__exit__, None, None, None)
@@ -247,7 +247,7 @@ class ClientTest(AgentTest):
                     if end == signal.SIGTERM:
                         wait_until(lambda: "waiting up to" in first.log.read_text(), "the agent drains")
                 first.process.wait(TIMEOUT)
-                # Without the old socket, the next agent does not wait for the end of the lease.
+                # Without the old socket, the next agent does not wait for the lease to expire.
                 Path(first.socket).unlink(missing_ok=True)
                 self.start(end.name, "--dev")
                 self.assertTrue(waiter.result())
@@ -257,7 +257,7 @@ class ClientTest(AgentTest):
             with self.subTest(agent=agent), mock.patch("socket.socket", wraps=socket.socket) as created:
                 for _ in range(50):
                     self.assertTrue(quorate_client.lock("k", wait=0, agent=agent).release())
-                # Without reuse, each lock takes three. On a busy machine, the end of an answer can be late.
+                # Without reuse, each lock needs three sockets. On a busy machine, a response's end can arrive late.
                 self.assertLess(created.call_count, 60)
 
     def test_first_request_reaches_next_agent_when_idle_connections_are_closed(self) -> None:
@@ -373,12 +373,12 @@ class ClientTest(AgentTest):
             with self.subTest(agent=agent), quorate_client.lock("revoked", ttl=30, agent=agent) as lock:
                 self.revoke(lock)
                 self.assertRegex(str(wait_for_loss(lock)), "revoked")
-            # The release was in time, so the next holder need not wait for the end of the lease.
+            # The release was in time, so the next holder need not wait for the lease to expire.
             quorate_client.lock("revoked", wait=15).release()
 
     def test_late_renewal_is_not_a_loss(self) -> None:
         with quorate_client.lock("late") as lock:
-            # As if the report of the last renewal had not arrived yet.
+            # As if the latest renewal report had not arrived yet.
             lock._deadline_ms = 0
             lock.check()
 
@@ -456,7 +456,7 @@ class ClientTest(AgentTest):
                     wait_until(lambda: not rows("ended", "waiters"), "the queue is empty")
 
     def test_lock_is_freed_when_exception_comes_at_any_call(self) -> None:
-        # Python runs signal handlers at the start of functions, and after calls.
+        # Python runs signal handlers on function entry and after calls.
         point = calls = 0
         kept: list[Lock] = []
 
@@ -470,7 +470,7 @@ class ClientTest(AgentTest):
             sys.setprofile(interrupt)
             try:
                 with quorate_client.lock("any", wait=TIMEOUT) as lock:
-                    # Like the variable of a script, this keeps the garbage collector from helping.
+                    # Like a variable in a script, this keeps the garbage collector from helping.
                     kept[:] = [lock]
             finally:
                 sys.setprofile(None)
@@ -544,7 +544,7 @@ class ClientTest(AgentTest):
             for wait in 0, 0.1:
                 with self.subTest(wait=wait), self.assertRaisesRegex(HeldError, "held by") as caught:
                     quorate_client.lock("held", wait=wait)
-                # Pools of processes pickle errors.
+                # Process pools pickle exceptions.
                 error = pickle.loads(pickle.dumps(caught.exception))
                 self.assertEqual((error.kind, error.holder.token), ("held", lock.token))
 
@@ -659,7 +659,7 @@ class OnceTest(AgentTest):
     def test_run_is_repeated_when_work_has_failed_after_loss_without_check(self) -> None:
         def work(lock: Lock) -> None:
             command("locks", "revoke", lock.key)
-            # Waits for the report of the agent without reading it, as a forked worker does.
+            # Waits for the agent's report without reading it, as a forked worker does.
             wait_until(lambda: b'"stop"' in peek(lock._connection._socket), "the agent reports the loss")
             raise PermissionError("the store has refused the token")
 
@@ -679,7 +679,7 @@ class OnceTest(AgentTest):
     def test_run_is_recorded_by_next_agent_when_agent_was_killed(self) -> None:
         def work(_: Lock) -> None:
             first.kill()
-            # Without the old socket, the next agent does not wait for the end of the lease.
+            # Without the old socket, the next agent does not wait for the lease to expire.
             os.remove(first.socket)
             self.start("restarted", "--dev")
 

@@ -3,7 +3,7 @@
 //!
 //! A new group starts without records. When the first holder asks for its job's record, the leader announces
 //! that it is waiting. Each member answers once the group has committed all of its records. A cluster without
-//! planned jobs therefore sends nothing for them.
+//! scheduled jobs therefore sends nothing for them.
 //!
 //! See `docs/design/group.md#lock-calls`.
 

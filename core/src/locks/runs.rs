@@ -1,4 +1,4 @@
-//! The last finished run of each planned job (docs/design/safety.md, "Planned runs").
+//! The last finished run of each scheduled job (docs/design/safety.md, "Planned runs").
 //!
 //! A job is identified by its lock's key, and a run by the time it is planned for, its `due`. The lock table
 //! has a set of records, and so does each process. Merging is idempotent, so a process can hand its records

@@ -155,12 +155,12 @@ impl Table {
         self.bytes + self.runs.bytes()
     }
 
-    /// Returns the record of a planned job, if the table has one.
+    /// Returns the record of a scheduled job, if the table has one.
     pub fn run_record(&self, key: &Key) -> Option<RunRecord> {
         self.runs.get(key).cloned()
     }
 
-    /// Returns the records of all planned jobs.
+    /// Returns the records of all scheduled jobs.
     pub(in crate::locks) const fn runs(&self) -> &Runs {
         &self.runs
     }
