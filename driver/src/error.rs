@@ -403,7 +403,7 @@ pub enum JobError<E = Infallible> {
     },
     /// A later run of the same job was due and waiting on this node, and replaced this run after it had
     /// waited for at least 1 s. The work has not started.
-    #[error("the run was superseded by a later one while waiting to start")]
+    #[error("the run was superseded by a later one before it could start")]
     Replaced,
     /// The job's work exceeded its [`timeout`](crate::Job::timeout) and was dropped. Another replica can
     /// retry the run.
@@ -718,7 +718,10 @@ impl std::fmt::Display for RequestError {
             ),
             MessageError::Disconnected => f.write_str("the replica disconnected"),
             MessageError::NotServed => {
-                write!(f, "timed out waiting for the {subject} to open the topic's inbox")
+                write!(
+                    f,
+                    "timed out waiting for the {subject} to start serving the topic"
+                )
             }
             MessageError::Lookup(LockError::Timeout) => {
                 write!(

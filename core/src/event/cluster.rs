@@ -522,7 +522,7 @@ pub enum LeaveReason {
 impl fmt::Display for LeaveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Left => "it left the cluster",
+            Self::Left => "it shut down",
             Self::Failed => "it stopped responding",
             Self::Replaced => "another process took over its address",
             Self::Quarantined => {
@@ -568,7 +568,9 @@ impl fmt::Display for CoordinatorLostReason {
             Self::NoQuorum => "this node stepped down as coordinator because too few voters responded",
             Self::Election => "another voter started an election",
             Self::Abandoned => "this node discarded its lock state",
-            Self::Stalled => "the coordinator is not hearing from this node, or cannot write to the witness",
+            Self::Stalled => {
+                "the coordinator is not receiving this node's messages, or cannot write to the witness"
+            }
         })
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate once`: runs a planned job on one of the hosts that start it.
+//! `quorate once`: runs a scheduled job on one of the hosts that start it.
 
 use super::held::{RELEASE_TIMEOUT, Released};
 use super::lease::now_ms;
@@ -115,7 +115,7 @@ pub(crate) fn run(args: &Once) -> ExitCode {
 
         let due_ms = held.granted["due_ms"]
             .as_u64()
-            .context("the agent granted the lock without the run's due time")?;
+            .context("the agent's response is missing the run's scheduled time")?;
         let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
         let mut outcome = held.run(&env, FAILED_WITH_RETRY).await?;
 
