@@ -41,7 +41,7 @@ pub(crate) use lease::{Borrower, Hold, RECALL_WAIT};
 /// | several locks, without a deadlock | [`Cluster::lock_all`] |
 /// | a lock with other readers | [`Cluster::lock_shared`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
-/// | a lock for each run of a planned job | [`Cluster::job`] |
+/// | a lock for each run of a scheduled job | [`Cluster::job`] |
 /// | a role, with a value that others can read | [`Cluster::elect`] |
 impl Cluster {
     /// Prepares a request for an exclusive lock. Nothing is sent until the builder or one of its methods is

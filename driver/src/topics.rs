@@ -382,10 +382,8 @@ impl<Q, R> Topic<Q, R> {
         self.check_name().map_err(MessageError::Invalid)?;
 
         let payload = self.requests.write_request(value)?;
-        let message = NewMessage {
-            key,
-            ..NewMessage::new(kind, self.name.clone(), payload)
-        };
+        let mut message = NewMessage::new(kind, self.name.clone(), payload);
+        message.key = key;
 
         // The node checks the size too, but a request for a holder would have to wait for its lookup first.
         let size = message.size();

@@ -126,8 +126,9 @@ impl Cx<'_> {
         payload: impl Into<Bytes>,
         deadline: Option<Instant>,
     ) -> Result<MessageId, SendRefusal> {
-        let message = NewMessage::new(MessageKind::Message, Self::TOPIC, payload);
-        self.node.send(self.now, to, NewMessage { deadline, ..message })
+        let mut message = NewMessage::new(MessageKind::Message, Self::TOPIC, payload);
+        message.deadline = deadline;
+        self.node.send(self.now, to, message)
     }
 
     /// Sends a request. See [`Node::send`].
@@ -140,8 +141,9 @@ impl Cx<'_> {
         payload: impl Into<Bytes>,
         deadline: Option<Instant>,
     ) -> Result<MessageId, SendRefusal> {
-        let request = NewMessage::new(MessageKind::Request, Self::TOPIC, payload);
-        self.node.send(self.now, to, NewMessage { deadline, ..request })
+        let mut request = NewMessage::new(MessageKind::Request, Self::TOPIC, payload);
+        request.deadline = deadline;
+        self.node.send(self.now, to, request)
     }
 
     /// Replies to a request. See [`Node::answer`].

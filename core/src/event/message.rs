@@ -44,6 +44,7 @@ impl MessageKind {
 
 /// A message or request for [`Node::send`](crate::Node::send).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct NewMessage {
     /// The answer that the sender waits for.
     pub kind: MessageKind,
@@ -129,6 +130,7 @@ pub struct FeedId(pub(crate) MessageId);
 ///
 /// Messages without a key arrive in the order in which they were sent, per sender and topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct Message {
     /// Identifies the sender, and where the answer goes.
     pub reply_to: ReplyTo,

@@ -284,10 +284,8 @@ impl<Q, R> Alarms<Q, R> {
         }
 
         let key = holder_key(&lock, &alarm.key);
-        let request = NewMessage {
-            key: key.clone(),
-            ..self.request.clone()
-        };
+        let mut request = self.request.clone();
+        request.key = key.clone();
         let answered = self.entities.topic.request_until_dropped(request);
         let ended = first_of(answered, self.keep_reminding(&key)).await;
 

@@ -543,7 +543,7 @@ mod tests {
     use crate::shared::slot::lock;
     use crate::shared::{Shared, View};
     use quorate_core::locks::RequestNumber;
-    use quorate_core::{Config, LockKey, Message, NodeId};
+    use quorate_core::{Config, LockKey, NodeId};
     use std::task::{Context, Waker};
 
     const SHARD: ShardId = ShardId(1);
@@ -625,10 +625,8 @@ mod tests {
 
         /// Lets an instance take a request and drop its reply.
         fn handle_request(&mut self, key: &'static str) {
-            let request = Message {
-                topic: key.into(),
-                ..self.sender.request(at(0), 0)
-            };
+            let mut request = self.sender.request(at(0), 0);
+            request.topic = key.into();
             self.mailboxes.deliver(at(0), 0, [request].into_iter());
 
             let cx = Context::from_waker(Waker::noop());

@@ -18,7 +18,7 @@ pub(super) const fn at(seconds: u64) -> Instant {
     Instant::from_millis(1000 * seconds)
 }
 
-/// Makes received messages. Only a node can create a [`ReplyTo`], so this has one that sends to itself.
+/// Makes received messages. Only a node can create a [`Message`], so this has one that sends to itself.
 pub(crate) struct Sender {
     node: Node,
 }
@@ -37,32 +37,23 @@ impl Sender {
 
     /// Returns a request without a key that is sent at `now`.
     pub(crate) fn request(&mut self, now: Instant, payload_len: usize) -> Message {
-        Message {
-            reply_to: self.next_reply_to(),
-            is_request: true,
-            topic: TOPIC,
-            key: Bytes::new(),
-            payload: vec![0; payload_len].into(),
-            deadline: now + TIMEOUT,
-        }
-    }
-
-    /// Returns a plain message that is sent at `now`.
-    pub(super) fn message(&mut self, now: Instant, payload_len: usize) -> Message {
-        Message {
-            is_request: false,
-            ..self.request(now, payload_len)
-        }
-    }
-
-    fn next_reply_to(&mut self) -> ReplyTo {
         let request = NewMessage::new(MessageKind::Request, TOPIC, Bytes::new());
         self.node.send(at(0), Target::Node(self.id()), request).unwrap();
 
         // Answer at once, so that the node's window never fills up.
-        let to = self.node.poll_message(at(0)).unwrap().reply_to;
-        self.node.answer(at(0), to, Ok(Bytes::new()));
-        to
+        let mut request = self.node.poll_message(at(0)).unwrap();
+        self.node.answer(at(0), request.reply_to, Ok(Bytes::new()));
+
+        request.payload = vec![0; payload_len].into();
+        request.deadline = now + TIMEOUT;
+        request
+    }
+
+    /// Returns a plain message that is sent at `now`.
+    pub(super) fn message(&mut self, now: Instant, payload_len: usize) -> Message {
+        let mut message = self.request(now, payload_len);
+        message.is_request = false;
+        message
     }
 }
 

@@ -3,7 +3,7 @@
 use super::ShardSet;
 use crate::error::{Destination, Holder, MessageError, RequestError};
 use crate::topics::{Delivery, Subscription, Topic};
-use quorate_core::{MessageKind, NewMessage};
+use quorate_core::MessageKind;
 
 /// The outcome of a call to a shard, along with the names that an error needs.
 pub(super) struct ShardCall {
@@ -28,8 +28,9 @@ impl ShardSet {
         // awaited.
         let request = request.and_then(|request| {
             self.check_shard(&shard).map_err(MessageError::Lookup)?;
-            let request = topic.encode_for_holder(&lock, entity.unwrap_or_default(), request)?;
-            Ok(NewMessage { kind, ..request })
+            let mut request = topic.encode_for_holder(&lock, entity.unwrap_or_default(), request)?;
+            request.kind = kind;
+            Ok(request)
         });
         let entity = entity.map(Box::from);
 

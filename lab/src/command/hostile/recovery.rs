@@ -118,13 +118,8 @@ fn send_frames_of_entities(sim: &mut Sim<Users>) {
     let [subscriber, owner, ..] = running[..] else {
         return;
     };
-    let subscription = NewMessage {
-        kind: MessageKind::Subscription,
-        topic: STREAM_TOPIC.into(),
-        key: "key".into(),
-        payload: "watch".into(),
-        deadline: None,
-    };
+    let mut subscription = NewMessage::new(MessageKind::Subscription, STREAM_TOPIC, "watch");
+    subscription.key = "key".into();
 
     // Otherwise the workload would reply, which ends the stream.
     sim.set_reading(owner, false);

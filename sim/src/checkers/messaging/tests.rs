@@ -30,13 +30,11 @@ fn in_transit(sim: &mut Sim, messages: &[Message], timeout: Duration) -> Checker
     sim.run_for(secs(1));
     let deadline = sim.world().clock(sim.world().process(A).host) + timeout;
     for received in messages {
-        let message = NewMessage::new(MessageKind::Request, received.topic.clone(), "ask");
+        let mut message = NewMessage::new(MessageKind::Request, received.topic.clone(), "ask");
+        message.deadline = Some(deadline);
         let command = &Command::Send {
             to: Target::Node(sim.id(B)),
-            message: NewMessage {
-                deadline: Some(deadline),
-                ..message
-            },
+            message,
             result: Ok(received.reply_to.id()),
         };
         checkers.observe(sim, &SimEvent::Command { node: A, command });
@@ -55,10 +53,8 @@ fn outcome(sim: &Sim, id: MessageId, result: Result<Bytes, DeliveryError>) -> Ev
 #[test]
 fn message_is_reported_when_repeated_altered_or_overtaken() {
     let (mut sim, messages) = received_requests::<2>();
-    let altered = Message {
-        key: "key".into(),
-        ..messages[0].clone()
-    };
+    let mut altered = messages[0].clone();
+    altered.key = "key".into();
     let mut checkers = in_transit(&mut sim, &messages, secs(60));
     checkers.expect_violation(&sim, &arrival(&altered), "messaging", "another content");
     let mut checkers = in_transit(&mut sim, &messages, secs(60));
@@ -131,10 +127,8 @@ fn request_is_reported_when_it_arrives_after_either_deadline() {
     let mut checkers = [secs(60), Duration::ZERO].map(|timeout| in_transit(&mut sim, &messages, timeout));
     sim.run_for(secs(2));
     for (checkers, deadline) in checkers.iter_mut().zip([Instant::ZERO, Instant::FAR_FUTURE]) {
-        let message = Message {
-            deadline,
-            ..messages[0].clone()
-        };
+        let mut message = messages[0].clone();
+        message.deadline = deadline;
         checkers.expect_violation(&sim, &arrival(&message), "messaging", "after its deadline");
     }
 }
