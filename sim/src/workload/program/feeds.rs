@@ -391,6 +391,8 @@ impl Program {
         while let Some((request, reply)) = instance.next_request(&mut inbox).await {
             self.take_time(&env, 4, Duration::from_millis(400)).await;
             if one_in(64) {
+                // With a last burst, the end of each stream arrives behind unread values.
+                instance.publish();
                 instance.end(&inbox);
                 return Err("on purpose".into());
             }
