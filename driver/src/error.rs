@@ -509,7 +509,7 @@ pub enum MessageError {
     #[error("the entity failed to start: {0}")]
     StartFailed(String),
     /// The message was sent, but no answer arrived within the timeout.
-    #[error("timed out waiting for a reply")]
+    #[error("timed out waiting for a response")]
     Timeout,
     /// The receiver left or failed before it answered, or lost track of the message.
     #[error("the receiver disconnected before replying")]

@@ -277,7 +277,7 @@ stats! {
     /// Messages, requests and replies received in full.
     messages_received: Counter in messages,
     /// Messages, requests and replies that this node did not send, plus failed casts. A broadcast counts once
-    /// for each receiver that misses it, or just once if it never went out.
+    /// for each receiver that it was not sent to, or just once if it never went out.
     messages_refused: Counter in messages,
     /// Message fragments that were retransmitted.
     retransmits: Counter in parts,

@@ -1,7 +1,7 @@
 //! The code of `docs/guide/services.md`.
 
 use quorate::messages::HandlerError;
-use quorate::{Cluster, Lease, RequestError, WorkError};
+use quorate::{Cluster, ClusterEvent, Lease, RequestError, WorkError};
 use std::error::Error;
 use std::io;
 use std::time::Duration;
@@ -20,6 +20,10 @@ async fn save(_tenant: &str, _lease: &Lease, _total: u64) -> io::Result<()> {
 
 async fn sigterm() {}
 
+const fn evict(_key: &str) {}
+
+const fn evict_all() {}
+
 async fn topics(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     // Every replica serves the topic. Requests are strings, and replies are numbers.
     let lengths = cluster.topic::<String, usize>("lengths");
@@ -30,6 +34,35 @@ async fn topics(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     for answer in answers {
         println!("{}: {:?}", answer.from, answer.result);
     }
+
+    Ok(())
+}
+
+async fn pub_sub(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
+    let invalidations = cluster.topic::<String, ()>("invalidations");
+
+    // SUBSCRIBE
+    tokio::spawn(invalidations.serve(|key, _caller| async move {
+        evict(&key);
+        Ok(())
+    }));
+
+    // After any of these events, this replica may have missed a message.
+    let mut events = cluster.events();
+    tokio::spawn(async move {
+        while let Some(event) = events.next().await {
+            match event {
+                ClusterEvent::MessagesLost { .. }
+                | ClusterEvent::MemberJoined(_)
+                | ClusterEvent::MemberLeft { .. }
+                | ClusterEvent::Lagged(_) => evict_all(),
+                _ => {}
+            }
+        }
+    });
+
+    // PUBLISH
+    invalidations.cast_all(&"orders/7".to_owned()).await?;
 
     Ok(())
 }
