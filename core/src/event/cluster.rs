@@ -47,8 +47,8 @@ pub enum ClusterEvent {
     /// date through messages.
     ///
     /// This can happen if this process was paused, was disconnected, or reads its messages too slowly. Later
-    /// messages either arrive or are reported lost in the same way. One sender's reports are at least a second
-    /// apart, and one always follows its last loss.
+    /// messages either arrive or are reported lost in the same way. A sender sends at most one report per
+    /// second, and one always follows its last loss.
     #[non_exhaustive]
     MessagesLost {
         /// The sender, which can be this node.

@@ -10,6 +10,7 @@ use super::windows::{Cost, MAX_QUEUED, WindowId, WindowTurn, Windows};
 use crate::base::{DeliveryError, DropReason, Duration, Instant, NodeId, RisingMap, Timers};
 use crate::event::{Event, MessageId, MessageKind, NewMessage, Pressure};
 use crate::outbox::Context;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::mem;
@@ -62,6 +63,8 @@ struct Call {
     cost: Cost,
     /// Its position in its window's queue, if it had to wait.
     turn: Option<WindowTurn>,
+    /// How many calls were submitted before it. Ids don't show that, because a broadcast can depart late.
+    sequence: u64,
     submitted_at: Instant,
     deadline: Instant,
     stage: Stage,
@@ -112,6 +115,15 @@ impl Call {
     }
 }
 
+/// A loss on a topic, whose report waits for the calls that were incomplete at the time.
+#[derive(Debug)]
+struct Gap {
+    /// Those calls have a lower sequence number than this.
+    before: u64,
+    /// How many of them are left.
+    calls: usize,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     calls: RisingMap<MessageId, Call>,
@@ -120,6 +132,10 @@ pub(super) struct Calls {
     timers: Timers<MessageId>,
     /// The number of calls in [`Stage::Arrived`].
     arrived: usize,
+    /// The number of calls that have ever been submitted.
+    submitted: u64,
+    /// The latest loss of each topic, until it is reported.
+    gaps: BTreeMap<Bytes, Gap>,
 }
 
 impl Calls {
@@ -143,6 +159,7 @@ impl Calls {
             window,
             cost,
             turn: queued.map(|queued| queued.turn),
+            sequence: self.submitted,
             submitted_at: scope.cx.now,
             deadline,
             stage: Stage::Queued {
@@ -159,6 +176,7 @@ impl Calls {
             Self::start(scope, id, &mut call);
         }
         self.calls.insert(id, call);
+        self.submitted += 1;
 
         if queued.is_some_and(|queued| queued.queue_len > MAX_QUEUED) {
             self.refuse_for_lack_of_room(scope, id);
@@ -292,17 +310,47 @@ impl Calls {
         self.end(scope, id, Err(DeliveryError::Full));
     }
 
-    fn remove(&mut self, id: MessageId) -> Option<Call> {
+    fn remove(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId) -> Option<Call> {
         let call = self.calls.remove(&id)?;
         self.timers.clear(id);
         self.windows.remove(&call.window, call.turn, call.cost);
         self.arrived -= usize::from(matches!(call.stage, Stage::Arrived));
+
+        let topic = &call.window.topic;
+        if !call.has_key()
+            && let Some(gap) = self.gaps.get_mut(topic)
+            && call.sequence < gap.before
+        {
+            gap.calls -= 1;
+            if gap.calls == 0 {
+                self.gaps.remove(topic);
+                scope.sender.report_loss(scope.cx.now, Some(topic.clone()));
+            }
+        }
         Some(call)
+    }
+
+    /// Reports a loss with its topic, once the topic's incomplete calls without a key have ended.
+    ///
+    /// The receiver delays such a report until it has handled the older messages, because they could overwrite
+    /// the state that it reloads. But it can only wait for those that it has received.
+    fn report_gap(&mut self, scope: &mut CallScope<'_, '_>, window: &WindowId) {
+        let topic = window.topic.clone();
+        let gap = Gap {
+            before: self.submitted,
+            calls: self.windows.count(window),
+        };
+
+        if gap.calls == 0 {
+            scope.sender.report_loss(scope.cx.now, Some(topic));
+        } else {
+            self.gaps.insert(topic, gap);
+        }
     }
 
     /// Removes a call and reports its outcome.
     fn end(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId, answer: CallResult) {
-        let Some(call) = self.remove(id) else {
+        let Some(call) = self.remove(scope, id) else {
             return;
         };
 
@@ -310,11 +358,9 @@ impl Calls {
             if call.is_lost(error) {
                 scope.sender.report_loss(scope.cx.now, None);
 
-                // A message that found no room has older ones ahead of it, which may overwrite what the receiver
-                // reloads now. The receiver delays a report with a topic until it has handled those.
+                // A message that found no room has older ones ahead of it, so it needs a second report.
                 if matches!(error, DeliveryError::Full | DeliveryError::Timeout) && !call.has_key() {
-                    let topic = call.window.topic.clone();
-                    scope.sender.report_loss(scope.cx.now, Some(topic));
+                    self.report_gap(scope, &call.window);
                 }
             }
             let is_cancelled_request = call.kind.is_request() && !call.is_awaited;
@@ -361,14 +407,18 @@ impl Calls {
 
     /// Removes a subscription without reporting an outcome, because its stream has begun. Returns its
     /// deadline, if a caller is waiting for that stream.
-    pub(super) fn on_stream_opened(&mut self, scope: &CallScope<'_, '_>, id: MessageId) -> Option<Instant> {
+    pub(super) fn on_stream_opened(
+        &mut self,
+        scope: &mut CallScope<'_, '_>,
+        id: MessageId,
+    ) -> Option<Instant> {
         let call = self.calls.get(&id)?;
         if call.kind != MessageKind::Subscription || call.is_unsent(scope.sender) {
             return None;
         }
 
         self.on_arrival(id);
-        let call = self.remove(id)?;
+        let call = self.remove(scope, id)?;
         call.is_awaited.then_some(call.deadline)
     }
 

@@ -23,6 +23,9 @@ use core::mem;
 const SLOTS: usize = 256;
 /// Maximum number of unanswered messages and requests for one peer. This is a protocol constant.
 pub(super) const MAX_OPEN: usize = 65_536;
+/// Once all of a peer's windows together have this many slots, a window only gets its first. A cast never
+/// expires, so a few hundred hung topics could otherwise use up [`MAX_OPEN`].
+const MANY_SLOTS: usize = MAX_OPEN / 2;
 /// Maximum number of messages in one queue. The async API has a waiting caller for each, except for
 /// broadcasts.
 pub(super) const MAX_QUEUED: usize = 1 << 20;
@@ -100,6 +103,13 @@ impl Queue {
     }
 }
 
+/// The sums over all of a peer's windows.
+#[derive(Debug, Default)]
+struct Totals {
+    open: usize,
+    slots: usize,
+}
+
 #[derive(Debug, Default)]
 struct Window {
     queue: Queue,
@@ -111,19 +121,26 @@ struct Window {
 }
 
 impl Window {
-    /// Reserves room for a message, and returns whether it fit. `all_open` counts the open messages of all
-    /// windows.
-    fn take(&mut self, limits: &Limits, all_open: &mut usize, cost: Cost) -> bool {
-        let has_share = self.open < fair_share(MAX_OPEN, *all_open - self.open);
+    /// Reserves room for a message, and returns whether it fit.
+    fn take(&mut self, limits: &Limits, totals: &mut Totals, cost: Cost) -> bool {
+        let max_slots = if totals.slots < MANY_SLOTS {
+            SLOTS
+        } else {
+            self.taken.slots.max(1)
+        };
+
+        let has_share = self.open < fair_share(MAX_OPEN, totals.open - self.open);
         // An empty window accepts a message of any size.
         let has_bytes = self.taken.bytes == 0 || self.taken.bytes + cost.bytes <= limits.topic_bytes;
-        let has_slot = self.taken.slots + cost.slots <= SLOTS && self.taken.in_lane < limits.window_messages;
+        let has_slot =
+            self.taken.slots + cost.slots <= max_slots && self.taken.in_lane < limits.window_messages;
         let fits = has_share && has_bytes && has_slot;
         if !fits {
             return false;
         }
 
-        *all_open += 1;
+        totals.open += 1;
+        totals.slots += cost.slots;
         self.open += 1;
         self.taken.slots += cost.slots;
         self.taken.bytes += cost.bytes;
@@ -138,7 +155,7 @@ pub(super) struct Windows {
     windows: BTreeMap<WindowId, Window>,
     /// The windows whose queues are not empty.
     blocked: BTreeSet<WindowId>,
-    open: usize,
+    totals: Totals,
 }
 
 impl Windows {
@@ -155,7 +172,7 @@ impl Windows {
 
         // A message must not overtake those that are already waiting, even if it would fit.
         if window.queue.len() == 0 {
-            let fits = window.take(limits, &mut self.open, cost);
+            let fits = window.take(limits, &mut self.totals, cost);
             if fits {
                 return None;
             }
@@ -177,7 +194,7 @@ impl Windows {
                 continue;
             };
             while let Some((turn, cost)) = window.queue.first() {
-                let fits = window.take(limits, &mut self.open, cost);
+                let fits = window.take(limits, &mut self.totals, cost);
                 if !fits {
                     break;
                 }
@@ -214,7 +231,8 @@ impl Windows {
             None => false,
         };
         if !was_queued {
-            self.open -= 1;
+            self.totals.open -= 1;
+            self.totals.slots -= cost.slots;
             window.open -= 1;
             window.taken.slots -= cost.slots;
             window.taken.bytes -= cost.bytes;
@@ -250,6 +268,12 @@ impl Windows {
         Some(&self.windows.get(&window_id)?.queue)
     }
 
+    /// Returns the number of messages and requests in a window and its queue.
+    pub(super) fn count(&self, window_id: &WindowId) -> usize {
+        let window = self.windows.get(window_id);
+        window.map_or(0, |window| window.open + window.queue.len())
+    }
+
     /// Returns whether any request with a key is still incomplete.
     pub(super) fn has_keys(&self) -> bool {
         self.windows.keys().any(|window_id| window_id.has_key)
@@ -257,6 +281,51 @@ impl Windows {
 
     /// Returns the number of messages and requests in all windows.
     pub(super) const fn open(&self) -> usize {
-        self.open
+        self.totals.open
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+    use crate::event::MessageKind;
+    use alloc::format;
+
+    #[test]
+    fn many_hung_topics_leave_room_for_others() {
+        const HUNG_TOPICS: usize = 1000;
+
+        let limits = Limits::new(&Config::default());
+        let cost = Cost::of(&NewMessage::new(MessageKind::Cast, "topic", ""));
+        let window_of = |topic: usize| WindowId {
+            topic: format!("{topic}").into(),
+            has_key: false,
+        };
+
+        // Casts until one has to wait, and then withdraws that one. Returns how many found room.
+        let fill = |windows: &mut Windows, topic: usize| {
+            let window = window_of(topic);
+            for count in 0.. {
+                if let Some(queued) = windows.push(&limits, &window, MessageId(count), &Bytes::new(), cost) {
+                    windows.remove(&window, Some(queued.turn), cost);
+                    break;
+                }
+            }
+            windows.count(&window)
+        };
+
+        let mut windows = Windows::default();
+        let taken: Vec<_> = (0..HUNG_TOPICS).map(|topic| fill(&mut windows, topic)).collect();
+        assert_eq!(taken[0], SLOTS);
+        assert_eq!(fill(&mut windows, HUNG_TOPICS), 1);
+
+        // The bystander gets its whole window once the others have recovered.
+        for (topic, &count) in taken.iter().enumerate() {
+            for _ in 0..count {
+                windows.remove(&window_of(topic), None, cost);
+            }
+        }
+        assert_eq!(fill(&mut windows, HUNG_TOPICS), SLOTS);
     }
 }

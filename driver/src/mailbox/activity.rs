@@ -9,13 +9,13 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The request rate is averaged over the current interval and the previous one.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Who gave up on a request that was never taken.
+/// Why a request that was never taken was given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GaveUp {
     /// The caller cancelled it.
     Caller,
-    /// The mailbox refused it because of its age.
-    Mailbox,
+    /// It has waited for as long as its timeout allows.
+    Timeout,
 }
 
 /// The number of messages that arrived in two consecutive intervals.
@@ -58,7 +58,7 @@ impl Activity {
         // A caller may give up at once, whereas a refusal is evidence even if the request's timeout is short.
         let patience = match gave_up {
             GaveUp::Caller => PATIENCE,
-            GaveUp::Mailbox => PATIENCE.min(now - entered_at),
+            GaveUp::Timeout => PATIENCE.min(now - entered_at),
         };
 
         if self.asked_at < now && self.asked_at.max(entered_at) + patience <= now {
@@ -156,8 +156,8 @@ mod tests {
             activity.on_waited_in_vain(at(5000), at(entered), gave_up)
         };
 
-        assert!(is_stuck(4000, 1000, GaveUp::Mailbox) && !is_stuck(4001, 1000, GaveUp::Mailbox));
-        assert!(is_stuck(0, 4900, GaveUp::Mailbox) && !is_stuck(4950, 4900, GaveUp::Mailbox));
+        assert!(is_stuck(4000, 1000, GaveUp::Timeout) && !is_stuck(4001, 1000, GaveUp::Timeout));
+        assert!(is_stuck(0, 4900, GaveUp::Timeout) && !is_stuck(4950, 4900, GaveUp::Timeout));
         assert!(is_stuck(0, 4000, GaveUp::Caller) && !is_stuck(0, 4001, GaveUp::Caller));
     }
 

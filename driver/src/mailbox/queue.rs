@@ -274,14 +274,14 @@ impl Queue {
             self.shedding.on_failure(now, deadline - entered_at);
         }
 
-        self.on_waited_in_vain(now, entered_at, GaveUp::Mailbox);
+        self.on_waited_in_vain(now, entered_at, GaveUp::Timeout);
         self.refuse(ledger, to, DeliveryError::Full);
     }
 
-    /// Removes a waiting request whose caller has given up.
-    pub(super) fn cancel(&mut self, ledger: &mut Ledger, now: Instant, request: ReplyTo) {
+    /// Removes a waiting request that has been given up.
+    pub(super) fn cancel(&mut self, ledger: &mut Ledger, now: Instant, request: ReplyTo, gave_up: GaveUp) {
         if let Some(waiting) = self.waiting.get(&request) {
-            self.on_waited_in_vain(now, waiting.times.entered_at, GaveUp::Caller);
+            self.on_waited_in_vain(now, waiting.times.entered_at, gave_up);
         }
 
         // No caller reads this answer, but the sender needs it to free the request's room in its window.

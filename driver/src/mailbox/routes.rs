@@ -5,7 +5,7 @@ mod holder;
 mod tests;
 
 use super::MailboxEvent;
-use super::activity::NamedCounts;
+use super::activity::{GaveUp, NamedCounts};
 use super::ledger::{CallResult, Ledger, QueueId, Warning};
 use super::load::{HolderLoad, Limit, MAILBOXES};
 use super::overview::{self, Query, Row};
@@ -407,18 +407,23 @@ impl Routes {
     /// Removes a waiting request, or forgets a stream. A request that is being handled is not affected.
     pub(super) fn cancel(&mut self, now: Instant, request: ReplyTo) {
         if let Some(id) = self.ledger.clear_timer(request) {
-            self.with_queue(id, |queue, ledger| queue.cancel(ledger, now, request));
+            self.with_queue(id, |queue, ledger| {
+                queue.cancel(ledger, now, request, GaveUp::Caller)
+            });
         } else if let Some(id) = self.ledger.remove_stream(request) {
             self.with_queue(id, |queue, _| queue.on_stream_ended(now));
         }
     }
 
-    /// Cancels one of this node's own requests, if it is still waiting in the named mailbox with this key.
+    /// Ends one of this node's own requests at its timeout, if it is still waiting in the named mailbox with this key.
     pub(super) fn withdraw(&mut self, now: Instant, key: &[u8], id: MessageId) {
         if let Some(queue) = self.named_queue(key)
             && let Some(request) = queue.find(self.node, id)
+            && let Some(id) = self.ledger.clear_timer(request)
         {
-            self.cancel(now, request);
+            self.with_queue(id, |queue, ledger| {
+                queue.cancel(ledger, now, request, GaveUp::Timeout)
+            });
         }
     }
 

@@ -41,6 +41,8 @@ pub(super) struct Losses {
     waiting: VecDeque<Loss>,
     /// The earliest time for the next report.
     next_at: Instant,
+    /// Whether the latest report named a topic.
+    had_topic: bool,
 }
 
 impl Losses {
@@ -59,13 +61,29 @@ impl Losses {
     }
 
     fn begin_next(&mut self, now: Instant) {
-        if self.current.is_none() && self.next_at <= now {
-            self.current = self.waiting.pop_front().map(|loss| Report {
-                loss,
-                number: None,
-                sent_at: None,
-            });
+        if self.current.is_some() || now < self.next_at {
+            return;
         }
+
+        // The report without a topic is the first news of any loss, so it gets every other turn.
+        let mut position = 0;
+        if self.had_topic {
+            position = self
+                .waiting
+                .iter()
+                .position(|loss| loss.topic.is_none())
+                .unwrap_or(0);
+        }
+        let Some(loss) = self.waiting.remove(position) else {
+            return;
+        };
+
+        self.had_topic = loss.topic.is_some();
+        self.current = Some(Report {
+            loss,
+            number: None,
+            sent_at: None,
+        });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -177,6 +195,26 @@ mod tests {
 
         let reports = drain(&mut losses, Instant::ZERO);
         assert_eq!(reports.len(), MAX_TOPICS + 2);
-        assert_eq!(reports[MAX_TOPICS + 1].1, None);
+        assert_eq!(reports[1].1, None);
+    }
+
+    #[test]
+    fn reports_with_and_without_a_topic_take_turns() {
+        let mut losses = Losses::default();
+        for topic in ["a", "b", "c"] {
+            losses.add(Instant::ZERO, Some(topic.into()));
+        }
+
+        // There is another loss in each second.
+        let mut topics = Vec::new();
+        for second in 0..6 {
+            let now = Instant::from_millis(1000 * second);
+            losses.add(now, None);
+            losses.handle_timeout(now);
+            topics.push(losses.take_due(now).unwrap().topic);
+        }
+
+        let expected = [Some("a"), None, Some("b"), None, Some("c"), None];
+        assert_eq!(topics, expected.map(|topic| topic.map(Bytes::from)));
     }
 }

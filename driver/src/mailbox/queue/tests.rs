@@ -263,8 +263,12 @@ fn cancel_removes_a_request_only_until_it_is_taken() {
     let taken = mailbox.push_and_take(0);
     let waiting = mailbox.push_request(0);
 
-    mailbox.queue.cancel(&mut mailbox.ledger, at(0), taken);
-    mailbox.queue.cancel(&mut mailbox.ledger, at(0), waiting);
+    mailbox
+        .queue
+        .cancel(&mut mailbox.ledger, at(0), taken, GaveUp::Caller);
+    mailbox
+        .queue
+        .cancel(&mut mailbox.ledger, at(0), waiting, GaveUp::Caller);
     assert_eq!(mailbox.sent(), [failed(waiting, NotServed)]);
     assert_eq!(mailbox.ledger.timer(), None);
 
@@ -277,7 +281,9 @@ fn reader_is_stuck_from_a_futile_wait_until_it_asks_again() {
     let mut mailbox = Fixture::new(named());
     let request = mailbox.push_request(0);
 
-    mailbox.queue.cancel(&mut mailbox.ledger, at(2), request);
+    mailbox
+        .queue
+        .cancel(&mut mailbox.ledger, at(2), request, GaveUp::Caller);
     assert_eq!(mailbox.queue.stuck_since(), Some(at(2)));
     assert!(mailbox.queue.take_found_stuck());
     assert!(!mailbox.queue.take_found_stuck());
@@ -298,12 +304,16 @@ fn reader_that_is_held_back_is_not_stuck_even_while_it_is_probed() {
     );
 
     let request = mailbox.push_request(0);
-    mailbox.queue.cancel(&mut mailbox.ledger, at(2), request);
+    mailbox
+        .queue
+        .cancel(&mut mailbox.ledger, at(2), request, GaveUp::Caller);
     assert_eq!(mailbox.queue.stuck_since(), None);
 
     mailbox.queue.probe_reader(&mut mailbox.ledger);
     let request = mailbox.push_request(2);
-    mailbox.queue.cancel(&mut mailbox.ledger, at(4), request);
+    mailbox
+        .queue
+        .cancel(&mut mailbox.ledger, at(4), request, GaveUp::Caller);
     assert_eq!(mailbox.queue.stuck_since(), None);
 }
 

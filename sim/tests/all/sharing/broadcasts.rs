@@ -242,6 +242,38 @@ fn broadcast_that_times_out_is_reported_again_after_the_older_messages() {
 }
 
 #[test]
+fn second_report_waits_for_the_messages_in_the_senders_buffer() {
+    run(async {
+        let replicas = start(2).await;
+        let sender = &replicas[0];
+        let hung = Listener::hung(&replicas[1]);
+
+        // These fill the receiver's queue and its window, and a part of its buffer.
+        let casts = ROOM * 3 / 4;
+        let others = chat(sender).without_self();
+        let message = numbered(0, MESSAGE_BYTES);
+        for _ in 0..casts {
+            others.cast_all(&message).await.unwrap();
+        }
+
+        let answers = others.broadcast(&message).await.unwrap();
+        assert!(!answers.all_ok());
+
+        replicas.env.sleep(secs(2)).await;
+        hung.database.recover();
+        replicas.env.sleep(secs(10)).await;
+
+        let last = Report {
+            from: sender.id(),
+            topic: Some("chat".into()),
+            after: casts as usize,
+        };
+        assert_eq!(hung.count(), last.after);
+        assert_eq!(hung.reports().last(), Some(&last));
+    });
+}
+
+#[test]
 fn gap_is_reported_although_one_older_handler_never_returns() {
     run(async {
         let replicas = start(2).await;

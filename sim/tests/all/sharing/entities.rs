@@ -34,13 +34,17 @@ struct Invoices {
 impl Invoices {
     /// Runs the entities, with an alarm for each key that is due in a second.
     fn start(node: &Cluster, keys: &[&str]) -> Rc<Self> {
+        Self::with_timeout(node, keys, secs(5))
+    }
+
+    fn with_timeout(node: &Cluster, keys: &[&str], timeout: Duration) -> Rc<Self> {
         let env = Env::current();
         let table = Rc::<Self>::default();
         let at = node.system_time() + secs(1);
         let rows = keys.iter().map(|&key| Alarm { at, key: key.into() });
         table.rows.borrow_mut().extend(rows);
 
-        let entities = node.byte_topic("invoices").entities().shards(1);
+        let entities = node.byte_topic("invoices").timeout(timeout).entities().shards(1);
         let entities = entities.stuck_after(STUCK_AFTER);
         let own = Rc::clone(&table);
         env.spawn(entities.alarms(&Bytes::new(), move |query| {
@@ -137,14 +141,16 @@ fn hung_alarm_is_logged_and_retried() {
 
 #[test]
 fn alarm_is_retried_if_its_instance_hangs_at_start() {
-    run_logged(async |log| {
-        let replicas = Replicas::start(1, settings()).await;
-        let invoices = Invoices::start(&replicas[0], &["hangs at start"]);
-        replicas.env.sleep(STUCK_AFTER * 3).await;
+    for timeout in [secs(5), ms(500)] {
+        run_logged(async move |log| {
+            let replicas = Replicas::start(1, settings()).await;
+            let invoices = Invoices::with_timeout(&replicas[0], &["hangs at start"], timeout);
+            replicas.env.sleep(STUCK_AFTER * 3).await;
 
-        assert!(invoices.rows.borrow().is_empty());
-        assert_eq!(only_line(log, "dropped").fields["key"], "hangs at start");
-    });
+            assert!(invoices.rows.borrow().is_empty(), "{timeout:?}");
+            assert_eq!(only_line(log, "dropped").fields["key"], "hangs at start");
+        });
+    }
 }
 
 /// An instance that has looked for more requests seems to be waiting at its inbox.
