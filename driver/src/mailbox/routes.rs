@@ -415,7 +415,8 @@ impl Routes {
         }
     }
 
-    /// Ends one of this node's own requests at its timeout, if it is still waiting in the named mailbox with this key.
+    /// Ends one of this node's own requests at its timeout, if it is still waiting in the named mailbox with
+    /// this key.
     pub(super) fn withdraw(&mut self, now: Instant, key: &[u8], id: MessageId) {
         if let Some(queue) = self.named_queue(key)
             && let Some(request) = queue.find(self.node, id)
