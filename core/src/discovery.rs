@@ -4,6 +4,7 @@
 //! be empty or stale, and may contain duplicates, hundreds of addresses or this node's own address. This
 //! module only dials seeds. Reconnecting to failed members is up to `membership`.
 
+mod listing;
 #[cfg(test)]
 mod tests;
 mod virtual_seeds;
@@ -22,6 +23,8 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 use virtual_seeds::VirtualSeeds;
 
+pub(crate) use listing::Listing;
+
 /// Maximum number of addresses used from one answer.
 const MAX_ANSWER: usize = 256;
 /// Minimum time from startup until the node is ready, so that slow peers' first answers still count.
@@ -33,6 +36,8 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(10);
 /// While the node has no members, the interval between dials and the initial interval between DNS lookups.
 /// The lookup interval doubles from there.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between lookups, and between dials, while the seeds keep a group from starting.
+const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an address is assumed to belong to the process that answered there.
 const ANSWER_TTL: Duration = Duration::from_secs(600);
 /// How long an address is assumed to belong to this node.
@@ -139,6 +144,8 @@ pub(crate) struct Discovery {
     ready_at: Option<Instant>,
     started: Instant,
     ready: bool,
+    /// Whether a new group is waiting for a better answer, or for a silent address.
+    is_urgent: bool,
     rng: Rng,
 }
 
@@ -172,6 +179,7 @@ impl Discovery {
             ready_at,
             started: now,
             ready: false,
+            is_urgent: false,
             rng,
         };
         this.refresh(config, now);
@@ -211,7 +219,21 @@ impl Discovery {
             .tuning
             .refresh_interval
             .map(|interval| now + interval.min(self.lookup_interval));
+        self.keep_urgent_pace(now);
         self.dial_new(config, now);
+    }
+
+    /// Sets whether a new group is waiting for the seeds, in which case they are retried every second.
+    pub(crate) fn set_urgent(&mut self, now: Instant, is_urgent: bool) {
+        self.is_urgent = is_urgent;
+        self.keep_urgent_pace(now);
+    }
+
+    fn keep_urgent_pace(&mut self, now: Instant) {
+        if self.is_urgent {
+            self.refresh_at = earliest(self.refresh_at, Some(now + URGENT_INTERVAL));
+            self.heal_at = self.heal_at.min(now + URGENT_INTERVAL);
+        }
     }
 
     /// Handles the answer to a lookup, however late. An answer without usable addresses counts as a failure.
@@ -389,7 +411,8 @@ impl Discovery {
         }
     }
 
-    /// Dials the most overdue seed address that no live member has.
+    /// Dials the most overdue seed address that no live member has. While that is urgent, also dials all those
+    /// that have not answered.
     ///
     /// A node without members also dials its own address, because its address may have changed and another
     /// process may have the old one.
@@ -406,6 +429,18 @@ impl Discovery {
                         reason: NotReady::NoAnswer { addr, others: 0 },
                     };
                 }
+            }
+
+            let is_unanswered = matches!(
+                contact,
+                SeedState::Silent {
+                    reason: NotReady::NoAnswer { .. },
+                    ..
+                }
+            );
+            if self.is_urgent && is_unanswered && !is_live(None, addr) {
+                self.dials.push_back(addr);
+                continue;
             }
 
             let retry_at = match *contact {

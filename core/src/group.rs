@@ -1,8 +1,8 @@
 //! The timers and policies around Raft: when a node bootstraps a group, campaigns, changes the voters,
 //! abandons its group or leaves.
 //!
-//! Nothing here can make two groups grant locks at the same time, because the lock service itself refuses
-//! every unsafe step.
+//! Apart from the count in `census.rs`, nothing here can make two groups grant locks at the same time, because
+//! the lock service itself refuses every unsafe step.
 //!
 //! A [`Participant`] is made of parts. Each part keeps its own state, reads everything else through a
 //! [`View`](view::View), and returns the steps that it wants the replica to take. The participant then
@@ -14,6 +14,8 @@
 mod announce;
 mod announcement;
 mod bootstrap;
+mod census;
+mod clocks;
 mod conflict;
 mod doubt;
 mod duties;
@@ -48,6 +50,7 @@ use crate::base::{
     WallTime,
 };
 use crate::crypto::{Rng, Stream};
+use crate::discovery::Listing;
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, CatchUp, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
@@ -76,12 +79,14 @@ use witness::{Transfer, WitnessCalls};
 use zones::Zones;
 
 /// The discovery, session and membership state that consensus depends on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterView {
     /// Whether all seeds have been tried, and the peers that answered have been asked for their members.
     pub(crate) ready: bool,
     /// Number of voters present, including this node.
     pub(crate) voters: usize,
+    /// What the seeds list, if this node is one of `cluster_size` voters and has no leader.
+    pub(crate) listing: Option<Listing>,
     /// One of this cluster's quarantined voters, if there are any.
     pub(crate) quarantined: Option<NodeId>,
     /// Whether this node knows no members, even though its seeds name other addresses.
@@ -189,6 +194,7 @@ impl Participant {
             cluster: ClusterView {
                 ready: false,
                 voters: 0,
+                listing: None,
                 quarantined: None,
                 is_cut_off: false,
             },
@@ -684,6 +690,11 @@ impl Participant {
     /// Returns whether this node has recently heard of a leader that can take its calls.
     pub(crate) fn is_served(&self, now: Instant, config: &Config) -> bool {
         view!(self, now, config).is_served()
+    }
+
+    /// Returns whether the seeds' latest answers are holding up a new group.
+    pub(crate) fn awaits_seeds(&self, now: Instant, config: &Config) -> bool {
+        census::awaits_seeds(view!(self, now, config))
     }
 
     /// Returns whether a voter has fully joined its cluster. See

@@ -374,6 +374,11 @@ impl Membership {
         self.table.at(canonical(addr))
     }
 
+    /// Returns whether `peer` is a member, or any member has this address.
+    pub(crate) fn is_live(&self, peer: Option<NodeId>, addr: SocketAddr) -> bool {
+        self.member_at(addr).is_some() || peer.is_some_and(|peer| self.get(peer).is_some())
+    }
+
     /// Returns the number of live voters, including suspects and, if it is a voter, this node.
     pub(crate) fn eligible_present(&self) -> usize {
         self.table.voters().len()

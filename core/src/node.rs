@@ -389,8 +389,7 @@ impl Node {
         });
         self.discovery
             .handle_timeout(context!(self, now), self.alone, |peer, addr| {
-                membership.member_at(addr).is_some()
-                    || peer.is_some_and(|peer| membership.get(peer).is_some())
+                membership.is_live(peer, addr)
             });
     }
 

@@ -30,7 +30,7 @@ mod seats;
 
 pub use decisions::Decisions;
 pub(crate) use entry::MAX_TOKEN_BASE;
-pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Round, Term};
+pub use entry::{Bootstrap, Command, Committed, Entry, Founders, Index, Position, Round, Term};
 pub(crate) use log::MAX_KEPT_ENTRIES;
 pub use log::{Log, Snapshot};
 pub use message::{Envelope, Message};

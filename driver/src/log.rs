@@ -218,12 +218,12 @@ fn cluster_event(own: &Node, coordinator: Option<NodeId>, event: &ClusterEvent) 
                 warn,
                 seen,
                 allowed,
-                "too many eligible nodes are running, so a partition could give one lock to two holders"
+                "too many eligible nodes are running; stop the extra ones, or use a witness"
             );
         }
 
         ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "failed to access the witness"),
-        ClusterEvent::WitnessFull => log!(warn, "{event}"),
+        ClusterEvent::WitnessFull | ClusterEvent::TokensReset => log!(warn, "{event}"),
         &ClusterEvent::WitnessCopied { addr, .. } => {
             let problem = ConsensusProblem::witness_copied(addr);
             log!(warn, %addr, %problem, "another node is using a copy of the witness record");

@@ -149,6 +149,7 @@ situations! {
     RefusedForSettings "bootstrap-refused-other-settings",
     Conflict "groups-in-conflict",
     AssumptionBroken "more-voters-alive-than-may-be",
+    RefusedForSeeds "bootstrap-refused-for-seeds",
     RefusedForVoters "bootstrap-refused-too-many-voters",
     TakeoverRepeated "takeover-repeated-after-lost-answer",
     RecordReleased "witness-released",

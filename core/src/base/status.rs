@@ -4,7 +4,7 @@
 use super::serialize;
 use super::{Config, Duration, GroupId, KeyId, LockMode, NodeId, RaftId, Role, WitnessUrl};
 use crate::crypto::hash128;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::fmt;
@@ -571,6 +571,22 @@ pub enum ConsensusProblem {
     /// This node refuses to form a cluster, for the given reason.
     #[error("refusing to form a cluster: {0}")]
     Refused(BootstrapRefusal),
+    /// This node refuses to form a cluster because of [`BootstrapRefusal::SilentSeeds`].
+    #[error(
+        "refusing to form a cluster: {seen} of cluster_size {allowed} eligible nodes are present, and more may \
+         be running at seed addresses that are silent ({}); restore the network to them, or stop them and \
+         remove them from the seeds or from DNS",
+        list_addrs(addrs)
+    )]
+    #[non_exhaustive]
+    SilentSeeds {
+        /// The addresses that the seeds list, but at which no member answers.
+        addrs: Vec<SocketAddr>,
+        /// Number of voters present, including this node.
+        seen: usize,
+        /// The `cluster_size`.
+        allowed: usize,
+    },
     /// The voters are forming a cluster or electing a coordinator.
     #[error("electing a coordinator")]
     InProgress,
@@ -647,8 +663,9 @@ pub enum ConsensusProblem {
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`,
     /// or two with the same name in `voters`. The cluster still grants locks.
     #[error(
-        "{seen} eligible nodes are running, but cluster_size or voters allows only {allowed}, so a network \
-         partition could give a lock two holders; stop the extra nodes"
+        "{seen} eligible nodes are running, but cluster_size or voters allows only {allowed}, so locks \
+         can't recover from a lost quorum, and a partition may give a lock two holders; stop the extra nodes, \
+         or use a witness"
     )]
     #[non_exhaustive]
     SurplusVoters {
@@ -668,6 +685,17 @@ impl ConsensusProblem {
             _ => true,
         }
     }
+}
+
+/// Formats as many addresses as a line has room for.
+fn list_addrs(addrs: &[SocketAddr]) -> String {
+    const SHOWN: usize = 8;
+
+    let mut words: Vec<String> = addrs.iter().take(SHOWN).map(ToString::to_string).collect();
+    if addrs.len() > SHOWN {
+        words.push(alloc::format!("and {} more", addrs.len() - SHOWN));
+    }
+    words.join(", ")
 }
 
 fn effect_on_locks(lost_in: Option<Duration>) -> String {
@@ -698,6 +726,38 @@ pub enum BootstrapRefusal {
         seen: usize,
         /// Maximum number of live voters.
         allowed: usize,
+    },
+    /// With `cluster_size`, the seeds list so many addresses at which no member answers that a quorum of
+    /// voters could be granting locks behind a partition. [`ConsensusProblem::SilentSeeds`] has the addresses.
+    ///
+    /// A cluster forms if the voters that are present and the silent addresses are at most `cluster_size`
+    /// together. It also forms if all voters take part, and the silent addresses are fewer than a quorum.
+    #[error(
+        "{seen} of cluster_size {allowed} eligible nodes are present, and {silent} more may be running at seed \
+         addresses that are silent; restore the network to them, or stop them and remove them from the seeds \
+         or from DNS"
+    )]
+    #[non_exhaustive]
+    SilentSeeds {
+        /// Number of voters present, including this node.
+        seen: usize,
+        /// Number of silent addresses.
+        silent: usize,
+        /// The `cluster_size`.
+        allowed: usize,
+    },
+    /// With `cluster_size`, the seeds don't list this node, so they may also miss voters behind a partition.
+    /// Such a node forms a cluster only if all voters are present.
+    #[error(
+        "the seeds don't list this node, so all {needed} eligible nodes must be present (have {seen}); start \
+         the others, or use seeds that list all of them"
+    )]
+    #[non_exhaustive]
+    NotListed {
+        /// Number of voters present, including this node.
+        seen: usize,
+        /// The `cluster_size`.
+        needed: usize,
     },
     /// A voter of this cluster has different settings, or no common protocol version.
     #[error(

@@ -311,3 +311,71 @@ fn seed_without_port_uses_own_port() {
         assert_eq!(rig.dials(), [SocketAddr::new(addr(1).ip(), port), addr(2)]);
     }
 }
+
+/// Returns the listing of a node with these seeds, whose only member is at `addr(2)`.
+fn listing(seeds: &[SocketAddr], own_addr: Option<SocketAddr>, dialed_self: &[SocketAddr]) -> Listing {
+    let mut config = Config::default();
+    config.seeds = seeds.iter().map(|seed| format!("{seed}")).collect();
+    let mut rig = Rig::new(config);
+    for &own in dialed_self {
+        rig.discovery.dialed_self(at(1), own);
+    }
+    rig.discovery.listing(own_addr, |_, other| other == addr(2))
+}
+
+fn ipv6(last: u16) -> SocketAddr {
+    SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, last], 5000))
+}
+
+#[test]
+fn advertised_address_is_listed_although_node_cannot_dial_it() {
+    let seeds = [addr(1), addr(2), addr(3)];
+    let listed = listing(&seeds, Some(addr(1)), &[]);
+    assert_eq!((listed.is_listed, listed.silent), (true, vec![addr(3)]));
+
+    let unlisted = listing(&seeds, Some(addr(4)), &[]);
+    assert_eq!(
+        (unlisted.is_listed, unlisted.silent),
+        (false, vec![addr(1), addr(3)])
+    );
+}
+
+#[test]
+fn only_one_address_family_counts() {
+    let seeds = [addr(1), addr(2), addr(3), ipv6(1), ipv6(2), ipv6(3)];
+    let silent = |own_addr, dialed_self| listing(&seeds, own_addr, dialed_self).silent;
+
+    let [own_ipv4, own_ipv6, both] = [&[addr(1)][..], &[ipv6(1)], &[addr(1), ipv6(1)]];
+    assert_eq!(silent(None, own_ipv4), [addr(3)]);
+    assert_eq!(silent(None, own_ipv6), [ipv6(2), ipv6(3)]);
+    assert_eq!(silent(Some(addr(1)), both), [ipv6(2), ipv6(3)]);
+    assert_eq!(silent(Some(addr(4)), &[]), [addr(1), addr(3)]);
+}
+
+#[test]
+fn urgent_seeds_are_resolved_and_dialled_every_second() {
+    let config = Config::default().seed("db.local");
+    let mut rig = Rig::new(config.tune(|tuning| tuning.refresh_interval(None)));
+    let answer = [addr(1), addr(2)];
+
+    for second in 1..=20 {
+        let request = rig.discovery.poll_resolve().expect("a lookup");
+        let before = at(second * 1000 - 1000);
+        rig.with(before, |d, cx| d.resolved(cx, request.id, Ok(&answer)));
+        assert_eq!(rig.dials(), answer, "second {second}");
+
+        for addr in answer {
+            rig.with(before, |d, cx| d.dial_failed(cx, addr, silent(addr)));
+        }
+        rig.discovery.set_urgent(before, second < 20);
+        rig.with(at(second * 1000), |d, cx| {
+            d.handle_timeout(cx, false, |_, _| false)
+        });
+    }
+
+    // The lookup that was already planned is the last one.
+    let request = rig.discovery.poll_resolve().expect("a lookup");
+    rig.with(at(20_000), |d, cx| d.resolved(cx, request.id, Ok(&answer)));
+    rig.with(at(100_000), |d, cx| d.handle_timeout(cx, false, |_, _| false));
+    assert!(rig.discovery.poll_resolve().is_none());
+}

@@ -176,8 +176,8 @@ pub enum ClusterEvent {
         /// Why the node refuses.
         reason: BootstrapRefusal,
     },
-    /// For a minute, more voters have been alive than `cluster_size` or `voters` allows, so a network failure
-    /// could give a lock two holders. Reported again only if the surplus goes away and comes back.
+    /// More voters are members than `cluster_size` or `voters` allows. A process that has just crashed still
+    /// counts for `heartbeat_timeout`. Reported again only if the surplus goes away and comes back.
     #[non_exhaustive]
     SurplusVoters {
         /// Number of live voters.
@@ -194,6 +194,10 @@ pub enum ClusterEvent {
     /// keeps its locks. Otherwise locks return `max_ttl` after this event. Reported by each node that reads
     /// the record before it is rewritten.
     WitnessMoved,
+    /// The witness record has fencing tokens above 2^53, which only builds from before version 0.1 wrote.
+    /// Tokens restart from the clock, so they fall once. Reset the highest token in every store that checks
+    /// them. Reported by each node that reads the record before it is rewritten.
+    TokensReset,
     /// The cluster has more jobs than fit in the witness record, so a full shutdown would forget the jobs
     /// with the oldest runs. Only the coordinator reports this.
     WitnessFull,
@@ -428,6 +432,10 @@ impl fmt::Display for ClusterEvent {
             Self::WitnessMoved => f.write_str(
                 "the witness failed over or was restored; \
                  if the coordinator was interrupted too, locks will be unavailable for max_ttl",
+            ),
+            Self::TokensReset => f.write_str(
+                "the witness record had fencing tokens above 2^53, so tokens restart from the clock; reset \
+                 the highest token in every store that checks them, or it will refuse all writes",
             ),
             Self::WitnessRecovered => f.write_str("the witness recovered"),
             Self::LargeDatagramsLost { addr } => write!(

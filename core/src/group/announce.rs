@@ -10,12 +10,14 @@
 mod tests;
 
 use super::announcement::{AgedSighting, AnnouncedLog, Announcement};
+use super::census::{self, Census};
 use super::leader::Leader;
 use super::sightings::{Sighting, Sightings};
 use super::view::View;
 use super::{founding, lost, witness};
 use crate::base::{Config, GroupId, Instant, LockMode, NodeId, Role, SMALL_CLUSTER};
 use crate::outbox::Context;
+use crate::raft::Founders;
 use crate::wire::kind;
 use alloc::vec::Vec;
 
@@ -171,6 +173,7 @@ impl Announcer {
             raft_id: view.raft.id(),
             wall: view.locks.wall(view.now),
             fresh,
+            needs_all_founders: fresh && census::take(view) == Census::Allows(Founders::All),
             lost,
             leaving: view.is_leaving,
             reaches_witness: witness::could_lead(view),

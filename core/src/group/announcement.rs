@@ -126,6 +126,8 @@ pub(super) struct Announcement {
     pub(super) wall: WallTime,
     /// Whether the sender is ready for a new group.
     pub(super) fresh: bool,
+    /// Whether that group must be founded by all N voters, because the sender's seeds list silent addresses.
+    pub(super) needs_all_founders: bool,
     /// Whether the sender's group is lost.
     pub(super) lost: bool,
     pub(super) leaving: bool,
@@ -164,6 +166,7 @@ impl Announcement {
     pub(super) fn has_state_of(&self, other: &Self) -> bool {
         self.raft_id == other.raft_id
             && self.fresh == other.fresh
+            && self.needs_all_founders == other.needs_all_founders
             && self.lost == other.lost
             && self.stays() == other.stays()
             && self.log.is_some() == other.log.is_some()
@@ -202,8 +205,14 @@ impl Announcement {
         };
 
         // The second flags byte is omitted if it is 0.
-        let [has_other_record, has_outage, can_stand_by, has_copy, has_version] =
-            known_flags(reader.u8().unwrap_or(0));
+        let [
+            has_other_record,
+            has_outage,
+            can_stand_by,
+            has_copy,
+            has_version,
+            needs_all_founders,
+        ] = known_flags(reader.u8().unwrap_or(0));
         let version = if has_version {
             Wire::read(reader)?
         } else {
@@ -214,6 +223,7 @@ impl Announcement {
             raft_id: RaftId { node, generation },
             wall: WallTime::from_unix_micros(micros),
             fresh,
+            needs_all_founders,
             lost,
             leaving,
             reaches_witness,
@@ -264,6 +274,7 @@ impl Announcement {
             self.can_stand_by,
             self.has_copy,
             has_version,
+            self.needs_all_founders,
         ];
         if last_flags.contains(&true) {
             put_flags(last_flags, buf);
@@ -291,6 +302,7 @@ mod tests {
             raft_id: sender,
             wall: WallTime::from_unix_micros(1 << 50),
             fresh: true,
+            needs_all_founders: false,
             lost: false,
             leaving: false,
             reaches_witness: false,
@@ -331,6 +343,10 @@ mod tests {
             has_copy: true,
             ..bare.clone()
         };
+        let wary = Announcement {
+            needs_all_founders: true,
+            ..bare.clone()
+        };
         let named = Sighting {
             has_standby: true,
             ..sighting(group, 0)
@@ -366,6 +382,7 @@ mod tests {
 
         for (name, announcement) in [
             ("announcement.other_record", troubled),
+            ("announcement.all_founders", wary),
             ("announcement.standby", standby),
             ("announcement.missing_zones", missing_zones),
             ("announcement.concentrated_voters", concentrated_voters),

@@ -3,9 +3,9 @@
 //!
 //! See `docs/design/group.md#with-fixed-seats`.
 
-use super::election_timeout;
-use super::founding::{fresh_peers, is_fresh};
+use super::founding::{fresh_peers, is_fresh, may_vote};
 use super::view::View;
+use super::{census, election_timeout};
 use crate::base::{Instant, RaftId};
 use crate::crypto::Rng;
 use crate::log::debug;
@@ -45,15 +45,21 @@ struct Candidacy {
 
 impl Candidacy {
     /// Forgets the voters that have not repeated their vote in time, and adds a step for each of them.
+    ///
+    /// A vote also needs a recent announcement, which has the voter's clock and the founders that it demands.
     fn remove_silent_voters(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
-        let is_silent = |voted_at: Instant| voted_at <= view.now - view.config.tuning.election_timeout;
+        let is_silent = |voter: RaftId, voted_at: Instant| {
+            voted_at <= view.now - view.config.tuning.election_timeout
+                || view.announcement_of(voter.node).is_none()
+        };
 
         for (&voter, &voted_at) in &self.voters {
-            if is_silent(voted_at) {
+            if is_silent(voter, voted_at) {
                 steps.push(Step::RemoveVote(voter));
             }
         }
-        self.voters.retain(|_, voted_at| !is_silent(*voted_at));
+        self.voters
+            .retain(|&voter, &mut voted_at| !is_silent(voter, voted_at));
     }
 
     /// Counts the votes. Returns the step that ends the candidacy, once the outcome is decided.
@@ -61,7 +67,7 @@ impl Candidacy {
         let rules = view.raft.rules();
         // The candidate votes for itself.
         let votes = self.voters.len() + 1;
-        if votes < rules.bootstrap_quorum() {
+        if votes < census::founders(view).count(rules) {
             self.quorum_since = None;
             return if self.until <= view.now {
                 Some(Step::GiveUp)
@@ -122,7 +128,7 @@ impl Search {
 
     /// Returns whether this replica would vote for `candidate` now.
     pub(super) fn would_vote_for(&self, view: &View<'_>, candidate: RaftId) -> bool {
-        if !is_fresh(view) {
+        if !may_vote(view) {
             return false;
         }
         let Some(own) = &self.candidacy else {
@@ -148,7 +154,7 @@ impl Search {
     /// Records a vote for this replica, provided that Raft has counted it. Returns whether it was recorded.
     pub(super) fn on_vote_received(&mut self, now: Instant, raft: &Replica, voter: RaftId) -> bool {
         if let Some(candidacy) = &mut self.candidacy
-            && counted_voters(raft).any(|counted| counted == voter)
+            && raft.candidacy().voters().any(|counted| counted == voter)
         {
             candidacy.voters.insert(voter, now);
             return true;
@@ -163,13 +169,19 @@ impl Search {
         election_at: Instant,
         rng: &mut Rng,
     ) -> Vec<Step> {
-        debug_assert!(is_fresh(view));
+        debug_assert!(may_vote(view));
         let now = view.now;
         let tuning = &view.config.tuning;
         let mut steps = Vec::new();
 
         if let Some(candidacy) = &self.candidacy {
-            debug_assert!(candidacy.voters.keys().copied().eq(counted_voters(view.raft)));
+            debug_assert!(
+                candidacy
+                    .voters
+                    .keys()
+                    .copied()
+                    .eq(view.raft.candidacy().voters())
+            );
         } else if self.should_become_candidate(view, election_at) {
             debug!(
                 "group",
@@ -211,7 +223,7 @@ impl Search {
     fn should_become_candidate(&self, view: &View<'_>, election_at: Instant) -> bool {
         let rules = view.raft.rules();
         let fresh = fresh_peers(view).count() + 1;
-        if fresh < rules.bootstrap_quorum() || self.voted_candidate(view).is_some() {
+        if fresh < census::founders(view).count(rules) || self.voted_candidate(view).is_some() {
             return false;
         }
 
@@ -239,14 +251,6 @@ impl Search {
             .flatten()
             .find(|&end| end > view.now)
     }
-}
-
-/// Returns the voters that the replica has counted for its candidacy.
-fn counted_voters(raft: &Replica) -> impl Iterator<Item = RaftId> {
-    raft.candidacy()
-        .current()
-        .into_iter()
-        .flat_map(|(_, voters)| voters)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
 use super::view::{ReplicaState, View, view};
-use super::{Participant, Phase, bootstrap, conflict, founding, lost, standby};
+use super::{Participant, Phase, bootstrap, census, clocks, conflict, founding, lost, standby};
 use crate::base::LockMode;
 use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
@@ -80,7 +80,7 @@ impl Participant {
     /// Runs the bootstrap while this node has no group.
     fn search(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        if !view.has_fixed_seats() || !founding::is_fresh(view) {
+        if !view.has_fixed_seats() || !founding::may_vote(view) {
             self.withdraw(cx);
             return;
         }
@@ -121,9 +121,11 @@ impl Participant {
     }
 
     fn create_group(&mut self, cx: &mut Context<'_>) {
-        let wall = self.locks.wall(cx.now);
+        let wall = clocks::for_bootstrap(view!(self, cx));
+        let founders = census::founders(view!(self, cx));
+
         let mut actions = Actions::default();
-        match self.locks.create_group(cx.now, wall, &mut actions) {
+        match self.locks.create_group(cx.now, wall, founders, &mut actions) {
             Ok(_) => {
                 debug!("group", "created a group");
                 cx.stats.bootstraps += 1;

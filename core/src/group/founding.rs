@@ -2,6 +2,7 @@
 //!
 //! See `docs/design/group.md#bootstrap`.
 
+use super::census::{self, Census};
 use super::view::View;
 use super::{lost, witness};
 use crate::base::{BootstrapRefusal, Duration, Instant, LockMode, RaftId};
@@ -152,6 +153,15 @@ pub(super) fn is_fresh(view: &View<'_>) -> bool {
         && view.now - view.started >= view.config.tuning.bootstrap_delay
         && view.takes_part()
         && refusal(view).is_none()
+        && census::take(view) != Census::NotTaken
+}
+
+/// Returns whether this node may ask for bootstrap votes, or cast one.
+///
+/// A node that sees fewer than a quorum of voters is fresh whatever its seeds list, so that all nodes report
+/// how many voters are missing.
+pub(super) fn may_vote(view: &View<'_>) -> bool {
+    is_fresh(view) && matches!(census::take(view), Census::Allows(_))
 }
 
 /// Returns whether this node is a voter that is staying, has tried all seeds, and has heard of no leader.
@@ -169,8 +179,17 @@ pub(super) fn refusal(view: &View<'_>) -> Option<BootstrapRefusal> {
         return Some(BootstrapRefusal::OtherSettings { id });
     }
 
-    let Overcount { seen, allowed } = too_many_voters(view)?;
-    Some(BootstrapRefusal::TooManyVoters { seen, allowed })
+    if let Some(Overcount { seen, allowed }) = too_many_voters(view) {
+        return Some(BootstrapRefusal::TooManyVoters { seen, allowed });
+    }
+
+    // Without a quorum of voters, the seeds are not the first thing to repair.
+    match census::take(view) {
+        Census::Forbids(refusal) if view.cluster.voters >= view.raft.rules().bootstrap_quorum() => {
+            Some(refusal)
+        }
+        _ => None,
+    }
 }
 
 /// A number of voters that exceeds what the settings allow.

@@ -121,13 +121,13 @@ impl Reports {
         self.refusal
     }
 
-    /// Reports surplus voters once they have been present for a long time.
+    /// Reports surplus voters as soon as they are seen.
     ///
     /// This needs no timer of its own, because a node wakes up regularly to announce itself.
     pub(super) fn report_surplus(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
         let too_many = founding::too_many_voters(view);
-        let became_lasting = self.surplus.update(cx.now, too_many.is_some());
-        if became_lasting && let Some(Overcount { seen, allowed }) = too_many {
+        let has_begun = self.surplus.update(cx.now, too_many.is_some());
+        if has_begun && let Some(Overcount { seen, allowed }) = too_many {
             cx.emit(ClusterEvent::SurplusVoters { seen, allowed });
         }
     }

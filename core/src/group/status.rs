@@ -9,8 +9,8 @@ use super::sightings::Sighting;
 use super::view::View;
 use super::{Phase, lost, max_election_timeout, witness};
 use crate::base::{
-    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, NodeId,
-    RaftId, Replication, Usage,
+    BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts,
+    LockMode, NodeId, RaftId, Replication, Usage,
 };
 use crate::locks::Client;
 use crate::raft::{RaftRole, Replica};
@@ -41,6 +41,7 @@ pub(super) fn status(
             ConsensusProblem::WitnessFails { .. }
                 | ConsensusProblem::CoordinatorUnreachable { .. }
                 | ConsensusProblem::WitnessShared { .. }
+                | ConsensusProblem::SilentSeeds { .. }
                 | ConsensusProblem::Refused(_)
         )
     );
@@ -259,7 +260,7 @@ fn problem_without_group(view: &View<'_>, reports: &Reports) -> Option<Consensus
         return grace_left(view).map(|_| ConsensusProblem::Grace);
     }
     if let Some(refusal) = reports.refusal().or_else(|| founding::refusal(view)) {
-        return Some(ConsensusProblem::Refused(refusal));
+        return Some(explain_refusal(view, refusal));
     }
 
     let ready = founding::fresh_peers(view).count() + usize::from(founding::is_fresh(view));
@@ -268,6 +269,20 @@ fn problem_without_group(view: &View<'_>, reports: &Reports) -> Option<Consensus
         return Some(ConsensusProblem::TooFewVoters { ready, needed });
     }
     Some(ConsensusProblem::InProgress)
+}
+
+/// Returns the problem for a refusal, with the addresses that cause it.
+fn explain_refusal(view: &View<'_>, refusal: BootstrapRefusal) -> ConsensusProblem {
+    match (refusal, &view.cluster.listing) {
+        (BootstrapRefusal::SilentSeeds { seen, allowed, .. }, Some(listing)) => {
+            ConsensusProblem::SilentSeeds {
+                addrs: listing.silent.clone(),
+                seen,
+                allowed,
+            }
+        }
+        _ => ConsensusProblem::Refused(refusal),
+    }
 }
 
 fn problem_in_group(view: &View<'_>) -> Option<ConsensusProblem> {

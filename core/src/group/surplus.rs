@@ -1,11 +1,11 @@
-//! Debounces the warning that more voters are alive than the settings allow.
+//! Tracks for how long more voters have been alive than the settings allow.
 //!
 //! See `docs/design/group.md#with-fixed-seats`.
 
 use crate::base::{Duration, Instant};
 
-/// How long a surplus of voters goes unreported. After a restart, the old process still counts as a member
-/// for a few seconds.
+/// How long a surplus of voters lasts before it is a health problem, which raises alerts. After a restart, the
+/// old process still counts as a member for a few seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Whether there are too many voters, and for how long.
@@ -20,7 +20,7 @@ pub(super) enum Surplus {
 }
 
 impl Surplus {
-    /// Records whether there are too many voters now. Returns `true` when the surplus becomes lasting.
+    /// Records whether there are too many voters now. Returns `true` when a surplus begins.
     pub(super) fn update(&mut self, now: Instant, has_surplus: bool) -> bool {
         let before = *self;
         *self = match before {
@@ -29,7 +29,7 @@ impl Surplus {
             Self::Since(since) if now - since < PATIENCE => before,
             Self::Since(_) | Self::Lasting => Self::Lasting,
         };
-        *self == Self::Lasting && before != Self::Lasting
+        has_surplus && before == Self::None
     }
 }
 
@@ -38,14 +38,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn surplus_is_reported_once_when_it_lasts_a_minute() {
+    fn surplus_begins_at_once_and_lasts_after_a_minute() {
         let mut surplus = Surplus::default();
-        let mut update =
-            |secs: u64, has_surplus| surplus.update(Instant::from_millis(secs * 1000), has_surplus);
-        assert!(!update(0, true) && !update(59, true));
-        // An interruption restarts the wait.
-        assert!(!update(59, false) && !update(60, true) && !update(119, true));
-        assert!(update(120, true) && !update(200, true));
-        assert!(!update(201, false) && !update(202, true) && update(262, true));
+        for (secs, has_surplus, begins, is_lasting) in [
+            (0, true, true, false),
+            (59, true, false, false),
+            // An interruption restarts the wait.
+            (59, false, false, false),
+            (60, true, true, false),
+            (119, true, false, false),
+            (120, true, false, true),
+            (121, false, false, false),
+        ] {
+            let now = Instant::from_millis(secs * 1000);
+            assert_eq!(surplus.update(now, has_surplus), begins, "{secs}");
+            assert_eq!(surplus == Surplus::Lasting, is_lasting, "{secs}");
+        }
     }
 }

@@ -8,10 +8,12 @@ use super::sightings::Sighting;
 use crate::base::{
     Config, Duration, GroupId, Instant, Locks, NodeId, RaftId, RecordVersion, Role, Stats, WallTime,
 };
+use crate::discovery::Listing;
 use crate::locks::WitnessRecord;
 use crate::outbox::{Context, Outbox};
 use crate::raft::{Command, Entry, Envelope, Index, Message, Position, Replica};
 use alloc::collections::VecDeque;
+use alloc::vec::Vec;
 
 pub(super) const NOW: Instant = Instant::from_millis(10_000);
 const WALL: WallTime = WallTime::from_unix_micros(1_800_000_000_000_000);
@@ -38,6 +40,7 @@ pub(super) fn announcement(name: u8) -> Announcement {
         raft_id: replica(name),
         wall: WALL,
         fresh: false,
+        needs_all_founders: false,
         lost: false,
         leaving: false,
         reaches_witness: false,
@@ -152,6 +155,10 @@ impl Tested {
         let mut state = Participant::new(node(name), &config, &[0; 32], Instant::ZERO, WALL);
         state.cluster.ready = true;
         state.cluster.voters = 1;
+        state.cluster.listing = Some(Listing {
+            is_listed: true,
+            silent: Vec::new(),
+        });
         Self { config, state }
     }
 
@@ -173,7 +180,7 @@ impl Tested {
 
     pub(super) fn run_timers(&mut self, now: Instant) {
         for _ in 0..8 {
-            self.at(now, |state, cx| state.set_view(cx, state.cluster));
+            self.at(now, |state, cx| state.set_view(cx, state.cluster.clone()));
             self.at(now, Participant::handle_timeout);
         }
     }

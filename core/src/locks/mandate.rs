@@ -5,6 +5,7 @@
 //! been unchanged for `hold`. A record that the witness has marked as *moved* may be out of date, so
 //! stricter rules apply to it. See `docs/design/safety.md` for the rules and their proof.
 
+mod migration;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -551,6 +552,7 @@ impl WitnessState {
             standby: claim.standby,
             runs,
             is_moved: false,
+            had_old_tokens: false,
         };
         let new = record.to_string();
 

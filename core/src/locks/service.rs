@@ -15,7 +15,7 @@ use super::table::Table;
 use super::{Actions, tokens};
 use crate::base::{GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::raft::{
-    Bootstrap, BootstrapError, Envelope, Flow, Leadership, Message, Observations, Replica, Term,
+    Bootstrap, BootstrapError, Envelope, Flow, Founders, Leadership, Message, Observations, Replica, Term,
 };
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
@@ -196,10 +196,13 @@ impl Service {
         &mut self,
         now: Instant,
         wall: WallTime,
+        founders: Founders,
         actions: &mut Actions,
     ) -> Result<GroupId, BootstrapError> {
         let floor = tokens::floor_of_clock(wall).ok_or(BootstrapError::TokensExhausted)?;
-        self.drive(now, actions, |raft, out| raft.create_group(now, floor, out))
+        self.drive(now, actions, |raft, out| {
+            raft.create_group(now, floor, founders, out)
+        })
     }
 
     /// Returns the token base of a group that this node creates alone: above `floor`, the wall clock and its

@@ -4,7 +4,8 @@
 //! passes it on.
 
 use super::{Node, State, context};
-use crate::base::{DropReason, Instant, LockMode, NodeId, NotReady, RejectReason};
+use crate::base::{DropReason, Instant, LockMode, NodeId, NotReady, RejectReason, Role};
+use crate::discovery::Listing;
 use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
@@ -30,10 +31,13 @@ impl Node {
         let cluster = ClusterView {
             ready: self.discovery.is_ready(),
             voters: self.membership.eligible_present(),
+            listing: self.listing(now),
             quarantined: self.sessions.quarantined_voter(),
             is_cut_off: self.alone && self.discovery.has_silent_seed(),
         };
         self.participant.set_view(context!(self, now), cluster);
+        let awaits_seeds = self.participant.awaits_seeds(now, &self.config);
+        self.discovery.set_urgent(now, awaits_seeds);
 
         if !self.was_ready && self.discovery.is_ready() && self.is_settled() {
             // A node that is alone only because of its key or its address family is not ready.
@@ -44,6 +48,20 @@ impl Node {
         if self.state == State::Leaving {
             self.continue_leaving(now);
         }
+    }
+
+    /// Compares the seeds with the members, if this node may have to start a group of `cluster_size` voters.
+    fn listing(&self, now: Instant) -> Option<Listing> {
+        let is_needed = self.config.locks.mode() == LockMode::ClusterSize
+            && self.config.role == Role::Eligible
+            && self.discovery.is_ready()
+            && !self.participant.is_served(now, &self.config);
+        if !is_needed {
+            return None;
+        }
+
+        let is_live = |peer, addr| self.membership.is_live(peer, addr);
+        Some(self.discovery.listing(self.membership.own_addr(), is_live))
     }
 
     /// Aligns the group's periodic traffic with membership's, and passes on its requests to probe the leader.

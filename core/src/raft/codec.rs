@@ -9,7 +9,7 @@
 mod tests;
 
 use super::decisions::Decisions;
-use super::entry::{Bootstrap, Command, Entry, Position};
+use super::entry::{Bootstrap, Command, Entry, Founders, Position};
 use super::message::{Envelope, Message};
 use super::seats::{SeatChange, Seats};
 use crate::base::{GroupId, MAX_CLUSTER_SIZE, NodeId, RaftId};
@@ -44,7 +44,7 @@ pub(super) const MAX_PIECE_BYTES: usize = 1024;
 const _: () = assert!(APPEND_LEN + MAX_ENTRY_BYTES <= MAX_FRAME_BODY);
 const _: () = assert!(SNAPSHOT_LEN + MAX_PIECE_BYTES <= MAX_FRAME_BODY);
 // Raft's largest entry is a `Bootstrap` with all seats. An entry above the limit would never be sent.
-const _: () = assert!(ENTRY_HEADER_LEN + GROUP_LEN + 8 + 1 + MAX_SEATS * RAFT_ID_LEN <= MAX_ENTRY_BYTES);
+const _: () = assert!(ENTRY_HEADER_LEN + GROUP_LEN + 8 + 2 + MAX_SEATS * RAFT_ID_LEN <= MAX_ENTRY_BYTES);
 
 /// An 8-bit count and the entries.
 mod entries {
@@ -85,7 +85,7 @@ mod piece {
 
 wire! { struct GroupId { creator, attempt: number } }
 wire! { struct Position { term: number, index: number } }
-wire! { struct Bootstrap { group, token_base, seats } }
+wire! { struct Bootstrap { group, token_base, seats, founders } }
 wire! { struct Entry { term: number, command } }
 
 // A message's tag doubles as its frame type.
@@ -103,6 +103,17 @@ SNAPSHOT_REPLY = SnapshotReply { term: number, last, round: number, received },
 TIMEOUT_NOW = TimeoutNow { term: number },
 MANDATE = Mandate { term: number, left, ceiling },
 } }
+
+impl Wire for Founders {
+    fn put(&self, out: &mut impl Output) {
+        (*self == Self::All).put(out);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let is_all = bool::read(reader)?;
+        Some(if is_all { Self::All } else { Self::Quorum })
+    }
+}
 
 impl Wire for Command {
     fn put(&self, out: &mut impl Output) {

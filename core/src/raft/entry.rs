@@ -25,6 +25,25 @@ pub struct Position {
 /// Maximum token base of a group. It leaves 2^48 tokens below 2^53.
 pub(crate) const MAX_TOKEN_BASE: u64 = (1 << 53) - (1 << 48);
 
+/// The replicas that must store a group's first entry before it is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Founders {
+    /// A quorum, as for any other entry.
+    Quorum,
+    /// All N seats, because more than N voters may be alive.
+    All,
+}
+
+impl Founders {
+    /// Returns the number of founders, the group's creator included.
+    pub const fn count(self, rules: &Rules) -> usize {
+        match self {
+            Self::Quorum => rules.bootstrap_quorum(),
+            Self::All => rules.seats(),
+        }
+    }
+}
+
 /// The first entry of every log, which defines the group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Bootstrap {
@@ -34,15 +53,17 @@ pub struct Bootstrap {
     pub seats: Seats,
     /// The highest floor among the creator and its voters. The application counts up from here.
     pub token_base: u64,
+    /// The seats that must store this entry.
+    pub founders: Founders,
 }
 
 impl Bootstrap {
-    /// **SAFETY (bootstrap seats)** Returns whether this entry can begin a group: it fills at least Q and at
-    /// most N seats, one of them for the creator, and leaves enough tokens. Without fixed seats, it fills
-    /// only that seat.
+    /// **SAFETY (bootstrap seats)** Returns whether this entry can begin a group: it has a seat for each
+    /// founder but at most N, one of them for the creator, and leaves enough tokens. Without fixed seats, it
+    /// fills only that seat.
     pub(super) fn is_valid(&self, rules: &Rules) -> bool {
         let max = usize::from(rules.cluster_size).max(1);
-        (rules.bootstrap_quorum()..=max).contains(&self.seats.len())
+        (self.founders.count(rules)..=max).contains(&self.seats.len())
             && self.seats.contains(self.group.creator)
             && self.token_base <= MAX_TOKEN_BASE
     }

@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 use core::fmt::Write as _;
 
 const DOCUMENT: &str = include_str!("../../../docs/design/wire.md");
-/// Each released version's vectors and a sample witness record.
-const RELEASED: [&str; 1] = [include_str!("released/0.1.md")];
+/// The vectors of each release that can run in one cluster with this one.
+const RELEASED: [&str; 1] = [include_str!("released/0.2.md")];
 /// The prefixes of the vectors' names. Each family has one test that checks all of its vectors.
 const FAMILIES: [&str; 9] = [
     "kdf",
@@ -110,14 +110,5 @@ fn vectors_of_released_versions_are_still_documented() {
             is_kept,
             "nodes of an earlier version send {name}: keep it, and add a new vector"
         );
-    }
-}
-
-#[test]
-fn witness_records_of_released_versions_are_read_and_extended_only_at_their_end() {
-    for version in RELEASED {
-        let text = version.lines().find(|line| line.starts_with("quorate/")).unwrap();
-        let record = crate::locks::WitnessRecord::parse(text).unwrap();
-        assert!(alloc::format!("{record} ").starts_with(&alloc::format!("{text} ")));
     }
 }

@@ -9,7 +9,7 @@ mod witness;
 
 use quorate_core::LockMode;
 use quorate_core::locks::{Purpose, RoomLimits};
-use quorate_core::raft::{Index, Term};
+use quorate_core::raft::{Founders, Index, Term};
 
 /// How the wall clock behaves between the creation of one group and the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,9 +32,11 @@ pub(crate) struct Config {
     pub(crate) mode: LockMode,
     /// The fixed number of seats; 0 with a witness.
     pub(crate) seats: u8,
-    /// Number of voters beyond `seats`. With fixed seats they violate the safety assumption, so no group may
-    /// be bootstrapped.
+    /// Number of voters beyond `seats`. With fixed seats, a group may then be bootstrapped only if it needs
+    /// all `founders`.
     pub(crate) spares: u8,
+    /// The seats that must store a group's `Bootstrap`.
+    pub(crate) founders: Founders,
     /// Number of observers.
     pub(crate) observers: u8,
     /// Highest term in a group.
@@ -197,6 +199,7 @@ pub(super) const NO_STEPS: Config = Config {
     mode: LockMode::ClusterSize,
     seats: 3,
     spares: 0,
+    founders: Founders::Quorum,
     observers: 0,
     terms: 1,
     bootstraps: 0,
@@ -389,6 +392,19 @@ const CONSENSUS: &[Config] = &[
         log: 3,
         candidates: &[1],
         steps: 10,
+        ..NO_STEPS
+    },
+    Config {
+        name: "surplus",
+        about: "a fourth voter: two groups that need all founders compete for two voters, with elections",
+        spares: 1,
+        founders: Founders::All,
+        script: &[StartBootstrap(0), Settle, CreateGroup(0)],
+        bootstraps: 1,
+        bootstrap_hosts: &[3],
+        terms: 2,
+        rounds: 2,
+        candidates: &[1, 2],
         ..NO_STEPS
     },
     Config {

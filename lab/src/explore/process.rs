@@ -7,7 +7,7 @@ use quorate_core::locks::{
     Actions, CatchUp, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature,
 };
 use quorate_core::raft::{
-    Command, Entry, Envelope, Message, Observations, RaftRole, Replica, SeatChange, Term,
+    Command, Entry, Envelope, Founders, Message, Observations, RaftRole, Replica, SeatChange, Term,
 };
 use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 
@@ -89,7 +89,7 @@ pub(super) enum Action {
     Read(u32),
     StartBootstrap,
     /// Creates the group. The wall clock has advanced by this many steps.
-    CreateGroup(u8),
+    CreateGroup(u8, Founders),
     /// Starts an election. A leader steps down first.
     Campaign,
     Heartbeat,
@@ -221,10 +221,10 @@ impl Process {
             (Action::Read(_), Target::Message(Frame::Lock(envelope))) => {
                 self.route(now, envelope.clone(), &mut actions, &mut effects)
             }
-            (Action::CreateGroup(wall), _) => {
+            (Action::CreateGroup(wall, founders), _) => {
                 effects.created = self
                     .locks
-                    .create_group(clock, wall_time(wall), &mut actions)
+                    .create_group(clock, wall_time(wall), founders, &mut actions)
                     .is_ok();
             }
             (Action::Abandon, _) => self.abandon_group(now, &mut actions),

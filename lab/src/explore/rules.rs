@@ -11,6 +11,8 @@ const RULES: &[(&str, &str)] = &[
     ("refill-without-round", "refill"),
     ("bootstrap-with-surplus-seats", "bootstrap"),
     ("bootstrap-over-occupied-log", "duel"),
+    ("quorum-commits-for-all-founders", "surplus"),
+    ("elected-leader-ignores-founders", "surplus"),
     ("vote-without-group", "bootstrap"),
     ("grace-left-out", "succession"),
     ("vote-twice-in-a-term", "election"),

@@ -292,7 +292,10 @@ impl Space {
                 steps.push(Step::Action(host, Action::StartBootstrap));
             }
             if replica.candidacy().current().is_some() {
-                steps.push(Step::Action(host, Action::CreateGroup(self.wall(state))));
+                steps.push(Step::Action(
+                    host,
+                    Action::CreateGroup(self.wall(state), self.config.founders),
+                ));
             }
         } else {
             if replica.term() < self.config.terms && self.config.candidates.contains(&host) {

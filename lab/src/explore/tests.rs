@@ -108,7 +108,7 @@ fn reductions_lose_nothing() {
 #[test]
 fn mismatching_logs_are_detected() {
     use process::{Action, Process, Target};
-    use quorate_core::raft::{Envelope, Message};
+    use quorate_core::raft::{Envelope, Founders, Message};
     use quorate_core::{GroupId, RaftId};
     let creator = |voter: u8| {
         let mut process = Process::new(&config("bootstrap"), 0, 0);
@@ -123,7 +123,7 @@ fn mismatching_logs_are_detected() {
             message: Message::BootstrapVote { floor: 0 },
         };
         process.perform(0, Action::Read(0), &Target::Message(&process::Frame::Raft(vote)));
-        process.perform(0, Action::CreateGroup(1), &Target::None);
+        process.perform(0, Action::CreateGroup(1, Founders::Quorum), &Target::None);
         process
     };
     assert_eq!(history::check_pair(&creator(1), &creator(1)), Ok(()));

@@ -9,6 +9,7 @@ pub(super) mod between;
 mod creation;
 mod learners;
 pub(super) mod ledger;
+mod surplus;
 #[cfg(test)]
 pub(super) mod tests;
 mod view;
@@ -25,7 +26,7 @@ use quorate_core::locks::Service;
 use quorate_core::raft::{Position, Replica, Round, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
-    NodeId, Role, WitnessRecord,
+    NodeId, Role, WallTime, WitnessRecord,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -65,10 +66,12 @@ struct ObservedReplica {
     /// The learners that could get a seat, while this replica leads.
     learners: Learners,
     campaign: LastCampaign,
+    /// The lowest reading of its wall clock so far, and so the lowest that it can have announced.
+    lowest_wall: WallTime,
 }
 
 impl ObservedReplica {
-    fn new(summary: ReplicaSummary) -> Self {
+    fn new(summary: ReplicaSummary, wall: WallTime) -> Self {
         Self {
             summary,
             rounds: VecDeque::new(),
@@ -78,6 +81,7 @@ impl ObservedReplica {
             listed_voters: 0,
             learners: Learners::default(),
             campaign: LastCampaign::default(),
+            lowest_wall: wall,
         }
     }
 
@@ -97,10 +101,12 @@ pub(super) struct Consensus {
     observed: Vec<Option<ObservedReplica>>,
     groups: BTreeMap<GroupId, Ledger>,
     clocks: Clocks,
-    /// Whether an assumption was ever broken: too many live voters, more than one best-effort group, or a
-    /// deleted record combined with different `max_ttl` values. From then on, only the rules within each
-    /// group apply.
+    /// Whether an assumption was ever broken: two voters with one name, a group that began beside voters that
+    /// its creator could not count, more than one best-effort group, or a deleted record combined with
+    /// different `max_ttl` values. From then on, only the rules within each group apply.
     broken: bool,
+    /// Whether more voters were ever alive than the settings allow, which can keep a group from starting.
+    has_had_surplus: bool,
     /// The members' lock mode.
     mode: LockMode,
     /// The longest grace of all members so far.
@@ -148,6 +154,10 @@ impl Consensus {
     /// Returns whether only the rules inside each group still apply.
     pub(super) const fn is_broken(&self) -> bool {
         self.broken
+    }
+
+    pub(super) const fn has_had_surplus(&self) -> bool {
+        self.has_had_surplus
     }
 
     /// Returns whether there was ever more than one best-effort group.
@@ -204,6 +214,7 @@ impl Consensus {
             groups: BTreeMap::new(),
             clocks: Clocks::default(),
             broken: false,
+            has_had_surplus: false,
             mode: LockMode::Off,
             longest_grace: Duration::ZERO,
             was_deleted: false,
@@ -228,14 +239,16 @@ impl Consensus {
                 self.was_deleted && members(world).any(|other| other.config.max_ttl > config.max_ttl);
         }
 
-        if is_voter(process) && self.has_surplus_voter(world, config) && !self.broken {
-            self.broken = true;
+        if is_voter(process) && self.has_surplus_voter(world, config) && !self.has_had_surplus {
+            self.has_had_surplus = true;
+            // With `cluster_size`, that is only decided when a group is created.
+            self.broken |= self.mode == LockMode::Voters;
             self.tally.count(Situation::AssumptionBroken);
         }
 
         if let Some(running) = process.node() {
             let summary = ReplicaSummary::of(running.replica());
-            *slot(&mut self.observed, node.0) = Some(ObservedReplica::new(summary));
+            *slot(&mut self.observed, node.0) = Some(ObservedReplica::new(summary, world.wall(process.host)));
         }
     }
 
@@ -296,6 +309,7 @@ impl Consensus {
         };
         let summary = ReplicaSummary::of(replica);
         let before = observed.summary;
+        observed.lowest_wall = observed.lowest_wall.min(world.wall(world.process(node).host));
 
         // A leader without followers can commit, answer and abandon its group within one input.
         if summary.raft_id != before.raft_id
@@ -546,6 +560,9 @@ impl Consensus {
             ClusterEvent::ConflictDetected { .. } => self.tally.count(Situation::Conflict),
             ClusterEvent::BootstrapRefused { reason, .. } => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
+                BootstrapRefusal::SilentSeeds { .. } | BootstrapRefusal::NotListed { .. } => {
+                    Situation::RefusedForSeeds
+                }
                 _ => Situation::RefusedForSettings,
             }),
             ClusterEvent::LockStateAbandoned { reason, .. } => self.tally.count(match reason {

@@ -28,7 +28,8 @@ impl Observer for Exotic {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         // A test can cause these conditions directly, without a scheduled fault.
-        self.is_exotic |= world.has_moved_process || self.consensus.borrow().is_broken();
+        let consensus = self.consensus.borrow();
+        self.is_exotic |= world.has_moved_process || consensus.is_broken() || consensus.has_had_surplus();
         self.is_exotic |= match *sim_event {
             SimEvent::FaultBegan { kind, .. } => kind.is_exotic(),
             SimEvent::Started { config, .. } => !compatible(&world.process(NodeIndex(0)).config, config),

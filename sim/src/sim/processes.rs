@@ -3,7 +3,7 @@
 use super::witness::Mailbox;
 use super::{PROCESS_STREAMS, Sim, Slot, stream};
 use crate::app::{App, Cx};
-use crate::dns::CLUSTER;
+use crate::dns::{CLUSTER, Resolution};
 use crate::fault::Host;
 use crate::log;
 use crate::observe::SimEvent;
@@ -12,7 +12,7 @@ use crate::world::{Engine, HostState, NodeIndex, Process, home_of, host_of, name
 use quorate_core::{Config, Duration, Instant, Locks, NodeId, Security, WallTime};
 use quorate_driver::journal::{Keep, Node};
 use rand_core::Rng as _;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 /// Whether a process is expected to join the cluster.
@@ -195,6 +195,7 @@ impl<A: App> Sim<A> {
             paused: None,
             config: public_config,
             member: membership == Membership::Member,
+            dns_answers: BTreeMap::new(),
             engine: Some(engine),
         });
         self.slots.push(Slot {
@@ -228,6 +229,16 @@ impl<A: App> Sim<A> {
         });
         self.refresh_host(host);
         index
+    }
+
+    /// Looks up a name for a process.
+    pub(super) fn resolve(&mut self, index: NodeIndex, name: &str) -> Resolution {
+        let resolution = self.dns.resolve(name);
+        if !resolution.addrs.is_empty() {
+            let answers = &mut self.world.processes[index.0].dns_answers;
+            answers.insert(name.to_owned(), resolution.addrs.clone());
+        }
+        resolution
     }
 
     /// Points the cluster's DNS name at the current addresses of the members on its hosts.

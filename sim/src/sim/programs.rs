@@ -468,7 +468,7 @@ impl<A: App> Sim<A> {
         has_output |= self.report_journal(index);
 
         for lookup in lookups {
-            let Resolution { addrs, delay } = self.dns.resolve(&lookup.host);
+            let Resolution { addrs, delay } = self.resolve(index, &lookup.host);
             if delay.is_zero() {
                 lookup.complete(&addrs);
             } else {

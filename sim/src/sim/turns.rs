@@ -224,12 +224,12 @@ impl<A: App> Sim<A> {
         }
 
         if let Some(request) = node.poll_resolve() {
-            let Resolution { addrs, delay } = self.dns.resolve(&request.host);
-            if delay.is_zero() {
-                node.handle_resolved(local, request.id, Ok(&addrs));
-            } else {
+            let Resolution { addrs, delay } = self.resolve(index, &request.host);
+            if !delay.is_zero() {
                 self.agenda
                     .resolved(self.world.now + delay, index, request.id, addrs);
+            } else if let Some(node) = self.world.processes[index.0].node_mut() {
+                node.handle_resolved(local, request.id, Ok(&addrs));
             }
             return true;
         }

@@ -17,6 +17,11 @@ fn voter(size: u8) -> Config {
     config().locks(crate::locks_of(size))
 }
 
+/// Returns the config of a voter whose seeds list the first `size` hosts, so that a quorum can start a group.
+fn listed_voter(size: u8) -> Config {
+    (1..=size).fold(voter(size), |config, host| config.seed(format!("10.0.0.{host}")))
+}
+
 /// Starts `count` voters.
 fn start(seed: u64, count: u8, voter: Config) -> Stage {
     let mut stage = Stage::new(seed);
@@ -152,7 +157,7 @@ fn pause_during_bootstrap_costs_no_group() {
 #[test]
 fn group_waits_for_grace_when_voter_is_missing() {
     for size in 3..=5 {
-        let mut cluster = start(u64::from(size), size - 1, voter(size));
+        let mut cluster = start(u64::from(size), size - 1, listed_voter(size));
         let leader = |stage: &Stage| stage.leaders().next().filter(|_| has_leader(stage));
         let in_grace = |stage: &Stage| {
             leader(stage).is_some_and(|node| status(stage, node).problem == Some(ConsensusProblem::Grace))
@@ -253,7 +258,8 @@ fn new_group_begins_after_loss_of_quorum() {
 /// The two survivors keep their sessions, so no handshake or failure tells either of them about the other. The new group
 /// needs both.
 fn time_to_replace_lost_group(seed: u64, remove: fn(&mut Stage, NodeIndex)) -> Duration {
-    let mut cluster = open(seed, 5);
+    let mut cluster = start(seed, 5, listed_voter(5));
+    assert!(cluster.run_until(GRACE + secs(10), is_open));
     let lost_group = current_group(&cluster);
     let token_before = token(&mut cluster);
 
@@ -262,7 +268,7 @@ fn time_to_replace_lost_group(seed: u64, remove: fn(&mut Stage, NodeIndex)) -> D
         remove(&mut cluster, node);
     }
     let lost_at = cluster.now();
-    cluster.join(voter(5));
+    cluster.join_at(voters[2], listed_voter(5));
 
     let is_replaced = |stage: &Stage| is_open(stage) && current_group(stage) != lost_group;
     assert!(
@@ -679,20 +685,20 @@ fn observers_take_locks_with_voters_and_with_cluster_size() {
     }
 }
 
-/// Each voter bootstraps its own group while it is cut off from the others.
+/// Each voter bootstraps its own group while DNS knows none of them.
 #[test]
 fn three_groups_become_one_when_they_meet() {
     for seed in 0..20 {
-        let mut cluster = start(seed, 3, voter(1));
-        let nodes = cluster.voters();
-        cluster.isolate_all();
+        let mut cluster = Stage::new(seed);
+        let nodes = [(); 3].map(|()| cluster.start(voter(1).seed("late.test")));
         cluster.run_for(secs(10));
         let groups: BTreeSet<_> = nodes.iter().map(|&node| cluster.replica(node).group()).collect();
         assert!(
             groups.len() == 3 && !groups.contains(&None),
             "seed {seed}: {groups:?}"
         );
-        cluster.heal();
+        let addrs = nodes.map(|node| cluster.addr(node));
+        cluster.set_dns("late.test", &addrs);
         assert!(cluster.run_until(secs(60), has_leader), "seed {seed}");
     }
 }

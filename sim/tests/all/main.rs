@@ -4,6 +4,7 @@
 mod alarms;
 mod bandwidth;
 mod cancel;
+mod census;
 mod cluster;
 mod consensus;
 mod every;
@@ -40,6 +41,7 @@ mod sharing;
 mod sizes;
 mod stories;
 mod subscriptions;
+mod tokens;
 mod tokio_code;
 mod witness;
 mod zones;

@@ -231,7 +231,7 @@ fn group_stays_when_one_voter_is_replaced_during_a_partition() {
 }
 
 #[test]
-fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
+fn surplus_voters_are_reported_at_once_and_are_a_problem_after_a_minute() {
     let mut sim = cluster(1, |_, config| config.locks(Locks::cluster_size(3)));
     let clusters = Rc::new(RefCell::new(Vec::new()));
     let add_voter = |sim: &mut Sim| {
@@ -241,7 +241,7 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
             async move {
                 let mut events = cluster.events();
                 while let Some(event) = events.next().await {
-                    if event == ClusterEvent::surplus_voters(5, 3) {
+                    if matches!(event, ClusterEvent::SurplusVoters { allowed: 3, .. }) {
                         env.cover("reported");
                     }
                 }
@@ -256,6 +256,7 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
     let surplus = ConsensusProblem::surplus_voters(5, 3);
     for (wait, problem, count) in [(55, None, 0), (100, Some(surplus), 2)] {
         sim.run_for(secs(wait));
+        assert_eq!(sim.coverage()["reported"], 5);
         for cluster in clusters.borrow().clone() {
             let (health, stats) =
                 sim.block_on(async { (cluster.health().await.unwrap(), cluster.stats().await.unwrap()) });
@@ -266,6 +267,4 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
             );
         }
     }
-
-    assert_eq!(sim.coverage()["reported"], 5);
 }

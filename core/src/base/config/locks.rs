@@ -12,7 +12,7 @@ use core::fmt;
 /// |---|---|---|---|
 /// | [`witness`](Self::witness) | any number of replicas | all replicas use the same witness | `QUORATE_WITNESS` |
 /// | [`voters`](Self::voters) | replicas with fixed names | no two live processes have the same voter name | `QUORATE_VOTERS` |
-/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | at most that many eligible nodes are alive | `QUORATE_CLUSTER_SIZE` |
+/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | at most that many eligible nodes are alive, or the seeds list them all | `QUORATE_CLUSTER_SIZE` |
 /// | [`best_effort`](Self::best_effort) | caches | nothing, but a lock can have two holders | `QUORATE_BEST_EFFORT_LOCKS=true` |
 /// | [`alone`](Self::alone) | development and tests | no other process needs the locks | `QUORATE_ALONE=true` |
 ///
@@ -100,8 +100,10 @@ impl Locks {
     /// Declares that the cluster has `size` voters, 1 to 15. This works like [`voters`](Self::voters), but
     /// without names.
     ///
-    /// Never run more voters than that at once, counting paused ones. The cluster could split in two, and
-    /// both parts could grant the same lock.
+    /// Before they form a cluster, the voters check that no other cluster can be running at the addresses that
+    /// their seeds list. So a lock stays exclusive if at most `size` voters are alive, counting paused ones, or
+    /// if every voter's latest DNS answer lists them all. [`BootstrapRefusal`](crate::BootstrapRefusal) has the
+    /// rules.
     pub const fn cluster_size(size: u8) -> Self {
         Self(Choice::ClusterSize(size))
     }

@@ -11,6 +11,7 @@ use crate::event::{
     AbandonReason, ClusterEvent, CoordinatorLostReason, WitnessAnswer, WitnessCall, WitnessCallId,
 };
 use crate::group::announcement::Announcement;
+use crate::group::clocks;
 use crate::group::founding::Founding;
 use crate::group::standby::Watch;
 use crate::group::view::{View, view};
@@ -221,10 +222,15 @@ impl Participant {
             0
         };
         let seats = self.seats_to_list(cx, is_own_group);
+        let wall = if purpose == Purpose::TakeOver {
+            clocks::for_takeover(view!(self, cx))
+        } else {
+            self.locks.wall(cx.now)
+        };
         let signature = Signature {
             number: last_number.saturating_add(1),
             nonce: u128::from_be_bytes(self.rng.bytes()),
-            wall: self.locks.wall(cx.now),
+            wall,
             name: &cx.config.name,
             cluster_name: &cx.config.cluster_name,
             seats: &seats,
@@ -308,6 +314,9 @@ impl Participant {
 
         let witness = self.locks.witness();
         let has_changed = witness.arrived() != arrived_before;
+        if has_changed && witness.record().is_some_and(|record| record.had_old_tokens) {
+            cx.emit(ClusterEvent::TokensReset);
+        }
         self.witness
             .versions
             .on_read(version_before.unwrap_or_default(), witness.record());

@@ -1,5 +1,6 @@
 //! The witness record, encoded as one line of text (docs/design/wire.md).
 
+use super::migration;
 use crate::base::{
     Config, Duration, GroupId, MAX_CLUSTER_SIZE, MAX_NAME, MAX_TTL, NodeId, RaftId, RecordVersion, canonical,
     is_shareable,
@@ -54,6 +55,8 @@ pub struct WitnessRecord {
     /// Whether the witness has marked the record as moved, because it may have lost later writes in a
     /// failover. Nodes never write this mark.
     pub is_moved: bool,
+    /// Whether the stored text has tokens above 2^53, which [`parse`](Self::parse) has reset.
+    pub(crate) had_old_tokens: bool,
 }
 
 impl WitnessRecord {
@@ -70,7 +73,7 @@ impl WitnessRecord {
         let seats = optional("seats=").unwrap_or_default().split(',');
         let mut field = |name: &str| words.next()?.strip_prefix(name)?.strip_prefix('=');
 
-        Some(Self {
+        let mut record = Self {
             group: match field("group")? {
                 "none" => None,
                 group => Some(parse_group(group)?),
@@ -88,7 +91,10 @@ impl WitnessRecord {
             standby: optional("standby=").and_then(parse_replica),
             runs: optional("runs=").unwrap_or_default().into(),
             is_moved: optional("moved=").is_some(),
-        })
+            had_old_tokens: false,
+        };
+        migration::reset_old_tokens(&mut record);
+        Some(record)
     }
 
     /// Returns the job records that this record carries.
@@ -257,6 +263,7 @@ mod tests {
             standby: Some(replica),
             runs: "x".repeat(text::ROOM),
             is_moved: false,
+            had_old_tokens: false,
         };
 
         // A witness may add 256 bytes to mark the record.

@@ -45,7 +45,7 @@ fn bootstrap(service: &mut Service, micros: u64) -> Result<u64, BootstrapError> 
     }
     step(service, |raft, _| assert!(raft.start_bootstrap()));
     let wall = WallTime::from_unix_micros(YEAR_2020 + micros);
-    service.create_group(NOW, wall, &mut Actions::default())?;
+    service.create_group(NOW, wall, Founders::Quorum, &mut Actions::default())?;
     step(service, |raft, _| raft.open(NOW));
     Ok(service.table.last_token())
 }
@@ -132,8 +132,13 @@ fn tokens_begin_above_clock_and_known_tokens() {
 fn acquire_is_denied_during_grace() {
     let mut used = service(1, 1);
     step(&mut used, |raft, _| assert!(raft.start_bootstrap()));
-    used.create_group(NOW, WallTime::default(), &mut Actions::default())
-        .unwrap();
+    used.create_group(
+        NOW,
+        WallTime::default(),
+        Founders::Quorum,
+        &mut Actions::default(),
+    )
+    .unwrap();
     step(&mut used, Replica::flush);
     let (request, reason) = (RequestNumber(1), Denial::NotOpen);
     assert_eq!(

@@ -49,11 +49,11 @@ fn members_stay_when_dns_answer_lacks_them() {
 
 #[test]
 fn broadcast_is_delivered_when_quorum_is_reached() {
-    let config = config().locks(Locks::cluster_size(3));
-    let mut nodes = vec![
-        (addr(1), node(config.clone(), 1)),
-        (addr(2), node(config.seed("10.0.0.1"), 2)),
-    ];
+    let config = config()
+        .locks(Locks::cluster_size(3))
+        .seed("10.0.0.1")
+        .seed("10.0.0.2");
+    let mut nodes = vec![(addr(1), node(config.clone(), 1)), (addr(2), node(config, 2))];
     nodes[0].1.send(at(0), Target::Others, message("")).unwrap();
     run(&mut nodes, at(4_000));
     assert!(nodes[1].1.poll_message(at(4_000)).is_some());

@@ -41,6 +41,7 @@ fn bootstrap(g: &mut Gen) -> Bootstrap {
         group: group(g),
         seats: seats(g),
         token_base: u64::arbitrary(g) >> 1,
+        founders: *g.choose(&[Founders::Quorum, Founders::All]).unwrap(),
     }
 }
 
@@ -289,6 +290,7 @@ fn sample_bootstrap() -> Bootstrap {
         group: GROUP,
         seats: [A, B].into_iter().collect(),
         token_base: 0x1000,
+        founders: Founders::Quorum,
     }
 }
 
@@ -314,6 +316,7 @@ fn seats_are_sorted_distinct_and_bounded() {
         0_u64.put(&mut buf);
         buf.push(raft_ids.len() as u8);
         raft_ids.iter().for_each(|raft_id| raft_id.put(&mut buf));
+        Founders::Quorum.put(&mut buf);
         Bootstrap::decode(&buf).map(|bootstrap| bootstrap.seats.len())
     };
     let ids: Vec<_> = (1..=16).map(nth).collect();
@@ -374,6 +377,7 @@ fn largest_messages_fit_into_a_frame() {
             group: GROUP,
             seats,
             token_base: 0,
+            founders: Founders::All,
         }),
     };
     let seat = Entry {

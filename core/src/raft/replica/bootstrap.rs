@@ -4,7 +4,7 @@
 use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{GroupId, Instant, RaftId};
 use crate::log::debug;
-use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Term};
+use crate::raft::entry::{Bootstrap, Command, Entry, Founders, MAX_TOKEN_BASE, Term};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::seats::Seats;
 use alloc::collections::BTreeMap;
@@ -42,6 +42,11 @@ impl Candidacy {
     pub fn current(&self) -> Option<(u64, impl Iterator<Item = RaftId> + '_)> {
         let votes = self.votes.as_ref()?;
         Some((self.attempt, votes.keys().copied()))
+    }
+
+    /// Returns the other replicas that have voted for the current attempt.
+    pub(crate) fn voters(&self) -> impl Iterator<Item = RaftId> + '_ {
+        self.votes.iter().flat_map(BTreeMap::keys).copied()
     }
 }
 
@@ -132,8 +137,8 @@ impl Replica {
         votes.insert(from, floor);
     }
 
-    /// Creates the group if this candidate has Q votes, its own included. Its token base is `floor`, or the
-    /// highest floor of this replica and of its voters if that is higher.
+    /// Creates the group if this candidate has a vote for each founder, its own included. Its token base is
+    /// `floor`, or the highest floor of this replica and of its voters if that is higher.
     ///
     /// **SAFETY (bootstrap seats)** The seats go to this replica and to at most N - 1 of its voters.
     ///
@@ -143,12 +148,13 @@ impl Replica {
         &mut self,
         now: Instant,
         floor: u64,
+        founders: Founders,
         out: &mut Vec<Envelope>,
     ) -> Result<GroupId, BootstrapError> {
         let Some(votes) = &self.candidacy.votes else {
             return Err(BootstrapError::TooFewVotes);
         };
-        if self.state.is_some() || votes.len() + 1 < self.rules.bootstrap_quorum() {
+        if self.state.is_some() || votes.len() + 1 < founders.count(&self.rules) {
             return Err(BootstrapError::TooFewVotes);
         }
 
@@ -161,6 +167,7 @@ impl Replica {
             group: self.proposed_group(),
             seats,
             token_base,
+            founders,
         };
 
         Ok(self.begin_group(now, bootstrap, out))
@@ -189,6 +196,7 @@ impl Replica {
             group,
             seats: core::iter::once(self.raft_id).collect(),
             token_base,
+            founders: Founders::Quorum,
         };
         if !self.may_join_group() || self.rules.has_fixed_seats() || !bootstrap.is_valid(&self.rules) {
             return false;

@@ -445,13 +445,24 @@ impl GroupState {
         };
         let mut indexes: Vec<Index> = self.seats.iter().map(matched).collect();
         indexes.sort_unstable_by(|a, b| b.cmp(a));
-        let stored = *indexes.get(rules.quorum(self.seats.len()) - 1)?;
+        let stored = *indexes.get(self.seats_to_commit(rules) - 1)?;
 
         let is_own_term = self.log.term(stored) == Some(self.term);
         if stored <= self.commit || !is_own_term {
             return None;
         }
         Some(stored)
+    }
+
+    /// **SAFETY (founders)** Returns the number of seats that must store an entry to commit it. That is Q,
+    /// except that the first commit needs all founders, whichever leader makes it.
+    fn seats_to_commit(&self, rules: &Rules) -> usize {
+        let quorum = rules.quorum(self.seats.len());
+        if self.commit == 0 {
+            quorum.max(self.bootstrap.founders.count(rules))
+        } else {
+            quorum
+        }
     }
 }
 

@@ -45,7 +45,7 @@ impl Space {
                         )
                     }
                     Action::StartBootstrap => "becomes a bootstrap candidate".to_owned(),
-                    Action::CreateGroup(_) => "creates a group".to_owned(),
+                    Action::CreateGroup(..) => "creates a group".to_owned(),
                     Action::Campaign => "campaigns".to_owned(),
                     Action::Heartbeat => "starts a round".to_owned(),
                     Action::Open => "appends Open".to_owned(),

@@ -42,7 +42,9 @@ impl Space {
         let raft_id = |other| self.process(state, other).id();
         match script_step {
             ScriptStep::StartBootstrap(host) => Step::Action(host, Action::StartBootstrap),
-            ScriptStep::CreateGroup(host) => Step::Action(host, Action::CreateGroup(self.wall(state))),
+            ScriptStep::CreateGroup(host) => {
+                Step::Action(host, Action::CreateGroup(self.wall(state), self.config.founders))
+            }
             ScriptStep::Settle
             | ScriptStep::Between(..)
             | ScriptStep::Open(_)

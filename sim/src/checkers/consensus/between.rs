@@ -1,15 +1,9 @@
 //! Rules between groups: a younger group ends all older ones, and its tokens are higher.
 
 use super::ledger::Ledger;
-use crate::world::{NodeIndex, World};
+use crate::world::World;
 use quorate_core::GroupId;
 use std::collections::BTreeMap;
-
-/// Returns the lowest `token_base` that the creator's wall clock allows for a new group.
-pub(super) fn wall_base(world: &World, creator: NodeIndex) -> u64 {
-    let host = world.process(creator).host;
-    world.wall(host).as_unix_micros()
-}
 
 /// Returns whether a group's creator is a member of the cluster rather than a stranger.
 pub(in crate::checkers) fn created_by_member(world: &World, group: GroupId) -> bool {
@@ -19,7 +13,7 @@ pub(in crate::checkers) fn created_by_member(world: &World, group: GroupId) -> b
 
 /// Returns whether the younger group's tokens must be higher than the older group's.
 ///
-/// They must be if the creator's wall clock was ahead of the older tokens, or if the witness or one of the
+/// They must be if the seats' median wall clock was ahead of the older tokens, or if the witness or one of the
 /// younger group's voters knew them. Otherwise every process that knew them had ended, and the wall clock had
 /// been set back.
 pub(in crate::checkers) fn tokens_must_rise(older: &Ledger, younger: &Ledger) -> bool {
@@ -32,8 +26,8 @@ pub(in crate::checkers) fn tokens_must_rise(older: &Ledger, younger: &Ledger) ->
 
 /// Checks a changed group against all others.
 ///
-/// With fixed seats, Q live processes have empty logs when a group is bootstrapped. At most N voters are
-/// alive, so fewer than Q of them belong to any older group. That is too few to commit an entry that was
+/// With fixed seats, the founders have empty logs when a group is bootstrapped. Fewer than Q other
+/// voters are alive, and only those can belong to an older group. That is too few to commit an entry that was
 /// appended later, or to complete a quorum round that began later.
 pub(super) fn check(
     world: &World,

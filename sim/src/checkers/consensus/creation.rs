@@ -11,7 +11,7 @@ use quorate_core::{Config, Duration, LockMode, RaftId, Role};
 impl Consensus {
     /// Adds a new group and checks its bootstrap.
     ///
-    /// The group's tokens must start above the creator's wall clock and above each seat's floor. Every seat
+    /// The group's tokens must start above its seats' median wall clock and above each seat's floor. Every seat
     /// must belong to a voter. The creator must not see too many voters, or a voter with different settings.
     pub(super) fn create(
         &mut self,
@@ -33,7 +33,7 @@ impl Consensus {
         ledger.wall_base = if has_witness {
             0
         } else {
-            between::wall_base(world, node)
+            self.wall_base(world, node, view)
         };
         ledger.known_floor = if config.locks.witness_url().is_some() {
             0
@@ -45,6 +45,10 @@ impl Consensus {
         if has_witness {
             ledger.ceiling_since = (!self.was_deleted).then_some(self.ceiling_lost_at);
             ledger.opened_in_time = self.were_clocks_accurate_for_takeover(world);
+        }
+
+        if rules.mode == LockMode::ClusterSize && world.process(node).member {
+            self.check_founders(world, node, view.bootstrap)?;
         }
 
         // Nothing keeps two best-effort groups apart.
@@ -82,6 +86,24 @@ impl Consensus {
         }
         self.groups.insert(view.group, ledger);
         Ok(())
+    }
+
+    /// Returns the lowest `token_base` that the wall clocks of a new group's seats allow: their median, or the
+    /// later of two middle values.
+    fn wall_base(&self, world: &World, creator: NodeIndex, view: &View<'_>) -> u64 {
+        let clock_of = |seat: RaftId| {
+            let node = world.find(seat.node)?;
+            if node == creator {
+                return Some(world.wall(world.process(node).host));
+            }
+            Some(self.observed.get(node.0)?.as_ref()?.lowest_wall)
+        };
+
+        let mut clocks: Vec<_> = view.bootstrap.seats.iter().filter_map(clock_of).collect();
+        clocks.sort_unstable();
+        clocks
+            .get(clocks.len() / 2)
+            .map_or(0, |clock| clock.as_unix_micros())
     }
 
     /// Returns whether all members' clocks have recently been within the drift bound.
@@ -140,7 +162,7 @@ impl Consensus {
     }
 }
 
-/// Checks a new group's token base against its creator's wall clock and floor.
+/// Checks a new group's token base against its seats' wall clocks and its creator's floor.
 fn check_token_base(ledger: &Ledger) -> Result<(), String> {
     let group = ledger.group;
     let token_base = ledger.bootstrap.token_base;
@@ -148,7 +170,7 @@ fn check_token_base(ledger: &Ledger) -> Result<(), String> {
     check!(
         TokensBeginAtWallClock,
         token_base >= ledger.wall_base,
-        "the tokens of the group {group} begin at {token_base}, below the wall clock of its creator: {}",
+        "the tokens of the group {group} begin at {token_base}, below the median wall clock of its seats: {}",
         ledger.wall_base
     )?;
     check!(

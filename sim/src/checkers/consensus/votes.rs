@@ -100,7 +100,10 @@ mod tests {
             let replica = process.node().expect("it runs").replica();
             let term = 7;
             let summary = ReplicaSummary::of(replica);
-            Some(ObservedReplica::new(ReplicaSummary { term, ..summary }))
+            Some(ObservedReplica::new(
+                ReplicaSummary { term, ..summary },
+                Default::default(),
+            ))
         };
         let mut observed: Vec<_> = sim.world().processes().map(start).collect();
         let before = observed[A.0].as_ref().expect("it is there").summary;

@@ -111,7 +111,8 @@ fn tokens_rise_when_all_voters_start_and_restart() {
         }
         cluster.run_for(ms(500));
         for node in voters {
-            replace(&mut cluster, node);
+            let addr = cluster.addr(node);
+            cluster.start_at(addr, super::listed_voter(size));
         }
         assert!(cluster.run_until(GRACE + secs(2), is_open), "{size} voters");
         assert!(before < token(&mut cluster), "{size} voters");

@@ -3,6 +3,7 @@
 use super::super::*;
 use super::counter::Counter;
 use super::units::{NOW, OBSERVED, raft_id, replica};
+use crate::raft::Founders;
 use crate::raft::seats::SeatChange;
 use alloc::collections::VecDeque;
 use core::cell::Cell;
@@ -17,7 +18,9 @@ fn members_and_learner() -> Vec<Counter> {
         replicas[0].request_bootstrap_vote(raft_id(name), &mut out);
     }
     deliver_all(&mut replicas, &mut out);
-    replicas[0].create_group(NOW, 0, &mut out).unwrap();
+    replicas[0]
+        .create_group(NOW, 0, Founders::Quorum, &mut out)
+        .unwrap();
     deliver_all(&mut replicas, &mut out);
     assert!(replicas[0].open(NOW));
     deliver_all(&mut replicas, &mut out);
@@ -67,7 +70,7 @@ fn decide(replica: &mut Counter, choice: u8, out: &mut Vec<Envelope>) {
             replica.abandon();
             assert!(replica.start_bootstrap());
         }
-        14 => drop(replica.create_group(NOW, 0, out)),
+        14 => drop(replica.create_group(NOW, 0, Founders::Quorum, out)),
         _ => drop((replica.completed_round(), replica.opens_at(), replica.floor())),
     }
 }

@@ -3,6 +3,7 @@
 use super::super::*;
 use super::counter::Counter;
 use super::units::{NOW, OBSERVED, raft_id, replica};
+use crate::raft::Founders;
 use crate::raft::seats::SeatChange;
 
 /// Delivers a message in the group that replica 1 created. Returns the messages that it causes.
@@ -47,6 +48,7 @@ fn follower(name: u8) -> Counter {
         group: GroupId { creator, attempt },
         seats: [raft_id(1), raft_id(2), raft_id(3)].into_iter().collect(),
         token_base: 0,
+        founders: Founders::Quorum,
     };
     let mut follower = replica(name, 3);
     deliver(
@@ -223,7 +225,9 @@ fn snapshot_pieces_are_dropped_when_obsolete() {
     deliver(&mut alone, 1, piece);
     assert!(alone.incoming.is_some());
     assert!(alone.start_bootstrap());
-    alone.create_group(NOW, 0, &mut Vec::new()).unwrap();
+    alone
+        .create_group(NOW, 0, Founders::Quorum, &mut Vec::new())
+        .unwrap();
     assert!(alone.incoming.is_none());
 }
 

@@ -42,6 +42,7 @@
 use super::super::*;
 use super::counter::Counter;
 use crate::base::Duration;
+use crate::raft::Founders;
 use crate::raft::codec::{put_envelope, read_envelope};
 use crate::raft::seats::SeatChange;
 use crate::wire::{MAX_FRAME_BODY, Tagged as _};
@@ -500,6 +501,7 @@ impl World {
                     group,
                     seats: names[1..].iter().map(|&name| self.raft_id_of(name)).collect(),
                     token_base: option("base").unwrap_or(0) as u64,
+                    founders: Founders::Quorum,
                 };
 
                 let (from, to) = on_link.expect("the command names a sender and a receiver");
@@ -578,7 +580,7 @@ impl World {
                 replica.withdraw();
                 None
             }
-            "found" => match replica.create_group(now, 0, out) {
+            "found" => match replica.create_group(now, 0, Founders::Quorum, out) {
                 Ok(_) => None,
                 Err(error) => Some(format!("{error:?}")),
             },

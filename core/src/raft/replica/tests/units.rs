@@ -3,6 +3,7 @@
 use super::super::*;
 use super::counter::Counter;
 use crate::base::Duration;
+use crate::raft::Founders;
 use crate::raft::log::Snapshot;
 use bytes::Bytes;
 
@@ -35,7 +36,7 @@ fn compacted_leader(name: u8) -> Counter {
     let mut replica = replica(name, 1);
     let mut out = Vec::new();
     assert!(replica.start_bootstrap());
-    replica.create_group(NOW, 0, &mut out).unwrap();
+    replica.create_group(NOW, 0, Founders::Quorum, &mut out).unwrap();
     assert!(replica.open(NOW));
     replica.flush(&mut out);
     for _ in 0..3 {
@@ -53,7 +54,7 @@ fn uncommitted_backlog_causes_no_extra_snapshots() {
     leader.rules.log_limit = 100;
     let mut out = Vec::new();
     assert!(leader.start_bootstrap());
-    leader.create_group(NOW, 0, &mut out).unwrap();
+    leader.create_group(NOW, 0, Founders::Quorum, &mut out).unwrap();
     leader.flush(&mut out);
     let state = leader.state.as_mut().unwrap();
     for _ in 0..600 {
@@ -100,7 +101,7 @@ fn leader_with_learner(log_limit: usize) -> (Counter, Counter) {
     (leader.rules.log_limit, learner.rules.log_limit) = (log_limit, log_limit);
     let mut out = Vec::new();
     assert!(leader.start_bootstrap());
-    leader.create_group(NOW, 0, &mut out).unwrap();
+    leader.create_group(NOW, 0, Founders::Quorum, &mut out).unwrap();
     leader.add_learner(raft_id(2), &mut out);
     leader.flush(&mut out);
     exchange(&mut leader, &mut learner, out);
@@ -387,6 +388,7 @@ fn bootstrap_is_refused_when_it_names_another_group() {
             group: named,
             seats: [raft_id(1), raft_id(2), raft_id(3)].into_iter().collect(),
             token_base: 0,
+            founders: Founders::Quorum,
         };
         let envelope = Envelope {
             group: group(1),
@@ -418,7 +420,7 @@ fn heartbeat_commits_entries_in_group_of_one() {
     let mut leader = replica(1, 1);
     let mut out = Vec::new();
     assert!(leader.start_bootstrap());
-    leader.create_group(NOW, 0, &mut out).unwrap();
+    leader.create_group(NOW, 0, Founders::Quorum, &mut out).unwrap();
     assert!(leader.open(NOW));
     leader.heartbeat(&mut out);
     assert_eq!(leader.commit(), leader.last().index);
@@ -431,7 +433,7 @@ fn committed_entries_name_gate_and_own_term() {
     let mut leader = replica(1, 1);
     let out = &mut Vec::new();
     assert!(leader.start_bootstrap());
-    leader.create_group(NOW, 0, out).unwrap();
+    leader.create_group(NOW, 0, Founders::Quorum, out).unwrap();
     leader.propose(b"closed");
     assert!(leader.open(NOW));
     leader.propose(b"inherited");
@@ -462,7 +464,7 @@ fn name_has_at_most_one_vote_and_one_seat() {
     for voter in [named(2, 0), named(3, 1), named(4, 1)] {
         leader.on_bootstrap_vote(group, voter, 0);
     }
-    leader.create_group(NOW, 0, out).unwrap();
+    leader.create_group(NOW, 0, Founders::Quorum, out).unwrap();
     assert!(leader.seats().unwrap().iter().eq([named(1, 0), named(3, 1)]));
 
     for _ in 0..3 {

@@ -2,7 +2,7 @@ use super::*;
 use crate::checkers::consensus::view::Entries;
 use bytes::Bytes;
 use quorate_core::locks::{Key as LockKey, LockSpec, Offer, RequestNumber, Table};
-use quorate_core::raft::{Decisions, Entry, Position};
+use quorate_core::raft::{Decisions, Entry, Founders, Position};
 use quorate_core::{Duration, NodeId};
 
 /// Returns the id of a fake replica. No node runs it: a test sets its state.
@@ -53,6 +53,7 @@ impl FakeReplica {
             group,
             seats,
             token_base,
+            founders: Founders::Quorum,
         };
 
         let mut replica = Self {

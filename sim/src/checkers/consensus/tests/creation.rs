@@ -18,7 +18,7 @@ impl BootstrapTest {
         for (node, process) in sim.world().processes() {
             checker.on_started(sim.world(), node, &process.config);
         }
-        let wall_base = between::wall_base(sim.world(), A);
+        let wall_base = sim.world().wall(sim.world().process(A).host).as_unix_micros();
         let mut test = Self {
             sim,
             checker,
