@@ -130,7 +130,7 @@ def lock(key: str, *, cancel: threading.Event | None = None, **options: Unpack[O
     restarts, the request is retried until `wait` runs out, and goes to the back of the queue.
 
     Raises `HeldError` if another holder kept the lock, `UnavailableError` if there is no agent or no quorum,
-    `CancelledError` if `cancel` is set, `DeadlockError` if the wait has no limit and this thread already holds the
+    `CancelledError` if `cancel` is set, `DeadlockError` if the wait has no limit and the caller already holds the
     lock, and `Error` if the agent rejects an argument.
     """
     held = Lock(Request(key, **options))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import os
@@ -13,6 +14,7 @@ import warnings
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from typing import Any, Literal, TypedDict
@@ -39,6 +41,8 @@ _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 # The locks that this process, or its parent before a fork, has acquired and not yet released.
 _held: weakref.WeakSet[Lease] = weakref.WeakSet()
+# The held locks that the current context has acquired. A pool's thread serves many requests, each in its own context.
+_acquired_here: ContextVar[tuple[weakref.ref[Lease], ...]] = ContextVar("quorate_locks", default=())
 
 
 def now_ms() -> int:
@@ -109,6 +113,14 @@ class Request:
             "priority": self.priority,
             "metadata": {"command": command, "pid": str(os.getpid()), **(self.metadata or {})},
         }
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _release_forgotten(connection: Connection, key: str, process: int) -> None:
@@ -194,6 +206,8 @@ class Lease:
         with state_lock:
             self._connection.is_inheritable = self._options.inherit
             _held.add(self)
+            earlier = [lease for lease in _acquired_here.get() if lease() in _held]
+        _acquired_here.set((*earlier, weakref.ref(self)))
         if "warning" in granted:
             warnings.warn(printable(granted["warning"]), stacklevel=4)
 
@@ -292,12 +306,21 @@ class Lease:
     def _excludes(self, other: Lease) -> bool:
         return self.key == other.key and (self._options.is_exclusive or other._options.is_exclusive)
 
+    def _has_owner_of(self, other: Lease) -> bool:
+        """Returns whether this lock's holder can't go on while the request `other`, of the current context, waits."""
+        if self._process != other._process or self._thread is not other._thread:
+            return False
+        if other._task is not None:
+            return other._task is self._task
+        # A blocking wait stops all tasks of its thread.
+        if self._task is not None or _is_in_event_loop():
+            return True
+        return any(lease() is self for lease in _acquired_here.get())
+
     def _blocks(self, other: Lease) -> bool:
         """Returns whether the request `other` has to wait for this lock, which only its own caller can release."""
         is_same_agent = self._connection.peer == other._connection.peer
-        # A blocking wait stops all tasks of its thread.
-        is_same_owner = self._thread is other._thread and other._task in (None, self._task)
-        if not (self._process == other._process and is_same_owner and is_same_agent and self._excludes(other)):
+        if not (is_same_agent and self._has_owner_of(other) and self._excludes(other)):
             return False
         self._read_reports()
         # A lost lock is no longer renewed, so the wait ends when its lease expires.

@@ -27,6 +27,7 @@ import unittest
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any, Callable
 from unittest import mock
@@ -429,6 +430,25 @@ class ClientTest(AgentTest):
         other.join()
         with quorate_client.lock("own", mode="shared"), quorate_client.lock("own", mode="shared"):
             self.assertRaises(DeadlockError, quorate_client.lock, "own")
+
+    def test_requests_wait_for_each_other_when_they_share_a_pooled_thread(self) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            first = pool.submit(copy_context().run, quorate_client.lock, "pooled").result(TIMEOUT)
+            second = pool.submit(copy_context().run, quorate_client.lock, "pooled")
+            wait_until(lambda: second.done() or len(rows("pooled", "waiters")) == 1, "the second request waits")
+            first.release()
+            with second.result(TIMEOUT) as lock:
+                self.assertGreater(lock.token, first.token)
+
+    def test_blocking_wait_is_refused_when_it_would_stop_the_holders_event_loop(self) -> None:
+        async def acquire() -> Lock:
+            return quorate_client.lock("looped")
+
+        async def main() -> None:
+            with await asyncio.create_task(acquire()), self.assertRaises(DeadlockError):
+                await asyncio.create_task(acquire())
+
+        asyncio.run(main())
 
     def test_queue_is_left_when_wait_is_cancelled_or_interrupted(self) -> None:
         def interrupt(*_: object) -> None:
