@@ -1,5 +1,7 @@
 //! Schedules from cron expressions.
 
+mod dialects;
+
 use super::{Kind, Schedule, ScheduleError};
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::tz::TimeZone;
@@ -13,11 +15,18 @@ impl Schedule {
     ///
     /// The fields are minute, hour, day of the month, month and weekday (0 or 7 is Sunday), with an optional
     /// seconds field in front. A field can contain `*`, values, names, lists, ranges and steps, as in
-    /// `*/15 8-17 * * MON-FRI`. `L` is the last day of the month, and shorthands such as `@daily` work too.
-    /// If both the day of the month and the weekday are given, either one may match.
+    /// `*/15 8-17 * * MON-FRI` or `0/5 * * * *`. `L` is the last day of the month, and shorthands such as
+    /// `@daily` work too. An expression with seconds may end in a year of `*`.
     ///
-    /// Quartz numbers the weekdays differently, from 1 for Sunday. So a Quartz-style expression, meaning one
-    /// with a seconds field or a `?`, must give weekdays by name.
+    /// If both the day of the month and the weekday are given, either one may match. With `+` in front of the
+    /// weekday, both must match, so `0 3 1-7 * +SUN` is the first Sunday of each month.
+    ///
+    /// An expression is refused if other schedulers read it differently, and the error says what to write:
+    ///
+    /// - A crontab needs both days to match if one of the two fields begins with `*/`.
+    /// - Quartz numbers the weekdays from 1 for Sunday. So a Quartz-style expression, meaning one with a seconds
+    ///   field or a `?`, must give weekdays by name.
+    /// - A step through the weekdays needs a range, because the week may end with Saturday or with Sunday.
     ///
     /// `time_zone` is an IANA name, such as `Europe/Berlin` or `UTC`. This call reads the zone's rules from
     /// the system, or from a built-in copy if the system has no time zone database. Replicas with different
@@ -30,8 +39,7 @@ impl Schedule {
     /// | with `*` or a step, as in `30 * * * *` | no run | a run both times |
     ///
     /// # Errors
-    /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or has a weekday that Quartz
-    ///   reads differently.
+    /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or is ambiguous.
     /// - [`ScheduleError::TimeZone`] if the time zone is unknown.
     ///
     /// # Examples
@@ -52,44 +60,31 @@ impl Schedule {
             reason,
         };
 
+        let mut fields: Vec<&str> = expression.split_whitespace().collect();
+        if let [_, _, _, _, _, _, "*"] = fields[..] {
+            fields.pop();
+        }
+
         let parser = CronParser::builder()
             .year(Year::Disallowed)
+            // Accepts `0/5`.
+            .sloppy_ranges(true)
             // With the default rule, `30 2,14 * * *` would run twice in a repeated hour.
             .fixed_time_rule(FixedTimeRule::NoWildcard)
             .build();
         let pattern = parser
-            .parse(expression)
+            .parse(&fields.join(" "))
             .map_err(|error| invalid(error.to_string()))?;
         let zone = TimeZone::get(time_zone).map_err(|_| ScheduleError::TimeZone(time_zone.into()))?;
         let cron = Cron { pattern, zone };
 
-        if has_ambiguous_weekday(expression) {
-            let reason = "Sunday is 1 in Quartz but 0 in cron, so use weekday names with a seconds field or \
-                          ?";
-            return Err(invalid(reason.into()));
-        }
+        dialects::check(&fields).map_err(invalid)?;
         if cron.after(WallTime::default()).is_none() {
             return Err(invalid("it never matches".into()));
         }
 
         Ok(Self(Kind::Cron(Box::new(cron))))
     }
-}
-
-/// Returns whether a Quartz-style expression gives a weekday as a number.
-fn has_ambiguous_weekday(expression: &str) -> bool {
-    let is_quartz = expression.split_whitespace().count() > 5 || expression.contains('?');
-    if !is_quartz {
-        return false;
-    }
-
-    // Skip the numbers after `/` (a step) and `#` (the week of the month), which mean the same in both
-    // dialects.
-    let weekdays = expression.split_whitespace().last().unwrap_or_default();
-    weekdays
-        .split(',')
-        .filter_map(|item| item.split(['/', '#']).next())
-        .any(|days| days.contains(|char: char| char.is_ascii_digit()))
 }
 
 /// A cron expression in a time zone.
@@ -168,6 +163,53 @@ mod tests {
         }
         for expression in ["0 12 * * 2", "0 0 12 ? * FRI#3", "0 0 12 1 * ?", "0 0 12 * * */2"] {
             assert!(Schedule::cron(expression, "UTC").is_ok(), "{expression}");
+        }
+    }
+
+    fn runs_in_2027(expression: &str) -> usize {
+        let schedule = Schedule::cron(expression, "UTC").unwrap();
+        let end = midnight_utc("2028-01-01");
+        runs_from(&schedule, midnight_utc("2027-01-01"))
+            .take_while(|run| run.as_unix_micros() < end)
+            .count()
+    }
+
+    #[test]
+    fn days_that_a_crontab_combines_differently_are_refused_with_both_meanings() {
+        for (expression, both, either) in [
+            ("0 3 1-7 * */7", ("0 3 1-7 * +*/7", 12), ("0 3 1-7 * 0-6/7", 124)),
+            (
+                "0 9 */100,1-7 * MON",
+                ("0 9 */100,1-7 * +MON", 12),
+                ("0 9 1-31/100,1-7 * MON", 124),
+            ),
+            (
+                "0 0 */1 * */7",
+                ("0 0 */1 * +*/7", 52),
+                ("0 0 1-31/1 * 0-6/7", 365),
+            ),
+        ] {
+            let error = Schedule::cron(expression, "UTC").unwrap_err().to_string();
+            for (meaning, runs) in [both, either] {
+                assert!(error.contains(&format!("{meaning:?}")), "{error}");
+                assert_eq!(runs_in_2027(meaning), runs, "{meaning}");
+            }
+        }
+
+        // A step beside a field that allows every day has only one meaning.
+        assert_eq!(runs_in_2027("0 0 */2 * *"), 186);
+        assert_eq!(runs_in_2027("0 0 ? * */7"), 52);
+    }
+
+    #[test]
+    fn step_may_lack_its_end_and_year_may_be_any() {
+        assert_eq!(runs_in_2027("0 0/5 3 * * ?"), 12 * 365);
+        assert_eq!(runs_in_2027("0 0 12 * * ? *"), 365);
+        assert_eq!(minutes("0/30 * * * *", AUTUMN), [0, 30, 60, 90, 120, 150]);
+
+        for (expression, cause) in [("0 0 12 ? * 2 *", "Quartz"), ("0 12 * * MON/2", "range")] {
+            let error = Schedule::cron(expression, "UTC").unwrap_err().to_string();
+            assert!(error.contains(cause), "{expression}: {error}");
         }
     }
 
