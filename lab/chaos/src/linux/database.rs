@@ -1,4 +1,4 @@
-//! A SQLite counter for each lock, protected by the fencing recipe in `src/locks.md`.
+//! A SQLite counter for each lock, protected by the fencing recipe in `docs/guide/fencing.md`.
 //!
 //! Writers connect through a socket. If they opened the file directly, one that was paused in a transaction
 //! would block all the others.
