@@ -14,7 +14,8 @@ type Job = Box<dyn FnOnce(&Path) + Send>;
 /// it needs no runtime.
 ///
 /// The directory must exist, and its file system must support `flock`. Two more files appear next to the
-/// record, with the suffixes `.lock` and `.new`.
+/// record, with the suffixes `.lock` and `.new`. If the record is a symbolic link, all calls fail. The
+/// directory may be one.
 ///
 /// A process that is paused in the middle of a write keeps the file lock, so the witness is unavailable to
 /// all replicas until that process resumes or exits.
@@ -87,7 +88,20 @@ impl Witness for File {
     }
 }
 
+/// Fails if the path is a symbolic link. A write would replace the link instead of its target, so replicas
+/// that reach the record in another way would be left with a second one.
+fn refuse_link(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        return Err(io::Error::other(
+            "the witness must not be a symbolic link: use the path of its target, or link the directory",
+        ));
+    }
+    Ok(())
+}
+
 fn read(path: &Path) -> io::Result<Option<String>> {
+    refuse_link(path)?;
+
     let file = match fs::File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -115,6 +129,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 ///
 /// This leaves no file behind, because a lock file owned by the administrator would lock the replicas out.
 fn check(path: &Path) -> io::Result<()> {
+    refuse_link(path)?;
+
     let unless_missing = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => Ok(()),
         _ => Err(error),
@@ -176,6 +192,32 @@ mod tests {
         let result = block_on(crate::suite::run(|| File::new(&path), delete));
         fs::remove_dir_all(&directory).unwrap();
         assert_eq!(result, Ok(()));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn link_is_refused_unless_it_is_the_directory() {
+        use std::os::unix::fs::symlink;
+
+        let directory = std::env::temp_dir().join(format!("quorate-witness-links-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        symlink("record", directory.join("link")).unwrap();
+        symlink(".", directory.join("here")).unwrap();
+        let link = File::new(directory.join("link")).unwrap();
+        let target = File::new(directory.join("here/record")).unwrap();
+
+        // At first, the link's target does not exist.
+        for (old, new) in [(None, "first"), (Some("first"), "second")] {
+            for error in [
+                block_on(link.read()).unwrap_err(),
+                block_on(link.swap(old, "other")).unwrap_err(),
+                block_on(link.check()).unwrap_err(),
+            ] {
+                assert!(error.to_string().contains("symbolic link"), "{error}");
+            }
+            assert_eq!(block_on(target.swap(old, new)), Ok(true));
+        }
+        fs::remove_dir_all(&directory).unwrap();
     }
 
     #[test]
