@@ -1,11 +1,14 @@
 //! A witness in a Kubernetes Lease. `docs/guide/witnesses.md` describes it for users.
 
 mod client;
+mod errors;
+mod proxy;
 
-use crate::pool::{Connection, Connector, Pool, Reason, with_causes};
-use crate::{AnyWitness, Error, Witness, provider};
+use crate::pool::{Connection, Connector, Pool, Reason};
+use crate::{AnyWitness, Error, NO_RECORD, VACANT, Witness, provider};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Api, PostParams};
+use kube::core::Status;
 use kube::{Config, ResourceExt as _};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -71,20 +74,48 @@ impl Connector for Kubernetes {
     const REPLACE_AFTER: Duration = Duration::from_secs(300);
 
     async fn connect(&self, _: Reason) -> Result<LeaseClient, Error> {
+        let config = run_blocking("the kubeconfig", load_config).await?;
+
+        let awaited = match errors::plugin(&config) {
+            Some(plugin) => format!("the kubeconfig's credential plugin {plugin:?}"),
+            None => String::from("the credentials or the API server's address"),
+        };
         let kubernetes = self.clone();
-        match timeout(MAX_SILENCE, spawn_blocking(|| LeaseClient::new(kubernetes))).await {
-            Ok(created) => created.map_err(Error::new)?,
-            Err(_) => Err(Error::new(
-                "timed out waiting for the kubeconfig's credential plugin",
-            )),
-        }
+        run_blocking(&awaited, || LeaseClient::new(kubernetes, config)).await
     }
+}
+
+/// Runs blocking work for up to [`MAX_SILENCE`]. The work goes on after a timeout, or if this is cancelled.
+async fn run_blocking<T: Send + 'static>(
+    awaited: &str,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    match timeout(MAX_SILENCE, spawn_blocking(work)).await {
+        Ok(result) => result.map_err(Error::new)?,
+        Err(_) => Err(Error::new(format_args!("timed out waiting for {awaited}"))),
+    }
+}
+
+/// Reads the kubeconfig, or else the pod's service account. This blocks.
+fn load_config() -> Result<Config, Error> {
+    // Discard the original error, which can quote a line of the kubeconfig.
+    let mut config = Handle::current().block_on(Config::infer()).map_err(|_| {
+        Error::new("found neither a service account token nor a valid kubeconfig with a current context")
+    })?;
+    proxy::apply_exceptions(&mut config, |name| std::env::var(name).ok());
+
+    // Resending a write could resurrect a deleted record.
+    config.default_retry = false;
+    config.read_timeout = Some(MAX_SILENCE);
+    Ok(config)
 }
 
 /// A client for one Lease. It connects on its first request.
 struct LeaseClient {
     api: Api<Lease>,
     name: String,
+    /// The kubeconfig's credential plugin, which errors name.
+    plugin: Option<String>,
     server: Option<IpAddr>,
     /// The last answer, cached so that a swap takes a single request.
     last: Mutex<Cached>,
@@ -111,21 +142,12 @@ impl Cached {
 
 impl LeaseClient {
     /// Creates the client. This blocks, because it reads files and may run a credential plugin.
-    fn new(kubernetes: Kubernetes) -> Result<Self, Error> {
+    fn new(kubernetes: Kubernetes, config: Config) -> Result<Self, Error> {
         let Kubernetes {
             namespace,
             name,
             place,
         } = kubernetes;
-
-        // Discard the original error, which can quote a line of the kubeconfig.
-        let mut config = Handle::current()
-            .block_on(Config::infer())
-            .map_err(|_| Error::new("found neither a service account token nor a valid kubeconfig"))?;
-
-        // Resending a write could resurrect a deleted record.
-        config.default_retry = false;
-        config.read_timeout = Some(MAX_SILENCE);
 
         let host = config.cluster_url.host().unwrap_or_default();
         let addrs = (host.trim_matches(['[', ']']), 0).to_socket_addrs();
@@ -144,6 +166,7 @@ impl LeaseClient {
         }
 
         Ok(Self {
+            plugin: errors::plugin(&config),
             api: Api::namespaced(client::new(config)?, &namespace),
             name,
             server: server.map(|addr| addr.ip()),
@@ -152,11 +175,15 @@ impl LeaseClient {
         })
     }
 
+    fn describe(&self, error: &kube::Error) -> Error {
+        errors::describe(error, self.plugin.as_deref())
+    }
+
     async fn get(&self) -> Result<Option<Lease>, Error> {
         let lease = self.api.get_opt(&self.name).await;
         let is_refused = matches!(&lease, Err(kube::Error::Api(status)) if status.code == 401);
         self.is_refused.store(is_refused, Relaxed);
-        let lease = lease.map_err(describe)?;
+        let lease = lease.map_err(|error| self.describe(&error))?;
 
         if lease.as_ref().is_some_and(is_foreign) {
             return Err(Error::new(
@@ -218,15 +245,18 @@ impl Witness for LeaseClient {
             Err(kube::Error::Api(status)) if status.code == 409 || (exists && status.code == 404) => {
                 Ok(false)
             }
-            Err(error) => Err(describe(error)),
+            Err(error) => Err(self.describe(&error)),
         }
     }
 
-    /// Sends an update as a dry run. If the Lease does not exist, the server also checks for permission to
-    /// create it.
+    /// Sends an update as a dry run, which admission policies see too. If the Lease does not exist, the server
+    /// also checks for permission to create it.
     async fn check(&self) -> Result<(), Error> {
         let mut lease = self.last_or_get(|_| true).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());
+        lease
+            .annotations_mut()
+            .insert(ANNOTATION.into(), NO_RECORD.into());
         let params = PostParams {
             dry_run: true,
             ..PostParams::default()
@@ -234,8 +264,8 @@ impl Witness for LeaseClient {
 
         match self.api.replace(&self.name, &params, &lease).await {
             // The server checks permissions before it notices that the Lease has changed.
-            Err(kube::Error::Api(status)) if matches!(status.code, 409 | 422) => Ok(()),
-            Err(error) => Err(describe(error)),
+            Err(kube::Error::Api(status)) if is_outdated(&status) => Ok(()),
+            Err(error) => Err(self.describe(&error)),
             Ok(_) => Ok(()),
         }
     }
@@ -251,13 +281,13 @@ impl Connection for LeaseClient {
     }
 }
 
-fn describe(error: kube::Error) -> Error {
-    match error {
-        kube::Error::Api(status) => Error::new(format_args!("{} ({})", status.message, status.code)),
-        // The original error can contain the output of a program that prints credentials.
-        kube::Error::Auth(_) => Error::new("failed to obtain Kubernetes credentials"),
-        error => with_causes(&error),
-    }
+/// Returns whether an update failed because someone has written the Lease since we read it.
+fn is_outdated(status: &Status) -> bool {
+    // If the Lease did not exist then, the update has no version, and the server calls it invalid. It says
+    // the same of an update that an admission policy refuses, but names no such field.
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    let lacks_version = causes.any(|cause| cause.field == "metadata.resourceVersion");
+    status.code == 409 || (status.code == 422 && lacks_version)
 }
 
 fn record(lease: &Lease) -> Option<&str> {
@@ -272,10 +302,7 @@ fn is_foreign(lease: &Lease) -> bool {
 
 /// Returns the leader's name from a record, or `None` if the record has no group or is released.
 fn leader(record: &str) -> Option<&str> {
-    let is_free = record
-        .split(' ')
-        .any(|field| matches!(field, "group=none" | "hold_ms=0"));
-    if is_free {
+    if record.split(' ').any(|field| VACANT.contains(&field)) {
         return None;
     }
 

@@ -46,6 +46,11 @@ use std::sync::Arc;
 /// Text that is never a record, because no node writes it.
 const NO_RECORD: &str = "quorate/1 check";
 
+/// A record with either of these fields has no coordinator, and may let a group begin without the full wait.
+/// It is a release, or it has what is left of the very first wait.
+#[cfg(any(feature = "kubernetes", feature = "postgres"))]
+const VACANT: [&str; 2] = ["hold_ms=0", "group=none"];
+
 /// A record that all replicas of a service can read and replace. It is one line of ASCII, up to 8,192 bytes
 /// long.
 ///
@@ -71,6 +76,10 @@ const NO_RECORD: &str = "quorate/1 check";
 ///
 /// A needless mark is safe, but can pause locks for `max_ttl`. The Postgres witness marks its record. A
 /// system that never loses a confirmed write, such as etcd, doesn't have to.
+///
+/// If a server that was restored from a snapshot looks like one that has merely restarted, mark a record
+/// from before its last start if that record has the word `hold_ms=0` or `group=none`. Only such a record
+/// lets new replicas skip their wait.
 ///
 /// # Cancel safety
 /// The node drops a future that takes longer than a third of `max_ttl`, and moves on to the next call. A

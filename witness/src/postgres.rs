@@ -4,6 +4,7 @@
 //! Each request is a single message with a single transaction. It therefore takes one round trip, works
 //! through a connection pooler, and leaves no transaction open when the network fails.
 
+mod cleartext;
 mod connect;
 mod origin;
 mod passfile;
@@ -12,11 +13,12 @@ mod tls;
 mod url;
 
 use crate::pool::{Connection, Pool, STALLED, with_causes};
-use crate::{AnyWitness, Error, Finding, Witness, provider};
+use crate::{AnyWitness, Error, Finding, NO_RECORD, Witness, provider};
 use connect::{Postgres, Session};
 use origin::PROBE;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
@@ -136,6 +138,21 @@ impl Row {
         }
         result.map_err(|error| self.describe_call(error))
     }
+
+    /// Returns SQL that writes the record and undoes that, so that triggers and policies get to refuse it.
+    fn rehearsed_write(&self) -> String {
+        let table = self.table();
+        let row = escape_literal(&self.url.row);
+        let new = self.stamped(NO_RECORD);
+
+        // A locked row is being written right now, perhaps by a commit that is waiting for a standby.
+        rehearsal(&format!(
+            "insert into {table} (name, record) select {row}, {new} \
+                where not exists (select from {table} where name = {row}) on conflict (name) do nothing; \
+             update {table} set record = {new} \
+                where name = (select name from {table} where name = {row} for update skip locked)"
+        ))
+    }
 }
 
 impl Witness for Row {
@@ -169,22 +186,24 @@ impl Witness for Row {
         Ok(result?.rows > 0)
     }
 
-    /// Runs writes that match no row. The server still checks the privileges and the primary key.
+    /// Runs writes that match no row, for which the server checks the privileges and the primary key. Then
+    /// rehearses a real one.
     async fn check(&self) -> Result<(), Error> {
         let table = self.table();
         let name = escape_literal(&table);
+        let rehearsed = self.rehearsed_write();
         let writes = format!(
             "update {table} set record = record where false; \
              insert into {table} (name, record) select name, record from {table} where false \
              on conflict (name) do nothing; \
+             {rehearsed}; \
              select 1 from pg_class where oid = {name}::regclass and relpersistence = 'p'"
         );
         let result = self.run(&writes).await;
 
         // A missing table is fine as long as the first write will be able to create it.
         if lacks_table(&result) {
-            self.plan_table().await?;
-            return Ok(());
+            return self.rehearse_table().await;
         }
 
         // The last statement finds no row if the table is unlogged or temporary.
@@ -217,10 +236,40 @@ impl Connection for Row {
     }
 }
 
+/// Returns SQL that runs these statements, along with any deferred triggers, and rolls them back.
+///
+/// It takes a PL/pgSQL block to roll back within one message: after `begin`, an error would leave the
+/// transaction open. The commit has nothing to preserve, so it need not wait for a standby.
+fn rehearsal(statements: &str) -> String {
+    let block = escape_literal(&format!(
+        "begin {statements}; set constraints all immediate; raise sqlstate 'QU000'; \
+         exception when sqlstate 'QU000' then null; end"
+    ));
+    format!("set local synchronous_commit = off; do {block}")
+}
+
+/// Returns whether one of our own statements failed with this code. An error from a function that it has
+/// called, such as a trigger, comes with a call stack.
+fn is_own_error(error: &tokio_postgres::Error, code: &SqlState) -> bool {
+    error
+        .as_db_error()
+        .is_some_and(|error| error.code() == code && error.where_().is_none())
+}
+
 fn lacks_table(result: &SqlResult) -> bool {
     result
         .as_ref()
-        .is_err_and(|error| error.code() == Some(&SqlState::UNDEFINED_TABLE))
+        .is_err_and(|error| is_own_error(error, &SqlState::UNDEFINED_TABLE))
+}
+
+/// Returns how an error refers to a setting that should be the path of a file. This blocks.
+///
+/// A value that names no file is left out, because it may be the key or the password itself.
+fn describe_file(setting: &str, path: &Path) -> String {
+    if path.exists() {
+        return format!("{setting} {}", path.display());
+    }
+    format!("{setting} (the path of a file, not its content)")
 }
 
 fn describe(error: tokio_postgres::Error) -> Error {
@@ -229,6 +278,12 @@ fn describe(error: tokio_postgres::Error) -> Error {
             "the row or its table has been locked for {LOCK_TIMEOUT} s: look for an open transaction, or a \
              commit that is waiting for a synchronous standby"
         )),
+        Some(error) if *error.code() == SqlState::UNDEFINED_TABLE && error.where_().is_some() => {
+            Error::new(format_args!(
+                "a trigger or a policy failed: {}. It needs schema-qualified names, or its own search_path",
+                error.message()
+            ))
+        }
         Some(error) => Error::new(error.message()),
         None => with_causes(&error),
     }

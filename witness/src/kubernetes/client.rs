@@ -3,7 +3,7 @@
 //! kube's own client always uses the process's default TLS provider. If there is none, it installs one or
 //! panics. So in that case we assemble the client ourselves, around the provider that a feature selects.
 
-use super::describe;
+use super::errors;
 use crate::{Error, provider};
 use base64ct::{Base64, Encoding as _};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
@@ -22,14 +22,17 @@ use tower::{BoxError, ServiceBuilder};
 
 /// Creates a client. This blocks, because it reads files and may run a credential plugin.
 pub(super) fn new(config: Config) -> Result<Client, Error> {
+    let plugin = errors::plugin(&config);
+    let describe = |error| errors::describe(&error, plugin.as_deref());
+
     if CryptoProvider::get_default().is_some() {
         return Client::try_from(config).map_err(describe);
     }
 
     if config.proxy_url.is_some() {
         return Err(Error::new(
-            "the kubeconfig or HTTPS_PROXY names a proxy: remove it, or enable kube's http-proxy feature \
-             and call rustls's CryptoProvider::install_default",
+            "the kubeconfig or HTTPS_PROXY names a proxy: remove it, list the server in NO_PROXY, or enable \
+             kube's http-proxy feature and call rustls's CryptoProvider::install_default",
         ));
     }
 

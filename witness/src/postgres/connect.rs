@@ -1,5 +1,6 @@
 //! Finds the primary among a URL's hosts, and opens a session to it.
 
+use super::cleartext::{self, Guard};
 use super::url::{Host, SslMode, Url};
 use super::{Row, describe, passfile, tls};
 use crate::Error;
@@ -254,6 +255,12 @@ impl Attempt<'_> {
         let stream = self.open_socket().await.map_err(Error::new)?;
         progress.notify_one();
         let stream = InspectReader::new(stream, move |_| progress.notify_one());
+
+        let stream = if cleartext::is_allowed(self.postgres.url.ssl_mode, self.addr) {
+            Guard::disabled(stream)
+        } else {
+            Guard::new(stream, encryption)
+        };
 
         let Some(mut tls) = self.tls.clone() else {
             return Ok(self.start_session(stream, NoTls, encryption).await);

@@ -11,9 +11,13 @@
 //! Either name proves that the record has stayed where it was written, so one match is enough. Some servers,
 //! such as Aurora, refuse the functions behind the second name, and others refuse them only to some roles.
 //! Such a client merely marks the record after a restart too, and doesn't disturb the others.
+//!
+//! A server that was restored from a disk snapshot keeps its timeline, so it looks like one that has merely
+//! restarted. That is why only the first name counts for a [vacant](VACANT) record, which would let new
+//! replicas skip their wait. A running cluster's record is never vacant, so it rides out a restart unmarked.
 
 use super::Row;
-use crate::{Error, Finding};
+use crate::{Error, Finding, VACANT};
 use postgres_protocol::escape::escape_literal;
 
 /// Fails on a standby. Otherwise stores the server's `SYSTEM/TIMELINE` for [`TIMELINE`], if it reveals them.
@@ -60,12 +64,20 @@ impl Row {
     /// two standbys of one primary can be promoted to the same timeline.
     pub(super) fn shown(&self) -> String {
         let names = self.names();
-        let mark = self.name(START);
+        let since_start = self.name(START);
+
+        // SAFETY (restart): a vacant record from before the server's last start may come from a snapshot.
+        let vacant = VACANT.map(escape_literal).join(", ");
+        let accepted = format!(
+            "case when string_to_array(record, ' ') && array[{vacant}] then array[{since_start}] \
+                else {names} end"
+        );
+
         format!(
             "case when {STAMPED_NAMES} is null then record \
-                when string_to_array({STAMPED_NAMES}, ',') && {names} \
+                when string_to_array({STAMPED_NAMES}, ',') && ({accepted}) \
                     then left(record, -length(' origin=' || {STAMPED_NAMES})) \
-                else concat(record, ' moved=', {mark}) end"
+                else concat(record, ' moved=', {since_start}) end"
         )
     }
 
@@ -88,7 +100,8 @@ impl Row {
         let timeline = self.select(&format!("select {TIMELINE}")).await?;
         if timeline.is_some() {
             return Ok(Finding::Note(String::from(
-                "failovers are detected by the server's timeline, so a plain restart does not count as one",
+                "failovers are detected by the server's timeline, so a plain restart counts as one only if no \
+                 replica is running",
             )));
         }
 

@@ -1,5 +1,6 @@
 //! Reads `psql`'s password file (PostgreSQL manual, "The Password File").
 
+use super::describe_file;
 use super::url::{Host, Url};
 use crate::Error;
 use std::{fs, io};
@@ -27,10 +28,8 @@ pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> 
         // A service often has a home directory that it may not read.
         Err(_) if !url.has_named_passfile => return Ok(None),
         Err(error) => {
-            return Err(Error::new(format_args!(
-                "failed to read passfile {}: {error}",
-                path.display()
-            )));
+            let file = describe_file("passfile", path);
+            return Err(Error::new(format_args!("failed to read {file}: {error}")));
         }
     };
 

@@ -1,6 +1,6 @@
 //! Creates the witness's table in the user's database, and reports the risks of living there.
 
-use super::{Row, describe};
+use super::{Row, describe, is_own_error, rehearsal};
 use crate::Error;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::error::SqlState;
@@ -37,7 +37,7 @@ impl Row {
     }
 
     /// Returns the statements that create the missing table, if this user may run them and they do no harm.
-    pub(super) async fn plan_table(&self) -> Result<String, Error> {
+    async fn plan_table(&self) -> Result<String, Error> {
         // A publication of a whole schema shows up in `pg_depend`. Servers before version 15 have no such
         // publications.
         let query = format!(
@@ -93,7 +93,7 @@ impl Row {
     /// Describes a call's error, adding the missing grants if it lacked privileges. Another service's user
     /// may have created the table, or a restore may have dropped its grants.
     pub(super) fn describe_call(&self, error: tokio_postgres::Error) -> Error {
-        if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
+        if is_own_error(&error, &SqlState::INSUFFICIENT_PRIVILEGE) {
             return Error::new(format_args!("{}. Run: {}", describe(error), self.grant()));
         }
         describe(error)
@@ -103,6 +103,23 @@ impl Row {
         let statements = self.plan_table().await?;
         self.select(&statements).await?;
         Ok(())
+    }
+
+    /// Creates the table and undoes that, so that event triggers get to refuse it.
+    pub(super) async fn rehearse_table(&self) -> Result<(), Error> {
+        const CREATED_MEANWHILE: [SqlState; 4] = [
+            SqlState::DUPLICATE_SCHEMA,
+            SqlState::DUPLICATE_TABLE,
+            SqlState::DUPLICATE_OBJECT,
+            SqlState::UNIQUE_VIOLATION,
+        ];
+
+        let statements = self.plan_table().await?;
+        match self.run(&rehearsal(&statements)).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.code().is_some_and(|code| CREATED_MEANWHILE.contains(code)) => Ok(()),
+            Err(error) => Err(describe(error)),
+        }
     }
 
     /// Returns a sentence for each way in which the record could be copied, or changed by others.

@@ -8,6 +8,7 @@ mod chain;
 #[cfg(all(test, any(feature = "tls-ring", feature = "tls-aws-lc-rs")))]
 mod tests;
 
+use super::describe_file;
 use super::url::{Host, Roots, SslMode, Url};
 use crate::{Error, provider};
 use chain::{Chain, Claim};
@@ -92,9 +93,9 @@ fn read_key(url: &Url, provider: &crypto::CryptoProvider) -> Result<Arc<dyn Sign
     }
 
     // Leave out the original error, which could quote the key.
-    let path = path.display();
+    let file = describe_file("sslkey", path);
     Err(Error::new(format_args!(
-        "sslkey {path}: must be a readable PEM file with an unencrypted key"
+        "{file}: must be a readable PEM file with an unencrypted key"
     )))
 }
 
@@ -119,8 +120,9 @@ fn read_roots(url: &Url) -> Result<Option<Vec<CertificateDer<'static>>>, Error> 
 }
 
 fn read_certificates(parameter: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let failed =
-        |error: &dyn std::fmt::Display| Error::new(format_args!("{parameter} {}: {error}", path.display()));
+    let failed = |error: &dyn std::fmt::Display| {
+        Error::new(format_args!("{}: {error}", describe_file(parameter, path)))
+    };
     let text = std::fs::read(path).map_err(|error| failed(&error))?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),

@@ -3,6 +3,7 @@
 use crate::server::Server;
 use crate::{MAX_TTL, PATIENCE, RELEASED, doctor, run, sql, start, without_row};
 use quorate_witness::{AnyWitness, Witness as _};
+use std::time::Instant;
 use tokio::time::sleep;
 
 /// Makes the server refuse its timeline to everyone but `admin`, as some managed databases do.
@@ -54,7 +55,7 @@ async fn promotion_marks_record_until_next_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restart_marks_record_only_if_timeline_is_hidden() {
+async fn restart_marks_record_in_use_only_if_timeline_is_hidden() {
     let server = Server::start(&[]);
     let admin = server.socket_url("admin");
     let url = server.socket_url("app");
@@ -72,6 +73,91 @@ async fn restart_marks_record_only_if_timeline_is_hidden() {
     server.restart();
     read_marked(&url, "second").await;
     assert!(doctor(&url, &[]).contains("every restart counts as one"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_marks_each_record_that_would_shorten_the_wait() {
+    let server = Server::start(&[]);
+    let url = |row: &str| {
+        server
+            .socket_url("app")
+            .replace("row=test", &format!("row={row}"))
+    };
+    let record = |group: &str, hold: u32| {
+        format!("quorate/1 group={group} term=1 write=1 hold_ms={hold} ceiling=1 leader=hold_ms=0 number=2")
+    };
+    let in_use = record("01.0/1", 30_000);
+    let vacant = [("released", record("01.0/1", 0)), ("waited", record("none", 900))];
+
+    assert_eq!(open(&url("in-use")).swap(None, &in_use).await, Ok(true));
+    for (row, record) in &vacant {
+        assert_eq!(open(&url(row)).swap(None, record).await, Ok(true));
+        assert_eq!(read(&url(row)).await, *record);
+    }
+
+    server.restart();
+    assert_eq!(read(&url("in-use")).await, in_use);
+    let mut earlier_marks = Vec::new();
+    for (row, record) in &vacant {
+        earlier_marks.push(read_marked(&url(row), record).await);
+    }
+
+    // Each start may be a restore, so no text from before it allows a write.
+    server.restart();
+    for ((row, record), earlier_mark) in vacant.iter().zip(earlier_marks) {
+        let witness = open(&url(row));
+        assert_eq!(witness.swap(Some(record), "late").await, Ok(false));
+        assert_eq!(witness.swap(Some(&earlier_mark), "late").await, Ok(false));
+
+        let marked = read_marked(&url(row), record).await;
+        assert_eq!(witness.swap(Some(&marked), record).await, Ok(true));
+        assert_eq!(read(&url(row)).await, *record);
+    }
+}
+
+/// The first replica can't reach the restored server, and the two never hear of each other.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_has_one_holder_when_snapshot_brings_back_a_release() {
+    let server = Server::start(&[]);
+    let url = server.socket_url("app");
+    assert_eq!(open(&url).swap(None, RELEASED).await, Ok(true));
+    let stopped = start(&url, "stopped").await;
+    drop(stopped.lock("job").wait(PATIENCE).await.unwrap());
+    stopped.shutdown().await;
+    assert!(read(&url).await.contains(" hold_ms=0 "));
+
+    // The snapshot lacks this role.
+    server.take_snapshot();
+    sql(&server.socket_url("admin"), "create role later login in role app");
+    let first = start(&server.socket_url("later"), "first").await;
+    let earlier = first.lock("job").wait(PATIENCE).await.unwrap();
+
+    server.restore_snapshot();
+    let restored_at = Instant::now();
+    let second = start(&url, "second").await;
+    let later = second.lock("job").wait(PATIENCE).await.unwrap();
+
+    assert!(!earlier.is_held(), "the lock has two holders");
+    assert!(restored_at.elapsed() >= MAX_TTL && later.token() > earlier.token());
+}
+
+/// With a mark, the coordinator would have to give up its group once its last write has run out.
+#[tokio::test(flavor = "multi_thread")]
+async fn running_cluster_keeps_its_group_through_a_restart_that_outlasts_its_leases() {
+    let server = Server::start(&[]);
+    let url = server.socket_url("app");
+    let group = async || read(&url).await.split(' ').nth(1).unwrap().to_owned();
+    assert_eq!(open(&url).swap(None, RELEASED).await, Ok(true));
+    let node = start(&url, "first").await;
+    let guard = node.lock("job").wait(PATIENCE).await.unwrap();
+    let before = group().await;
+
+    server.restart_after(|| std::thread::sleep(MAX_TTL));
+    assert!(!guard.is_held());
+    drop(guard);
+
+    let _guard = node.lock("job").wait(PATIENCE).await.unwrap();
+    assert_eq!(group().await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -132,6 +132,128 @@ async fn missing_rights_for_lease_are_reported() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn check_fails_for_an_admission_policy_but_not_for_another_writer() {
+    if proxy_in_own_process("check_fails_for_an_admission_policy_but_not_for_another_writer").is_none() {
+        return;
+    }
+
+    // Another client first creates the Lease, and then changes it.
+    let witness = AnyWitness::open("kubernetes:policed").unwrap();
+    let other = AnyWitness::open("kubernetes:policed").unwrap();
+    for (old, new) in [(None, "first"), (Some("first"), RELEASED)] {
+        witness.read().await.unwrap();
+        assert_eq!(other.swap(old, new).await, Ok(true));
+        assert_eq!(witness.check().await, Ok(()));
+    }
+
+    let policy = "
+        apiVersion: admissionregistration.k8s.io/v1
+        kind: ValidatingAdmissionPolicy
+        metadata: {name: no-records}
+        spec:
+          matchConstraints:
+            resourceRules: [{apiGroups: ['*'], apiVersions: ['*'], operations: ['*'], resources: [leases]}]
+          matchConditions: [{name: policed, expression: \"request.name.startsWith('policed')\"}]
+          validations: [{expression: '!has(object.metadata.annotations)', message: no annotations}]";
+    let binding = "
+        apiVersion: admissionregistration.k8s.io/v1
+        kind: ValidatingAdmissionPolicyBinding
+        metadata: {name: no-records}
+        spec: {policyName: no-records, validationActions: [Deny]}";
+    kubectl("create --filename -", policy);
+    kubectl("create --filename -", binding);
+
+    // The server needs a moment until it applies the policy.
+    let refused = async {
+        while other.swap(Some(RELEASED), RELEASED).await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(crate::PATIENCE, refused).await.unwrap();
+    for url in ["kubernetes:policed", "kubernetes:policed-and-new"] {
+        let report = doctor(url, &[]);
+        assert!(report.contains("no annotations (422)"), "{report}");
+    }
+}
+
+#[test]
+fn server_in_no_proxy_is_reached_directly() {
+    let proxy = ("HTTPS_PROXY", "http://me:secret-1@127.0.0.1:1");
+    let kubeconfig = variable("ADMIN_KUBECONFIG");
+    let report = |list| {
+        let variables = [proxy, ("NO_PROXY", list), ("KUBECONFIG", &kubeconfig)];
+        doctor("kubernetes:direct", &variables)
+    };
+
+    assert!(report("other.example,127.0.0.0/8").contains("can be read and written"));
+    assert!(report("other.example").contains("names a proxy"));
+}
+
+#[tokio::test]
+async fn failed_credentials_are_named_but_not_shown() {
+    let Some(proxy) = proxy_in_own_process("failed_credentials_are_named_but_not_shown") else {
+        return;
+    };
+    let use_user = |user: &serde_json::Value| {
+        let cluster = serde_json::json!({
+            "server": format!("https://{}", proxy.addr()),
+            "certificate-authority": variable("SERVER_CERTIFICATE"),
+        });
+        let kubeconfig = serde_json::json!({
+            "current-context": "test",
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "test", "user": user}],
+        });
+        fs::write(variable("KUBECONFIG"), kubeconfig.to_string()).unwrap();
+    };
+    let plugin = |command: &str, script: &str| {
+        let version = "client.authentication.k8s.io/v1";
+        serde_json::json!({"exec": {"apiVersion": version, "command": command, "args": ["-c", script]}})
+    };
+    let error = async || {
+        let witness = AnyWitness::open("kubernetes:credentials").unwrap();
+        let error = witness.read().await.unwrap_err().to_string();
+        assert!(!error.contains("secret-"), "{error}");
+        error
+    };
+
+    let pasted_key = serde_json::json!({
+        "client-certificate": variable("ADMIN_CERTIFICATE"),
+        "client-key": "-----BEGIN PRIVATE KEY-----\nsecret-1",
+    });
+    for (user, expected) in [
+        (
+            plugin("no-such-plugin", "secret-1"),
+            "\"no-such-plugin\" failed to start",
+        ),
+        (
+            plugin("sh", "echo secret-1; exit 7"),
+            "\"sh\" failed (exit status: 7)",
+        ),
+        (
+            plugin("sh", "echo secret-1"),
+            "\"sh\" returned no valid credentials",
+        ),
+        (pasted_key, "client-key"),
+    ] {
+        use_user(&user);
+        for text in [error().await, doctor("kubernetes:credentials", &[])] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    // This plugin works once. Its token has expired, so the first request runs it again.
+    let folder = Folder::new();
+    let used = folder.path("used");
+    let credential = r#"{"status": {"token": "secret-1", "expirationTimestamp": "2020-01-01T00:00:00Z"}}"#;
+    let script = format!("echo '{credential}'; test -e {used} && exit 7; touch {used}");
+    use_user(&plugin("sh", &script));
+    let error = error().await;
+    assert!(error.contains("\"sh\" failed (exit status: 7)"), "{error}");
+}
+
 /// This process has no default TLS provider, so the witness assembles its own client. The command installs
 /// one, and uses kube's.
 #[tokio::test]

@@ -481,6 +481,85 @@ async fn connection_is_opened_when_each_step_takes_seconds() {
     );
 }
 
+/// Postgres has the same code for a table that a trigger misses as for the witness's own.
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_trigger_is_reported() {
+    let url = database("audited", &[]);
+    let witness = open(&url);
+    let assert_reported = |error: String| {
+        assert!(
+            error.contains("trigger") && error.contains("\"audit\""),
+            "{error}"
+        );
+    };
+    let body = "language plpgsql as $$ begin insert into audit values (1); end $$";
+    sql(
+        &url,
+        &format!(
+            "create table audit (n int);
+            create function on_row() returns trigger {body};
+            create function on_ddl() returns event_trigger {body};
+            create event trigger audit on ddl_command_end execute function on_ddl()"
+        ),
+    );
+    assert_reported(doctor(&url, &[]));
+
+    sql(&url, "drop event trigger audit");
+    assert_eq!(witness.swap(None, RELEASED).await, Ok(true));
+
+    let table = "quorate.quorate_witness";
+    let new_row = url.replace("row=test", "row=new");
+    for trigger in [
+        format!("trigger audit before insert or update on {table}"),
+        format!("constraint trigger audit after insert or update on {table} initially deferred"),
+    ] {
+        sql(
+            &url,
+            &format!("create {trigger} for each row execute function on_row()"),
+        );
+        assert_reported(doctor(&url, &[]));
+        assert_reported(doctor(&new_row, &[]));
+        assert_reported(
+            witness
+                .swap(Some(RELEASED), "next")
+                .await
+                .unwrap_err()
+                .to_string(),
+        );
+        assert_reported(open(&new_row).swap(None, "next").await.unwrap_err().to_string());
+
+        sql(&url, &format!("drop trigger audit on {table}"));
+        assert!(doctor(&url, &[]).contains("can be read and written"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_changes_nothing_and_waits_for_no_standby() {
+    let server = Server::start(&[]);
+    let admin = server.url("admin");
+    let witness = open(&server.url("app"));
+    let without_record = open(&server.url("app").replace("row=test", "row=it's%20$$%5C"));
+
+    assert_eq!(witness.check().await, Ok(()));
+    assert_eq!(sql(&admin, "select to_regnamespace('quorate') is null"), "t");
+
+    assert_eq!(witness.swap(None, "first").await, Ok(true));
+    let before = sql(&admin, "table quorate.quorate_witness");
+    server.lose_standby();
+    for witness in [&witness, &without_record] {
+        assert_eq!(timeout(PATIENCE, witness.check()).await, Ok(Ok(())));
+    }
+    assert_eq!(sql(&admin, "table quorate.quorate_witness"), before);
+
+    // This commit keeps the row locked.
+    let writer = open(&server.url("app"));
+    let swap = tokio::spawn(async move { writer.swap(Some("first"), "second").await });
+    let waiting = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'";
+    await_sql(&admin, waiting, "1").await;
+    assert_eq!(timeout(PATIENCE, witness.check()).await, Ok(Ok(())));
+    swap.abort();
+}
+
 /// A deferred trigger runs at the commit, and records the setting that the commit uses.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_wait_for_disk_despite_setting_of_database() {

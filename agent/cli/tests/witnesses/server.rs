@@ -172,7 +172,28 @@ impl Server {
     /// Restarts the server with default settings. Another process may take its port meanwhile, so from then
     /// on only [`socket_url`](Self::socket_url) and PgBouncer lead to it.
     pub(crate) fn restart(&self) {
+        self.restart_after(|| ());
+    }
+
+    /// Copies the server's disk while it is stopped. See [`restart`](Self::restart).
+    pub(crate) fn take_snapshot(&self) {
+        self.restart_after(|| {
+            run(self.folder.command("cp").args(["-Rp", "data", "snapshot"]), "");
+        });
+    }
+
+    /// Returns to the [snapshot](Self::take_snapshot), which keeps the timeline.
+    pub(crate) fn restore_snapshot(&self) {
+        self.restart_after(|| {
+            fs::remove_dir_all(self.folder.path("data")).unwrap();
+            fs::rename(self.folder.path("snapshot"), self.folder.path("data")).unwrap();
+        });
+    }
+
+    /// Like [`restart`](Self::restart), but calls this function in between.
+    pub(crate) fn restart_after(&self, while_stopped: impl FnOnce()) {
         self.stop();
+        while_stopped();
         *self.postgres.lock().unwrap() = postgres(&self.folder, "", self.port).spawn().unwrap();
 
         let began = Instant::now();

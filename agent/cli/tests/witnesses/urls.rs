@@ -125,6 +125,84 @@ fn passwords_are_found_as_by_psql() {
     server.check(WORKS, url, &[]);
 }
 
+/// Unlike `psql`, which sends the password to whoever asks.
+#[test]
+fn password_does_not_cross_a_network_in_clear_text() {
+    let server =
+        Checked::start("host all app all password\nhost all scram all scram-sha-256\nhost all old all md5\n");
+    sql(
+        &server.0.socket_url("admin"),
+        "create role scram login password 'secret-1' in role app;
+        set password_encryption = md5; set client_min_messages = error;
+        create role old login password 'secret-1' in role app",
+    );
+
+    // This address leads to our own server too, but it is not a loopback address.
+    let remote = "0.0.0.0";
+    let report = |user: &str, host: &str, query: &str| {
+        let port = server.0.port;
+        let url = format!("postgres://{user}:secret-1@{host}:{port}/postgres?row=test&{query}");
+        doctor(&url, &[])
+    };
+
+    for query in ["", "sslmode=allow", "sslmode=prefer"] {
+        let lines = report("app", remote, query);
+        assert!(lines.contains("refused to send the password"), "{query}: {lines}");
+    }
+    for (user, host, query) in [
+        ("app", remote, "sslmode=disable"),
+        ("app", "127.0.0.1", ""),
+        ("scram", remote, ""),
+        ("old", remote, ""),
+    ] {
+        let lines = report(user, host, query);
+        assert!(lines.starts_with("ok"), "{user} at {host}: {lines}");
+    }
+
+    server.certificate("server", "db", "-x509");
+    server.serve("server");
+    for query in ["", "sslmode=allow", "sslmode=require"] {
+        let lines = report("app", remote, query);
+        assert!(lines.starts_with("ok"), "{query}: {lines}");
+    }
+
+    // After a failed handshake, `prefer` tries again without TLS.
+    server.certificate("other", "db", "-x509");
+    let distrust = format!("sslrootcert={}", server.0.folder.path("other.crt"));
+    let lines = report("app", remote, &distrust);
+    assert!(lines.contains("refused to send the password"), "{lines}");
+}
+
+/// Some other clients accept the content of a file in place of its path.
+#[test]
+fn content_in_place_of_a_path_is_never_shown() {
+    let server = Checked::start("host all all all trust\n");
+    server.certificate("client", "app", "-x509");
+    let certificate = server.0.folder.path("client.crt");
+    let url = format!("{}&sslmode=verify-full", server.0.url("app"));
+
+    // A missing password file is no error, but a name that is too long is one.
+    let pem = "-----BEGIN PRIVATE KEY-----\nsecret-1\n-----END PRIVATE KEY-----\n";
+    for (content, name, expected) in [
+        (pem, "PGSSLKEY", "sslkey"),
+        (&"secret-1".repeat(40), "PGPASSFILE", "passfile"),
+        (pem, "PGSSLROOTCERT", "sslrootcert"),
+    ] {
+        // `doctor` fails if any line has a secret.
+        let lines = doctor(&url, &[("PGSSLCERT", &certificate), (name, content)]);
+        assert!(
+            lines.contains(&format!("{expected} (the path of a file")),
+            "{lines}"
+        );
+    }
+
+    let lines = doctor(&url, &[("PGSSLCERT", &certificate), ("PGSSLKEY", &certificate)]);
+    assert!(
+        lines.contains(&format!("sslkey {certificate}: must be")),
+        "{lines}"
+    );
+}
+
 #[test]
 fn password_file_is_read_at_each_connect() {
     let server = Checked::start("host all all all scram-sha-256\n");
