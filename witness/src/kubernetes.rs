@@ -249,8 +249,8 @@ impl Witness for LeaseClient {
         }
     }
 
-    /// Sends an update as a dry run, which admission policies see too. If the Lease does not exist, the server
-    /// also checks for permission to create it.
+    /// Sends an update as a dry run, which admission policies see too. If the Lease does not exist, the
+    /// server also checks for permission to create it.
     async fn check(&self) -> Result<(), Error> {
         let mut lease = self.last_or_get(|_| true).await?.unwrap_or_default();
         lease.metadata.name = Some(self.name.clone());

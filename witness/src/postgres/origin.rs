@@ -100,8 +100,8 @@ impl Row {
         let timeline = self.select(&format!("select {TIMELINE}")).await?;
         if timeline.is_some() {
             return Ok(Finding::Note(String::from(
-                "failovers are detected by the server's timeline, so a plain restart counts as one only if no \
-                 replica is running",
+                "failovers are detected by the server's timeline, so a plain restart counts as one only if \
+                 no replica is running",
             )));
         }
 

@@ -176,10 +176,16 @@ fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
 /// Reads the witness and checks for write permission. It writes nothing, because only nodes may write the
 /// record.
 async fn examine_witness(report: &mut Report, config: &Config) {
-    let Some(url) = config.locks.witness_url().filter(|url| url.kind().is_some()) else {
-        // There is no witness, or `examine_settings` has already reported its URL.
+    let Some(url) = config.locks.witness_url() else {
         return;
     };
+
+    // `examine_settings` has already reported an invalid URL, which may lead to another record.
+    let blames_url = |error: ConfigError| error.faults.iter().any(|fault| fault.field == "witness");
+    if config.validate().is_err_and(blames_url) {
+        return;
+    }
+
     let witness = match AnyWitness::open(url.expose()) {
         Ok(witness) => witness,
         Err(allowed) => {

@@ -371,7 +371,8 @@ async fn full_session_pooler_is_named_as_the_likely_cause() {
 
     let log = server.folder.path("agent.log");
     let mut agent = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    agent.args(["agent", "--bind", "127.0.0.1:0", "--witness", &url]);
+    agent.args(["agent", "--bind", "127.0.0.1:0"]);
+    agent.env("QUORATE_WITNESS", &url);
     agent.env("QUORATE_INSECURE", "true");
     agent.env("QUORATE_SOCKET", server.folder.path("agent.sock"));
     let _agent = Process(agent.stderr(fs::File::create(&log).unwrap()).spawn().unwrap());

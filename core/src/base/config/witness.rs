@@ -15,6 +15,9 @@ use zeroize::Zeroizing;
 ///
 /// The first two need the Cargo feature of the same name. The core accepts any `KIND:PLACE`, because it only
 /// compares the [`name`](Self::name) with that of other nodes.
+///
+/// [`Config::validate`](super::Config::validate) refuses white space, except for spaces inside a file's path.
+/// In a Postgres URL, write a space as `%20`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct WitnessUrl {
     url: Zeroizing<String>,
