@@ -4,15 +4,16 @@ use crate::problem::Problem;
 use core::fmt;
 use core::net::IpAddr;
 use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
-use http::{Method, StatusCode};
+use http::{Method, StatusCode, Uri};
 use subtle::ConstantTimeEq as _;
 
 /// Determines which requests a service accepts. There is no default, because a lock protects nothing if every
 /// program can take it.
 ///
 /// To keep web pages from taking locks, every request with an `Origin` header is refused. Over TCP, the
-/// `Host` must also be an IP address, `localhost` or [one of this server's names](Access::host), so that a
-/// page cannot reach the service through a DNS name of its own (DNS rebinding).
+/// `Host` header, or HTTP/2's `:authority`, must also be an IP address, `localhost` or
+/// [one of this server's names](Access::host), so that a page cannot reach the service through a DNS name of
+/// its own (DNS rebinding).
 ///
 /// These rules also apply to the probes and metrics. The page at `/` needs no token, because it contains no
 /// data.
@@ -104,23 +105,34 @@ impl Access {
     }
 
     /// Refuses a request that may come from another site's web page.
-    pub(crate) fn check_site(&self, headers: &HeaderMap) -> Result<(), Problem> {
-        let host = headers
-            .get(HOST)
-            .and_then(|host| host.to_str().ok())
-            .unwrap_or("");
-
+    pub(crate) fn check_site(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
         match self.scope {
             Scope::Probes => Ok(()),
             _ if headers.contains_key(ORIGIN) => Err(forbidden(
                 "requests from web pages (with an Origin header) are not allowed",
             )),
             Scope::Socket => Ok(()),
-            _ if self.is_own_host(host) => Ok(()),
-            _ => Err(forbidden(format!(
-                "the Host header must be an IP address or one of this server's names, got {host:?}"
-            ))),
+            _ => self.check_host(uri, headers),
         }
+    }
+
+    fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Problem> {
+        // HTTP/2's `:authority` arrives as part of the URI. If there is one, it overrides the header, as does
+        // an absolute target in HTTP/1.1 (RFC 9113, section 8.3.1, and RFC 9112, section 3.2.2).
+        let host = match uri.authority() {
+            Some(authority) => authority.as_str(),
+            None => headers
+                .get(HOST)
+                .and_then(|host| host.to_str().ok())
+                .unwrap_or(""),
+        };
+
+        if self.is_own_host(host) {
+            return Ok(());
+        }
+        Err(forbidden(format!(
+            "the Host header or :authority must be an IP address or one of this server's names, got {host:?}"
+        )))
     }
 
     /// Refuses a request that lacks the token, or that would change something at a read-only address.
@@ -201,7 +213,7 @@ mod tests {
             map.insert(*name, HeaderValue::from_static(value));
         }
         match access
-            .check_site(&map)
+            .check_site(&Uri::from_static("/"), &map)
             .and_then(|()| access.check_rights(&method, &map))
         {
             Ok(()) => 200,

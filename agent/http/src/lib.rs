@@ -164,7 +164,7 @@ impl Api {
         let path = head.uri.path();
         let is_get = matches!(head.method, Method::GET | Method::HEAD);
 
-        self.access.check_site(&head.headers)?;
+        self.access.check_site(&head.uri, &head.headers)?;
         let rights = self.access.check_rights(&head.method, &head.headers);
 
         if is_get && matches!(path, "/livez" | "/readyz") {

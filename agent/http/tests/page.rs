@@ -45,6 +45,33 @@ async fn future_of_request_is_small() {
 }
 
 #[tokio::test]
+async fn authority_takes_the_place_of_the_host_header() {
+    let cluster = start_with(Config::default()).await;
+    let mut api = quorate_http::api(&cluster, Access::read_only().host("agent.example"));
+
+    for (authority, host, status) in [
+        ("127.0.0.1:8080", None, StatusCode::OK),
+        ("[::1]:8080", None, StatusCode::OK),
+        ("agent.example", None, StatusCode::OK),
+        ("other.example", None, StatusCode::FORBIDDEN),
+        ("other.example", Some("localhost"), StatusCode::FORBIDDEN),
+    ] {
+        let mut request = Request::get(format!("http://{authority}/livez")).version(http::Version::HTTP_2);
+        if let Some(host) = host {
+            request = request.header("host", host);
+        }
+        let answer = api
+            .call(request.body(Empty::<Bytes>::new()).expect("a URI"))
+            .await;
+        assert_eq!(
+            answer.expect("the service never fails").status(),
+            status,
+            "{authority}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn plus_is_a_space_only_when_it_is_in_the_query() {
     let nodes = quorate::start_test_nodes(Config::default(), 1).await;
     let cluster = nodes.expect("a free port").remove(0);

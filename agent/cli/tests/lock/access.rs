@@ -139,7 +139,7 @@ fn public_metrics_open_nothing_else() {
         "GET /metrics/%2e%2e/v1/status",
         "GET /metrics%2f..%2fv1/status",
         "GET /metrics;/../v1/status",
-        "GET http://metrics/v1/status",
+        "GET http://localhost/v1/status",
         "GET /v1/status?/metrics",
         "GET /v1/status#/metrics",
         "GET /v1/locks/metrics",
@@ -158,6 +158,9 @@ fn public_metrics_open_nothing_else() {
     ] {
         assert_eq!(ask(request), 401, "{request}");
     }
+
+    // An absolute target names the host, and this is not one of the agent's names.
+    assert_eq!(ask("GET http://metrics/v1/status"), 403);
 
     // A scrape earns its connection no rights.
     let mut stream = tcp(&addr);
